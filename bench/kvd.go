@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 const (
@@ -97,7 +98,7 @@ func dialKVD(ctx context.Context, w workload) (conn, error) {
 		cfg.Namespace = immutableNamespace
 	}
 	if w.Uncached {
-		cfg.MaxLocations = -1
+		tuning.Of(&cfg).MaxLocations = -1
 	}
 	c, err := client.Dial(ctx, cfg)
 	if err != nil {

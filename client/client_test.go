@@ -41,7 +41,7 @@ func TestEndedContext(t *testing.T) {
 		for ctx, wants := range map[context.Context][]error{
 			canceled: {context.Canceled}, expired: {context.DeadlineExceeded, ErrUnavailable},
 		} {
-			for _, consistency := range []Consistency{Linearizable, Session, Stale} {
+			for _, consistency := range []Consistency{Linearizable, Stale} {
 				_, got := f.c.Get(ctx, []byte(theKey), WithConsistency(consistency))
 				_, into := f.c.GetInto(ctx, []byte(theKey), make([]byte, 10), WithConsistency(consistency))
 				errs := []error{got, into}

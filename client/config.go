@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"net"
 	"os"
 	"path/filepath"
@@ -16,7 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 )
@@ -30,10 +29,7 @@ const (
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
 	Linearizable
-	// Session reads reflect this Client's own writes and never return older state than it has
-	// already seen. Any sufficiently up-to-date replica can serve them.
-	Session
-	// Stale reads return committed but possibly old state.
+	// Stale reads return committed but possibly old state. Any replica can serve them.
 	Stale
 )
 
@@ -42,8 +38,6 @@ func (l Consistency) String() string {
 	switch l {
 	case Linearizable:
 		return "linearizable"
-	case Session:
-		return "session"
 	case Stale:
 		return "stale"
 	default:
@@ -53,7 +47,7 @@ func (l Consistency) String() string {
 
 // ParseConsistency is the inverse of [Consistency.String]. It maps "" to DefaultConsistency.
 func ParseConsistency(s string) (Consistency, error) {
-	for _, l := range []Consistency{Linearizable, Session, Stale} {
+	for _, l := range []Consistency{Linearizable, Stale} {
 		if s == l.String() {
 			return l, nil
 		}
@@ -61,7 +55,7 @@ func ParseConsistency(s string) (Consistency, error) {
 	if s == "" || s == "default" {
 		return DefaultConsistency, nil
 	}
-	return DefaultConsistency, fmt.Errorf("%w: consistency %q must be linearizable, session or stale", ErrInvalid, s)
+	return DefaultConsistency, fmt.Errorf("%w: consistency %q must be linearizable or stale", ErrInvalid, s)
 }
 
 // Special values for Config.Transport, which also accepts a provider name such as "shm" or "tcp".
@@ -124,22 +118,6 @@ type Config struct {
 	ConnectTimeout time.Duration
 	// CallTimeout bounds calls whose context has no deadline. The default is 5 s.
 	CallTimeout time.Duration
-	// RetryMin and RetryMax bound the exponential backoff between attempts. The defaults are 2 ms
-	// and 200 ms. If a node is overloaded, a put larger than 256 KiB waits longer: between RetryMax
-	// and 8*RetryMax.
-	RetryMin, RetryMax time.Duration
-	// StallTimeout is how long a READ may be outstanding before its connection is replaced. Gets
-	// avoid the stalled connection in the meantime. The default is 3 s.
-	StallTimeout time.Duration
-	// HedgeMin is the minimum time that a linearizable read waits for one voter's Raft term before
-	// it also asks another voter. Lower values reduce tail latency at the cost of more READs. The
-	// default is 1 ms.
-	HedgeMin time.Duration
-
-	// MaxLocations limits the number of keys whose address in a node's memory the Client remembers,
-	// which saves an index lookup when they are read again. Each takes about 64 bytes, allocated on
-	// demand. The default is 1<<22, and a negative value remembers none.
-	MaxLocations int
 
 	// ReadAheadBytes limits the memory that all open Readers together use to read ahead. The default
 	// is 128 MiB. A quarter of it is enough for data that the nodes have. The rest is used only to hide
@@ -151,19 +129,13 @@ type Config struct {
 	// Connect, if set, replaces gRPC connections entirely, for programs that run nodes in-process.
 	// A returned connection that implements io.Closer is closed with the Client.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
-	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or
-	// node being retried, which lets simulations be deterministic. Jitter must be safe for
-	// concurrent use. The default uses math/rand/v2.
-	Jitter func(id uint64) float64
 
 	Logger *slog.Logger // nil discards logs
-	Clock  Clock        // nil uses the system clock
+
+	hiddenParams
 }
 
-// Clock provides the time used to expire values and known addresses.
-type Clock interface {
-	Now() time.Time
-}
+type hiddenParams = tuning.Hidden
 
 // WithDefaults returns a copy of c with defaults for its unset fields. Dial calls it automatically.
 func (c Config) WithDefaults() Config {
@@ -185,21 +157,11 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DialTimeout, 30*time.Second)
 	setDefault(&c.ConnectTimeout, 2*time.Second)
 	setDefault(&c.CallTimeout, 5*time.Second)
-	setDefault(&c.RetryMin, 2*time.Millisecond)
-	setDefault(&c.RetryMax, 200*time.Millisecond)
-	setDefault(&c.StallTimeout, 3*time.Second)
-	setDefault(&c.HedgeMin, time.Millisecond)
-	setDefault(&c.MaxLocations, 1<<22)
 	setDefault(&c.ReadAheadBytes, 128<<20)
-	if c.Jitter == nil {
-		c.Jitter = func(uint64) float64 { return rand.Float64() }
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	if c.Clock == nil {
-		c.Clock = clock.System
-	}
+	tuning.Of(&c).SetDefaults()
 	return c
 }
 
@@ -225,7 +187,7 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.Consistency > Stale {
-		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable, Session or Stale",
+		errs = append(errs, fmt.Errorf("%w: consistency %d must be Linearizable or Stale",
 			ErrInvalid, c.Consistency))
 	}
 	for _, d := range []struct {
@@ -233,8 +195,6 @@ func (c Config) Validate() error {
 		value time.Duration
 	}{
 		{"DialTimeout", c.DialTimeout}, {"ConnectTimeout", c.ConnectTimeout}, {"CallTimeout", c.CallTimeout},
-		{"RetryMin", c.RetryMin}, {"RetryMax", c.RetryMax}, {"HedgeMin", c.HedgeMin},
-		{"StallTimeout", c.StallTimeout},
 	} {
 		if d.value < 0 {
 			errs = append(errs, fmt.Errorf("%w: %s %v must not be negative", ErrInvalid, d.name, d.value))
@@ -251,9 +211,6 @@ func (c Config) Validate() error {
 	}
 	if c.RequireTLS && c.TLS == nil {
 		errs = append(errs, fmt.Errorf("%w: RequireTLS is set but TLS is not configured", ErrInvalid))
-	}
-	if c.RetryMin > c.RetryMax && c.RetryMax > 0 {
-		errs = append(errs, fmt.Errorf("%w: RetryMin %v exceeds RetryMax %v", ErrInvalid, c.RetryMin, c.RetryMax))
 	}
 	return errors.Join(errs...)
 }
@@ -275,11 +232,12 @@ func (c Config) connConfig() conn.Config {
 }
 
 func (c Config) sessionConfig() session.Config {
+	params := tuning.Of(&c)
 	return session.Config{
 		Config: c.connConfig(), Namespace: c.Namespace, ClientName: c.ClientName,
 		Transport: c.Transport, Providers: c.Providers, HostID: c.HostID,
 		RequireRDMA: c.RequireRDMA, RequireTLS: c.RequireTLS, AllowPlaintextReads: c.AllowPlaintextReads,
-		DialTimeout: c.DialTimeout, CallTimeout: c.CallTimeout, StallTimeout: c.StallTimeout,
-		RetryMin: c.RetryMin, RetryMax: c.RetryMax, Jitter: c.Jitter, Clock: c.Clock,
+		DialTimeout: c.DialTimeout, CallTimeout: c.CallTimeout, StallTimeout: params.StallTimeout,
+		RetryMin: params.RetryMin, RetryMax: params.RetryMax, Jitter: params.Jitter, Clock: params.Clock,
 	}
 }

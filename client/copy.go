@@ -199,7 +199,7 @@ func (c *Client) putFromSource(ctx context.Context, dst []byte, r *Reader, opts 
 	if err != nil {
 		return Info{}, err
 	}
-	o.source = &kvdv1.Source{Version: r.info.Version, Size: r.info.Size}
+	o.source = &kvdv1.CopySource{Version: r.info.Version, Size: r.info.Size}
 	if r.object.InOrigin() {
 		o.source.OriginVersion = []byte(r.object.Manifest.OriginVersion)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/client/internal/writer"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // Dial returns a Client once one node has accepted a session. It connects to the other nodes in the
@@ -36,7 +37,8 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		return nil, err
 	}
 	c := &Client{cfg: cfg, cluster: cluster, bulk: writer.NewWindow(), uploadSlots: upload.NewSlots()}
-	c.records = read.NewReader(cluster, read.Config{HedgeMin: cfg.HedgeMin, MaxLocations: cfg.MaxLocations})
+	params := tuning.Of(&cfg)
+	c.records = read.NewReader(cluster, read.Config{HedgeMin: params.HedgeMin, MaxLocations: params.MaxLocations})
 	c.chunks = chunk.NewReader(cluster)
 	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)
 	c.objects = object.NewNamespace(cluster, c.records, c.chunks)

@@ -16,12 +16,11 @@
 //   - [Client.Get] returns one value in new memory.
 //   - [Client.GetInto] stores it in the caller's buffer and allocates nothing.
 //   - [Client.GetMany] reads a batch of keys or of listed items, optionally into one buffer.
-//   - [Client.Prefetch] iterates over any number of items and reads ahead of the caller.
 //   - [Client.Open] streams a value of any size, or reads parts of it.
 //
 // # Guarantees
 //
-// Reads are linearizable by default. See [Consistency] for cheaper, weaker options.
+// Reads are linearizable by default. See [Consistency] for a cheaper, weaker option.
 //
 // A write is applied at most once, even if the client retries it. If its result cannot be
 // determined before the deadline, it fails with [ErrOutcomeUnknown].

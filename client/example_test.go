@@ -10,7 +10,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -129,9 +128,9 @@ func Example_cache() {
 		samples = append(samples, item)
 	}
 	for epoch := range 2 {
-		for item, r := range c.Prefetch(ctx, slices.Values(samples), 1<<20) {
+		for i, r := range c.GetMany(ctx, samples, nil) {
 			check(r.Err)
-			fmt.Printf("epoch %d: %s = %s\n", epoch, item.Key, r.Value.Data)
+			fmt.Printf("epoch %d: %s = %s\n", epoch, samples[i].Key, r.Value.Data)
 		}
 	}
 	fmt.Println("reads from the origin:", c.Stats().Chunks.Origin)

@@ -29,7 +29,7 @@ func TestGetIntoNoAllocations(t *testing.T) {
 		defer cancel()
 		dst := make([]byte, 64)
 		key := []byte(theKey)
-		for _, opts := range [][]ReadOption{nil, {WithConsistency(Session)}, {WithConsistency(Stale)}} {
+		for _, opts := range [][]ReadOption{nil, {WithConsistency(Stale)}} {
 			n := testing.AllocsPerRun(1000, func() {
 				v, err := f.c.GetInto(ctx, key, dst, opts...)
 				if err != nil || &v.Data[0] != &dst[0] || string(v.Data) != "some value" {

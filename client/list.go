@@ -44,9 +44,6 @@ const (
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
 	o.consistency = cmp.Or(o.consistency, c.cfg.Consistency)
-	if o.consistency != Stale {
-		o.consistency = Linearizable // nodes do not list with Session consistency
-	}
 	return func(yield func(Item, error) bool) {
 		if err := c.list(ctx, prefix, o, yield); err != nil {
 			yield(Item{}, err)

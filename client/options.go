@@ -52,10 +52,10 @@ type WriteOption struct {
 	modTime     time.Time
 
 	ifSourceVersion uint64
-	expires         time.Time     // inherited from an existing value; replaces ttl
-	sourceKey       []byte        // the key that Copy or Rename read
-	source          *kvdv1.Source // set if the cluster takes the value from there by itself
-	lockLosses      *uint64       // LockState.Losses when a Writer was created
+	expires         time.Time         // inherited from an existing value; replaces ttl
+	sourceKey       []byte            // the key that Copy or Rename read
+	source          *kvdv1.CopySource // set if the cluster takes the value from there by itself
+	lockLosses      *uint64           // LockState.Losses when a Writer was created
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).
@@ -104,9 +104,8 @@ type Item struct {
 	Written bool
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
-	// Handle makes [Client.GetMany] and [Client.Prefetch] read this version of an origin object and
-	// no other. It is opaque, and valid in any Client of the namespace. It is empty in a replicated
-	// namespace.
+	// Handle makes [Client.GetMany] read this version of an origin object and no other. It is opaque,
+	// and valid in any Client of the namespace. It is empty in a replicated namespace.
 	Handle []byte
 }
 

@@ -122,7 +122,7 @@ func TestRealTransports(t *testing.T) {
 
 func BenchmarkGet(b *testing.B) {
 	for _, name := range []string{"shm", "tcp"} {
-		for _, consistency := range []Consistency{Linearizable, Session} {
+		for _, consistency := range []Consistency{Linearizable, Stale} {
 			for _, callers := range []int{1, 16, 64} {
 				b.Run(fmt.Sprintf("%s/%v/%d", name, consistency, callers), func(b *testing.B) { benchmarkGet(b, name, consistency, callers) })
 			}

@@ -73,11 +73,9 @@ func TestConcurrentWritersAndReaders(t *testing.T) {
 						t.Error(err)
 						return
 					}
-					for _, l := range []Consistency{Linearizable, Session} {
-						got, err := f.c.Get(ctx, k, WithConsistency(l))
-						if err != nil || string(got.Data) != want || got.Version != v {
-							t.Errorf("%v get after put = %q version %d, %v; want %q version %d", l, got.Data, got.Version, err, want, v)
-						}
+					got, err := f.c.Get(ctx, k)
+					if err != nil || string(got.Data) != want || got.Version != v {
+						t.Errorf("get after put = %q version %d, %v; want %q version %d", got.Data, got.Version, err, want, v)
 					}
 				}
 			})

@@ -191,8 +191,6 @@ func (w *Writer) prepare(n int64) (err error) {
 		NamespaceId: w.c.cluster.Namespace().ID, Key: key, Precondition: precondition,
 	}, w.c.inlineLimit())
 	if conflict := (*upload.ConflictError)(nil); errors.As(err, &conflict) {
-		_, sh := w.c.cluster.HashKey(key)
-		sh.Observe(conflict.Applied)
 		return fmt.Errorf("put: %w", &ConflictError{Current: conflict.Version})
 	}
 	if err == nil {

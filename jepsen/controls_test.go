@@ -72,8 +72,8 @@ func TestParseSimOutput(t *testing.T) {
 	require.Equal(t, "internal/test/sim seed 36: linearizability", got.by)
 	for out, err := range map[string]error{
 		"PASS\n": nil,
-		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n":               nil,
-		"config-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [session: k] []\nFAIL": errors.New("exit 1"),
+		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n":                       nil,
+		"config-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: k] []\nFAIL": errors.New("exit 1"),
 	} {
 		got := c.parseSimOutput(controlResult{}, out, err)
 		require.Error(t, got.err, out)

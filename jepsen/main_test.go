@@ -169,7 +169,7 @@ func TestAnalyzeDamagedHistories(t *testing.T) {
 			ops[1].Consistency, ops[1].Outcome = "stale", "okay"
 		},
 		`key "k" of shard 0`: func(_ *history.Header, ops []*history.Op, _ *history.End) {
-			ops[1].Consistency, ops[1].Shard = "session", 0
+			ops[1].Consistency, ops[1].Shard = "stale", 0
 		},
 		`item 0 has key ""`: func(_ *history.Header, ops []*history.Op, _ *history.End) {
 			ops[1].Kind, ops[1].Items = history.List, []history.Item{{}}

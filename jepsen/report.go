@@ -19,7 +19,7 @@ import (
 
 // essential lists the operations that must succeed at least once in each workload.
 var essential = map[string][]string{
-	"set": {"add", "list"}, "session": {"session get"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
+	"set": {"add", "list"}, "stale": {"stale get"}, "lock": {"add", "drop"}, "once": {"swap"}, "list": {"list"},
 	"compose": {"append", "copy", "rename"}, "cache": {"refresh", "epoch", "unmount"},
 	"checkpoint": {"save", "move", "flush", "load", "survey", "arrive"},
 }

@@ -349,13 +349,11 @@ func (r *run) readers() map[string][]string {
 }
 
 // clientSpecs returns the configurations of a host's SDK clients. Logical processes share these
-// clients unless Workload.Private is set.
+// clients.
 func (r *run) clientSpecs(host string, transports []string, hosts int) []worker.ClientConfig {
 	const perClient = 3
-	n := (r.f.concurrency + hosts - 1) / hosts
-	if !r.load.Private {
-		n = max(len(transports), (n+perClient-1)/perClient)
-	}
+	processes := (r.f.concurrency + hosts - 1) / hosts
+	n := max(len(transports), (processes+perClient-1)/perClient)
 	var out []worker.ClientConfig
 	for i := range n {
 		transport := transports[i%len(transports)]

@@ -231,10 +231,10 @@ var allowedCallers = map[string][]string{
 	kvdv1.Operator_Shards_FullMethodName:  operators,
 	kvdv1.Operator_Explain_FullMethodName: readers,
 
-	kvdv1.Integrity_Scrub_FullMethodName:      operators,
-	kvdv1.Integrity_Checkpoint_FullMethodName: operators,
-	kvdv1.Integrity_Hash_FullMethodName:       operators,
-	kvdv1.Integrity_Halt_FullMethodName:       operators,
+	kvdv1.Integrity_Scrub_FullMethodName:       operators,
+	kvdv1.Integrity_PrepareHash_FullMethodName: operators,
+	kvdv1.Integrity_Hash_FullMethodName:        operators,
+	kvdv1.Integrity_Halt_FullMethodName:        operators,
 
 	kvdv1.Gossip_Contact_FullMethodName:  {whoNode},
 	kvdv1.Gossip_Liveness_FullMethodName: operators,
@@ -396,7 +396,7 @@ func callMethod(
 	case kvdv1.Uploads_PutChunk_FullMethodName:
 		_, err = uploads.PutChunk(ctx, &kvdv1.PutChunkRequest{NamespaceId: namespace, Id: upload})
 	case kvdv1.Uploads_Share_FullMethodName:
-		_, err = uploads.Share(ctx, &kvdv1.ShareRequest{NamespaceId: namespace, Holder: upload, Ids: [][]byte{upload}})
+		_, err = uploads.Share(ctx, &kvdv1.ShareRequest{NamespaceId: namespace, Referrer: upload, Ids: [][]byte{upload}})
 	case kvdv1.Uploads_ListParts_FullMethodName:
 		_, err = uploads.ListParts(ctx, &kvdv1.ListPartsRequest{NamespaceId: namespace, Key: k, Id: upload})
 	case kvdv1.Uploads_ListMultiparts_FullMethodName:
@@ -511,8 +511,8 @@ func callMethod(
 		_, err = kvdv1.NewOperatorClient(conn).Explain(ctx, &kvdv1.ExplainRequest{NamespaceId: namespace, Key: k})
 	case kvdv1.Integrity_Scrub_FullMethodName:
 		_, err = kvdv1.NewIntegrityClient(conn).Scrub(ctx, &kvdv1.ScrubRequest{})
-	case kvdv1.Integrity_Checkpoint_FullMethodName:
-		_, err = kvdv1.NewIntegrityClient(conn).Checkpoint(ctx, &kvdv1.CheckpointRequest{})
+	case kvdv1.Integrity_PrepareHash_FullMethodName:
+		_, err = kvdv1.NewIntegrityClient(conn).PrepareHash(ctx, &kvdv1.PrepareHashRequest{})
 	case kvdv1.Integrity_Hash_FullMethodName:
 		_, err = kvdv1.NewIntegrityClient(conn).Hash(ctx, &kvdv1.HashRequest{})
 	case kvdv1.Integrity_Halt_FullMethodName:

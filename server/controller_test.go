@@ -478,7 +478,7 @@ func TestEmptyReplicaServesNoReads(t *testing.T) {
 		c.stopNode(0)
 		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 		defer cancel()
-		_, err := dial(client.Session).Get(ctx, []byte("key"))
+		_, err := dial(client.Stale).Get(ctx, []byte("key"))
 		require.Error(t, err)
 		require.False(t, errors.Is(err, client.ErrNotFound), "%v", err)
 		require.Zero(t, c.nodes[1].shard(1).AppliedIndex())

@@ -52,7 +52,7 @@ func (c *hostileClient) bytes(field protoreflect.Name) []byte {
 			layout.IndexKey(0), make([]byte, layout.MaxKeySize), make([]byte, layout.MaxKeySize+1))
 	}
 	switch field {
-	case "id", "ids", "holder", "part_of":
+	case "id", "ids", "referrer", "part_of":
 		return c.id()
 	case "value", "manifest":
 		return c.manifest()

@@ -17,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/peer"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -152,29 +151,15 @@ func TestReasons(t *testing.T) {
 			require.NotEmpty(t, st.GetClusterId())
 			require.Empty(t, st.GetShards())
 		})
-		step("session", func() {
+		step("stale", func() {
 			kv := c.kv(follower)
-			w, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: []byte("newest")})
+			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Value: []byte("newest")})
 			require.NoError(t, err)
-			var g *kvdv1.GetResponse
 			eventually(t, "the follower to catch up", func() bool {
-				g, err = kv.Get(ctx, &kvdv1.GetRequest{
-					NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION,
-					MinApplied: w.GetApplied(),
-				})
-				return rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_NOT_READY
+				g, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+				require.NoError(t, err)
+				return string(g.GetValue()) == "newest"
 			})
-			require.NoError(t, err)
-			require.Equal(t, "newest", string(g.GetValue()))
-			require.GreaterOrEqual(t, g.GetApplied(), w.GetApplied())
-			_, err = kv.Get(ctx, &kvdv1.GetRequest{
-				NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_SESSION, MinApplied: 1 << 40,
-			})
-			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_READY)
-			_, err = kv.Get(ctx, &kvdv1.GetRequest{
-				NamespaceId: 1, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE, MinApplied: 1 << 40,
-			})
-			require.NoError(t, err)
 		})
 		step("leadership transfer ends the served term", func() {
 			r := c.nodes[leader].replicas.Get(shard)

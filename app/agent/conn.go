@@ -26,11 +26,7 @@ type conn struct {
 	req      request
 	resp     response
 
-	backend *backend // set by the opHello request
-	// sessionLost is set if the Python client has used another backend, for example before the agent
-	// was restarted. The current backend then lacks the versions that the client has seen, which
-	// session consistency depends on.
-	sessionLost bool
+	backend     *backend       // set by the opHello request
 	client      *client.Client // the backend's client, or its view of the request's revision
 	lastListing prefixListing
 
@@ -111,9 +107,6 @@ func (c *conn) handle(ctx context.Context) error {
 	if int(c.req.op) >= len(handlers) || (c.req.op == opHello) != (c.backend == nil) {
 		return errMalformed
 	}
-	if c.sessionLost && c.req.consistency == client.Session {
-		c.req.consistency = client.Linearizable
-	}
 	c.resp.reset()
 	err := c.selectRevision(ctx)
 	if err == nil {
@@ -179,9 +172,9 @@ func (c *conn) close() {
 // hello connects to the cluster and responds with the backend's ID and facts about the namespace.
 func (c *conn) hello(ctx context.Context) (err error) {
 	var args struct {
-		Settings      settings
-		Name, Session string
-		Owner         string // identifies the Python client and its process
+		Settings settings
+		Name     string
+		Owner    string // identifies the Python client and its process
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
@@ -191,7 +184,6 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
-	c.sessionLost = args.Session != "" && args.Session != c.backend.id
 	c.resp.Result = map[string]any{
 		"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin(), "writes_back": c.client.WritesBack(),
 	}

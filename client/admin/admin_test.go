@@ -199,7 +199,7 @@ func TestCreateNamespace(t *testing.T) {
 		a := dial(t, client.Config{Endpoints: []string{deadAddr, serve(t, "c", &fakeNode{}, &fakeNode{}).addr}})
 		ns, err := a.CreateNamespace(t.Context(), NamespaceSpec{Name: "train", Immutable: true})
 		require.NoError(t, err)
-		want := Namespace{ID: 2, Name: "train", Immutable: true, OneSided: true, DefaultConsistency: client.Linearizable}
+		want := Namespace{ID: 2, Name: "train", Immutable: true, OneSided: true}
 		require.Equal(t, want, ns)
 		_, err = a.CreateNamespace(t.Context(), NamespaceSpec{})
 		require.ErrorIs(t, err, client.ErrInvalid)

@@ -57,7 +57,6 @@ type Namespace struct {
 	RefreshEvery               time.Duration
 	MemoryQuota, StorageQuota  uint64
 	Evict                      bool
-	DefaultConsistency         client.Consistency
 	RequireTLS, PlaintextReads bool
 	// PossibleLoss names the event that may have lost writes before they reached the origin. It is
 	// empty if there was none, or after [Client.AcknowledgeLoss].
@@ -240,7 +239,7 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 }
 
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
-	ns := Namespace{
+	return Namespace{
 		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
 		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, Origin: n.GetOrigin(),
 		MemoryQuota: n.GetMemoryQuotaBytes(), StorageQuota: n.GetStorageQuotaBytes(), Evict: n.GetEvict(),
@@ -248,15 +247,6 @@ func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 		RefreshEvery: time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
 		RequireTLS:   n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
 	}
-	switch n.GetDefaultConsistency() {
-	case kvdv1.Consistency_CONSISTENCY_SESSION:
-		ns.DefaultConsistency = client.Session
-	case kvdv1.Consistency_CONSISTENCY_STALE:
-		ns.DefaultConsistency = client.Stale
-	default:
-		ns.DefaultConsistency = client.Linearizable
-	}
-	return ns
 }
 
 // RotateResult is the outcome of RotateKeys on one node.

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/leader"
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // rpcFunc makes one attempt at an RPC. It must classify its error with conn.FromRPC.
@@ -238,7 +239,8 @@ func (l *shardLeaders) set(shard uint32, addr string) {
 }
 
 func (a *Client) newBackoff(id uint64) *backoff.Backoff {
-	return &backoff.Backoff{Min: a.cfg.RetryMin, Max: a.cfg.RetryMax, Jitter: func() float64 { return a.cfg.Jitter(id) }}
+	p := tuning.Of(&a.cfg)
+	return &backoff.Backoff{Min: p.RetryMin, Max: p.RetryMax, Jitter: func() float64 { return p.Jitter(id) }}
 }
 
 // callAndDiagnose calls f at addr and returns ErrNoLeader if the node is responsive but the shard's

@@ -134,12 +134,12 @@ func (v *verifier) compare(ctx context.Context, shard uint32) error {
 	if slices.Contains(v.halted, shard) {
 		return nil
 	}
-	var at *kvdv1.CheckpointResponse
+	var at *kvdv1.PrepareHashResponse
 	call, cancel := context.WithTimeout(ctx, v.a.cfg.CallTimeout)
 	defer cancel()
 	err := v.a.callLeader(call, "create checkpoint", shard, v.a.cfg.ConnectTimeout,
 		func(ctx context.Context, r *conn.Remote) (err error) {
-			at, err = r.Integrity.Checkpoint(ctx, &kvdv1.CheckpointRequest{Shard: shard})
+			at, err = r.Integrity.PrepareHash(ctx, &kvdv1.PrepareHashRequest{Shard: shard})
 			return conn.FromRPC(r.Addr, err)
 		})
 	if err != nil {
@@ -164,7 +164,7 @@ func (v *verifier) compare(ctx context.Context, shard uint32) error {
 
 // hashes asks each voter for the hash of the shard's state at the given checkpoint, and returns the
 // node IDs grouped by hash.
-func (v *verifier) hashes(ctx context.Context, shard uint32, at *kvdv1.CheckpointResponse) map[uint64][]uint64 {
+func (v *verifier) hashes(ctx context.Context, shard uint32, at *kvdv1.PrepareHashResponse) map[uint64][]uint64 {
 	byHash := map[uint64][]uint64{}
 	var wg sync.WaitGroup
 	for id, r := range v.nodes {

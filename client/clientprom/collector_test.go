@@ -18,7 +18,7 @@ func TestCollector(t *testing.T) {
 		r.MustRegister(collector{func() client.Stats {
 			return client.Stats{
 				Gets: []client.GetCount{
-					{Consistency: client.Linearizable, Transport: "shm", Count: 1}, {Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Session, Transport: "grpc", Count: 3},
+					{Consistency: client.Linearizable, Transport: "shm", Count: 1}, {Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Stale, Transport: "grpc", Count: 3},
 				},
 				ObjectReads: 4, BucketReads: 5, RecordReads: 6, Queries: 7, Confirmations: 8, Confirmed: 9, LocationHits: 10, LocationMisses: 11, Hedges: 12,
 				Retries: map[string]uint64{"torn": 13, "slow": 14}, Fallbacks: map[string]uint64{"no_transport": 15},
@@ -46,7 +46,7 @@ func TestCollector(t *testing.T) {
 			}
 		}
 		require.Equal(t, map[string]float64{
-			"gets_total linearizable shm": 1, "gets_total stale shm": 2, "gets_total session grpc": 3,
+			"gets_total linearizable shm": 1, "gets_total stale shm": 2, "gets_total stale grpc": 3,
 			"reads_total object": 4, "reads_total bucket": 5, "reads_total record": 6, "queries_total": 7,
 			"confirmations_total": 8, "confirmed_total": 9, "location_hits_total": 10, "location_misses_total": 11, "hedges_total": 12,
 			"retries_total torn": 13, "retries_total slow": 14, "fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,

@@ -24,8 +24,7 @@ func newGet(s *settings) *cobra.Command {
 		Short: "Print a value",
 		Long: `Write the raw value to standard output or a file. With -o json, the value is base64-encoded.
 
-A linearizable read sees every acknowledged write. A session read is only guaranteed to see the
-same process's writes, and a stale read may return any committed value.`,
+A linearizable read sees every acknowledged write. A stale read may return any committed value.`,
 		Example: `  kvctl get greeting
   kvctl get model.bin --file /tmp/model.bin
   kvctl get greeting --consistency stale --transport tcp
@@ -126,8 +125,8 @@ func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
 }
 
 func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
-	cmd.Flags().StringVar(consistency, "consistency", "linearizable", "read consistency: linearizable, session or stale")
-	_ = cmd.RegisterFlagCompletionFunc("consistency", cobra.FixedCompletions([]string{"linearizable", "session", "stale"}, cobra.ShellCompDirectiveNoFileComp))
+	cmd.Flags().StringVar(consistency, "consistency", "linearizable", "read consistency: linearizable or stale")
+	_ = cmd.RegisterFlagCompletionFunc("consistency", cobra.FixedCompletions([]string{"linearizable", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 func parseConsistency(name string) (client.Consistency, error) {

@@ -68,7 +68,6 @@ func Analyze(h *history.History, opt Options) *Report {
 		opt.Timeout = 30 * time.Second
 	}
 	x := newIndex(h)
-	x.checkWeakReads()
 	x.locks()
 	x.checkComposed(h.Ops)
 	files := x.checkRevisions(h.Ops) + x.checkWriteBack(h.Ops)

@@ -234,62 +234,6 @@ func TestVerdicts(t *testing.T) {
 			s.op(2, 3, 4, put(2, 10))
 		}, []string{KindSanity, KindLinearizable}},
 
-		{"session: monotonic reads of own writes", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, at("session", got(1, 10)))
-			s.op(2, 5, 6, put(2, 11))
-			s.op(1, 7, 8, at("session", got(1, 10))) // allowed: the client has not seen version 11
-			s.op(1, 9, 10, at("session", got(2, 11)))
-		}, nil},
-		{"session: own write not seen", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(1, 3, 4, put(2, 11))
-			s.op(1, 5, 6, at("session", got(1, 10)))
-		}, []string{KindSession}},
-		{"session: non-monotonic", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 11))
-			s.op(1, 5, 6, at("session", got(2, 11)))
-			s.op(1, 7, 8, at("session", got(1, 10)))
-		}, []string{KindSession}},
-		{"session: older than a read of another key in the shard", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 11))
-			s.op(2, 5, 6, on("l", put(3, 12)))
-			s.op(1, 7, 8, on("l", at("session", got(3, 12))))
-			s.op(1, 9, 10, at("session", got(1, 10)))
-		}, []string{KindSession}},
-		{"session: shards are independent", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(2, 3, 4, put(2, 11))
-			other := on("l", put(3, 12))
-			other.Shard = 2
-			s.op(2, 5, 6, other)
-			seen := on("l", at("session", got(3, 12)))
-			seen.Shard = 2
-			s.op(1, 7, 8, seen)
-			s.op(1, 9, 10, at("session", got(1, 10)))
-		}, nil},
-		{"session: the key was deleted meanwhile", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(2, 3, 4, del(11))
-			s.op(2, 5, 6, put(2, 12))
-			s.op(1, 7, 8, at("session", got(1, 10)))
-			s.op(1, 9, 10, at("session", none()))
-			s.op(1, 11, 12, at("session", got(2, 12)))
-		}, nil},
-		{"session: value reappears after a delete", func(s *script) {
-			s.op(2, 1, 2, put(1, 10))
-			s.op(2, 3, 4, del(11))
-			s.op(1, 5, 6, at("session", got(1, 10)))
-			s.op(1, 7, 8, at("session", none()))
-			s.op(1, 9, 10, at("session", got(1, 10)))
-		}, []string{KindSession}},
-		{"session: own write gone", func(s *script) {
-			s.op(1, 1, 2, put(1, 10))
-			s.op(1, 3, 4, at("session", none()))
-		}, []string{KindSession}},
-
 		{"stale: an old value", func(s *script) {
 			s.op(2, 1, 2, put(1, 10))
 			s.op(2, 3, 4, put(2, 11))

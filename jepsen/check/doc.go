@@ -3,7 +3,6 @@
 //
 //   - sanity.go finds torn values, phantom values, and rejected or duplicated writes.
 //   - model.go checks the linearizability of each key with Porcupine.
-//   - consistency.go checks session and stale reads.
 //   - lock.go checks mutual exclusion of locks built from conditional writes.
 //
 // A check that times out is never reported as a pass.

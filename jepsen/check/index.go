@@ -21,12 +21,10 @@ type key struct {
 	shard uint32
 	first int64 // call time of the first write, or 0
 	// strong holds the linearizable operations, with List and GetMany split into single gets. weak
-	// holds session and stale reads.
+	// holds stale reads.
 	strong, weak []*history.Op
 	// versions holds the writes with a known version, sorted by version.
 	versions []write
-	// openDels holds the deletes whose outcome is unknown. No read can reveal their versions.
-	openDels []*history.Op
 	valueOf  map[uint64]uint64 // maps each version to its value ID
 }
 
@@ -177,7 +175,7 @@ func (x *index) addList(op *history.Op) {
 	}
 }
 
-// buildWatermarks records when each shard's log reached each index. It ignores session and stale
+// buildWatermarks records when each shard's log reached each index. It ignores stale
 // reads because a follower may make an entry visible to readers before the leader does.
 func (x *index) buildWatermarks() {
 	x.reached = map[uint32][]watermark{}
@@ -230,8 +228,6 @@ func (x *index) resolve() {
 			case history.Unknown:
 				if op.Kind.Stores() {
 					v = seenAt[op.Value]
-				} else {
-					k.openDels = append(k.openDels, op)
 				}
 				if v != 0 {
 					known := *op // copy, to leave the history unmodified
@@ -251,16 +247,4 @@ func (x *index) resolve() {
 		}
 		slices.SortFunc(k.versions, func(a, b write) int { return cmp.Compare(a.version, b.version) })
 	}
-}
-
-// at returns the newest known write with a version of at most idx, or nil.
-func (k *key) at(idx uint64) *write {
-	i, found := slices.BinarySearchFunc(k.versions, idx, func(w write, v uint64) int { return cmp.Compare(w.version, v) })
-	if !found {
-		i--
-	}
-	if i < 0 {
-		return nil
-	}
-	return &k.versions[i]
 }

@@ -180,15 +180,6 @@ var mutations = []struct {
 			return false
 		})
 	}},
-	{"non-monotonic session read", KindSession, func(rng *rand.Rand, s *script) bool {
-		return eachGet(rng, s, func(get *history.Op) bool {
-			old, newer := replaced(s, get)
-			if old != nil {
-				get.Got, get.Version, get.Consistency, get.Client = old.Value, old.Version, "session", newer.Client
-			}
-			return old != nil
-		})
-	}},
 }
 
 // TestRandomHistories checks that valid histories pass and that each mutation produces the expected

@@ -16,7 +16,6 @@ const (
 	KindPhantom      = "phantom"         // value never written to the key
 	KindFuture       = "future"          // value read before it was written
 	KindLinearizable = "linearizability" // Porcupine found no valid order
-	KindSession      = "session"
 	KindLock         = "lock"
 	KindList         = "list"
 	KindCompose      = "composition" // wrong contents after a copy, rename or append

@@ -103,7 +103,7 @@ type Item struct {
 type Op struct {
 	ID          uint64 `json:"id"`
 	Process     int    `json:"process"`
-	Client      string `json:"client"`    // SDK client, which defines the session
+	Client      string `json:"client"`    // name of the SDK client
 	Transport   string `json:"transport"` // the client's configured transport
 	Kind        Kind   `json:"kind"`
 	Consistency string `json:"consistency,omitempty"` // empty means linearizable
@@ -324,7 +324,7 @@ var (
 		Save, Move, Erase, Flush, Load, Survey, Relist, Arrive,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
-	levels   = []string{"", "session", "stale"} // empty means linearizable
+	levels   = []string{"", "stale"} // empty means linearizable
 )
 
 // validate checks that op is well formed. Whether its result is correct is left to package check.

@@ -20,7 +20,7 @@ type Config struct {
 	WriteBack   bool   // likewise, for a writable one
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
-	// ConnectTimeout and HedgeMin are passed to client.Config.
+	// ConnectTimeout and HedgeMin configure the clients.
 	ConnectTimeout, HedgeMin time.Duration
 }
 

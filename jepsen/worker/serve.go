@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/jepsen/history"
 )
 
@@ -149,12 +150,14 @@ func (s *server) dialOne(ctx context.Context, c ClientConfig, namespace string, 
 	defer cancel()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
+	cfg := client.Config{
+		Endpoints: s.cfg.Endpoints, Transport: c.Transport, ClientName: c.Name, Namespace: namespace,
+		TLS: s.tls, Token: s.token,
+		CallTimeout: s.cfg.CallTimeout, ConnectTimeout: s.cfg.ConnectTimeout, Logger: log.With("client", c.Name),
+	}
+	tuning.Of(&cfg).HedgeMin = s.cfg.HedgeMin
 	for {
-		cl, err := client.Dial(ctx, client.Config{
-			Endpoints: s.cfg.Endpoints, Transport: c.Transport, ClientName: c.Name, Namespace: namespace,
-			TLS: s.tls, Token: s.token,
-			CallTimeout: s.cfg.CallTimeout, ConnectTimeout: s.cfg.ConnectTimeout, HedgeMin: s.cfg.HedgeMin, Logger: log.With("client", c.Name),
-		})
+		cl, err := client.Dial(ctx, cfg)
 		early := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrDenied)
 		if !early || ctx.Err() != nil {
 			return cl, err

@@ -28,9 +28,7 @@ type Process struct {
 
 // Workload generates operations for a set of processes.
 type Workload struct {
-	Name string
-	// Private gives each process its own client, since session guarantees are per client.
-	Private   bool
+	Name      string
 	pool      *Pool
 	next      func(w *Workload, p *Process) *history.Op
 	done      func(w *Workload, p *Process, op *history.Op)
@@ -56,7 +54,7 @@ func (w *Workload) onlyReads(p *Process) bool {
 
 // Names returns the names of all workloads.
 func Names() []string {
-	return []string{"register", "set", "session", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint"}
+	return []string{"register", "set", "stale", "lock", "once", "list", "large", "compose", "cache", "checkpoint"}
 }
 
 // New returns the named workload.
@@ -79,8 +77,6 @@ func New(name string, set Settings) (*Workload, error) {
 	case "set":
 		w.next, w.dirs = (*Workload).set, true
 		set.Keys = max(1, set.Keys/4)
-	case "session":
-		w.next, w.Private = (*Workload).session, true
 	case "stale":
 		w.next = (*Workload).stale
 	case "lock":
@@ -123,8 +119,6 @@ func (w *Workload) Done(p *Process, op *history.Op) {
 // read returns a get that uses the workload's consistency level and key format.
 func (w *Workload) read(p *Process) *history.Op {
 	switch w.Name {
-	case "session":
-		return w.atSession(p, history.Get)
 	case "stale":
 		return w.atStale(p, history.Get)
 	case "cache":
@@ -267,19 +261,9 @@ var onceMix = []choice{{25, history.Get}, {15, history.Put}, {40, history.Swap},
 // two versions or conflicts with itself.
 func (w *Workload) once(p *Process) *history.Op { return w.on(p, choose(p.Rng, onceMix)) }
 
-var weakMix = []choice{{68, history.Get}, {18, history.Put}, {5, history.Swap}, {3, history.Add}, {6, history.Del}}
+var staleMix = []choice{{68, history.Get}, {18, history.Put}, {5, history.Swap}, {3, history.Add}, {6, history.Del}}
 
-func (w *Workload) session(p *Process) *history.Op { return w.atSession(p, choose(p.Rng, weakMix)) }
-
-func (w *Workload) atSession(p *Process, kind history.Kind) *history.Op {
-	op := w.on(p, kind)
-	if op.Kind == history.Get && p.Rng.IntN(8) > 0 {
-		op.Consistency = "session"
-	}
-	return op
-}
-
-func (w *Workload) stale(p *Process) *history.Op { return w.atStale(p, choose(p.Rng, weakMix)) }
+func (w *Workload) stale(p *Process) *history.Op { return w.atStale(p, choose(p.Rng, staleMix)) }
 
 func (w *Workload) atStale(p *Process, kind history.Kind) *history.Op {
 	op := w.on(p, kind)

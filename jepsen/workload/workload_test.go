@@ -31,7 +31,7 @@ func perKey(count map[string]int, op *history.Op) {
 }
 
 func TestKeysAreRetiredAfterTheirOperations(t *testing.T) {
-	for _, name := range []string{"register", "session", "stale", "once"} {
+	for _, name := range []string{"register", "stale", "once"} {
 		w, err := New(name, settings)
 		require.NoError(t, err)
 		p, count := process(1, 1), map[string]int{}

@@ -61,7 +61,7 @@ def test_ttl(client, key):
 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
-@pytest.mark.parametrize("consistency", ["linearizable", "session", "stale"])
+@pytest.mark.parametrize("consistency", ["linearizable", "stale"])
 def test_transports(data, transport, consistency):
     values = list(data.values())
     with kvd.Client(transport=transport, consistency=consistency) as client:

@@ -188,7 +188,7 @@ def test_files_never_mix_data_across_agents(client, key):
     for call in lambda: writer.write(bytes(2 << 20)), writer.close:
         with pytest.raises(kvd.AgentError):
             call()
-    assert client.get(key, consistency="session") == b"new"
+    assert client.get(key) == b"new"
 
 
 @pytest.mark.parametrize("restart", [False, True])

@@ -1503,14 +1503,13 @@ func (x *ReportReadsResponse) GetIntervalMs() uint32 {
 
 // NamespaceInfo describes a namespace.
 type NamespaceInfo struct {
-	state              protoimpl.MessageState `protogen:"open.v1"`
-	Id                 uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name               string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Immutable          bool                   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
-	OneSided           bool                   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
-	DefaultTtlMs       uint64                 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
-	MemoryQuotaBytes   uint64                 `protobuf:"varint,6,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3" json:"memory_quota_bytes,omitempty"` // Limit on registered memory per node; zero means none.
-	DefaultConsistency Consistency            `protobuf:"varint,7,opt,name=default_consistency,json=defaultConsistency,proto3,enum=kvd.v1.Consistency" json:"default_consistency,omitempty"`
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Id               uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name             string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Immutable        bool                   `protobuf:"varint,3,opt,name=immutable,proto3" json:"immutable,omitempty"`
+	OneSided         bool                   `protobuf:"varint,4,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
+	DefaultTtlMs     uint64                 `protobuf:"varint,5,opt,name=default_ttl_ms,json=defaultTtlMs,proto3" json:"default_ttl_ms,omitempty"`
+	MemoryQuotaBytes uint64                 `protobuf:"varint,6,opt,name=memory_quota_bytes,json=memoryQuotaBytes,proto3" json:"memory_quota_bytes,omitempty"` // Limit on registered memory per node; zero means none.
 	// Rejects plaintext RPCs and, unless plaintext_reads is set, unencrypted one-sided reads.
 	RequireTls     bool `protobuf:"varint,8,opt,name=require_tls,json=requireTls,proto3" json:"require_tls,omitempty"`
 	PlaintextReads bool `protobuf:"varint,9,opt,name=plaintext_reads,json=plaintextReads,proto3" json:"plaintext_reads,omitempty"`
@@ -1605,13 +1604,6 @@ func (x *NamespaceInfo) GetMemoryQuotaBytes() uint64 {
 	return 0
 }
 
-func (x *NamespaceInfo) GetDefaultConsistency() Consistency {
-	if x != nil {
-		return x.DefaultConsistency
-	}
-	return Consistency_CONSISTENCY_UNSPECIFIED
-}
-
 func (x *NamespaceInfo) GetRequireTls() bool {
 	if x != nil {
 		return x.RequireTls
@@ -1686,7 +1678,7 @@ var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xb5\x01\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\"\xb5\x01\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1814,15 +1806,14 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x13ReportReadsResponse\x12!\n" +
 	"\fspare_memory\x18\x01 \x01(\bR\vspareMemory\x12\x1f\n" +
 	"\vinterval_ms\x18\x02 \x01(\rR\n" +
-	"intervalMs\"\xef\x04\n" +
+	"intervalMs\"\xa9\x04\n" +
 	"\rNamespaceInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
 	"\timmutable\x18\x03 \x01(\bR\timmutable\x12\x1b\n" +
 	"\tone_sided\x18\x04 \x01(\bR\boneSided\x12$\n" +
 	"\x0edefault_ttl_ms\x18\x05 \x01(\x04R\fdefaultTtlMs\x12,\n" +
-	"\x12memory_quota_bytes\x18\x06 \x01(\x04R\x10memoryQuotaBytes\x12D\n" +
-	"\x13default_consistency\x18\a \x01(\x0e2\x13.kvd.v1.ConsistencyR\x12defaultConsistency\x12\x1f\n" +
+	"\x12memory_quota_bytes\x18\x06 \x01(\x04R\x10memoryQuotaBytes\x12\x1f\n" +
 	"\vrequire_tls\x18\b \x01(\bR\n" +
 	"requireTls\x12'\n" +
 	"\x0fplaintext_reads\x18\t \x01(\bR\x0eplaintextReads\x12\x16\n" +
@@ -1877,7 +1868,6 @@ var file_kvd_v1_access_proto_goTypes = []any{
 	(*ClientUsage)(nil),         // 18: kvd.v1.ClientUsage
 	(*ReportReadsResponse)(nil), // 19: kvd.v1.ReportReadsResponse
 	(*NamespaceInfo)(nil),       // 20: kvd.v1.NamespaceInfo
-	(Consistency)(0),            // 21: kvd.v1.Consistency
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
 	2,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
@@ -1894,22 +1884,21 @@ var file_kvd_v1_access_proto_depIdxs = []int32{
 	15, // 11: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
 	18, // 12: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
 	17, // 13: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	21, // 14: kvd.v1.NamespaceInfo.default_consistency:type_name -> kvd.v1.Consistency
-	0,  // 15: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	6,  // 16: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	8,  // 17: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	11, // 18: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	16, // 19: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	1,  // 20: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	7,  // 21: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	9,  // 22: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	12, // 23: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	19, // 24: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	20, // [20:25] is the sub-list for method output_type
-	15, // [15:20] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	0,  // 14: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	6,  // 15: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	8,  // 16: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	11, // 17: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	16, // 18: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	1,  // 19: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	7,  // 20: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	9,  // 21: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	12, // 22: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	19, // 23: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	19, // [19:24] is the sub-list for method output_type
+	14, // [14:19] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -1917,7 +1906,6 @@ func file_kvd_v1_access_proto_init() {
 	if File_kvd_v1_access_proto != nil {
 		return
 	}
-	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_access_proto_msgTypes[1].OneofWrappers = []any{
 		(*SessionEvent_Opened)(nil),
 		(*SessionEvent_Closing)(nil),

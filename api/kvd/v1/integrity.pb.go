@@ -101,27 +101,27 @@ func (x *ScrubResponse) GetDamage() string {
 	return ""
 }
 
-type CheckpointRequest struct {
+type PrepareHashRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CheckpointRequest) Reset() {
-	*x = CheckpointRequest{}
+func (x *PrepareHashRequest) Reset() {
+	*x = PrepareHashRequest{}
 	mi := &file_kvd_v1_integrity_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CheckpointRequest) String() string {
+func (x *PrepareHashRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CheckpointRequest) ProtoMessage() {}
+func (*PrepareHashRequest) ProtoMessage() {}
 
-func (x *CheckpointRequest) ProtoReflect() protoreflect.Message {
+func (x *PrepareHashRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_integrity_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -133,19 +133,19 @@ func (x *CheckpointRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CheckpointRequest.ProtoReflect.Descriptor instead.
-func (*CheckpointRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrepareHashRequest.ProtoReflect.Descriptor instead.
+func (*PrepareHashRequest) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_integrity_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *CheckpointRequest) GetShard() uint32 {
+func (x *PrepareHashRequest) GetShard() uint32 {
 	if x != nil {
 		return x.Shard
 	}
 	return 0
 }
 
-type CheckpointResponse struct {
+type PrepareHashResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
 	Voters        []uint64               `protobuf:"varint,2,rep,packed,name=voters,proto3" json:"voters,omitempty"`
@@ -153,20 +153,20 @@ type CheckpointResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CheckpointResponse) Reset() {
-	*x = CheckpointResponse{}
+func (x *PrepareHashResponse) Reset() {
+	*x = PrepareHashResponse{}
 	mi := &file_kvd_v1_integrity_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CheckpointResponse) String() string {
+func (x *PrepareHashResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CheckpointResponse) ProtoMessage() {}
+func (*PrepareHashResponse) ProtoMessage() {}
 
-func (x *CheckpointResponse) ProtoReflect() protoreflect.Message {
+func (x *PrepareHashResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_integrity_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -178,19 +178,19 @@ func (x *CheckpointResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CheckpointResponse.ProtoReflect.Descriptor instead.
-func (*CheckpointResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrepareHashResponse.ProtoReflect.Descriptor instead.
+func (*PrepareHashResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_integrity_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *CheckpointResponse) GetIndex() uint64 {
+func (x *PrepareHashResponse) GetIndex() uint64 {
 	if x != nil {
 		return x.Index
 	}
 	return 0
 }
 
-func (x *CheckpointResponse) GetVoters() []uint64 {
+func (x *PrepareHashResponse) GetVoters() []uint64 {
 	if x != nil {
 		return x.Voters
 	}
@@ -200,7 +200,7 @@ func (x *CheckpointResponse) GetVoters() []uint64 {
 type HashRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // From CheckpointResponse.
+	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"` // From PrepareHashResponse.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -405,10 +405,10 @@ const file_kvd_v1_integrity_proto_rawDesc = "" +
 	"\x16kvd/v1/integrity.proto\x12\x06kvd.v1\"\x0e\n" +
 	"\fScrubRequest\"'\n" +
 	"\rScrubResponse\x12\x16\n" +
-	"\x06damage\x18\x01 \x01(\tR\x06damage\")\n" +
-	"\x11CheckpointRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\"B\n" +
-	"\x12CheckpointResponse\x12\x14\n" +
+	"\x06damage\x18\x01 \x01(\tR\x06damage\"*\n" +
+	"\x12PrepareHashRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"C\n" +
+	"\x13PrepareHashResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x16\n" +
 	"\x06voters\x18\x02 \x03(\x04R\x06voters\"9\n" +
 	"\vHashRequest\x12\x14\n" +
@@ -422,11 +422,10 @@ const file_kvd_v1_integrity_proto_rawDesc = "" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\"\x0e\n" +
-	"\fHaltResponse2\xec\x01\n" +
+	"\fHaltResponse2\xef\x01\n" +
 	"\tIntegrity\x124\n" +
-	"\x05Scrub\x12\x14.kvd.v1.ScrubRequest\x1a\x15.kvd.v1.ScrubResponse\x12C\n" +
-	"\n" +
-	"Checkpoint\x12\x19.kvd.v1.CheckpointRequest\x1a\x1a.kvd.v1.CheckpointResponse\x121\n" +
+	"\x05Scrub\x12\x14.kvd.v1.ScrubRequest\x1a\x15.kvd.v1.ScrubResponse\x12F\n" +
+	"\vPrepareHash\x12\x1a.kvd.v1.PrepareHashRequest\x1a\x1b.kvd.v1.PrepareHashResponse\x121\n" +
 	"\x04Hash\x12\x13.kvd.v1.HashRequest\x1a\x14.kvd.v1.HashResponse\x121\n" +
 	"\x04Halt\x12\x13.kvd.v1.HaltRequest\x1a\x14.kvd.v1.HaltResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
@@ -444,22 +443,22 @@ func file_kvd_v1_integrity_proto_rawDescGZIP() []byte {
 
 var file_kvd_v1_integrity_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_kvd_v1_integrity_proto_goTypes = []any{
-	(*ScrubRequest)(nil),       // 0: kvd.v1.ScrubRequest
-	(*ScrubResponse)(nil),      // 1: kvd.v1.ScrubResponse
-	(*CheckpointRequest)(nil),  // 2: kvd.v1.CheckpointRequest
-	(*CheckpointResponse)(nil), // 3: kvd.v1.CheckpointResponse
-	(*HashRequest)(nil),        // 4: kvd.v1.HashRequest
-	(*HashResponse)(nil),       // 5: kvd.v1.HashResponse
-	(*HaltRequest)(nil),        // 6: kvd.v1.HaltRequest
-	(*HaltResponse)(nil),       // 7: kvd.v1.HaltResponse
+	(*ScrubRequest)(nil),        // 0: kvd.v1.ScrubRequest
+	(*ScrubResponse)(nil),       // 1: kvd.v1.ScrubResponse
+	(*PrepareHashRequest)(nil),  // 2: kvd.v1.PrepareHashRequest
+	(*PrepareHashResponse)(nil), // 3: kvd.v1.PrepareHashResponse
+	(*HashRequest)(nil),         // 4: kvd.v1.HashRequest
+	(*HashResponse)(nil),        // 5: kvd.v1.HashResponse
+	(*HaltRequest)(nil),         // 6: kvd.v1.HaltRequest
+	(*HaltResponse)(nil),        // 7: kvd.v1.HaltResponse
 }
 var file_kvd_v1_integrity_proto_depIdxs = []int32{
 	0, // 0: kvd.v1.Integrity.Scrub:input_type -> kvd.v1.ScrubRequest
-	2, // 1: kvd.v1.Integrity.Checkpoint:input_type -> kvd.v1.CheckpointRequest
+	2, // 1: kvd.v1.Integrity.PrepareHash:input_type -> kvd.v1.PrepareHashRequest
 	4, // 2: kvd.v1.Integrity.Hash:input_type -> kvd.v1.HashRequest
 	6, // 3: kvd.v1.Integrity.Halt:input_type -> kvd.v1.HaltRequest
 	1, // 4: kvd.v1.Integrity.Scrub:output_type -> kvd.v1.ScrubResponse
-	3, // 5: kvd.v1.Integrity.Checkpoint:output_type -> kvd.v1.CheckpointResponse
+	3, // 5: kvd.v1.Integrity.PrepareHash:output_type -> kvd.v1.PrepareHashResponse
 	5, // 6: kvd.v1.Integrity.Hash:output_type -> kvd.v1.HashResponse
 	7, // 7: kvd.v1.Integrity.Halt:output_type -> kvd.v1.HaltResponse
 	4, // [4:8] is the sub-list for method output_type

@@ -19,10 +19,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Integrity_Scrub_FullMethodName      = "/kvd.v1.Integrity/Scrub"
-	Integrity_Checkpoint_FullMethodName = "/kvd.v1.Integrity/Checkpoint"
-	Integrity_Hash_FullMethodName       = "/kvd.v1.Integrity/Hash"
-	Integrity_Halt_FullMethodName       = "/kvd.v1.Integrity/Halt"
+	Integrity_Scrub_FullMethodName       = "/kvd.v1.Integrity/Scrub"
+	Integrity_PrepareHash_FullMethodName = "/kvd.v1.Integrity/PrepareHash"
+	Integrity_Hash_FullMethodName        = "/kvd.v1.Integrity/Hash"
+	Integrity_Halt_FullMethodName        = "/kvd.v1.Integrity/Halt"
 )
 
 // IntegrityClient is the client API for Integrity service.
@@ -33,10 +33,10 @@ const (
 type IntegrityClient interface {
 	// Scrub verifies the checksums of all replicas on this node.
 	Scrub(ctx context.Context, in *ScrubRequest, opts ...grpc.CallOption) (*ScrubResponse, error)
-	// Checkpoint makes every replica of a shard briefly retain its state at the same log index. Only
+	// PrepareHash makes every replica of a shard briefly retain its state at the same log index. Only
 	// the shard's leader serves it.
-	Checkpoint(ctx context.Context, in *CheckpointRequest, opts ...grpc.CallOption) (*CheckpointResponse, error)
-	// Hash hashes and releases the local replica's checkpoint.
+	PrepareHash(ctx context.Context, in *PrepareHashRequest, opts ...grpc.CallOption) (*PrepareHashResponse, error)
+	// Hash hashes and releases the state that the local replica has retained.
 	Hash(ctx context.Context, in *HashRequest, opts ...grpc.CallOption) (*HashResponse, error)
 	// Halt permanently stops the local replica of a shard because it has diverged. Its data is kept.
 	Halt(ctx context.Context, in *HaltRequest, opts ...grpc.CallOption) (*HaltResponse, error)
@@ -60,10 +60,10 @@ func (c *integrityClient) Scrub(ctx context.Context, in *ScrubRequest, opts ...g
 	return out, nil
 }
 
-func (c *integrityClient) Checkpoint(ctx context.Context, in *CheckpointRequest, opts ...grpc.CallOption) (*CheckpointResponse, error) {
+func (c *integrityClient) PrepareHash(ctx context.Context, in *PrepareHashRequest, opts ...grpc.CallOption) (*PrepareHashResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(CheckpointResponse)
-	err := c.cc.Invoke(ctx, Integrity_Checkpoint_FullMethodName, in, out, cOpts...)
+	out := new(PrepareHashResponse)
+	err := c.cc.Invoke(ctx, Integrity_PrepareHash_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -98,10 +98,10 @@ func (c *integrityClient) Halt(ctx context.Context, in *HaltRequest, opts ...grp
 type IntegrityServer interface {
 	// Scrub verifies the checksums of all replicas on this node.
 	Scrub(context.Context, *ScrubRequest) (*ScrubResponse, error)
-	// Checkpoint makes every replica of a shard briefly retain its state at the same log index. Only
+	// PrepareHash makes every replica of a shard briefly retain its state at the same log index. Only
 	// the shard's leader serves it.
-	Checkpoint(context.Context, *CheckpointRequest) (*CheckpointResponse, error)
-	// Hash hashes and releases the local replica's checkpoint.
+	PrepareHash(context.Context, *PrepareHashRequest) (*PrepareHashResponse, error)
+	// Hash hashes and releases the state that the local replica has retained.
 	Hash(context.Context, *HashRequest) (*HashResponse, error)
 	// Halt permanently stops the local replica of a shard because it has diverged. Its data is kept.
 	Halt(context.Context, *HaltRequest) (*HaltResponse, error)
@@ -118,8 +118,8 @@ type UnimplementedIntegrityServer struct{}
 func (UnimplementedIntegrityServer) Scrub(context.Context, *ScrubRequest) (*ScrubResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Scrub not implemented")
 }
-func (UnimplementedIntegrityServer) Checkpoint(context.Context, *CheckpointRequest) (*CheckpointResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Checkpoint not implemented")
+func (UnimplementedIntegrityServer) PrepareHash(context.Context, *PrepareHashRequest) (*PrepareHashResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PrepareHash not implemented")
 }
 func (UnimplementedIntegrityServer) Hash(context.Context, *HashRequest) (*HashResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hash not implemented")
@@ -166,20 +166,20 @@ func _Integrity_Scrub_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Integrity_Checkpoint_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(CheckpointRequest)
+func _Integrity_PrepareHash_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PrepareHashRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(IntegrityServer).Checkpoint(ctx, in)
+		return srv.(IntegrityServer).PrepareHash(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Integrity_Checkpoint_FullMethodName,
+		FullMethod: Integrity_PrepareHash_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(IntegrityServer).Checkpoint(ctx, req.(*CheckpointRequest))
+		return srv.(IntegrityServer).PrepareHash(ctx, req.(*PrepareHashRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -232,8 +232,8 @@ var Integrity_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Integrity_Scrub_Handler,
 		},
 		{
-			MethodName: "Checkpoint",
-			Handler:    _Integrity_Checkpoint_Handler,
+			MethodName: "PrepareHash",
+			Handler:    _Integrity_PrepareHash_Handler,
 		},
 		{
 			MethodName: "Hash",

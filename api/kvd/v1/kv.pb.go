@@ -26,7 +26,6 @@ type Consistency int32
 const (
 	Consistency_CONSISTENCY_UNSPECIFIED  Consistency = 0 // Treated as linearizable.
 	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 1
-	Consistency_CONSISTENCY_SESSION      Consistency = 2
 	Consistency_CONSISTENCY_STALE        Consistency = 3
 )
 
@@ -35,13 +34,11 @@ var (
 	Consistency_name = map[int32]string{
 		0: "CONSISTENCY_UNSPECIFIED",
 		1: "CONSISTENCY_LINEARIZABLE",
-		2: "CONSISTENCY_SESSION",
 		3: "CONSISTENCY_STALE",
 	}
 	Consistency_value = map[string]int32{
 		"CONSISTENCY_UNSPECIFIED":  0,
 		"CONSISTENCY_LINEARIZABLE": 1,
-		"CONSISTENCY_SESSION":      2,
 		"CONSISTENCY_STALE":        3,
 	}
 )
@@ -292,8 +289,6 @@ type GetRequest struct {
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Consistency Consistency            `protobuf:"varint,3,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
-	// For session consistency, the lowest log index that the replica must have applied.
-	MinApplied uint64 `protobuf:"varint,4,opt,name=min_applied,json=minApplied,proto3" json:"min_applied,omitempty"`
 	// Why the client fell back from a one-sided read. Used only as a metric label; must match
 	// [a-z_]*.
 	Fallback string `protobuf:"bytes,5,opt,name=fallback,proto3" json:"fallback,omitempty"`
@@ -354,13 +349,6 @@ func (x *GetRequest) GetConsistency() Consistency {
 		return x.Consistency
 	}
 	return Consistency_CONSISTENCY_UNSPECIFIED
-}
-
-func (x *GetRequest) GetMinApplied() uint64 {
-	if x != nil {
-		return x.MinApplied
-	}
-	return 0
 }
 
 func (x *GetRequest) GetFallback() string {
@@ -811,7 +799,7 @@ type PutRequest struct {
 	LockedAt uint64 `protobuf:"varint,41,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`
 	// If set, the put has no value, and stores that of source_key. If that is the key itself, only the
 	// modification time changes. Otherwise the source must be an origin object or a stub.
-	Source        *Source `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
+	Source        *CopySource `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -937,16 +925,16 @@ func (x *PutRequest) GetLockedAt() uint64 {
 	return 0
 }
 
-func (x *PutRequest) GetSource() *Source {
+func (x *PutRequest) GetSource() *CopySource {
 	if x != nil {
 		return x.Source
 	}
 	return nil
 }
 
-// Source is the version of a written key that a put takes its value from. If the key has another, the
-// outcome is WRITE_OUTCOME_NOT_SHARED.
-type Source struct {
+// CopySource is the version of a written key that a put takes its value from. If the key has another,
+// the outcome is WRITE_OUTCOME_NOT_SHARED.
+type CopySource struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Version uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	// These describe the origin's object, in case the key has no record.
@@ -956,20 +944,20 @@ type Source struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Source) Reset() {
-	*x = Source{}
+func (x *CopySource) Reset() {
+	*x = CopySource{}
 	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Source) String() string {
+func (x *CopySource) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Source) ProtoMessage() {}
+func (*CopySource) ProtoMessage() {}
 
-func (x *Source) ProtoReflect() protoreflect.Message {
+func (x *CopySource) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -981,26 +969,26 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Source.ProtoReflect.Descriptor instead.
-func (*Source) Descriptor() ([]byte, []int) {
+// Deprecated: Use CopySource.ProtoReflect.Descriptor instead.
+func (*CopySource) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *Source) GetVersion() uint64 {
+func (x *CopySource) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
 	}
 	return 0
 }
 
-func (x *Source) GetOriginVersion() []byte {
+func (x *CopySource) GetOriginVersion() []byte {
 	if x != nil {
 		return x.OriginVersion
 	}
 	return nil
 }
 
-func (x *Source) GetSize() int64 {
+func (x *CopySource) GetSize() int64 {
 	if x != nil {
 		return x.Size
 	}
@@ -1520,10 +1508,9 @@ func (x *ListRequest) GetDelimiter() []byte {
 }
 
 type ListResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Items   []*ListResponse_Item   `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
-	More    bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
-	Applied map[uint32]uint64      `protobuf:"bytes,3,rep,name=applied,proto3" json:"applied,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The applied index of each shard that the page covers.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Items []*ListResponse_Item   `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
+	More  bool                   `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
 	// The start_after for the next page. It need not be one of the items.
 	LastKey []byte `protobuf:"bytes,4,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
 	// The requested shards that the page does not cover, such as those that another node leads.
@@ -1574,13 +1561,6 @@ func (x *ListResponse) GetMore() bool {
 		return x.More
 	}
 	return false
-}
-
-func (x *ListResponse) GetApplied() map[uint32]uint64 {
-	if x != nil {
-		return x.Applied
-	}
-	return nil
 }
 
 func (x *ListResponse) GetLastKey() []byte {
@@ -1920,14 +1900,12 @@ var File_kvd_v1_kv_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\x1a\x11kvd/v1/lock.proto\"\xfd\x01\n" +
+	"\x0fkvd/v1/kv.proto\x12\x06kvd.v1\x1a\x11kvd/v1/lock.proto\"\xdc\x01\n" +
 	"\n" +
 	"GetRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x125\n" +
-	"\vconsistency\x18\x03 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1f\n" +
-	"\vmin_applied\x18\x04 \x01(\x04R\n" +
-	"minApplied\x12\x1a\n" +
+	"\vconsistency\x18\x03 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1a\n" +
 	"\bfallback\x18\x05 \x01(\tR\bfallback\x12'\n" +
 	"\x05range\x18\x06 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1d\n" +
 	"\n" +
@@ -1969,7 +1947,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12\x1f\n" +
 	"\vacked_below\x18\x03 \x01(\x04R\n" +
-	"ackedBelow\"\xd9\x03\n" +
+	"ackedBelow\"\xdd\x03\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1987,9 +1965,10 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12&\n" +
 	"\x0fexpires_unix_ms\x18( \x01(\x03R\rexpiresUnixMs\x12\x1b\n" +
-	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12&\n" +
-	"\x06source\x182 \x01(\v2\x0e.kvd.v1.SourceR\x06source\"]\n" +
-	"\x06Source\x12\x18\n" +
+	"\tlocked_at\x18) \x01(\x04R\blockedAt\x12*\n" +
+	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\"a\n" +
+	"\n" +
+	"CopySource\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12%\n" +
 	"\x0eorigin_version\x18\x02 \x01(\fR\roriginVersion\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\x03R\x04size\"\xc8\x01\n" +
@@ -2031,11 +2010,10 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xfc\x04\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\x83\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\x12;\n" +
-	"\aapplied\x18\x03 \x03(\v2!.kvd.v1.ListResponse.AppliedEntryR\aapplied\x12\x19\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x128\n" +
 	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\x8a\x02\n" +
 	"\x04Item\x12\x10\n" +
@@ -2048,10 +2026,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x04etag\x18\b \x01(\tR\x04etag\x12%\n" +
 	"\x0eorigin_version\x18\t \x01(\fR\roriginVersion\x12\x18\n" +
 	"\adeleted\x18\n" +
-	" \x01(\bR\adeleted\x1a:\n" +
-	"\fAppliedEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aL\n" +
+	" \x01(\bR\adeleted\x1aL\n" +
 	"\vErrorsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"R\n" +
@@ -2105,11 +2080,10 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x12REASON_ORIGIN_FULL\x10G\x12\x16\n" +
 	"\x12REASON_DIRTY_LIMIT\x10H\x12\x10\n" +
 	"\fREASON_DIRTY\x10I\x12\x18\n" +
-	"\x14REASON_POSSIBLE_LOSS\x10O*x\n" +
+	"\x14REASON_POSSIBLE_LOSS\x10O*_\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
-	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x17\n" +
-	"\x13CONSISTENCY_SESSION\x10\x02\x12\x15\n" +
+	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
 	"\x11CONSISTENCY_STALE\x10\x03*\xfc\x01\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -2143,7 +2117,7 @@ func file_kvd_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_kvd_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_kvd_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),           // 0: kvd.v1.Consistency
 	(WriteOutcome)(0),          // 1: kvd.v1.WriteOutcome
@@ -2155,7 +2129,7 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*Precondition)(nil),       // 7: kvd.v1.Precondition
 	(*WriterStamp)(nil),        // 8: kvd.v1.WriterStamp
 	(*PutRequest)(nil),         // 9: kvd.v1.PutRequest
-	(*Source)(nil),             // 10: kvd.v1.Source
+	(*CopySource)(nil),         // 10: kvd.v1.CopySource
 	(*DeleteRequest)(nil),      // 11: kvd.v1.DeleteRequest
 	(*WriteFrames)(nil),        // 12: kvd.v1.WriteFrames
 	(*WriteResults)(nil),       // 13: kvd.v1.WriteResults
@@ -2169,10 +2143,9 @@ var file_kvd_v1_kv_proto_goTypes = []any{
 	(*OpenWriterResponse)(nil), // 21: kvd.v1.OpenWriterResponse
 	(*ErrorDetail)(nil),        // 22: kvd.v1.ErrorDetail
 	(*ListResponse_Item)(nil),  // 23: kvd.v1.ListResponse.Item
-	nil,                        // 24: kvd.v1.ListResponse.AppliedEntry
-	nil,                        // 25: kvd.v1.ListResponse.ErrorsEntry
-	(*LockRequest)(nil),        // 26: kvd.v1.LockRequest
-	(*LockResponse)(nil),       // 27: kvd.v1.LockResponse
+	nil,                        // 24: kvd.v1.ListResponse.ErrorsEntry
+	(*LockRequest)(nil),        // 25: kvd.v1.LockRequest
+	(*LockResponse)(nil),       // 26: kvd.v1.LockResponse
 }
 var file_kvd_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.GetRequest.consistency:type_name -> kvd.v1.Consistency
@@ -2180,7 +2153,7 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	6,  // 2: kvd.v1.GetResponse.location:type_name -> kvd.v1.Location
 	7,  // 3: kvd.v1.PutRequest.precondition:type_name -> kvd.v1.Precondition
 	8,  // 4: kvd.v1.PutRequest.writer:type_name -> kvd.v1.WriterStamp
-	10, // 5: kvd.v1.PutRequest.source:type_name -> kvd.v1.Source
+	10, // 5: kvd.v1.PutRequest.source:type_name -> kvd.v1.CopySource
 	7,  // 6: kvd.v1.DeleteRequest.precondition:type_name -> kvd.v1.Precondition
 	8,  // 7: kvd.v1.DeleteRequest.writer:type_name -> kvd.v1.WriterStamp
 	14, // 8: kvd.v1.WriteFrames.frames:type_name -> kvd.v1.WriteFrame
@@ -2193,30 +2166,29 @@ var file_kvd_v1_kv_proto_depIdxs = []int32{
 	6,  // 15: kvd.v1.WriteResponse.location:type_name -> kvd.v1.Location
 	0,  // 16: kvd.v1.ListRequest.consistency:type_name -> kvd.v1.Consistency
 	23, // 17: kvd.v1.ListResponse.items:type_name -> kvd.v1.ListResponse.Item
-	24, // 18: kvd.v1.ListResponse.applied:type_name -> kvd.v1.ListResponse.AppliedEntry
-	25, // 19: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
-	22, // 20: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
-	2,  // 21: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
-	19, // 22: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
-	3,  // 23: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	9,  // 24: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	11, // 25: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	12, // 26: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
-	17, // 27: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
-	20, // 28: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
-	26, // 29: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
-	5,  // 30: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	16, // 31: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
-	16, // 32: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
-	13, // 33: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
-	18, // 34: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
-	21, // 35: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
-	27, // 36: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
-	30, // [30:37] is the sub-list for method output_type
-	23, // [23:30] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	24, // 18: kvd.v1.ListResponse.errors:type_name -> kvd.v1.ListResponse.ErrorsEntry
+	22, // 19: kvd.v1.ItemError.detail:type_name -> kvd.v1.ErrorDetail
+	2,  // 20: kvd.v1.ErrorDetail.reason:type_name -> kvd.v1.ErrorDetail.Reason
+	19, // 21: kvd.v1.ListResponse.ErrorsEntry.value:type_name -> kvd.v1.ItemError
+	3,  // 22: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	9,  // 23: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	11, // 24: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	12, // 25: kvd.v1.KV.Write:input_type -> kvd.v1.WriteFrames
+	17, // 26: kvd.v1.KV.List:input_type -> kvd.v1.ListRequest
+	20, // 27: kvd.v1.KV.OpenWriter:input_type -> kvd.v1.OpenWriterRequest
+	25, // 28: kvd.v1.KV.Lock:input_type -> kvd.v1.LockRequest
+	5,  // 29: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	16, // 30: kvd.v1.KV.Put:output_type -> kvd.v1.WriteResponse
+	16, // 31: kvd.v1.KV.Delete:output_type -> kvd.v1.WriteResponse
+	13, // 32: kvd.v1.KV.Write:output_type -> kvd.v1.WriteResults
+	18, // 33: kvd.v1.KV.List:output_type -> kvd.v1.ListResponse
+	21, // 34: kvd.v1.KV.OpenWriter:output_type -> kvd.v1.OpenWriterResponse
+	26, // 35: kvd.v1.KV.Lock:output_type -> kvd.v1.LockResponse
+	29, // [29:36] is the sub-list for method output_type
+	22, // [22:29] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_kv_proto_init() }
@@ -2235,7 +2207,7 @@ func file_kvd_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_kv_proto_rawDesc), len(file_kvd_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   23,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

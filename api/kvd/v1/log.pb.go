@@ -35,7 +35,7 @@ type Command struct {
 	//	*Command_Delete
 	//	*Command_OpenWriter
 	//	*Command_Expire
-	//	*Command_Checkpoint
+	//	*Command_PrepareHash
 	//	*Command_Catalog
 	//	*Command_Upload
 	//	*Command_Sweep
@@ -138,10 +138,10 @@ func (x *Command) GetExpire() *ExpireOp {
 	return nil
 }
 
-func (x *Command) GetCheckpoint() *CheckpointOp {
+func (x *Command) GetPrepareHash() *PrepareHashOp {
 	if x != nil {
-		if x, ok := x.Op.(*Command_Checkpoint); ok {
-			return x.Checkpoint
+		if x, ok := x.Op.(*Command_PrepareHash); ok {
+			return x.PrepareHash
 		}
 	}
 	return nil
@@ -257,8 +257,8 @@ type Command_Expire struct {
 	Expire *ExpireOp `protobuf:"bytes,5,opt,name=expire,proto3,oneof"`
 }
 
-type Command_Checkpoint struct {
-	Checkpoint *CheckpointOp `protobuf:"bytes,16,opt,name=checkpoint,proto3,oneof"`
+type Command_PrepareHash struct {
+	PrepareHash *PrepareHashOp `protobuf:"bytes,16,opt,name=prepare_hash,json=prepareHash,proto3,oneof"`
 }
 
 type Command_Catalog struct {
@@ -309,7 +309,7 @@ func (*Command_OpenWriter) isCommand_Op() {}
 
 func (*Command_Expire) isCommand_Op() {}
 
-func (*Command_Checkpoint) isCommand_Op() {}
+func (*Command_PrepareHash) isCommand_Op() {}
 
 func (*Command_Catalog) isCommand_Op() {}
 
@@ -348,7 +348,7 @@ type PutOp struct {
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
 	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
-	Source         *Source                `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
+	Source         *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -488,7 +488,7 @@ func (x *PutOp) GetLockedAt() uint64 {
 	return 0
 }
 
-func (x *PutOp) GetSource() *Source {
+func (x *PutOp) GetSource() *CopySource {
 	if x != nil {
 		return x.Source
 	}
@@ -595,27 +595,27 @@ func (x *DeleteOp) GetLockedAt() uint64 {
 	return 0
 }
 
-// CheckpointOp makes each replica retain a view of its state, so that replicas can be compared.
-type CheckpointOp struct {
+// PrepareHashOp makes each replica retain a view of its state, so that replicas can be compared.
+type PrepareHashOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CheckpointOp) Reset() {
-	*x = CheckpointOp{}
+func (x *PrepareHashOp) Reset() {
+	*x = PrepareHashOp{}
 	mi := &file_kvd_v1_log_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CheckpointOp) String() string {
+func (x *PrepareHashOp) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CheckpointOp) ProtoMessage() {}
+func (*PrepareHashOp) ProtoMessage() {}
 
-func (x *CheckpointOp) ProtoReflect() protoreflect.Message {
+func (x *PrepareHashOp) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_log_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -627,8 +627,8 @@ func (x *CheckpointOp) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CheckpointOp.ProtoReflect.Descriptor instead.
-func (*CheckpointOp) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrepareHashOp.ProtoReflect.Descriptor instead.
+func (*PrepareHashOp) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{3}
 }
 
@@ -1522,7 +1522,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\x85\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\x89\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1531,10 +1531,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x127\n" +
 	"\vopen_writer\x18\x04 \x01(\v2\x14.kvd.v1.OpenWriterOpH\x00R\n" +
 	"openWriter\x12*\n" +
-	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x126\n" +
-	"\n" +
-	"checkpoint\x18\x10 \x01(\v2\x14.kvd.v1.CheckpointOpH\x00R\n" +
-	"checkpoint\x12-\n" +
+	"\x06expire\x18\x05 \x01(\v2\x10.kvd.v1.ExpireOpH\x00R\x06expire\x12:\n" +
+	"\fprepare_hash\x18\x10 \x01(\v2\x15.kvd.v1.PrepareHashOpH\x00R\vprepareHash\x12-\n" +
 	"\acatalog\x18\x1c \x01(\v2\x11.kvd.v1.CatalogOpH\x00R\acatalog\x12*\n" +
 	"\x06upload\x18\x1e \x01(\v2\x10.kvd.v1.UploadOpH\x00R\x06upload\x12'\n" +
 	"\x05sweep\x18\x1f \x01(\v2\x0f.kvd.v1.SweepOpH\x00R\x05sweep\x124\n" +
@@ -1546,7 +1544,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
-	"\x02op\"\x9c\x04\n" +
+	"\x02op\"\xa0\x04\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1566,8 +1564,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"source_key\x18\f \x01(\fR\tsourceKey\x12\x10\n" +
 	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
-	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12&\n" +
-	"\x06source\x182 \x01(\v2\x0e.kvd.v1.SourceR\x06source\"\xa2\x02\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12*\n" +
+	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\"\xa2\x02\n" +
 	"\bDeleteOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -1576,8 +1574,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\timmutable\x18\x05 \x01(\bR\timmutable\x12\x14\n" +
 	"\x05owner\x18\x06 \x01(\tR\x05owner\x12)\n" +
 	"\aarrival\x18\a \x01(\v2\x0f.kvd.v1.ArrivalR\aarrival\x12\x1b\n" +
-	"\tlocked_at\x18( \x01(\x04R\blockedAt\"\x0e\n" +
-	"\fCheckpointOp\"$\n" +
+	"\tlocked_at\x18( \x01(\x04R\blockedAt\"\x0f\n" +
+	"\rPrepareHashOp\"$\n" +
 	"\fOpenWriterOp\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\"\xf6\x01\n" +
 	"\bExpireOp\x12(\n" +
@@ -1657,7 +1655,7 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*Command)(nil),                // 0: kvd.v1.Command
 	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
 	(*DeleteOp)(nil),               // 2: kvd.v1.DeleteOp
-	(*CheckpointOp)(nil),           // 3: kvd.v1.CheckpointOp
+	(*PrepareHashOp)(nil),          // 3: kvd.v1.PrepareHashOp
 	(*OpenWriterOp)(nil),           // 4: kvd.v1.OpenWriterOp
 	(*ExpireOp)(nil),               // 5: kvd.v1.ExpireOp
 	(*NamespaceOp)(nil),            // 6: kvd.v1.NamespaceOp
@@ -1681,7 +1679,7 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*Precondition)(nil),           // 24: kvd.v1.Precondition
 	(*WriterStamp)(nil),            // 25: kvd.v1.WriterStamp
 	(*Arrival)(nil),                // 26: kvd.v1.Arrival
-	(*Source)(nil),                 // 27: kvd.v1.Source
+	(*CopySource)(nil),             // 27: kvd.v1.CopySource
 	(*NamespaceInfo)(nil),          // 28: kvd.v1.NamespaceInfo
 	(*UpdateNamespaceRequest)(nil), // 29: kvd.v1.UpdateNamespaceRequest
 	(*TokenInfo)(nil),              // 30: kvd.v1.TokenInfo
@@ -1693,7 +1691,7 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	2,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
 	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
 	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
-	3,  // 4: kvd.v1.Command.checkpoint:type_name -> kvd.v1.CheckpointOp
+	3,  // 4: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
 	18, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
 	19, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
 	20, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
@@ -1707,7 +1705,7 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	24, // 15: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
 	25, // 16: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
 	26, // 17: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	27, // 18: kvd.v1.PutOp.source:type_name -> kvd.v1.Source
+	27, // 18: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
 	24, // 19: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
 	25, // 20: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
 	26, // 21: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
@@ -1750,7 +1748,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Delete)(nil),
 		(*Command_OpenWriter)(nil),
 		(*Command_Expire)(nil),
-		(*Command_Checkpoint)(nil),
+		(*Command_PrepareHash)(nil),
 		(*Command_Catalog)(nil),
 		(*Command_Upload)(nil),
 		(*Command_Sweep)(nil),

@@ -344,8 +344,8 @@ func (x *PutChunkRequest) GetData() []byte {
 type ShareRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Holder        []byte                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"` // The open upload that will use the chunks.
-	Ids           [][]byte               `protobuf:"bytes,3,rep,name=ids,proto3" json:"ids,omitempty"`       // The uploads that own the chunks. All must be in the same shard.
+	Referrer      []byte                 `protobuf:"bytes,2,opt,name=referrer,proto3" json:"referrer,omitempty"` // The open upload that will use the chunks.
+	Ids           [][]byte               `protobuf:"bytes,3,rep,name=ids,proto3" json:"ids,omitempty"`           // The uploads that own the chunks. All must be in the same shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -387,9 +387,9 @@ func (x *ShareRequest) GetNamespaceId() uint32 {
 	return 0
 }
 
-func (x *ShareRequest) GetHolder() []byte {
+func (x *ShareRequest) GetReferrer() []byte {
 	if x != nil {
-		return x.Holder
+		return x.Referrer
 	}
 	return nil
 }
@@ -478,7 +478,6 @@ type UploadResponse struct {
 	Version uint64       `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
 	Id      []byte       `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
 	TtlMs   uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
-	Applied uint64       `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`          // The shard's log index at which the outcome was determined.
 	// The total size of the chunks that the upload of a written key may store without asking again.
 	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -539,13 +538,6 @@ func (x *UploadResponse) GetId() []byte {
 func (x *UploadResponse) GetTtlMs() uint64 {
 	if x != nil {
 		return x.TtlMs
-	}
-	return 0
-}
-
-func (x *UploadResponse) GetApplied() uint64 {
-	if x != nil {
-		return x.Applied
 	}
 	return 0
 }
@@ -1094,7 +1086,7 @@ type UploadRecord struct {
 	// When an open upload expires or a replaced one retires. Zero until the sweeper has started the
 	// grace period of a replaced upload.
 	DeadlineUnixMs    int64      `protobuf:"varint,5,opt,name=deadline_unix_ms,json=deadlineUnixMs,proto3" json:"deadline_unix_ms,omitempty"`
-	References        int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`                                           // The number of other uploads that hold a reference to this one.
+	References        int64      `protobuf:"varint,7,opt,name=references,proto3" json:"references,omitempty"`                                           // The number of other uploads that refer to this one.
 	OwnBytes          int64      `protobuf:"varint,8,opt,name=own_bytes,json=ownBytes,proto3" json:"own_bytes,omitempty"`                               // The size of its own chunks. Set when it is committed.
 	Size              int64      `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`                                                       // The size of its value, or of the parts of an open multipart upload.
 	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
@@ -1224,7 +1216,7 @@ func (x *UploadRecord) GetReservedBytes() int64 {
 type Reference struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // The upload that owns the chunks.
-	Holder        []byte                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
+	Referrer      []byte                 `protobuf:"bytes,2,opt,name=referrer,proto3" json:"referrer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1266,9 +1258,9 @@ func (x *Reference) GetId() []byte {
 	return nil
 }
 
-func (x *Reference) GetHolder() []byte {
+func (x *Reference) GetReferrer() []byte {
 	if x != nil {
-		return x.Holder
+		return x.Referrer
 	}
 	return nil
 }
@@ -1424,7 +1416,7 @@ type SweepOp struct {
 	GraceMs int64    `protobuf:"varint,2,opt,name=grace_ms,json=graceMs,proto3" json:"grace_ms,omitempty"`
 	// Uploads whose chunks in this shard are deleted.
 	Released [][]byte `protobuf:"bytes,3,rep,name=released,proto3" json:"released,omitempty"`
-	// References to this shard's uploads whose holders have retired or been deleted.
+	// References to this shard's uploads whose referrers have retired or been deleted.
 	Ended         []*Reference `protobuf:"bytes,4,rep,name=ended,proto3" json:"ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1568,22 +1560,21 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12\x12\n" +
-	"\x04data\x18\x04 \x01(\fR\x04data\"[\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"_\n" +
 	"\fShareRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
-	"\x06holder\x18\x02 \x01(\fR\x06holder\x12\x10\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
+	"\breferrer\x18\x02 \x01(\fR\breferrer\x12\x10\n" +
 	"\x03ids\x18\x03 \x03(\fR\x03ids\"y\n" +
 	"\rUploadRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12#\n" +
-	"\rreserve_bytes\x18\x14 \x01(\x03R\freserveBytes\"\xc2\x01\n" +
+	"\rreserve_bytes\x18\x14 \x01(\x03R\freserveBytes\"\xa8\x01\n" +
 	"\x0eUploadResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\fR\x02id\x12\x15\n" +
-	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12%\n" +
+	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12%\n" +
 	"\x0ereserved_bytes\x18\x14 \x01(\x03R\rreservedBytes\"d\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x1a\n" +
@@ -1644,10 +1635,10 @@ const file_kvd_v1_upload_proto_rawDesc = "" +
 	"STATE_OPEN\x10\x00\x12\x10\n" +
 	"\fSTATE_STORED\x10\x01\x12\x12\n" +
 	"\x0eSTATE_REPLACED\x10\x02\x12\x11\n" +
-	"\rSTATE_RETIRED\x10\x03J\x04\b\x04\x10\x05\"3\n" +
+	"\rSTATE_RETIRED\x10\x03J\x04\b\x04\x10\x05\"7\n" +
 	"\tReference\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\fR\x02id\x12\x16\n" +
-	"\x06holder\x18\x02 \x01(\fR\x06holder\"\x92\x05\n" +
+	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1a\n" +
+	"\breferrer\x18\x02 \x01(\fR\breferrer\"\x92\x05\n" +
 	"\bUploadOp\x12/\n" +
 	"\x06action\x18\x01 \x01(\x0e2\x17.kvd.v1.UploadOp.ActionR\x06action\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12!\n" +

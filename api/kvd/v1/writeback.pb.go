@@ -126,17 +126,17 @@ func (Change_Condition) EnumDescriptor() ([]byte, []int) {
 type WriteBackOp_Action int32
 
 const (
-	WriteBackOp_ACTION_UNSPECIFIED WriteBackOp_Action = 0
-	WriteBackOp_ACTION_LEARN       WriteBackOp_Action = 1  // Set the key's origin state unless it has one.
-	WriteBackOp_ACTION_OVERWRITE   WriteBackOp_Action = 2  // Remove the change's condition.
-	WriteBackOp_ACTION_STAGE       WriteBackOp_Action = 3  // Set the change's upload ID.
-	WriteBackOp_ACTION_ATTEMPT     WriteBackOp_Action = 4  // A request to replace the given origin state is about to be sent.
-	WriteBackOp_ACTION_ANSWERED    WriteBackOp_Action = 5  // That request has failed, and cannot take effect later.
-	WriteBackOp_ACTION_FINISH      WriteBackOp_Action = 6  // The origin has the change.
-	WriteBackOp_ACTION_DISCARD     WriteBackOp_Action = 7  // The origin will not get the change. The origin state is optional.
-	WriteBackOp_ACTION_EVICT       WriteBackOp_Action = 8  // Replace a clean value by a stub.
-	WriteBackOp_ACTION_FORGET      WriteBackOp_Action = 9  // Remove a clean key's record.
-	WriteBackOp_ACTION_SEAL        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
+	WriteBackOp_ACTION_UNSPECIFIED   WriteBackOp_Action = 0
+	WriteBackOp_ACTION_LEARN         WriteBackOp_Action = 1  // Set the key's origin state unless it has one.
+	WriteBackOp_ACTION_OVERWRITE     WriteBackOp_Action = 2  // Remove the change's condition.
+	WriteBackOp_ACTION_SET_UPLOAD_ID WriteBackOp_Action = 3  // Set the change's upload ID.
+	WriteBackOp_ACTION_ATTEMPT       WriteBackOp_Action = 4  // A request to replace the given origin state is about to be sent.
+	WriteBackOp_ACTION_ANSWERED      WriteBackOp_Action = 5  // That request has failed, and cannot take effect later.
+	WriteBackOp_ACTION_FINISH        WriteBackOp_Action = 6  // The origin has the change.
+	WriteBackOp_ACTION_DISCARD       WriteBackOp_Action = 7  // The origin will not get the change. The origin state is optional.
+	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
+	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
+	WriteBackOp_ACTION_SEAL          WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -145,7 +145,7 @@ var (
 		0:  "ACTION_UNSPECIFIED",
 		1:  "ACTION_LEARN",
 		2:  "ACTION_OVERWRITE",
-		3:  "ACTION_STAGE",
+		3:  "ACTION_SET_UPLOAD_ID",
 		4:  "ACTION_ATTEMPT",
 		5:  "ACTION_ANSWERED",
 		6:  "ACTION_FINISH",
@@ -155,17 +155,17 @@ var (
 		10: "ACTION_SEAL",
 	}
 	WriteBackOp_Action_value = map[string]int32{
-		"ACTION_UNSPECIFIED": 0,
-		"ACTION_LEARN":       1,
-		"ACTION_OVERWRITE":   2,
-		"ACTION_STAGE":       3,
-		"ACTION_ATTEMPT":     4,
-		"ACTION_ANSWERED":    5,
-		"ACTION_FINISH":      6,
-		"ACTION_DISCARD":     7,
-		"ACTION_EVICT":       8,
-		"ACTION_FORGET":      9,
-		"ACTION_SEAL":        10,
+		"ACTION_UNSPECIFIED":   0,
+		"ACTION_LEARN":         1,
+		"ACTION_OVERWRITE":     2,
+		"ACTION_SET_UPLOAD_ID": 3,
+		"ACTION_ATTEMPT":       4,
+		"ACTION_ANSWERED":      5,
+		"ACTION_FINISH":        6,
+		"ACTION_DISCARD":       7,
+		"ACTION_EVICT":         8,
+		"ACTION_FORGET":        9,
+		"ACTION_SEAL":          10,
 	}
 )
 
@@ -1875,7 +1875,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xd9\x04\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xe1\x04\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -1887,12 +1887,12 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12+\n" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
-	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xe0\x01\n" +
+	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xe8\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
-	"\x10ACTION_OVERWRITE\x10\x02\x12\x10\n" +
-	"\fACTION_STAGE\x10\x03\x12\x12\n" +
+	"\x10ACTION_OVERWRITE\x10\x02\x12\x18\n" +
+	"\x14ACTION_SET_UPLOAD_ID\x10\x03\x12\x12\n" +
 	"\x0eACTION_ATTEMPT\x10\x04\x12\x13\n" +
 	"\x0fACTION_ANSWERED\x10\x05\x12\x11\n" +
 	"\rACTION_FINISH\x10\x06\x12\x12\n" +

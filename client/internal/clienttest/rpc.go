@@ -136,7 +136,7 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	n.Cluster.Fallback = req.GetFallback()
 	s := n.Cluster.shardOf(string(req.GetKey()))
 	if req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_LINEARIZABLE {
-		return n.getWeak(s, req)
+		return n.getStale(s, req)
 	}
 	if err := n.leadsLocked(s); err != nil {
 		return nil, err
@@ -146,12 +146,9 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	return &kvdv1.GetResponse{Found: ok, Value: v.Value, Version: v.Version, ExpiresUnixMs: v.Expiry, Applied: n.Cluster.Index[s]}, nil
 }
 
-// getWeak serves a Session or Stale read from the node's own memory.
-func (n *Node) getWeak(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+// getStale serves a Stale read from the node's own memory.
+func (n *Node) getStale(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	rec := n.ReadRecord(s)
-	if req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_SESSION && rec.Applied < req.GetMinApplied() {
-		return nil, FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
-	}
 	n.Cluster.gets++
 	key := string(req.GetKey())
 	resp := &kvdv1.GetResponse{Applied: rec.Applied}
@@ -315,21 +312,20 @@ const listPageSize = 3
 func (n *Node) List(_ context.Context, req *kvdv1.ListRequest) (*kvdv1.ListResponse, error) {
 	n.Cluster.Mu.Lock()
 	defer n.Cluster.Mu.Unlock()
-	resp := &kvdv1.ListResponse{Applied: map[uint32]uint64{}, Errors: map[uint32]*kvdv1.ItemError{}}
+	resp := &kvdv1.ListResponse{Errors: map[uint32]*kvdv1.ItemError{}}
 	assert.True(n.Cluster.T, slices.IsSorted(req.GetShards()))
 	n.Cluster.Lists++
 	for _, shard := range req.GetShards() {
 		if err := n.leadsLocked(shard); err != nil && req.GetConsistency() != kvdv1.Consistency_CONSISTENCY_STALE {
 			detail := status.Convert(err).Details()[0].(*kvdv1.ErrorDetail)
 			resp.Errors[shard] = &kvdv1.ItemError{Detail: detail, Message: err.Error()}
-			continue
 		}
-		resp.Applied[shard] = n.Cluster.Index[shard]
 	}
 	var keys []string
 	for key := range n.Cluster.Data {
-		_, requested := resp.Applied[n.Cluster.shardOf(key)]
-		if requested && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
+		shard := n.Cluster.shardOf(key)
+		covered := slices.Contains(req.GetShards(), shard) && resp.Errors[shard] == nil
+		if covered && bytes.HasPrefix([]byte(key), req.GetPrefix()) && key > string(req.GetStartAfter()) {
 			keys = append(keys, key)
 		}
 	}

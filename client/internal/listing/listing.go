@@ -94,9 +94,6 @@ func (g *group) read(ctx context.Context, _ *session.Node, r *conn.Remote) error
 		shard := g.call.Cluster.Shard(id)
 		failure := page.GetErrors()[id]
 		if failure == nil {
-			if !g.call.AnyReplica {
-				shard.Observe(page.GetApplied()[id])
-			}
 			continue
 		}
 		g.unread = append(g.unread, id)

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// overGRPC performs the read as an RPC to the leader or, for weaker consistency, to any
-// sufficiently up-to-date replica. why is recorded as the fallback reason.
+// overGRPC performs the read as an RPC to the leader or, for a Stale read, to any replica.
+// why is recorded as the fallback reason.
 func (r *readCall) overGRPC(why reason) error {
 	r.ensureDeadline()
 	r.why = why
@@ -41,10 +41,8 @@ func (r *readCall) overGRPC(why reason) error {
 	r.count.fallbacks[why].Add(1)
 	r.count.gets[r.Consistency][session.ViaGRPC].Add(1)
 	if !resp.GetFound() {
-		sh.Observe(resp.GetApplied())
 		return conn.ErrNotFound
 	}
-	sh.Observe(resp.GetVersion())
 	r.NoteLocation(sh, r.g.hash, from, resp.GetLocation(), resp.GetVersion())
 	return r.acceptResponse(resp)
 }
@@ -97,13 +95,8 @@ func (r *readCall) refreshStaleRoute(from *session.Node) {
 // times out.
 func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
 	req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
-	if r.Consistency == Session {
-		req.Consistency = kvdv1.Consistency_CONSISTENCY_SESSION
-	}
 	backoff := r.cluster.NewBackoff(r.g.sh.ID)
 	for round := 0; ; round++ {
-		// Recompute the minimum applied index on each retry, since concurrent calls may raise it.
-		req.MinApplied = minApplied(r.g.sh, r.Consistency)
 		for _, n := range r.replicaNodes() {
 			if err := r.checkDone(); err != nil {
 				return err
@@ -124,12 +117,10 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
 	}
 }
 
-// Replicas returns the replicas to try, in order. A read starts at the leader if it needs a
-// minimum applied index. It also starts there if the key was not in memory, because
-// only the leader loads large values into memory. Other reads are spread over the replicas by key.
+// replicaNodes returns the replicas to try, in order. A read starts at the leader if the key was not
+// in memory, because only the leader loads large values. Other reads are spread by key.
 func (r *readCall) replicaNodes() []*session.Node {
-	leaderFirst := r.Consistency == Session || r.why == reasonIncomplete
-	return r.cluster.Replicas(r.g.sh, r.g.hash.Lo, leaderFirst)
+	return r.cluster.Replicas(r.g.sh, r.g.hash.Lo, r.why == reasonIncomplete)
 }
 
 // NoteLocation remembers where an RPC response says that a key is stored. The next read validates it.

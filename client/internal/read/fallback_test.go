@@ -86,27 +86,25 @@ func TestHungLeaderOverGRPC(t *testing.T) {
 	})
 }
 
-// Session and Stale reads avoid a hung replica even if their deadlines are shorter than
+// Stale reads avoid a hung replica even if their deadlines are shorter than
 // ConnectTimeout.
 func TestHungReplicaShortDeadline(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport = session.TransportGRPC })
 		f.Put(theKey, "1")
 		f.Locked(func() { f.Nodes[0].Hung = true })
-		for _, consistency := range []Consistency{Session, Stale} {
-			for _, key := range f.KeysInShard(1, 8) {
-				f.Put(key, "1")
-				var err error
-				for range 5 {
-					ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
-					_, err = f.read(ctx, []byte(key), consistency)
-					cancel()
-					if err == nil {
-						break
-					}
+		for _, key := range f.KeysInShard(1, 8) {
+			f.Put(key, "1")
+			var err error
+			for range 5 {
+				ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
+				_, err = f.read(ctx, []byte(key), Stale)
+				cancel()
+				if err == nil {
+					break
 				}
-				require.NoError(t, err, "key %s: five %v reads failed", key, consistency)
 			}
+			require.NoError(t, err, "key %s: five reads failed", key)
 		}
 	})
 }

@@ -178,5 +178,5 @@ func (s Stats) totalGets() (n uint64) {
 func (s Stats) totalReads() uint64 { return s.ObjectReads + s.BucketReads + s.RecordReads }
 
 func (l Consistency) String() string {
-	return [...]string{Linearizable: "linearizable", Session: "session", Stale: "stale"}[l]
+	return [...]string{Linearizable: "linearizable", Stale: "stale"}[l]
 }

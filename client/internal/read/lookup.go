@@ -147,12 +147,12 @@ func (r *readCall) attemptQuery(rt *session.Route, info *session.ReplicaInfo) (v
 			r.noteObjectLocation(s, a.Place, info.TableGen)
 			return present, true
 		case expired:
-			return r.confirmedAbsent(rt), true
+			return absent, true
 		default:
 			return r.fail(j.reason()), true
 		}
 	case layout.AnswerAbsent:
-		return r.confirmedAbsent(rt), true
+		return absent, true
 	case layout.AnswerIncomplete:
 		return r.fail(reasonIncomplete), true
 	case layout.AnswerBusy:

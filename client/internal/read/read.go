@@ -22,9 +22,9 @@ const (
 	// higher during an election, when gRPC could not serve the read either.
 	maxRouteRetries         = 4
 	maxRouteRetriesElection = 40
-	// maxRouteRetriesWeak replaces maxRouteRetries for Session and Stale reads, which gRPC can
-	// serve without a leader.
-	maxRouteRetriesWeak = 1
+	// maxRouteRetriesStale replaces maxRouteRetries for Stale reads, which gRPC can serve without
+	// a leader.
+	maxRouteRetriesStale = 1
 )
 
 // readCall holds the state of one Get across all of its attempts.
@@ -76,7 +76,7 @@ func (r *readCall) get() error {
 }
 
 // OneSided retries quorum-checked reads from the leader until one succeeds, the read falls back to
-// gRPC or the call times out. Session and Stale reads first try the replicas on each iteration,
+// gRPC or the call times out. Stale reads first try the replicas on each iteration,
 // since they do not need a leader.
 func (r *readCall) oneSided() error {
 	sh := r.g.sh
@@ -90,8 +90,6 @@ func (r *readCall) oneSided() error {
 		switch {
 		case rt == nil || rt.Leader.Ended():
 			r.why = reasonNoRoute
-		case !r.caughtUp(rt.Leader):
-			r.why = reasonBehind
 		default:
 			switch r.attempt(rt) {
 			case present:
@@ -152,7 +150,7 @@ func (r *readCall) prepareRetry(rt *session.Route) bool {
 	switch {
 	case r.why != reasonNoRoute:
 	case r.Consistency != Linearizable:
-		limit = maxRouteRetriesWeak
+		limit = maxRouteRetriesStale
 	case r.cluster.Electing(r.g.sh):
 		limit = maxRouteRetriesElection
 	}
@@ -252,7 +250,7 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 	case live:
 		return present
 	case expired:
-		return r.confirmedAbsent(rt)
+		return absent
 	}
 	r.locations.Remove(g.hash, s.Epoch, loc)
 	r.count.retries[reasonMoved].Add(1)
@@ -304,7 +302,7 @@ func (r *readCall) attemptBuckets(rt *session.Route, info *session.ReplicaInfo) 
 		if why := r.confirm(rt, info.TableGen); why != reasonNone {
 			return r.fail(why)
 		}
-		return r.confirmedAbsent(rt)
+		return absent
 	}
 }
 
@@ -325,7 +323,7 @@ func (r *readCall) attemptSlot(rt *session.Route, slot layout.Slot, gen uint64) 
 		r.noteObjectLocation(s, at, gen)
 		return present, true
 	case expired:
-		return r.confirmedAbsent(rt), true
+		return absent, true
 	case otherKey:
 		if !r.isCollision(slot) {
 			return r.fail(reasonMoved), true
@@ -366,23 +364,11 @@ func (r *readCall) fail(why reason) verdict {
 	return failed
 }
 
-// confirmedAbsent ends an attempt that passed the quorum check and found no value. It makes later
-// Session reads require at least the leader's applied index, so that they cannot return a deleted
-// value.
-func (r *readCall) confirmedAbsent(rt *session.Route) verdict {
-	if a := &r.g.requests[0]; a.state.Load() == requestDone && a.leader {
-		r.g.sh.Observe(a.rec.Applied)
-	}
-	return absent
-}
-
-// accept returns the validated object to the caller and records its version, so that later Session
-// reads do not return older state.
+// accept returns the validated object to the caller.
 func (r *readCall) accept(s *session.Session) error {
 	o := &r.object
 	r.countGet(s)
 	s.NoteRead(r.g.hash.Tag(r.g.sh.ID), len(o.Value))
-	r.g.sh.Observe(o.Version)
 	if err := r.record.describe(o, r.Options); err != nil {
 		return err
 	}

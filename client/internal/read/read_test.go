@@ -509,7 +509,7 @@ func TestFingerprintCollision(t *testing.T) {
 // A key must not appear absent if its block is reused between the bucket READ and the object READ.
 func TestBlockReusedDuringLookup(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		for _, consistency := range []Consistency{Linearizable, Session} {
+		for _, consistency := range []Consistency{Linearizable, Stale} {
 			for _, sameFingerprint := range []bool{false, true} {
 				var f *fixture
 				reused := false

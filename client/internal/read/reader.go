@@ -26,7 +26,6 @@ type Consistency uint8
 // The consistency levels.
 const (
 	Linearizable Consistency = iota + 1
-	Session
 	Stale
 )
 

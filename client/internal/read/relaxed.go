@@ -10,20 +10,15 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// relaxed serves a Session or Stale read from the nearest sufficiently up-to-date replica. ok is
-// false if no replica could serve it.
-//
-// The replica's applied index must be observed before the object READ is posted. That guarantees
-// that the object is at least as new as the index.
+// relaxed serves a Stale read from the nearest replica. ok is false if no replica could serve it.
 func (r *readCall) relaxed() (ok bool, err error) {
 	replicas := r.nearest()
-	need := minApplied(r.g.sh, r.Consistency)
 	for _, health := range [...]nodehealth.State{nodehealth.Healthy, nodehealth.Slow} {
 		for _, s := range replicas {
 			if s.Ended() || s.Health.State() != health {
 				continue
 			}
-			switch r.attemptAt(s, need) {
+			switch r.attemptAt(s) {
 			case present:
 				return true, r.accept(s)
 			case absent:
@@ -61,32 +56,13 @@ func (r *readCall) nearest() []*session.Session {
 	return replicas
 }
 
-// minApplied returns the index that a replica must have applied to serve a read without a quorum.
-func minApplied(sh *session.Shard, consistency Consistency) uint64 {
-	if consistency == Session {
-		return sh.Index()
-	}
-	return 0
-}
-
-// caughtUp reports whether the node behind s is recent enough to serve this read, that is, known to
-// have applied the log up to minApplied. Even the leader can fail this check: a follower may apply
-// an entry before the leader does, and this Client may already have read that entry from the
-// follower. Linearizable reads always pass, because a quorum confirms them instead.
-func (r *readCall) caughtUp(s *session.Session) bool {
-	return r.Consistency == Linearizable || s.Replica(r.g.sh.ID).Applied() >= minApplied(r.g.sh, r.Consistency)
-}
-
 // attemptAt tries once to read from the replica behind s, without confirming leadership with a
-// quorum. The need parameter is the minimum log index that the replica must have applied.
-func (r *readCall) attemptAt(s *session.Session, need uint64) verdict {
+// quorum.
+func (r *readCall) attemptAt(s *session.Session) verdict {
 	p := s.Replica(r.g.sh.ID)
-	if p.Applied() < need || !r.trusted(p) {
+	if !r.trusted(p) {
 		if why := r.readRecord(s); why != reasonNone {
 			return r.fail(why)
-		}
-		if p.Applied() < need {
-			return r.fail(reasonBehind)
 		}
 	}
 	gen := p.Gen()
@@ -107,7 +83,7 @@ func (r *readCall) attemptAt(s *session.Session, need uint64) verdict {
 		}
 	}
 	r.count.locationMisses.Add(1)
-	return r.attemptUnconfirmed(s, p, info, need)
+	return r.attemptUnconfirmed(s, p, info)
 }
 
 // attemptLocated reads the key's object from its known location. The second result is false if no
@@ -144,7 +120,7 @@ func (r *readCall) attemptLocated(s *session.Session, p *session.Replica, gen ui
 }
 
 // attemptUnconfirmed looks the key up in the replica's index, without a quorum check.
-func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, info *session.ReplicaInfo, need uint64) verdict {
+func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, info *session.ReplicaInfo) verdict {
 	if s.Query != nil { // a server-side lookup saves a round trip
 		r.g.postQuery(s, info.Table, r.Options)
 		switch a, why := r.g.awaitQuery(r.ctx, s); {
@@ -152,7 +128,7 @@ func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, in
 		case why != reasonNone:
 			return r.fail(why)
 		case a.Kind == layout.AnswerAbsent:
-			return r.absentAt(s, info.TableGen, need)
+			return r.absentAt(s, info.TableGen)
 		case a.Kind == layout.AnswerIncomplete:
 			return r.fail(reasonIncomplete)
 		case !r.trusted(p) || p.Gen() != info.TableGen:
@@ -178,7 +154,7 @@ func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, in
 		if why := f.absence(); why != reasonNone {
 			return r.fail(why)
 		}
-		return r.absentAt(s, info.TableGen, need)
+		return r.absentAt(s, info.TableGen)
 	}
 }
 
@@ -210,10 +186,9 @@ func (r *readCall) attemptSlotUnconfirmed(s *session.Session, p *session.Replica
 }
 
 // absentAt checks that a key which the lookup did not find is really absent, by reading the control
-// record after the buckets. It rechecks the applied index, because the replica may have been
-// recreated empty. It also makes later Session reads require the record's applied index, so that
-// they cannot return a deleted value.
-func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
+// record after the buckets. It checks the applied index, because the replica may have been
+// recreated empty.
+func (r *readCall) absentAt(s *session.Session, gen uint64) verdict {
 	if r.Consistency == Linearizable {
 		return r.fail(reasonMoved) // proving absence requires a quorum check
 	}
@@ -224,10 +199,9 @@ func (r *readCall) absentAt(s *session.Session, gen, need uint64) verdict {
 	if rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored) {
 		return r.fail(reasonLayout)
 	}
-	if rec.Applied < max(need, 1) { // a new, empty replica has applied index 0
-		return r.fail(reasonBehind)
+	if rec.Applied == 0 {
+		return r.fail(reasonEmpty)
 	}
-	r.g.sh.Observe(rec.Applied)
 	return absent
 }
 
@@ -264,7 +238,7 @@ func (r *readCall) immutable() (ok bool, err error) {
 		if s.Ended() || s.Health.State() != nodehealth.Healthy {
 			continue
 		}
-		if r.attemptAt(s, 0) == present && r.object.Flags&layout.FlagImmutable != 0 {
+		if r.attemptAt(s) == present && r.object.Flags&layout.FlagImmutable != 0 {
 			return true, r.accept(s)
 		}
 		r.g = r.g.nextAttempt()

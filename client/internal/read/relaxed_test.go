@@ -15,77 +15,22 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Session reads skip a lagging replica and need only one READ from an up-to-date one.
-func TestSessionReadsItsWrites(t *testing.T) {
+// A Stale read needs one READ, and may use a lagging replica.
+func TestStale(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
 		f.Put(theKey, "old")
-		f.want(t, theKey, "old", Session)
-		s := f.during(func() { f.want(t, theKey, "old", Session) })
-		require.EqualValues(t, 2, s.totalReads(), "the record must be read before the object")
-		s = f.during(func() { f.want(t, theKey, "old", Session) })
-		require.EqualValues(t, 1, s.totalReads(), "one READ")
-		require.EqualValues(t, 1, s.gets(Session, "fake"))
+		f.want(t, theKey, "old", Stale)
+		s := f.during(func() { f.want(t, theKey, "old", Stale) })
+		require.EqualValues(t, 1, s.totalReads())
+		require.EqualValues(t, 1, s.gets(Stale, "fake"))
 
-		// Partition the nearest replica, then observe newer state with a linearizable get.
-		f.Partition(1)
-		f.Locked(func() { f.Elect(1, 2, 6) })
-		f.Put(theKey, "new")
-		f.want(t, theKey, "new")
-		for range 3 {
-			f.want(t, theKey, "new", Session)
-		}
-		f.want(t, theKey, "old", Stale) // Stale reads may use the lagging replica
+		f.Partition(3)
+		f.Del(theKey)
+		f.wantAbsent(t, theKey)
+		f.prefer(3)
+		f.want(t, theKey, "old", Stale)
 	})
-}
-
-// Once any read has observed a deletion, Session reads must not return the old value.
-func TestSessionAbsence(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		for _, seenAt := range []Consistency{Session, Linearizable} {
-			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-			f.Put(theKey, "old")
-			f.want(t, theKey, "old", Session)
-			f.Partition(3)
-			f.Del(theKey)
-			f.wantAbsent(t, theKey, seenAt)
-			// Only the replica that missed the deletion is left.
-			f.prefer(3)
-			f.wantAbsent(t, theKey, Session)
-			f.want(t, theKey, "old", Stale)
-		}
-	})
-}
-
-// A follower may publish an entry before the leader does. A client that has read the entry from the
-// follower must not read older state from the leader, even with a quorum check.
-func TestLeaderBehindSession(t *testing.T) {
-	for name, get := range map[string]func(f *fixture) (string, error){
-		"get": func(f *fixture) (string, error) { return f.get(t, theKey, Session) },
-		"many": func(f *fixture) (string, error) {
-			r := f.readMany(f.T.Context(), [][]byte{[]byte(theKey)}, Session)[0]
-			return string(r.Data), r.Err
-		},
-	} {
-		runVirtual(t, name, func(t *testing.T) {
-			f := start(t, clienttest.Options{}, netOptions{sync: true}, nil)
-			only := func(nodes ...uint64) {
-				f.prefer(nodes...)
-			}
-			f.Put(theKey, "old")
-			f.want(t, theKey, "old")
-			f.Partition(1)
-			f.Partition(3)
-			f.Put(theKey, "new")
-			f.want(t, theKey, "old") // the new value has not been acknowledged
-			only(2)
-			f.want(t, theKey, "new", Session)
-			only(1, 3)
-			got, err := get(f)
-			require.NoError(t, err)
-			require.Equal(t, "new", got)
-		})
-	}
 }
 
 // After a replica is recreated empty, the client must not trust the applied index that it saw
@@ -96,7 +41,7 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 		f.Put(theKey, "value")
 		f.want(t, theKey, "value")
 		f.prefer(3)
-		f.want(t, theKey, "value", Session)
+		f.want(t, theKey, "value", Stale)
 		f.Locked(func() {
 			n := f.Nodes[2]
 			n.Unpublish(1, theKey, f.Index[1])
@@ -104,8 +49,8 @@ func TestAbsentInAnEmptyReplica(t *testing.T) {
 			rec.Applied = 0
 			n.WriteRecord(1, rec)
 		})
-		f.want(t, theKey, "value", Session)
-		require.NotZero(t, f.c.Stats().Retries["behind"])
+		f.want(t, theKey, "value", Stale)
+		require.NotZero(t, f.c.Stats().Retries["empty_replica"])
 	})
 }
 
@@ -198,7 +143,6 @@ func TestReadsRightAfterDial(t *testing.T) {
 						f.want(t, theKey, "1")
 					}
 					f.want(t, theKey, "1", Stale)
-					f.want(t, theKey, "1", Session)
 				})
 				require.Zero(t, s.Confirmations+s.Confirmed)
 				require.Empty(t, s.Fallbacks)
@@ -207,38 +151,36 @@ func TestReadsRightAfterDial(t *testing.T) {
 	})
 }
 
-// Session and Stale reads are retried on the replicas instead of waiting for a leader to be
+// Stale reads are retried on the replicas instead of waiting for a leader to be
 // elected.
 func TestRelaxedRetriesReplicas(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		for _, consistency := range []Consistency{Session, Stale} {
-			var refuse atomic.Bool
-			run := func(_ *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
-				if refuse.Swap(false) {
-					done(rdma.ErrExhausted)
-				} else {
-					done(exec())
-				}
+		var refuse atomic.Bool
+		run := func(_ *clienttest.Node, _ *rdma.Batch, exec func() error, done func(error)) {
+			if refuse.Swap(false) {
+				done(rdma.ErrExhausted)
+			} else {
+				done(exec())
 			}
-			f := start(t, clienttest.Options{}, netOptions{run: run}, nil)
-			f.Put(theKey, "1")
-			f.Nodes[0].Kill() // the leader
-			f.Nodes[1].Kill()
-			f.ready(t)
-			f.prefer()
-			f.want(t, theKey, "1", consistency)
-			require.NotEmpty(t, f.c.cluster.Nearest(f.c.cluster.Shard(1), time.Now()), "an empty replica order must be rebuilt")
-
-			refuse.Store(true) // makes the first attempt fail
-			d := f.during(func() { f.want(t, theKey, "1", consistency) })
-			require.EqualValues(t, 1, d.gets(consistency, "fake"))
-			require.EqualValues(t, 1, d.Retries["too_long"])
 		}
+		f := start(t, clienttest.Options{}, netOptions{run: run}, nil)
+		f.Put(theKey, "1")
+		f.Nodes[0].Kill() // the leader
+		f.Nodes[1].Kill()
+		f.ready(t)
+		f.prefer()
+		f.want(t, theKey, "1", Stale)
+		require.NotEmpty(t, f.c.cluster.Nearest(f.c.cluster.Shard(1), time.Now()), "an empty replica order must be rebuilt")
+
+		refuse.Store(true) // makes the first attempt fail
+		d := f.during(func() { f.want(t, theKey, "1", Stale) })
+		require.EqualValues(t, 1, d.gets(Stale, "fake"))
+		require.EqualValues(t, 1, d.Retries["too_long"])
 	})
 }
 
-// Over gRPC, any sufficiently up-to-date replica serves Session and Stale reads.
-func TestWeakConsistencyOverGRPC(t *testing.T) {
+// Over gRPC, any replica serves Stale reads.
+func TestStaleOverGRPC(t *testing.T) {
 	for name, c := range map[string]struct {
 		twoSided bool
 		edit     func(*config)
@@ -249,27 +191,19 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 		runVirtual(t, name, func(t *testing.T) {
 			f := start(t, clienttest.Options{TwoSided: c.twoSided}, netOptions{}, c.edit)
 			f.Put(theKey, "old")
-			f.want(t, theKey, "old", Session)
 			f.Partition(3)
 			f.Put(theKey, "new")
-			f.Put("other", "1")
-			f.want(t, theKey, "new", Session) // served by the leader
-			f.want(t, "other", "1", Session)
 			f.Nodes[0].Kill() // the leader
-			f.want(t, theKey, "new", Session)
-			f.wantAbsent(t, "missing", Session)
+			f.wantAbsent(t, "missing", Stale)
 			f.Nodes[1].Kill()
 			f.ready(t)
 
-			// Only a replica that missed two writes is left.
+			// Only a replica that missed a write is left.
 			f.want(t, theKey, "old", Stale)
-			for _, opt := range []Consistency{Session, Linearizable} {
-				_, err := f.read(t.Context(), []byte(theKey), opt)
-				require.True(t, isTimeout(err), "%v", err)
-			}
+			_, err := f.read(t.Context(), []byte(theKey), Linearizable)
+			require.True(t, isTimeout(err), "%v", err)
 			s := f.c.Stats()
-			require.EqualValues(t, 5, s.gets(Session, "grpc"))
-			require.EqualValues(t, 1, s.gets(Stale, "grpc"))
+			require.EqualValues(t, 2, s.gets(Stale, "grpc"))
 			require.Zero(t, s.totalReads())
 		})
 	}
@@ -279,16 +213,16 @@ func TestWeakConsistencyOverGRPC(t *testing.T) {
 func TestHungReplicaOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport, c.ConnectTimeout = session.TransportGRPC, 200*time.Millisecond })
-		f.Put(theKey, "1")
-		f.Locked(func() { f.Nodes[0].Hung = true })
-		f.want(t, theKey, "1", Session) // tries the leader first
-		require.True(t, f.c.cluster.Leader(f.c.cluster.Shard(1), 0).ID != 1)
-		began := time.Now()
-		for range 10 {
-			f.want(t, theKey, "1", Session)
-			f.want(t, theKey, "1", Stale)
+		keys := f.KeysInShard(1, 30) // enough that some are read from each replica
+		for _, key := range keys {
+			f.Put(key, "1")
 		}
-		require.Less(t, time.Since(began), 10*200*time.Millisecond)
+		f.Locked(func() { f.Nodes[0].Hung = true })
+		began := time.Now()
+		for _, key := range keys {
+			f.want(t, key, "1", Stale)
+		}
+		require.Less(t, time.Since(began), 2*200*time.Millisecond)
 	})
 }
 

@@ -55,11 +55,10 @@ type roundShard struct {
 	info   *session.ReplicaInfo
 	rt     *session.Route // nil if the read needs no quorum
 	voters []roundVoter
-	need   uint64 // the index that the replica must have applied
 
 	// round.confirm sets these fields from the control records.
-	valid        bool
-	gen, applied uint64
+	valid bool
+	gen   uint64
 }
 
 type roundVoter struct {
@@ -166,7 +165,7 @@ func (r *round) add(index int) {
 	hash, shard := r.cluster.HashKey(r.keys[index])
 	sh := r.byID[shard.ID]
 	if sh == nil {
-		r.shards = append(r.shards, roundShard{Shard: shard, need: minApplied(shard, r.Consistency)})
+		r.shards = append(r.shards, roundShard{Shard: shard})
 		sh = &r.shards[len(r.shards)-1]
 		r.byID[shard.ID] = sh
 		if !r.anyReplica || !r.useNearest(sh) {
@@ -204,11 +203,11 @@ func (r *round) add(index int) {
 }
 
 // useReplica assigns the shard's keys to the node of session s, provided that its replica is
-// readable and known to be recent enough.
+// readable.
 func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
 	p := s.Replica(sh.ID)
 	slot, ok := s.SlotOn(sh.ID)
-	if !ok || s.Health.State() == nodehealth.Failed || p.Applied() < sh.need {
+	if !ok || s.Health.State() == nodehealth.Failed {
 		return false
 	}
 	sh.node = r.node(s)
@@ -419,12 +418,12 @@ func (r *round) confirm() {
 		if sh.node == nil || !sh.node.record(sh.ID, sh.slot, &rec) {
 			continue
 		}
-		sh.gen, sh.applied = rec.LayoutGen, rec.Applied
+		sh.gen = rec.LayoutGen
 		if sh.gen != sh.info.TableGen {
 			r.cluster.RefreshTableAsync(sh.Shard, sh.node.Session)
 		}
 		if sh.rt == nil {
-			sh.valid = rec.Applied >= max(sh.need, 1) // a new, empty replica has applied index 0
+			sh.valid = rec.Applied > 0 // a new, empty replica has applied index 0
 		} else {
 			sh.valid = checkRecord(sh.rt, &rec, sh.rt.Term, true) == reasonNone && sh.quorumAgrees()
 			confirmations++
@@ -494,10 +493,8 @@ func (r *round) complete(it *roundItem) bool {
 	return true
 }
 
-// notFound handles a key that does not exist. It raises the minimum applied index for Session
-// reads, so that later reads cannot return a deleted value.
+// notFound handles a key that does not exist.
 func (r *round) notFound(it *roundItem) bool {
-	it.sh.Observe(it.sh.applied)
 	r.pack.Cancel(&r.results[it.index])
 	r.results[it.index].Err = conn.ErrNotFound
 	return true
@@ -507,7 +504,6 @@ func (r *round) notFound(it *roundItem) bool {
 func (r *round) accept(it *roundItem, o *layout.Object) {
 	s, res := it.sh.node.Session, &r.results[it.index]
 	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
-	it.sh.Observe(o.Version)
 	if it.version == 0 && !s.Sync {
 		r.locations.Put(it.hash, s.Epoch, loccache.Location{
 			Place: it.at, Length: uint32(o.Size()), Version: o.Version, Gen: it.gen,

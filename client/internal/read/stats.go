@@ -27,7 +27,7 @@ const (
 	reasonRegion            // the memory region's descriptor did not arrive, or the address is outside it
 	reasonNoRegion          // the node does not currently expose the memory region
 	reasonNoTable           // the node reported no index for the shard
-	reasonBehind            // the replica's applied index is too low
+	reasonEmpty             // the replica has applied nothing yet
 	reasonNoTransport
 	reasonTwoSided   // the namespace disables one-sided reads
 	reasonForced     // Config.Transport is grpc
@@ -55,7 +55,7 @@ var reasonNames = [reasonCount]string{
 	reasonRegion:      "unknown_region",
 	reasonNoRegion:    "no_region",
 	reasonNoTable:     "no_table",
-	reasonBehind:      "behind",
+	reasonEmpty:       "empty_replica",
 	reasonNoTransport: "no_transport",
 	reasonTwoSided:    "two_sided_namespace",
 	reasonForced:      "configured",

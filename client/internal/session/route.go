@@ -20,9 +20,6 @@ import (
 type Shard struct {
 	ID    uint32
 	route atomic.Pointer[Route] // may be nil or stale
-	// index is the session index: the highest log index that this Cluster has observed. Session
-	// reads never return older state.
-	index atomic.Uint64
 	// hint is the leader named by the latest NOT_LEADER response, or zero.
 	hint        atomic.Uint64
 	refreshedAt atomic.Int64 // time of the last route refresh, from Cluster.steady
@@ -31,12 +28,6 @@ type Shard struct {
 
 // Route returns the latest route, which may be nil or stale.
 func (sh *Shard) Route() *Route { return sh.route.Load() }
-
-// Index returns the highest log index passed to Observe.
-func (sh *Shard) Index() uint64 { return sh.index.Load() }
-
-// Observe records that the client has seen the shard's state at a log index.
-func (sh *Shard) Observe(index uint64) { storeMax(&sh.index, index) }
 
 // SetHint names the node that Cluster.Leader should try first. Zero clears the hint.
 func (sh *Shard) SetHint(node uint64) { sh.hint.Store(node) }

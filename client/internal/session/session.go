@@ -99,11 +99,10 @@ func (s *Session) Skipped() []string {
 type Replica struct {
 	info atomic.Pointer[ReplicaInfo] // nil until the node reports a route
 
-	// gen and applied are the highest layout generation and applied index observed. seenAt is the
-	// start time, from Cluster.steady, of the latest request that observed gen.
-	gen     atomic.Uint64
-	applied atomic.Uint64
-	seenAt  atomic.Int64
+	// gen is the highest layout generation observed. seenAt is the start time, from Cluster.steady,
+	// of the latest request that observed gen.
+	gen    atomic.Uint64
+	seenAt atomic.Int64
 }
 
 // Info returns the latest route that the node reported, or nil.
@@ -111,9 +110,6 @@ func (p *Replica) Info() *ReplicaInfo { return p.info.Load() }
 
 // Gen returns the highest layout generation observed.
 func (p *Replica) Gen() uint64 { return p.gen.Load() }
-
-// Applied returns the highest applied index observed.
-func (p *Replica) Applied() uint64 { return p.applied.Load() }
 
 // SeenAt returns the start time, from Cluster.Nanos, of the latest request that observed Gen.
 func (p *Replica) SeenAt() int64 { return p.seenAt.Load() }
@@ -135,7 +131,6 @@ type ReplicaInfo struct {
 // start time of the request that fetched the record; if it is zero, seenAt does not advance.
 func (p *Replica) Observe(rec *layout.Record, posted int64) {
 	storeMax(&p.gen, rec.LayoutGen)
-	storeMax(&p.applied, rec.Applied)
 	if posted != 0 {
 		for {
 			have := p.seenAt.Load()

@@ -46,14 +46,14 @@ func (u *Upload) reference(extents []layout.Extent) error {
 			byShard[e.ID.Shard()] = append(byShard[e.ID.Shard()], e.ID[:])
 		}
 	}
-	holder := u.target.Id
+	referrer := u.target.Id
 	if u.partOf != nil { // a part never becomes a value
-		holder = u.partOf
+		referrer = u.partOf
 	}
 	g, ctx := errgroup.WithContext(u.ctx)
 	g.SetLimit(fanOut)
 	for _, shard := range slices.Sorted(maps.Keys(byShard)) {
-		req := &kvdv1.ShareRequest{NamespaceId: u.target.NamespaceId, Holder: holder, Ids: byShard[shard]}
+		req := &kvdv1.ShareRequest{NamespaceId: u.target.NamespaceId, Referrer: referrer, Ids: byShard[shard]}
 		g.Go(func() error {
 			resp, err := call(ctx, u.cluster, shard, kvdv1.UploadsClient.Share, req)
 			if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {

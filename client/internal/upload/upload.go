@@ -47,7 +47,7 @@ var (
 
 // ConflictError means that the write's IfAbsent or IfVersion precondition had already failed when
 // the upload began.
-type ConflictError struct{ Version, Applied uint64 }
+type ConflictError struct{ Version uint64 }
 
 func (e *ConflictError) Error() string {
 	return fmt.Sprintf("conflict: the key has version %d", e.Version)
@@ -137,7 +137,7 @@ func begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest) 
 	case err != nil:
 		return nil, err
 	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
-		return nil, &ConflictError{resp.GetVersion(), resp.GetApplied()}
+		return nil, &ConflictError{resp.GetVersion()}
 	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		return nil, ErrNoSuchUpload
 	case len(resp.GetId()) != len(layout.ValueID{}) || resp.GetTtlMs() == 0:

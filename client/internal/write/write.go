@@ -210,9 +210,8 @@ func (w *writeCall) finalError(err error) error {
 	return fmt.Errorf("%s: %w (%v)", w.op, conn.ErrOutcomeUnknown, err)
 }
 
-// finish records what a response shows about the shard and about the value's location.
+// finish records what a response shows about the value's location.
 func (w *writeCall) finish(resp *kvdv1.WriteResponse, from *session.Node) {
-	w.sh.Observe(max(resp.GetApplied(), resp.GetVersion()))
 	if cause := resp.GetUploadsBlocked(); cause != "" {
 		w.cluster.WarnBlocked(cause)
 	}

@@ -57,7 +57,7 @@ func TestLowDisk(t *testing.T) {
 		break
 	}
 	checkValues(t, cl, values)
-	checkValues(t, cl, values, client.WithConsistency(client.Session))
+	checkValues(t, cl, values, client.WithConsistency(client.Stale))
 	require.Zero(t, c.kvctl(t, "ls", "disk/").code)
 	require.Contains(t, c.kvctl(t, "status").stdout, "read-only")
 	for _, d := range disks {

@@ -157,7 +157,7 @@ func TestKvctlBadInput(t *testing.T) {
 		{"no such CA", nil, []string{"get", "x", "--ca", "/nonexistent/ca.pem"}, 2, "/nonexistent/ca.pem"},
 		{"certificate without a key", nil, []string{"get", "x", "--cert", "/tmp/x.pem"}, 2, "certificate and key"},
 		{"no such token file", nil, []string{"get", "x", "--token-file", "/nonexistent/token"}, 2, "/nonexistent/token"},
-		{"bad consistency", nil, []string{"get", "x", "--consistency", "fresh"}, 2, "linearizable, session or stale"},
+		{"bad consistency", nil, []string{"get", "x", "--consistency", "fresh"}, 2, "linearizable or stale"},
 		{"bad transport", nil, []string{"get", "x", "--transport", "pigeon"}, 2, "auto, shm"},
 		{"bad output", nil, []string{"get", "x", "-o", "xml"}, 2, "table or json"},
 		{"bad timeout", nil, []string{"get", "x", "--timeout", "0"}, 2, "timeout"},
@@ -326,7 +326,7 @@ func TestKvctlList(t *testing.T) {
 	require.Equal(t, keys[2990:], listJSON(t, c, "list/many/00299"))
 	require.Empty(t, listJSON(t, c, "list/none"))
 	require.Empty(t, listJSON(t, c, "list/many/", "--start-after", "list/many/9"))
-	require.Equal(t, keys, listJSON(t, c, "list/many/", "--consistency", "session"))
+	require.Equal(t, keys, listJSON(t, c, "list/many/", "--consistency", "linearizable"))
 }
 
 func listJSON(t testing.TB, c *cluster, args ...string) []string {

@@ -93,12 +93,11 @@ type watcher struct {
 }
 
 func (w *watcher) run(ctx context.Context) {
-	seen := make([]uint64, len(w.model.keys)) // Session reads must not go below these versions.
 	pace := time.NewTicker(2 * time.Millisecond)
 	defer pace.Stop()
 	for ctx.Err() == nil && w.violation == nil {
 		<-pace.C // Leave CPU time for the nodes.
-		if err := w.pass(ctx, seen); err != nil && ctx.Err() == nil {
+		if err := w.pass(ctx); err != nil && ctx.Err() == nil {
 			w.failures = append(w.failures, err)
 		} else {
 			w.rounds.Add(1)
@@ -106,7 +105,7 @@ func (w *watcher) run(ctx context.Context) {
 	}
 }
 
-func (w *watcher) pass(ctx context.Context, seen []uint64) error {
+func (w *watcher) pass(ctx context.Context) error {
 	for i, key := range w.model.keys {
 		_, violation, err := w.model.get(ctx, w.c, i)
 		if violation != nil {
@@ -116,20 +115,12 @@ func (w *watcher) pass(ctx context.Context, seen []uint64) error {
 		if err != nil {
 			return fmt.Errorf("linearizable get: %w", err)
 		}
-		for _, level := range []client.Consistency{client.Session, client.Stale} {
-			v, err := w.c.Get(ctx, []byte(key), client.WithConsistency(level))
-			if err != nil {
-				return fmt.Errorf("%v get: %w", level, err)
-			}
-			if _, err := w.model.roundOf(i, v); err != nil {
-				w.violation = err
-			}
-			if level == client.Session {
-				if v.Version < seen[i] {
-					w.violation = fmt.Errorf("session read went backward: %s has version %d after %d", key, v.Version, seen[i])
-				}
-				seen[i] = max(seen[i], v.Version)
-			}
+		v, err := w.c.Get(ctx, []byte(key), client.WithConsistency(client.Stale))
+		if err != nil {
+			return fmt.Errorf("stale get: %w", err)
+		}
+		if _, err := w.model.roundOf(i, v); err != nil {
+			w.violation = err
 		}
 	}
 	return nil

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/app/doctor"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -179,7 +180,7 @@ func TestRailsByPosition(t *testing.T) {
 	requireRails(t, c.cluster, cables)
 	cl := c.readOneSided(t, func(cfg *client.Config) {
 		overVerbs(cfg)
-		cfg.StallTimeout = waitTimeout
+		tuning.Of(cfg).StallTimeout = waitTimeout
 	})
 	// awaitStriped waits until one chunk arrives in about equal parts on all rails.
 	awaitStriped := func(t *testing.T) {

@@ -29,6 +29,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
@@ -57,7 +58,9 @@ func rdmaConfig(t testing.TB) devcluster.Config {
 
 // overVerbs selects the verbs transport, with timeouts suitable for emulated CPUs.
 func overVerbs(cfg *client.Config) {
-	cfg.Transport, cfg.ConnectTimeout, cfg.HedgeMin = "verbs", 20*time.Second, 200*time.Millisecond
+	cfg.Transport = "verbs"
+	cfg.ConnectTimeout = 20 * time.Second
+	tuning.Of(cfg).HedgeMin = 200 * time.Millisecond
 }
 
 func overAuto(cfg *client.Config) {
@@ -180,7 +183,7 @@ func TestRDMAReadCounts(t *testing.T) {
 	require.LessOrEqual(t, best, 1.3)
 
 	// Gets must also be one-sided when the key is missing or its location is not cached.
-	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.MaxLocations = -1 })
+	cold := c.dial(t, func(cfg *client.Config) { overVerbs(cfg); tuning.Of(cfg).MaxLocations = -1 })
 	checkValues(t, cold, values)
 	d = steadyStats(t, cold, func() { checkValues(t, cold, values) })
 	require.Equal(t, n, getsVia(d, "verbs"))

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/internal/tuning"
 )
 
 // TestReadCounts checks how many READs each kind of get costs.
@@ -40,7 +41,10 @@ func TestReadCounts(t *testing.T) {
 		})
 		t.Run(name+" cold", func(t *testing.T) {
 			// Disable the location cache so that every get must look up its key in the index.
-			cl := c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.MaxLocations = name, -1 })
+			cl := c.dial(t, func(cfg *client.Config) {
+				cfg.Transport = name
+				tuning.Of(cfg).MaxLocations = -1
+			})
 			checkValues(t, cl, values) // Let the client discover each shard's leader first.
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 			require.Equal(t, n, getsVia(d, name))
@@ -65,23 +69,21 @@ func TestReadCounts(t *testing.T) {
 			require.Equal(t, uint64(32), getsVia(d, name), "gets of missing keys must be one-sided")
 			require.Zero(t, sum(d.Fallbacks))
 		})
-		t.Run(name+" session and stale", func(t *testing.T) {
+		t.Run(name+" stale", func(t *testing.T) {
 			cl := c.dial(t, overTransport(name))
 			warmUp(t, cl, values)
-			for _, level := range []client.Consistency{client.Session, client.Stale} {
-				var d client.Stats
-				await(t, "locations on the nearest replica are cached", func() error { // Retry if the client switches replicas.
-					if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(level)) }); d.LocationMisses > 0 {
-						return fmt.Errorf("%d cache misses", d.LocationMisses)
-					}
-					return nil
-				})
-				require.Equal(t, n, getsVia(d, name))
-				require.Equal(t, n, d.ObjectReads)
-				require.Zero(t, d.Confirmations, "session and stale gets need no confirmation")
-				require.LessOrEqual(t, d.RecordReads, n, "each get reads at most one control record")
-				require.Zero(t, d.BucketReads+d.Queries)
-			}
+			var d client.Stats
+			await(t, "locations on the nearest replica are cached", func() error { // Retry if the client switches replicas.
+				if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(client.Stale)) }); d.LocationMisses > 0 {
+					return fmt.Errorf("%d cache misses", d.LocationMisses)
+				}
+				return nil
+			})
+			require.Equal(t, n, getsVia(d, name))
+			require.Equal(t, n, d.ObjectReads)
+			require.Zero(t, d.Confirmations, "stale gets need no confirmation")
+			require.LessOrEqual(t, d.RecordReads, n, "each get reads at most one control record")
+			require.Zero(t, d.BucketReads+d.Queries)
 		})
 	}
 }

@@ -254,8 +254,8 @@ func (f *s3Fixture) testRestarts(t *testing.T) {
 			listed = append(listed, item.Key)
 		}
 		var read []string
-		for item, r := range c.Prefetch(t.Context(), slices.Values(client.Items(listed...)), 4<<20) {
-			key := item.Key
+		for i, r := range c.GetMany(t.Context(), client.Items(listed...), nil) {
+			key := listed[i]
 			require.NoError(t, r.Err)
 			require.True(t, bytes.Equal(objects[string(key)], r.Value.Data), "%s has the wrong contents", key)
 			read = append(read, string(key))

@@ -45,7 +45,7 @@ func TestExpiry(t *testing.T) {
 		}
 	}
 	for i, cl := range clients {
-		for _, level := range []client.Consistency{client.Linearizable, client.Session, client.Stale} {
+		for _, level := range []client.Consistency{client.Linearizable, client.Stale} {
 			await(t, "the key expires", func() error {
 				_, err := cl.Get(ctx, key, client.WithConsistency(level))
 				if !errors.Is(err, client.ErrNotFound) {

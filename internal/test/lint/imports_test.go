@@ -33,7 +33,7 @@ var layers = map[string][]string{
 // utilities may be imported by any package, so they import only each other.
 var utilities = []string{
 	"internal/chaos", "internal/clock", "internal/fsutil", "internal/logutil", "internal/protoalias",
-	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil",
+	"internal/backoff", "internal/connlimit", "internal/hostcheck", "internal/pki", "internal/syncutil", "internal/tuning",
 	"internal/failover", "internal/nodehealth",
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/tuning"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
 	"github.com/kvd-io/kvd/rdma"
@@ -63,14 +64,21 @@ func (a *actor) run(ctx context.Context) {
 		Transport: client.TransportAuto, Providers: []rdma.Provider{provider{a.fabric.Host(a.host()), a.transport()}},
 		HostID: a.host(), ClientName: a.host(),
 		DialTimeout: 100 * time.Millisecond, ConnectTimeout: connectTimeout, CallTimeout: callTimeout,
-		RetryMin: 500 * time.Microsecond, RetryMax: 10 * time.Millisecond, StallTimeout: 30 * time.Millisecond, HedgeMin: 200 * time.Microsecond,
-		Jitter: a.jitter, Clock: a.clock, Logger: slog.New(slog.DiscardHandler),
+		Logger: slog.New(slog.DiscardHandler),
 		Connect: func(addr string) (grpc.ClientConnInterface, error) {
 			return clientWire{wire{s: a.s, from: a.id, to: nodeOf(addr)}, a}, nil
 		},
 	}
+	*tuning.Of(&cfg) = tuning.Params{
+		RetryMin:     500 * time.Microsecond,
+		RetryMax:     10 * time.Millisecond,
+		StallTimeout: 30 * time.Millisecond,
+		HedgeMin:     200 * time.Microsecond,
+		Jitter:       a.jitter,
+		Clock:        a.clock,
+	}
 	if a.noCache {
-		cfg.MaxLocations = -1
+		tuning.Of(&cfg).MaxLocations = -1
 	}
 	for _, n := range a.s.nodes {
 		cfg.Endpoints = append(cfg.Endpoints, address(n.id))
@@ -135,10 +143,7 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 	switch op.Kind {
 	case history.Get:
 		level := client.DefaultConsistency
-		switch op.Consistency {
-		case "session":
-			level = client.Session
-		case "stale":
+		if op.Consistency == "stale" {
 			level = client.Stale
 		}
 		v, err = a.c.Get(ctx, key, client.WithConsistency(level))

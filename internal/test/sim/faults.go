@@ -106,10 +106,8 @@ func (s *sim) operation() *history.Op {
 		op.Key = s.keys[s.rnd.IntN(2)] // two hot keys create contention
 	}
 	switch r := s.rnd.IntN(100); {
-	case r < 38:
+	case r < 45:
 		op.Kind = history.Get
-	case r < 51:
-		op.Kind, op.Consistency = history.Get, "session"
 	case r < 55:
 		op.Kind, op.Consistency = history.Get, "stale"
 	case r < 78:

@@ -59,7 +59,7 @@ func (s *sim) lagFollower(n *node) {
 	s.cutInbound(n)
 }
 
-// readFrom makes each idle client read the key from n with session consistency. Meanwhile, the
+// readFrom makes each idle client read the key from n with stale consistency. Meanwhile, the
 // client cannot reach the memory of any other node.
 func (s *sim) readFrom(n *node, key string) {
 	for a := range s.idleInTurn() {
@@ -68,7 +68,7 @@ func (s *sim) readFrom(n *node, key string) {
 				a.fabric.Partition(a.host(), o.host())
 			}
 		}
-		s.call(a, &history.Op{Kind: history.Get, Key: key, Consistency: "session"})
+		s.call(a, &history.Op{Kind: history.Get, Key: key, Consistency: "stale"})
 		s.settle()
 		for tries := 0; a.busy != nil && tries < 40; tries++ {
 			s.finish(a)

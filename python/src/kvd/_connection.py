@@ -283,10 +283,9 @@ class Pool:
         self.cluster = ""  # the cluster's ID
         self.origin = ""  # the name of the namespace's origin, if it has one
         self.writes_back = False
-        self._session = ""
         self._closed = False
         self._idle: list[Connection] = []
-        # The agent discards its counters, sessions and open readers with their last connection.
+        # The agent discards its counters and open readers with their last connection.
         # The anchor carries no calls, so an interrupt or an aborted file never closes it.
         self._anchor: Connection | None = None
         self.buffer_size = 1 << 20  # grows to fit the client's batches
@@ -377,7 +376,7 @@ class Pool:
 
     def _connect(self) -> Connection:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
-        hello = {"settings": self._settings, "session": self._session, "name": name}
+        hello = {"settings": self._settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
         connection = Connection(self.timeout_ns)
         try:
@@ -389,5 +388,4 @@ class Pool:
         self.cluster = trailer["result"]["cluster"]
         self.origin = trailer["result"]["origin"]
         self.writes_back = trailer["result"]["writes_back"]
-        self._session = self._session or connection.backend
         return connection

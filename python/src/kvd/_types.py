@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 Key = str | bytes
 Duration = float | timedelta
-Consistency = Literal["linearizable", "session", "stale"]
+Consistency = Literal["linearizable", "stale"]
 Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
 
-_LEVELS = {"linearizable": 1, "session": 2, "stale": 3}
+_LEVELS = {"linearizable": 1, "stale": 2}
 _ITEM = struct.Struct("7Q2q")
 _IS_PREFIX, _IS_DIRTY, _IS_WRITTEN = 1, 2, 4  # the flags of an item
 

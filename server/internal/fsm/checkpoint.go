@@ -11,7 +11,7 @@ import (
 // called.
 const checkpointTTL = 30 * time.Second
 
-// A checkpoint is a snapshot of a group's state at a CheckpointOp log entry. It lets replicas be
+// A checkpoint is a snapshot of a group's state at a PrepareHashOp log entry. It lets replicas be
 // compared at the same index.
 type checkpoint struct {
 	*engine.Snapshot
@@ -35,7 +35,7 @@ func (m *StateMachine) checkpointLocked(b *engine.Batch, e raft.Entry) error {
 	return nil
 }
 
-// TakeCheckpoint returns the state as of the CheckpointOp at the given log index, which must have
+// TakeCheckpoint returns the state as of the PrepareHashOp at the given log index, which must have
 // been applied. The caller must close it. It returns nil if the checkpoint was already returned,
 // was replaced by a newer one or has expired, or if the replica skipped the entry by installing a
 // snapshot.

@@ -51,7 +51,7 @@ func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv
 	return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: source.Version}, err
 }
 
-func originStateOf(source *kvdv1.Source) *kvdv1.OriginState {
+func originStateOf(source *kvdv1.CopySource) *kvdv1.OriginState {
 	return &kvdv1.OriginState{Version: source.GetOriginVersion(), Size: source.GetSize()}
 }
 

@@ -8,12 +8,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A reference states that one upload, the holder, uses the chunks of another. It is stored in the
+// A reference states that one upload, the referrer, uses the chunks of another. It is stored in the
 // shard of the upload that owns the chunks, so one log orders it against that upload's deletion.
 //
 // Invariant: UploadRecord.References is the number of auxReference records of that upload.
 
-func referenceKey(id, holder []byte) []byte { return slices.Concat(id, holder) }
+func referenceKey(id, referrer []byte) []byte { return slices.Concat(id, referrer) }
 
 // share adds a reference from upload op.Id to each of op.Shared, or to none of them.
 func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
@@ -35,10 +35,10 @@ func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) 
 	return uploadApplied, nil
 }
 
-// addReference adds a reference to upload id, unless the holder already has one, and saves rec as
+// addReference adds a reference to upload id, unless the referrer already has one, and saves rec as
 // that upload's record.
-func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, holder []byte) error {
-	key := referenceKey(id, holder)
+func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, referrer []byte) error {
+	key := referenceKey(id, referrer)
 	_, exists, err := b.GetAux(auxReference, key)
 	if err != nil {
 		return err
@@ -52,9 +52,9 @@ func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord
 	return s.saveUpload(b, id, rec)
 }
 
-// dropReference removes a reference to upload id, if the holder has one.
-func (s *Shard) dropReference(b *engine.Batch, id, holder []byte) error {
-	key := referenceKey(id, holder)
+// dropReference removes a reference to upload id, if the referrer has one.
+func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
+	key := referenceKey(id, referrer)
 	if _, exists, err := b.GetAux(auxReference, key); !exists {
 		return err
 	}
@@ -70,8 +70,8 @@ func (s *Shard) dropReference(b *engine.Batch, id, holder []byte) error {
 }
 
 // holdsLocalReferences reports whether m's upload has a reference to each upload in this shard that
-// it shares. Only the reference to a part can end while its holder is open, and parts are always in
-// the holder's shard.
+// it shares. Only the reference to a part can end while its referrer is open, and parts are always in
+// the referrer's shard.
 func (s *Shard) holdsLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
 	for _, id := range m.Shared() {
 		if id.Shard() != s.Number {
@@ -91,7 +91,7 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 		if err != nil {
 			return err
 		}
-		// The holder proves that the upload was committed, even if this shard has not seen that.
+		// The referrer proves that the upload was committed, even if this shard has not seen that.
 		if rec == nil || rec.State == stateOpen {
 			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
 			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {
@@ -111,7 +111,7 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 
 // SharingValues calls f for each stored value and each part in a shard's state, with the upload
 // that must hold references for it. It skips those that cannot be read.
-func SharingValues(store *engine.Group, f func(namespace uint32, holder []byte, m layout.Manifest)) error {
+func SharingValues(store *engine.Group, f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
 	return store.ScanAux(auxUpload, nil, nil, func(id, value []byte) (bool, error) {
 		rec, err := decodeUpload(value)
 		if err != nil {

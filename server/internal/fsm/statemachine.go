@@ -184,7 +184,7 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 			return nil, fmt.Errorf("%w: entry %d of group %d has format %d, newest supported is %d; upgrade kvd",
 				engine.ErrFormat, e.Index, m.ID, f, entryFormat)
 		}
-		if cmd.GetCheckpoint() != nil {
+		if cmd.GetPrepareHash() != nil {
 			if err := m.checkpointLocked(b, e); err != nil {
 				return nil, err
 			}

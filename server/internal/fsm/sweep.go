@@ -19,7 +19,7 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 		}
 	}
 	for _, ref := range op.GetEnded() {
-		if err := s.dropReference(b, ref.GetId(), ref.GetHolder()); err != nil {
+		if err := s.dropReference(b, ref.GetId(), ref.GetReferrer()); err != nil {
 			return err
 		}
 	}
@@ -101,7 +101,7 @@ func (s *Shard) References(start []byte, limit int) (refs []*kvdv1.Reference, ne
 			next = key
 			return false, nil
 		}
-		refs = append(refs, &kvdv1.Reference{Id: key[:idLen], Holder: key[idLen:]})
+		refs = append(refs, &kvdv1.Reference{Id: key[:idLen], Referrer: key[idLen:]})
 		return true, nil
 	})
 	return refs, next, err

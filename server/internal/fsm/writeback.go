@@ -286,7 +286,7 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return s.discard(b, index, namespace, c, state)
 	case kvdv1.WriteBackOp_ACTION_OVERWRITE:
 		c.Condition = kvdv1.Change_CONDITION_NONE
-	case kvdv1.WriteBackOp_ACTION_STAGE:
+	case kvdv1.WriteBackOp_ACTION_SET_UPLOAD_ID:
 		c.UploadId = step.GetUploadId()
 	case kvdv1.WriteBackOp_ACTION_ATTEMPT:
 		c.Attempts++

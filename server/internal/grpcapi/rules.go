@@ -112,10 +112,10 @@ var rules = map[string]rule{
 	kvdv1.Operator_Shards_FullMethodName:  {audience: operators},
 	kvdv1.Operator_Explain_FullMethodName: {audience: clients, selfAdmitting: true},
 
-	kvdv1.Integrity_Scrub_FullMethodName:      {audience: operators},
-	kvdv1.Integrity_Checkpoint_FullMethodName: {audience: operators},
-	kvdv1.Integrity_Hash_FullMethodName:       {audience: operators},
-	kvdv1.Integrity_Halt_FullMethodName:       {audience: operators, audited: true},
+	kvdv1.Integrity_Scrub_FullMethodName:       {audience: operators},
+	kvdv1.Integrity_PrepareHash_FullMethodName: {audience: operators},
+	kvdv1.Integrity_Hash_FullMethodName:        {audience: operators},
+	kvdv1.Integrity_Halt_FullMethodName:        {audience: operators, audited: true},
 
 	kvdv1.Gossip_Contact_FullMethodName:  {audience: peers, duringStartup: true},
 	kvdv1.Gossip_Liveness_FullMethodName: {audience: operators, duringStartup: true},

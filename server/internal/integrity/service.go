@@ -31,17 +31,17 @@ func (m *Monitor) Scrub(ctx context.Context, _ *kvdv1.ScrubRequest) (*kvdv1.Scru
 }
 
 // Checkpoint implements kvdv1.IntegrityServer.
-func (m *Monitor) Checkpoint(ctx context.Context, req *kvdv1.CheckpointRequest) (*kvdv1.CheckpointResponse, error) {
+func (m *Monitor) PrepareHash(ctx context.Context, req *kvdv1.PrepareHashRequest) (*kvdv1.PrepareHashResponse, error) {
 	g, _ := m.cfg.Replicas.Group(raft.GroupID(req.GetShard()))
 	if g == nil {
 		return nil, rpcerr.NoReplica(req.GetShard())
 	}
-	cmd := &kvdv1.Command{Op: &kvdv1.Command_Checkpoint{Checkpoint: &kvdv1.CheckpointOp{}}}
+	cmd := &kvdv1.Command{Op: &kvdv1.Command_PrepareHash{PrepareHash: &kvdv1.PrepareHashOp{}}}
 	_, index, err := proposal.Submit(ctx, m.cfg.Life, req.GetShard(), g, cmd)
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.CheckpointResponse{Index: index, Voters: g.Status().Conf.GetVoters()}, nil
+	return &kvdv1.PrepareHashResponse{Index: index, Voters: g.Status().Conf.GetVoters()}, nil
 }
 
 // Hash implements kvdv1.IntegrityServer.

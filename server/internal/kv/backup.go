@@ -34,7 +34,7 @@ func (s *Service) Snapshot(ctx context.Context, p auth.Principal, shard uint32) 
 	if err != nil {
 		return nil, err
 	}
-	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
 	if err != nil {
 		return nil, err
 	}

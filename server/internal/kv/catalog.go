@@ -23,7 +23,7 @@ func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1
 	if err != nil {
 		return nil, err
 	}
-	term, err := readBarrier(ctx, r, req.GetConsistency(), 0)
+	term, err := readBarrier(ctx, r, req.GetConsistency())
 	if err != nil {
 		return nil, err
 	}

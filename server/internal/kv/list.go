@@ -54,7 +54,7 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 		wg.Go(func() { cursors[i], errs[i] = s.openCursor(ctx, ns, req, shard) })
 	}
 	wg.Wait()
-	resp := &kvdv1.ListResponse{Applied: map[uint32]uint64{}, Errors: map[uint32]*kvdv1.ItemError{}}
+	resp := &kvdv1.ListResponse{Errors: map[uint32]*kvdv1.ItemError{}}
 	for i, shard := range req.GetShards() {
 		if errs[i] != nil {
 			resp.Errors[shard] = rpcerr.Item(errs[i])
@@ -70,7 +70,6 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 		if err := validateRead(c.replica, c.term); err != nil {
 			return nil, err
 		}
-		resp.Applied[c.replica.Number] = c.replica.MaxVisibleIndex()
 	}
 	return resp, nil
 }
@@ -162,7 +161,7 @@ func (s *Service) openCursor(ctx context.Context, ns *kvdv1.NamespaceInfo, req *
 	if err != nil {
 		return nil, err
 	}
-	term, err := readBarrier(ctx, r, req.GetConsistency(), 0)
+	term, err := readBarrier(ctx, r, req.GetConsistency())
 	if err != nil {
 		return nil, err
 	}

@@ -170,7 +170,7 @@ func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous
 	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
 	defer cancel()
 	// A leader can be without a quorum for some time before it notices.
-	if _, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0); err != nil {
+	if _, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE); err != nil {
 		return nil, err
 	}
 	if len(op.Leases) > 0 {

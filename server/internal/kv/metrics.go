@@ -55,10 +55,7 @@ func (f *fallbackCounts) add(reason string) {
 }
 
 func consistencyLabel(c kvdv1.Consistency) string {
-	switch c {
-	case kvdv1.Consistency_CONSISTENCY_SESSION:
-		return "session"
-	case kvdv1.Consistency_CONSISTENCY_STALE:
+	if c == kvdv1.Consistency_CONSISTENCY_STALE {
 		return "stale"
 	}
 	return "linearizable"

@@ -2,7 +2,6 @@ package kv
 
 import (
 	"context"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
@@ -12,13 +11,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
-)
-
-const (
-	// sessionTimeout bounds how long a read with session consistency waits for the replica to catch
-	// up. After that, the client is better off trying another replica, and a longer wait would
-	// delay shutdown.
-	sessionTimeout = time.Second
 )
 
 // Get reads a key. If possible, it also loads the value into registered memory and returns its
@@ -41,7 +33,7 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 		return nil, err
 	}
 	s.gets.WithLabelValues("grpc", consistencyLabel(req.GetConsistency())).Inc()
-	term, err := readBarrier(ctx, r, req.GetConsistency(), req.GetMinApplied())
+	term, err := readBarrier(ctx, r, req.GetConsistency())
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +93,7 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 // the chunk is in memory, should be loaded into memory or cannot be read; Get handles all of those.
 func (s *Service) StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, dst []byte) (hash uint64, ok bool) {
 	r, err := s.replica(s.ShardOf(key))
-	if err != nil || awaitIndex(ctx, r, 0) != nil {
+	if err != nil || checkInitialized(r) != nil {
 		return 0, false
 	}
 	if r.KeepsInMemory(len(dst)) {
@@ -164,13 +156,10 @@ func (s *Service) estimateSize(r *replica.Replica, req keyRequest) int64 {
 }
 
 // readBarrier waits until the engine may be read with consistency c. Unknown values of c mean
-// linearizable. It returns the term to pass to validateRead, which is 0 for weaker consistency.
-func readBarrier(ctx context.Context, r *replica.Replica, c kvdv1.Consistency, minApplied uint64) (uint64, error) {
-	switch c {
-	case kvdv1.Consistency_CONSISTENCY_STALE:
-		return 0, awaitIndex(ctx, r, 0)
-	case kvdv1.Consistency_CONSISTENCY_SESSION:
-		return 0, awaitIndex(ctx, r, minApplied)
+// linearizable. It returns the term to pass to validateRead, which is 0 for a stale read.
+func readBarrier(ctx context.Context, r *replica.Replica, c kvdv1.Consistency) (uint64, error) {
+	if c == kvdv1.Consistency_CONSISTENCY_STALE {
+		return 0, checkInitialized(r)
 	}
 	term := r.ServedTerm()
 	if term == 0 {
@@ -186,20 +175,11 @@ func readBarrier(ctx context.Context, r *replica.Replica, c kvdv1.Consistency, m
 	return term, rpcerr.FromRaft(err, r.Number, r.Raft)
 }
 
-func awaitIndex(ctx context.Context, r *replica.Replica, index uint64) error {
-	switch applied := r.AppliedIndex(); {
-	case applied == 0:
+// checkInitialized rejects a new, empty replica, in which every key would appear absent.
+func checkInitialized(r *replica.Replica) error {
+	if r.AppliedIndex() == 0 {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"shard %d: replica not initialized; retry on another node", r.Number)
-	case applied >= index:
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, sessionTimeout)
-	defer cancel()
-	if err := r.WaitApplied(ctx, index); err != nil {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"shard %d: replica has applied log index %d, but session consistency requires index %d; retry on another node",
-			r.Number, r.AppliedIndex(), index)
 	}
 	return nil
 }

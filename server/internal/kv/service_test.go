@@ -162,7 +162,7 @@ func TestGetIsChargedForItsValue(t *testing.T) {
 
 func TestValidateRead(t *testing.T) {
 	r := newFixture(t).cfg.Replicas.Get(1)
-	term, err := readBarrier(t.Context(), r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	term, err := readBarrier(t.Context(), r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
 	require.NoError(t, err)
 	require.NotZero(t, term)
 	require.NoError(t, validateRead(r, term))

@@ -114,13 +114,13 @@ func (s *Service) ShareUploads(
 	if len(ids) == 0 || len(ids) > layout.MaxExtents {
 		return nil, rpcerr.Invalid("request shares %d uploads; it must share 1 to %d", len(ids), layout.MaxExtents)
 	}
-	for _, id := range append([][]byte{req.GetHolder()}, ids...) {
+	for _, id := range append([][]byte{req.GetReferrer()}, ids...) {
 		if err := s.checkUploadID(id); err != nil {
 			return nil, err
 		}
 	}
 	op := &kvdv1.UploadOp{
-		Action: kvdv1.UploadOp_ACTION_SHARE, NamespaceId: req.GetNamespaceId(), Id: req.GetHolder(), Shared: ids,
+		Action: kvdv1.UploadOp_ACTION_SHARE, NamespaceId: req.GetNamespaceId(), Id: req.GetReferrer(), Shared: ids,
 	}
 	return s.proposeUpload(ctx, layout.ValueID(ids[0]).Shard(), op, 0)
 }
@@ -135,7 +135,7 @@ func (s *Service) proposeUpload(
 		return nil, err
 	}
 	return &kvdv1.UploadResponse{
-		Outcome: w.GetOutcome(), Version: w.GetVersion(), Applied: w.GetApplied(),
+		Outcome: w.GetOutcome(), Version: w.GetVersion(),
 		Id: op.GetId(), TtlMs: uint64(ttl.Milliseconds()), ReservedBytes: op.GetReservedBytes(),
 	}, nil
 }
@@ -249,7 +249,7 @@ func releasedUploads(r *replica.Replica, ids [][]byte) (*kvdv1.ReleasedUploads, 
 // readLinearizable calls read once r's engine is up to date. What it read is valid only if the
 // result is nil.
 func readLinearizable(ctx context.Context, r *replica.Replica, read func() error) error {
-	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE, 0)
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
 	if err != nil {
 		return err
 	}

@@ -20,10 +20,10 @@ import (
 // reference is lost. Deleting the copy's source would then free chunks that are in use.
 //
 // Shards that are complete need no commands. Superfluous references are harmless, because the
-// sweeper removes them along with their holders.
+// sweeper removes them along with their referrers.
 func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv1.Command, error) {
 	commands := map[uint32][]*kvdv1.Command{}
-	add := func(namespace uint32, holder []byte, m layout.Manifest) {
+	add := func(namespace uint32, referrer []byte, m layout.Manifest) {
 		ops := map[uint32]*kvdv1.UploadOp{}
 		for _, e := range m.Extents {
 			shard := e.ID.Shard()
@@ -33,7 +33,7 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 			op := ops[shard]
 			if op == nil {
 				op = &kvdv1.UploadOp{
-					Action: kvdv1.UploadOp_ACTION_RESTORE_REFERENCES, NamespaceId: namespace, Id: bytes.Clone(holder),
+					Action: kvdv1.UploadOp_ACTION_RESTORE_REFERENCES, NamespaceId: namespace, Id: bytes.Clone(referrer),
 				}
 				ops[shard] = op
 				cmd := &kvdv1.Command{Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
@@ -59,7 +59,7 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 }
 
 // loggedValues is like fsm.SharingValues for the log entries that r has not applied.
-func (r *replica) loggedValues(f func(namespace uint32, holder []byte, m layout.Manifest)) error {
+func (r *replica) loggedValues(f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
 	for next := r.meta.Applied + 1; next <= r.last; {
 		entries, err := r.engine.LogEntries(r.group, next, r.last+1, batchBytes)
 		if err != nil {

@@ -4,7 +4,7 @@
 // upload's chunks and references, its state only advances, and it is never recreated once deleted.
 // Therefore:
 //
-//  1. A reference has ended if and only if a linearizable read finds its holder retired or deleted.
+//  1. A reference has ended if and only if a linearizable read finds its referrer retired or deleted.
 //  2. A chunk is garbage if and only if a linearizable read finds no record of its upload.
 //
 // Each shard's leader advances the shard's records, and looks up the records that the shard's
@@ -120,21 +120,21 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 
 func (s *Sweeper) sweepReferences(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {
 	pages := map[uint32][]*kvdv1.Reference{}
-	var holders [][]byte
+	var referrers [][]byte
 	for _, n := range slices.Sorted(maps.Keys(shards)) {
 		refs, next, err := shards[n].References(s.nextReference[n], pageSize)
 		s.nextReference[n] = next
 		first = cmp.Or(first, err)
 		pages[n] = refs
 		for _, ref := range refs {
-			holders = append(holders, ref.GetHolder())
+			referrers = append(referrers, ref.GetReferrer())
 		}
 	}
-	states, err := s.lookUp(ctx, holders)
+	states, err := s.lookUp(ctx, referrers)
 	first = cmp.Or(first, err)
 	for _, n := range slices.Sorted(maps.Keys(pages)) {
 		ended := slices.DeleteFunc(pages[n], func(ref *kvdv1.Reference) bool {
-			return states[layout.ValueID(ref.GetHolder())] == inUse
+			return states[layout.ValueID(ref.GetReferrer())] == inUse
 		})
 		if len(ended) > 0 {
 			first = cmp.Or(first, s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Ended: ended}))

@@ -29,8 +29,8 @@ type fakeCluster struct {
 	pages   [][]byte
 	deleted []byte // for each deleted upload, the index of the result page that listed it
 
-	holders []byte // the states of the holders of references
-	ended   []byte // the same for the references that were removed
+	referrers []byte // the states of the referrers of references
+	ended     []byte // the same for the references that were removed
 
 	term    uint64
 	due     [][]byte
@@ -46,8 +46,8 @@ func (c *fakeCluster) DueUploads(int64, []byte, int) ([][]byte, []byte, error) {
 }
 
 func (c *fakeCluster) References([]byte, int) (refs []*kvdv1.Reference, _ []byte, _ error) {
-	for _, state := range c.holders {
-		refs = append(refs, &kvdv1.Reference{Holder: []byte{3: state, 15: 0}})
+	for _, state := range c.referrers {
+		refs = append(refs, &kvdv1.Reference{Referrer: []byte{3: state, 15: 0}})
 	}
 	return refs, nil, nil
 }
@@ -68,7 +68,7 @@ func (c *fakeCluster) Propose(_ context.Context, _ uint32, op *kvdv1.SweepOp) er
 		c.deleted = append(c.deleted, id[15])
 	}
 	for _, ref := range op.GetEnded() {
-		c.ended = append(c.ended, ref.GetHolder()[3])
+		c.ended = append(c.ended, ref.GetReferrer()[3])
 	}
 	c.expired += len(op.GetDue())
 	return nil
@@ -96,7 +96,7 @@ func TestSweep(t *testing.T) {
 }
 
 func TestSweepReferences(t *testing.T) {
-	c := &fakeCluster{pages: [][]byte{{}}, holders: []byte{live, kept, released, unreachable}}
+	c := &fakeCluster{pages: [][]byte{{}}, referrers: []byte{live, kept, released, unreachable}}
 	require.ErrorIs(t, New(c, clock.System, time.Minute).Sweep(t.Context()), errUnreachable)
 	require.Equal(t, []byte{kept, released}, c.ended)
 }

@@ -176,7 +176,7 @@ func (w *world) renameInOrigin(from, to string) {
 func (w *world) copyInOrigin(from, to string) (version uint64) {
 	v, stored, err := w.shard.Store.Get(1, written(from))
 	require.NoError(w.t, err)
-	source := &kvdv1.Source{Version: v.Version, OriginVersion: []byte(w.contents()[from]), Size: largeSize}
+	source := &kvdv1.CopySource{Version: v.Version, OriginVersion: []byte(w.contents()[from]), Size: largeSize}
 	if !stored {
 		m := layout.CacheScope{Seed: 1, Namespace: 1}.Manifest([]byte(from), w.contents()[from], largeSize)
 		source.Version = m.ID.ObjectVersion()

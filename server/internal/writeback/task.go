@@ -278,7 +278,7 @@ func (t *task) createUpload(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_STAGE, UploadId: upload.ID}); err != nil {
+	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SET_UPLOAD_ID, UploadId: upload.ID}); err != nil {
 		return errors.Join(err, t.origin.Abort(ctx, upload))
 	}
 	t.upload = upload

@@ -1,0 +1,53 @@
+// Package tuning lets tests, benchmarks and the simulator change parameters of the SDK that are not a
+// user's decision, without making them part of its API.
+package tuning
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/clock"
+)
+
+// Params holds the parameters. A zero field selects its default.
+type Params struct {
+	// RetryMin and RetryMax bound the exponential backoff between attempts.
+	RetryMin, RetryMax time.Duration
+	// StallTimeout is how long a READ may be outstanding before its connection is replaced.
+	StallTimeout time.Duration
+	// HedgeMin is the minimum time that a linearizable read waits for one voter's Raft term before it
+	// also asks another voter.
+	HedgeMin time.Duration
+	// MaxLocations limits the number of keys whose location the client remembers. Each takes about
+	// 64 bytes, allocated on demand. A negative value remembers none.
+	MaxLocations int
+	// Jitter returns a uniform value in [0, 1) that randomizes backoff. id identifies the shard or node
+	// being retried, which lets simulations be deterministic. It must be safe for concurrent use.
+	Jitter func(id uint64) float64
+	// Clock provides the time by which values and locations expire.
+	Clock interface{ Now() time.Time }
+}
+
+// SetDefaults fills in the zero fields.
+func (p *Params) SetDefaults() {
+	p.RetryMin = cmp.Or(p.RetryMin, 2*time.Millisecond)
+	p.RetryMax = cmp.Or(p.RetryMax, 200*time.Millisecond)
+	p.StallTimeout = cmp.Or(p.StallTimeout, 3*time.Second)
+	p.HedgeMin = cmp.Or(p.HedgeMin, time.Millisecond)
+	p.MaxLocations = cmp.Or(p.MaxLocations, 1<<22)
+	if p.Jitter == nil {
+		p.Jitter = func(uint64) float64 { return rand.Float64() }
+	}
+	if p.Clock == nil {
+		p.Clock = clock.System
+	}
+}
+
+// Hidden is embedded in client.Config. It has no exported members, so it adds nothing to the API.
+type Hidden struct{ params Params }
+
+func (h *Hidden) tuningParams() *Params { return &h.params }
+
+// Of returns the parameters of a *client.Config, which the caller may change before it dials.
+func Of(cfg interface{ tuningParams() *Params }) *Params { return cfg.tuningParams() }
