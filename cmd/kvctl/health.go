@@ -21,7 +21,7 @@ var errDegraded = errors.New("degraded")
 func newCluster(s *settings) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
-		Short: "Inspect the cluster",
+		Short: "Check the cluster's health, or verify its data",
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				return usagef("unknown command %q; see kvctl cluster --help", args[0])

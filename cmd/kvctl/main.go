@@ -206,10 +206,17 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
-	root.AddCommand(newWarm(s), newRefresh(s), newEvict(s), newFlush(s), newResolve(s), newRevisions(s), newTag(s), newDiff(s), newJobs(s))
-	root.AddCommand(newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s),
-		newNamespace(s), newToken(s), newCert(s), newStatus(s), newDoctor(s), newBench(s), newBackup(s), newRestore(s), newShards(s), newTransfer(s), newExplain(s),
-		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newCluster(s))
+	cliflags.GroupCommands(root, "Read and write keys",
+		newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s))
+	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), newJobs(s))
+	cliflags.GroupCommands(root, "Manage a dataset's revisions", newRefresh(s), newRevisions(s), newTag(s), newDiff(s))
+	cliflags.GroupCommands(root, "Write back to an origin", newFlush(s), newResolve(s))
+	cliflags.GroupCommands(root, "Set up namespaces and access", newNamespace(s), newToken(s), newCert(s))
+	cliflags.GroupCommands(root, "Check and diagnose",
+		newCluster(s), newStatus(s), newShards(s), newExplain(s), newDoctor(s), newBench(s))
+	cliflags.GroupCommands(root, "Maintain nodes",
+		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newTransfer(s))
+	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
 	return root
 }
 

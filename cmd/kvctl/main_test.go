@@ -331,7 +331,6 @@ func TestInvalidArguments(t *testing.T) {
 		"--max-lag -1":            {"cluster", "health", "--max-lag", "-1"},
 		"--move-limit 5":          {"cluster", "health", "--move-limit", "5"},
 		"--limit x":               {"ls", "--limit", "x"},
-		"--shards -1":             {"status", "--shards=-1"},
 	} {
 		_, _, err := n.run(t, nil, args...)
 		require.ErrorContains(t, err, want, "%q", args)

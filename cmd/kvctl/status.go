@@ -15,14 +15,12 @@ import (
 )
 
 func newStatus(s *settings) *cobra.Command {
-	var shards bool
-	cmd := &cobra.Command{
+	return &cobra.Command{
 		Use:   "status",
 		Short: "Show node status",
 		Long: `Show the status of each node. The exit code is 5 if no node responds, and 6 if the endpoints
 belong to different clusters or do not match --cluster-id.`,
 		Example: `  kvctl status
-  kvctl status --shards
   kvctl status -o json`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -35,15 +33,10 @@ belong to different clusters or do not match --cluster-id.`,
 					return printStatusJSON(cmd, nodes)
 				}
 				printNodes(cmd, nodes)
-				if shards {
-					printShards(cmd, nodes)
-				}
 				return nil
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&shards, "shards", false, "also show the status of every shard replica")
-	return cmd
 }
 
 func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus) error {
@@ -105,18 +98,5 @@ func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 		})
 	}
 	fmt.Fprintf(cmd.OutOrStdout(), "cluster %s\n", cluster)
-	t.Render()
-}
-
-func printShards(cmd *cobra.Command, nodes []admin.NodeStatus) {
-	t := newTable(cmd.OutOrStdout(), "shard", "node", "leader", "term", "served term", "applied", "commit", "log", "keys", "in memory")
-	for _, n := range nodes {
-		for _, sh := range n.Status.GetShards() {
-			t.AppendRow([]any{
-				sh.GetShard(), n.Status.GetNodeId(), sh.GetLeaderNode(), sh.GetTerm(), sh.GetServedTerm(), sh.GetApplied(), sh.GetCommit(),
-				fmt.Sprintf("%d..%d", sh.GetFirstIndex(), sh.GetLastIndex()), sh.GetKeys(), sh.GetResidentKeys(),
-			})
-		}
-	}
 	t.Render()
 }

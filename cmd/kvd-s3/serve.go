@@ -66,8 +66,8 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 		fs.StringSliceVar(&s.client.Endpoints, "endpoints", cliflags.Endpoints(), "addresses of one or more nodes (KVD_ENDPOINTS)")
 		fs.StringVar(&s.client.Transport, "transport", client.TransportAuto, "how to read values: auto, verbs, shm, tcp or grpc")
 		fs.BoolVar(&s.client.RequireRDMA, "require-rdma", false, "fail requests unless the nodes can be read through an RDMA device")
-		s.credentials.Define(fs)
 	})
+	cliflags.Group(fs, "Cluster security", func() { s.credentials.Define(fs) })
 }
 
 // serve runs the gateway until ctx is done or the process is told to stop.

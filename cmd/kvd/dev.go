@@ -25,18 +25,20 @@ import (
 // defaultDevPort is the port of the endpoint that clients use if they are given none.
 const defaultDevPort = 7400
 
+// devStartTimeout is how long the nodes may take to start.
+const devStartTimeout = time.Minute
+
 const secondClusterRemedy = "stop the cluster that is running, or start a second one with --temporary, or with --port and --dir"
 
 type devSettings struct {
-	dir          string
-	temporary    bool
-	port         int
-	nodes        int
-	memory       uint64
-	hosts        []string
-	stores       []string
-	nodeArgs     []string
-	startTimeout time.Duration
+	dir       string
+	temporary bool
+	port      int
+	nodes     int
+	memory    uint64
+	hosts     []string
+	stores    []string
+	nodeArgs  []string
 }
 
 func newDev() *cobra.Command {
@@ -76,7 +78,6 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
 	fs.StringSliceVar(&s.hosts, "hosts", nil, "local IP addresses, one per node (default: loopback)")
 	fs.StringArrayVar(&s.nodeArgs, "node-arg", nil, "extra argument for kvd start on every node (repeatable)")
-	fs.DurationVar(&s.startTimeout, "start-timeout", time.Minute, "how long to wait for the nodes to start")
 	return cmd
 }
 
@@ -114,7 +115,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	}()
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-	start, cancel := context.WithTimeout(ctx, s.startTimeout)
+	start, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
 	fmt.Fprintf(errOut, "starting %d nodes\n", s.nodes)
 	c, err := devcluster.Start(start, devcluster.Config{

@@ -17,18 +17,13 @@ var durationLimits = map[string]struct{ min, max time.Duration }{
 	"replace-after":      {time.Second, year},
 	"bootstrap-timeout":  {time.Millisecond, week},
 	"memory-reuse-delay": {100 * time.Millisecond, time.Hour},
-	"writer-ttl":         {time.Second, year},
 	"lock-ttl":           {time.Second, week},
 	"chunk-grace":        {100 * time.Millisecond, week},
 	"tick":               {time.Millisecond, 10 * time.Second},
-	"fence-delay":        {time.Nanosecond, 10 * time.Minute},
 	"stop-timeout":       {time.Nanosecond, week},
 	"flush-timeout":      {time.Nanosecond, week},
 
 	"origin-request-lifetime": {100 * time.Millisecond, time.Hour},
-
-	"rdma-accept-timeout":  {time.Millisecond, time.Hour},
-	"rdma-rescan-interval": {time.Millisecond, time.Hour},
 }
 
 const (

@@ -8,8 +8,6 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
-
-	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 )
 
 // Out-of-range durations are rejected, whether set by flag or environment variable.
@@ -22,21 +20,16 @@ func TestDurationLimits(t *testing.T) {
 		"--bootstrap-timeout=-1s":  "bootstrap-timeout is -1s",
 		"--memory-reuse-delay=1ns": "memory-reuse-delay is 1ns",
 		"--memory-reuse-delay=-1s": "memory-reuse-delay is -1s",
-		"--writer-ttl=-1s":         "writer-ttl is -1s",
 		"--tick=1h":                "tick is 1h0m0s",
 		"--tick=-1s":               "tick is -1s",
 		"--tick=1us":               "tick is 1µs",
-		"--fence-delay=-1s":        "fence-delay is -1s",
-		"--fence-delay=1h":         "fence-delay is 1h0m0s",
 		"--stop-timeout=-1s":       "stop-timeout is -1s",
 		"--stop-timeout=2000000h":  "stop-timeout is 2000000h0m0s",
-		"--writer-ttl=0s":          "writer-ttl is 0s",
+		"--lock-ttl=0s":            "lock-ttl is 0s",
 		"--quiesce-ticks=-1":       accepted,
 		"--memory-reuse-delay=13s": accepted,
-		"--fence-delay=1ms":        accepted,
 		"--replace-after=20s":      accepted,
 		"--bootstrap-timeout=24h":  accepted,
-		"--writer-ttl=12m":         accepted,
 		"--stop-timeout=1h":        accepted,
 		"--tick=400ms":             accepted,
 		"--snapshot-rate=0":        accepted,
@@ -73,7 +66,7 @@ func TestEveryDurationHasLimits(t *testing.T) {
 		seen++
 		d, err := time.ParseDuration(f.DefValue)
 		require.NoError(t, err)
-		optional := strings.HasPrefix(f.Name, cliflags.RDMAPrefix) || f.Name == "bootstrap-timeout"
+		optional := f.Name == "bootstrap-timeout"
 		require.True(t, d >= limits.min && d <= limits.max || optional && d == 0, f.Name)
 	})
 	require.Len(t, durationLimits, seen)
@@ -82,16 +75,16 @@ func TestEveryDurationHasLimits(t *testing.T) {
 // A parse error names the flag or variable and the invalid value.
 func TestInvalidFlagValues(t *testing.T) {
 	for want, args := range map[string][]string{
-		"--shards -1":           {"start", "--shards", "-1"},
-		"--shards 4294967296":   {"start", "--shards", "4294967296"},
-		"--replication x":       {"start", "--replication", "x"},
-		"--tick 5":              {"start", "--tick", "5"},
-		"--election-ticks 1.5":  {"start", "--election-ticks", "1.5"},
-		"--huge-pages maybe":    {"start", "--huge-pages=maybe"},
-		"--arena-size -1":       {"start", "--arena-size", "-1"},
-		"--nodes x":             {"dev", "--nodes", "x"},
-		`KVD_SHARDS="-1"`:       {"env", "KVD_SHARDS", "-1"},
-		`KVD_WRITER_TTL="soon"`: {"env", "KVD_WRITER_TTL", "soon"},
+		"--shards -1":          {"start", "--shards", "-1"},
+		"--shards 4294967296":  {"start", "--shards", "4294967296"},
+		"--replication x":      {"start", "--replication", "x"},
+		"--tick 5":             {"start", "--tick", "5"},
+		"--election-ticks 1.5": {"start", "--election-ticks", "1.5"},
+		"--huge-pages maybe":   {"start", "--huge-pages=maybe"},
+		"--arena-size -1":      {"start", "--arena-size", "-1"},
+		"--nodes x":            {"dev", "--nodes", "x"},
+		`KVD_SHARDS="-1"`:      {"env", "KVD_SHARDS", "-1"},
+		`KVD_LOCK_TTL="soon"`:  {"env", "KVD_LOCK_TTL", "soon"},
 	} {
 		t.Run(want, func(t *testing.T) {
 			if args[0] == "env" {

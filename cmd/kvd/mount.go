@@ -101,7 +101,6 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner", "owner of all files, as UID:GID (default: the current user)")
 		fs.StringVar(&s.fs.StagingDir, "staging-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.stagingBytes, 16<<30), "staging-size", "maximum space to use in --staging-dir")
-		fs.IntVar(&s.fs.MaxInodes, "max-inodes", 1_000_000, "number of files and directories to keep in memory")
 		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
 			"fail a call that has waited this long for the cluster or the origin (default: wait indefinitely)")
 	})
@@ -116,9 +115,12 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.cluster.ClusterID, "cluster-id", "", "fail unless the cluster has this ID")
 		fs.StringVar(&s.cluster.Transport, "transport", client.TransportAuto, "read transport: auto, shm, verbs, tcp or grpc")
 		fs.BoolVar(&s.cluster.RequireRDMA, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
-		s.credentials.Define(fs)
 	})
-	cliflags.Group(fs, "Embedded node", func() { s.embedded.define(fs) })
+	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
+	cliflags.Group(fs, "URL mount", func() { s.embedded.define(fs) })
+	cliflags.Hidden(fs, func() {
+		fs.IntVar(&s.fs.MaxInodes, "max-inodes", 1_000_000, "number of files and directories to keep in memory")
+	})
 	s.fs.UID = uint32(os.Getuid())
 	s.fs.GID = uint32(os.Getgid())
 }

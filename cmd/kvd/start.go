@@ -68,56 +68,11 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "Node", func() {
 		fs.StringVar(&s.file, "config", "", "YAML configuration file")
 		fs.StringVar(&s.DataDir, "data-dir", "", "data directory (required)")
-		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address; the node also uses the next three ports")
-		fs.StringVar(&s.AdvertiseAddr, "advertise", "",
-			"HOST[:PORT] advertised to peers and clients (default: --listen)")
-		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
-		s.ignoreTerm.define(fs)
-	})
-	cliflags.Group(fs, "Cluster", func() {
-		fs.StringSliceVar(&s.Join, "join", nil,
-			"nodes of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
-		fs.IntVar(&s.BootstrapExpect, "bootstrap-expect", 0,
-			"create a cluster once this many nodes in --join are up and none has data (default: only join an existing cluster)")
-		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 0,
-			"how long a node without data waits to join or create a cluster (default: no limit)")
-		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
-		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
-		fs.StringVar(&s.Gossip.Listen, "gossip-listen", "",
-			`UDP and TCP address for gossiping node liveness, or "off" (default: --listen, port + 2)`)
-	})
-	cliflags.Group(fs, "Placement", func() {
-		fs.StringVar(&s.Zone, "zone", "",
-			"zone of this node; replicas are spread across zones, racks and hosts (default: the zone that the node last had; \"\" clears it)")
-		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the rack that the node last had; \"\" clears it)")
-		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
-		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
-			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
-		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
-			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
-	})
-	cliflags.Group(fs, "Memory", func() {
 		fs.Var(newBytes(&s.sizes.Total, 0), "memory",
 			"total memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
 		fs.Var(newBytes(&s.sizes.Arena, 0), "arena-size",
 			"maximum registered memory for one-sided reads (default: derived from --memory)")
-		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
 		fs.BoolVar(&s.HugePages, "huge-pages", false, "use huge pages if available")
-		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
-			"how long freed memory stays unused before it is repurposed; must exceed the duration of the slowest client READ")
-		fs.DurationVar(&s.FenceDelay, "fence-delay", 250*time.Millisecond,
-			"how long to delay startup after a crash, so that clients can no longer read the crashed process's memory")
-	})
-	cliflags.Group(fs, "Storage", func() {
-		fs.Var(newBytes(&s.sizes.BlockCache, 0), "block-cache-size",
-			"size of the storage engine's block cache (default: derived from --memory)")
-		fs.Var(newBytes(&s.maxValue, 1<<20), "max-inline-size",
-			"size above which a value is split into chunks; must be the same on all nodes")
-		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
-			"how long to keep the chunks of a replaced value or an abandoned upload")
-		fs.DurationVar(&s.LockTTL, "lock-ttl", 30*time.Second,
-			"how long a mount can be unreachable before others may take its file locks; must be the same on all nodes")
-		fs.DurationVar(&s.WriterTTL, "writer-ttl", time.Hour, "how long to keep the state that deduplicates a client's retried writes after that client stops writing")
 		fs.Var(newBytes(&s.MinFreeDisk, 256<<20), "min-free-disk",
 			"reject writes when free disk space falls below this size")
 	})
@@ -127,18 +82,36 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
 		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,
 			"directory for the on-disk cache of origin objects; repeat it for each drive (default: inside --data-dir)")
-		fs.DurationVar(&s.flushTimeout, "flush-timeout", 10*time.Second,
-			"how long to wait before shutdown for the origins of writable namespaces to get all writes")
-		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,
-			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
 	})
-	cliflags.Group(fs, "Raft", func() {
+	cliflags.Group(fs, "Network", func() {
+		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address; the node also uses the next three ports")
+		fs.StringVar(&s.AdvertiseAddr, "advertise", "",
+			"HOST[:PORT] advertised to peers and clients (default: --listen)")
+		fs.StringVar(&s.tcpListen, "tcp-listen", "", "listen address of the tcp transport (default: --listen, port + 1)")
+		fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "",
+			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen if set, or the --advertise host)")
+		fs.StringVar(&s.Gossip.Listen, "gossip-listen", "",
+			`UDP and TCP address for gossiping node liveness, or "off" (default: --listen, port + 2)`)
+	})
+	cliflags.Group(fs, "Cluster", func() {
+		fs.StringSliceVar(&s.Join, "join", nil,
+			"nodes of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
+		fs.IntVar(&s.BootstrapExpect, "bootstrap-expect", 0,
+			"create a cluster once this many nodes in --join are up and none has data (default: only join an existing cluster)")
+		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
+		fs.Uint32Var(&s.Replication, "replication", 3, "replicas per shard; must be odd; fixed at bootstrap")
+		fs.DurationVar(&s.LockTTL, "lock-ttl", 30*time.Second,
+			"how long a mount can be unreachable before others may take its file locks; must be the same on all nodes")
+	})
+	cliflags.Group(fs, "Placement and repair", func() {
+		fs.StringVar(&s.Zone, "zone", "",
+			"zone of this node; replicas are spread across zones, racks and hosts (default: the zone that the node last had; \"\" clears it)")
+		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the rack that the node last had; \"\" clears it)")
+		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
+		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
+			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
 			"limit in bytes per second on sending Raft snapshots, and separately on receiving them; 0 is unlimited")
-		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
-		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks; heartbeats are sent five times per timeout")
-		fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0,
-			"number of idle ticks before a shard stops sending heartbeats; if negative, it never stops (default: --election-ticks)")
 	})
 	cliflags.Group(fs, "Transport", func() {
 		fs.StringSliceVar(&s.transports, "transports", defaultTransports,
@@ -149,10 +122,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"directory for the shm transport's Unix socket (default: under the temporary directory)")
 		fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil,
 			"user IDs allowed to map this node's memory (default: the current user)")
-		fs.StringVar(&s.tcpListen, "tcp-listen", "", "listen address of the tcp transport (default: --listen, port + 1)")
-		fs.StringVar(&s.tcpAdvertise, "tcp-advertise", "",
-			"HOST[:PORT] advertised for the tcp transport (default: --tcp-listen if set, or the --advertise host)")
 	})
+	cliflags.DefineRDMA(fs, &s.verbs)
 	cliflags.Group(fs, "Security", func() {
 		fs.String("credentials", "",
 			"directory created by kvctl cert node; enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
@@ -180,7 +151,33 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 		fs.StringVar(&s.logFormat, "log-format", "text", "log format: text or json")
 	})
-	cliflags.DefineRDMA(fs, &s.verbs)
+	cliflags.Group(fs, "Shutdown", func() {
+		fs.DurationVar(&s.flushTimeout, "flush-timeout", 10*time.Second,
+			"how long to wait before shutdown for the origins of writable namespaces to get all writes")
+		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "graceful shutdown timeout")
+		s.ignoreTerm.define(fs)
+	})
+	cliflags.Hidden(fs, func() {
+		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 0,
+			"how long a node without data waits to join or create a cluster (default: no limit)")
+		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
+			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
+		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
+		fs.DurationVar(&s.MemoryReuseDelay, "memory-reuse-delay", 10*time.Second,
+			"how long freed memory stays unused before it is repurposed; must exceed the duration of the slowest client READ")
+		fs.Var(newBytes(&s.sizes.BlockCache, 0), "block-cache-size",
+			"size of the storage engine's block cache (default: derived from --memory)")
+		fs.Var(newBytes(&s.maxValue, 1<<20), "max-inline-size",
+			"size above which a value is split into chunks; must be the same on all nodes")
+		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
+			"how long to keep the chunks of a replaced value or an abandoned upload")
+		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,
+			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
+		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
+		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks; heartbeats are sent five times per timeout")
+		fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0,
+			"number of idle ticks before a shard stops sending heartbeats; if negative, it never stops (default: --election-ticks)")
+	})
 	s.chaos.define(fs)
 }
 

@@ -3,6 +3,7 @@ package cliflags
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -10,48 +11,51 @@ import (
 )
 
 const (
-	groupAnnotation  = "group"
-	tuningAnnotation = "tuning"
-	helpWidth        = 100
+	groupAnnotation = "group"
+	helpWidth       = 100
 )
 
 // Group calls define(), which adds flags to fs. The help lists those flags under the given title.
 func Group(fs *pflag.FlagSet, title string, define func()) {
-	annotate(fs, groupAnnotation, title, define)
+	for _, f := range added(fs, define) {
+		f.Annotations = map[string][]string{groupAnnotation: {title}}
+	}
 }
 
-// TuningGroup is like Group for flags that few users need. Only the reference lists them.
-func TuningGroup(fs *pflag.FlagSet, title string, define func()) {
-	annotate(fs, tuningAnnotation, title, func() { Group(fs, title, define) })
+// Hidden is like Group for flags that only tests and unusual hardware need. Neither the help nor the
+// reference lists them.
+func Hidden(fs *pflag.FlagSet, define func()) {
+	for _, f := range added(fs, define) {
+		f.Hidden = true
+	}
 }
 
-// annotate sets an annotation on the flags that define adds to fs.
-func annotate(fs *pflag.FlagSet, key, value string, define func()) {
+// added calls define and returns the flags that it adds to fs.
+func added(fs *pflag.FlagSet, define func()) []*pflag.Flag {
 	existing := map[*pflag.Flag]bool{}
 	fs.VisitAll(func(f *pflag.Flag) { existing[f] = true })
 	define()
+	var flags []*pflag.Flag
 	fs.VisitAll(func(f *pflag.Flag) {
 		if !existing[f] {
-			_ = fs.SetAnnotation(f.Name, key, []string{value}) // cannot fail, because the flag exists
+			flags = append(flags, f)
 		}
 	})
+	return flags
+}
+
+// GroupCommands adds commands to parent. The help lists them under the given title.
+func GroupCommands(parent *cobra.Command, title string, commands ...*cobra.Command) {
+	parent.AddGroup(&cobra.Group{ID: title, Title: title})
+	for _, c := range commands {
+		c.GroupID = title
+	}
+	parent.AddCommand(commands...)
 }
 
 // Usage prints the usage of cmd with its flags grouped. Pass it to cobra.Command.SetUsageFunc.
 func Usage(cmd *cobra.Command) error {
-	common := &pflag.FlagSet{}
-	tuning := false
-	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
-		if f.Annotations[tuningAnnotation] != nil {
-			tuning = true
-		} else {
-			common.AddFlag(f)
-		}
-	})
-	text := usage(cmd, common)
-	if tuning {
-		text += fmt.Sprintf("\nSee docs/reference/%s.md for the tuning flags.\n", cmd.Root().Name())
-	}
+	text := usage(cmd)
 	if cmd.HasAvailableInheritedFlags() {
 		text += fmt.Sprintf("\nRun \"%s --help\" for the global flags.\n", cmd.Root().Name())
 	}
@@ -59,15 +63,10 @@ func Usage(cmd *cobra.Command) error {
 	return err
 }
 
-func usage(cmd *cobra.Command, flags *pflag.FlagSet) string {
+func usage(cmd *cobra.Command) string {
 	var b strings.Builder
 	if cmd.HasAvailableSubCommands() {
-		fmt.Fprintf(&b, "Usage:\n  %s COMMAND [flags]\n\nCommands:\n", cmd.CommandPath())
-		for _, sub := range cmd.Commands() {
-			if sub.IsAvailableCommand() {
-				fmt.Fprintf(&b, "  %-*s  %s\n", sub.NamePadding(), sub.Name(), sub.Short)
-			}
-		}
+		fmt.Fprintf(&b, "Usage:\n  %s COMMAND [flags]\n%s", cmd.CommandPath(), groupedCommands(cmd))
 	} else {
 		fmt.Fprintf(&b, "Usage:\n  %s\n", cmd.UseLine())
 	}
@@ -77,7 +76,28 @@ func usage(cmd *cobra.Command, flags *pflag.FlagSet) string {
 	if cmd.HasExample() {
 		fmt.Fprintf(&b, "\nExamples:\n%s\n", cmd.Example)
 	}
-	return b.String() + groupedFlags(flags)
+	return b.String() + groupedFlags(cmd.LocalFlags())
+}
+
+// groupedCommands formats the subcommands of cmd. Those without a group come last.
+func groupedCommands(cmd *cobra.Command) string {
+	rest := &cobra.Group{Title: "Commands"}
+	if len(cmd.Groups()) > 0 {
+		rest.Title = "Other commands"
+	}
+	var b strings.Builder
+	for _, group := range append(slices.Clone(cmd.Groups()), rest) {
+		var lines strings.Builder
+		for _, sub := range cmd.Commands() {
+			if sub.IsAvailableCommand() && sub.GroupID == group.ID {
+				fmt.Fprintf(&lines, "  %-*s  %s\n", sub.NamePadding(), sub.Name(), sub.Short)
+			}
+		}
+		if lines.Len() > 0 {
+			fmt.Fprintf(&b, "\n%s:\n%s", group.Title, &lines)
+		}
+	}
+	return b.String()
 }
 
 // groupedFlags formats the flags in fs, with groups in order of first appearance.
@@ -85,7 +105,7 @@ func groupedFlags(fs *pflag.FlagSet) string {
 	var titles []string
 	groups := map[string]*pflag.FlagSet{}
 	fs.VisitAll(func(f *pflag.Flag) {
-		if f.Name == "help" {
+		if f.Name == "help" || f.Hidden {
 			return
 		}
 		title := "Flags"
@@ -111,7 +131,7 @@ func Reference(root *cobra.Command) string {
 	b.WriteString("<!-- Generated from the command definitions by \"make generate\". Do not edit. -->\n")
 	var write func(cmd *cobra.Command, heading string)
 	write = func(cmd *cobra.Command, heading string) {
-		fmt.Fprintf(&b, "\n%s %s\n\n```text\n%s\n\n%s```\n", heading, cmd.CommandPath(), cmp.Or(cmd.Long, cmd.Short), usage(cmd, cmd.LocalFlags()))
+		fmt.Fprintf(&b, "\n%s %s\n\n```text\n%s\n\n%s```\n", heading, cmd.CommandPath(), cmp.Or(cmd.Long, cmd.Short), usage(cmd))
 		for _, sub := range cmd.Commands() {
 			write(sub, heading+"#")
 		}

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/spf13/pflag"
 
@@ -17,12 +16,11 @@ import (
 // RDMAPrefix is the common prefix of the verbs transport's flags.
 const RDMAPrefix = "rdma-"
 
-// DefineRDMA binds a flag to each setting of p that affects a node. Fields left at zero use the
-// provider's defaults.
+// DefineRDMA binds a flag to each setting of p that depends on a node's network. Fields left at zero
+// use the provider's defaults.
 func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 	v := func(value pflag.Value, name, usage string) { fs.Var(value, RDMAPrefix+name, usage) }
 	number := func(to *int, name, usage string) { v((*number)(to), name, usage) }
-	d := func(to *time.Duration, name, usage string) { fs.DurationVar(to, RDMAPrefix+name, 0, usage) }
 
 	Group(fs, "RDMA", func() {
 		fs.StringSliceVar(&p.Devices, RDMAPrefix+"devices", nil, "devices to use, as names or patterns such as mlx5_*; named devices must exist (default: all)")
@@ -31,18 +29,16 @@ func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 		v((*partition)(&p.PKey), "pkey", "partition key for the node and its clients, such as 0x8001 (default: the port's first key)")
 		number(&p.TrafficClass, "traffic-class", "RoCE traffic class (DSCP times 4) for the node and its clients")
 		number(&p.ServiceLevel, "service-level", "InfiniBand service level for the node and its clients, 0 to 15")
-	})
-	TuningGroup(fs, "RDMA tuning", func() {
-		number(&p.Port, "port", "port number to use on each device (default: all active ports)")
 		v((*addresses)(&p.GIDAddresses), "gid-address", "use only GIDs with these IP addresses (default: any, preferring the advertised address)")
+		number(&p.CMPort, "cm-port", "TCP listen port for iWARP connections (default: any free port)")
+		number(&p.MaxQueuePairs, "max-queue-pairs", "maximum queue pairs per device; the longest idle connection is closed at the limit (default 16384)")
+	})
+	Hidden(fs, func() {
+		number(&p.Port, "port", "port number to use on each device (default: all active ports)")
 		number(&p.MaxMTU, "max-mtu", "maximum path MTU: 256, 512, 1024, 2048 or 4096 (default: no limit)")
 		number(&p.MaxReadDepth, "max-read-depth", "maximum in-flight READs per queue pair (default: the device limit)")
 		number(&p.Timeout, "timeout", "ACK timeout exponent N for the node and its clients, for 4.096 us * 2^N (default 14: 67 ms)")
 		number(&p.Retry, "retry", "retransmission count for the node and its clients, 1 to 7; some devices treat 7 as unlimited (default 6)")
-		number(&p.CMPort, "cm-port", "TCP listen port for iWARP connections (default: any free port)")
-		number(&p.MaxQueuePairs, "max-queue-pairs", "maximum queue pairs per device; the longest idle connection is closed at the limit (default 16384)")
-		d(&p.AcceptTimeout, "accept-timeout", "how long a client has to connect (default 10s)")
-		d(&p.RescanInterval, "rescan-interval", "interval between scans for added or removed devices (default 1s)")
 	})
 }
 
@@ -50,7 +46,7 @@ func DefineRDMA(fs *pflag.FlagSet, p *verbs.Provider) {
 var flagOf = map[string]string{
 	"Devices": "devices", "DenyDevices": "deny-devices", "Port": "port", "GIDIndexes": "gid-index", "GIDAddresses": "gid-address", "PKey": "pkey",
 	"MaxMTU": "max-mtu", "MaxReadDepth": "max-read-depth", "TrafficClass": "traffic-class", "ServiceLevel": "service-level", "Timeout": "timeout",
-	"Retry": "retry", "CMPort": "cm-port", "MaxQueuePairs": "max-queue-pairs", "AcceptTimeout": "accept-timeout", "RescanInterval": "rescan-interval",
+	"Retry": "retry", "CMPort": "cm-port", "MaxQueuePairs": "max-queue-pairs",
 }
 
 // ValidateRDMA validates p and reports errors by flag name instead of field name.

@@ -5,7 +5,6 @@ import (
 	"reflect"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -23,7 +22,6 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		"--rdma-gid-address=10.0.0.1,::ffff:10.0.0.2", "--rdma-gid-address=fd00::1",
 		"--rdma-pkey=0x8001", "--rdma-max-mtu=1024", "--rdma-max-read-depth=16", "--rdma-traffic-class=0x68", "--rdma-service-level=3",
 		"--rdma-timeout=15", "--rdma-retry=5", "--rdma-cm-port=7402", "--rdma-max-queue-pairs=64",
-		"--rdma-accept-timeout=3s", "--rdma-rescan-interval=4s",
 	}))
 	require.NoError(t, p.Validate())
 	want := verbs.Provider{
@@ -31,12 +29,14 @@ func TestEverySettingHasAFlag(t *testing.T) {
 		GIDAddresses: []netip.Addr{netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::1")},
 		PKey:         0x8001, MaxMTU: 1024, MaxReadDepth: 16, TrafficClass: 0x68, ServiceLevel: 3,
 		Timeout: 15, Retry: 5, CMPort: 7402, MaxQueuePairs: 64,
-		AcceptTimeout: 3 * time.Second, RescanInterval: 4 * time.Second,
 	}
 	require.Equal(t, want, p)
 	// PreferAddress has no flag, because kvd derives it from its advertised address. The others
-	// affect only clients.
-	without := map[string]bool{"PreferAddress": true, "QueueDepth": true, "MaxInFlight": true, "SpinTime": true, "ReadTimeout": true}
+	// affect only clients, or are for tests.
+	without := map[string]bool{
+		"AcceptTimeout": true, "RescanInterval": true,
+		"PreferAddress": true, "QueueDepth": true, "MaxInFlight": true, "SpinTime": true, "ReadTimeout": true,
+	}
 	v := reflect.ValueOf(p)
 	for i := range v.NumField() {
 		if name := v.Type().Field(i).Name; !without[name] {
@@ -52,11 +52,11 @@ func TestEverySettingHasAFlag(t *testing.T) {
 }
 
 func TestValidateNamesFlags(t *testing.T) {
-	err := ValidateRDMA(verbs.Provider{GIDIndexes: []int{1, 2, 1}, MaxMTU: 5, Port: -1, AcceptTimeout: -1})
-	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-max-mtu is 5", "--rdma-port is -1", "--rdma-accept-timeout is"} {
+	err := ValidateRDMA(verbs.Provider{GIDIndexes: []int{1, 2, 1}, MaxMTU: 5, Port: -1})
+	for _, words := range []string{"--rdma-gid-index is [1 2 1]", "--rdma-max-mtu is 5", "--rdma-port is -1"} {
 		require.ErrorContains(t, err, words)
 	}
-	for _, field := range []string{"GIDIndexes", "MaxMTU", "AcceptTimeout"} {
+	for _, field := range []string{"GIDIndexes", "MaxMTU"} {
 		require.NotContains(t, err.Error(), field)
 	}
 	require.NoError(t, ValidateRDMA(verbs.Provider{}))
@@ -92,7 +92,7 @@ func TestDefaults(t *testing.T) {
 func TestBadValues(t *testing.T) {
 	for name, value := range map[string]string{
 		"rdma-port": "one", "rdma-pkey": "0x18001", "rdma-gid-address": "host", "rdma-gid-index": "a",
-		"rdma-timeout": "1.5", "rdma-accept-timeout": "200",
+		"rdma-timeout": "1.5",
 	} {
 		require.Error(t, pflagSet(name, value), "%s=%s", name, value)
 	}
@@ -101,7 +101,7 @@ func TestBadValues(t *testing.T) {
 	require.False(t, MayBeZero("shards"))
 }
 
-func TestTuningFlagsAreOnlyInTheReference(t *testing.T) {
+func TestTuningFlagsAreHidden(t *testing.T) {
 	cmd := &cobra.Command{Use: "start"}
 	DefineRDMA(cmd.Flags(), &verbs.Provider{})
 	var help strings.Builder
@@ -109,5 +109,5 @@ func TestTuningFlagsAreOnlyInTheReference(t *testing.T) {
 	require.NoError(t, Usage(cmd))
 	require.Contains(t, help.String(), "--rdma-devices")
 	require.NotContains(t, help.String(), "--rdma-retry")
-	require.Contains(t, Reference(cmd), "--rdma-retry")
+	require.NotContains(t, Reference(cmd), "--rdma-retry")
 }

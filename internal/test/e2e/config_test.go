@@ -128,17 +128,17 @@ func TestConfigPrecedence(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
 	file := filepath.Join(dir, "kvd.yaml")
-	require.NoError(t, os.WriteFile(file, []byte("# all four\nmemory-reuse-delay: 11s\nwriter-ttl: 11m\nblock-cache-size: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
+	require.NoError(t, os.WriteFile(file, []byte("# all four\nmemory-reuse-delay: 11s\nlock-ttl: 11m\nblock-cache-size: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
 	c := newClusterIn(t, dir, devcluster.Config{
 		Nodes: 1,
-		Env:   []string{"KVD_CONFIG=" + file, "KVD_MEMORY_REUSE_DELAY=12s", "KVD_WRITER_TTL=12m", "KVD_STOP_TIMEOUT=12s", "KVD_SERVICE_PORT=tcp://10.0.0.1:1"},
+		Env:   []string{"KVD_CONFIG=" + file, "KVD_MEMORY_REUSE_DELAY=12s", "KVD_LOCK_TTL=12m", "KVD_STOP_TIMEOUT=12s", "KVD_SERVICE_PORT=tcp://10.0.0.1:1"},
 		Args:  []string{"--memory-reuse-delay", "13s"},
 	})
 	log := c.logOf(t, 1)
 	require.Equal(t, 1, strings.Count(log, "effective configuration"))
 	for _, want := range []string{
 		"memory-reuse-delay=13s", // flag overrides environment and file
-		"writer-ttl=12m0s",       // environment overrides file
+		"lock-ttl=12m0s",       // environment overrides file
 		"stop-timeout=12s",       // environment overrides default
 		"block-cache-size=11MiB", // set only in the file
 		"shm-uids=[11,12]",
