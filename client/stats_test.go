@@ -63,9 +63,5 @@ func TestPrometheusMetrics(t *testing.T) {
 		}
 		require.EqualValues(t, 5, sum("fallbacks_total", "grpc", "configured"))
 		require.Zero(t, sum("fallbacks_total", "fake"))
-		require.Positive(t, sum("confirmations_total", "fake"))
-		require.GreaterOrEqual(t, sum("reads_total", "fake", "object"), 4.0)
-		require.Positive(t, sum("location_hits_total", "fake"))
-		require.Zero(t, sum("reads_total", "grpc"))
 	})
 }

@@ -79,7 +79,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
 			Credentials:   creds,
 			QueueBytes:    int(cfg.Memory.PeerQueues()),
-			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log, Metrics: n.metrics.registry,
+			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log,
 		},
 		Lookup: cfg.Lookup, Life: n.life, Clock: cfg.Clock, Logger: n.log,
 	})

@@ -56,14 +56,8 @@ func (n *Node) MetricsHandler() http.Handler { return n.metrics.handler }
 
 var (
 	shardsDesc        = statsDesc("kvd_shards", "Data shards in the whole cluster.")
-	shardTermDesc     = statsDesc("kvd_shard_term", "Raft term of the local replica.", "shard")
 	shardIsLeaderDesc = statsDesc("kvd_shard_is_leader",
 		"1 if this node is the shard's leader, otherwise 0.", "shard")
-	shardAppliedDesc = statsDesc("kvd_shard_applied_index",
-		"Last Raft index applied by the local replica.", "shard")
-	shardCommitDesc = statsDesc("kvd_shard_commit_index", "Raft commit index of the local replica.", "shard")
-	shardKeysDesc   = statsDesc("kvd_shard_keys",
-		"Keys in the local replica, whether in memory or only on disk.", "shard")
 
 	raftGroupsDesc = statsDesc("kvd_raft_groups",
 		"Local Raft groups by state: active, or quiesced (idle, without per-group heartbeats).", "state")
@@ -73,13 +67,9 @@ var (
 
 	arenaLimitDesc = statsDesc("kvd_arena_limit_bytes",
 		"Size limit of the arena, the memory that clients read directly.")
-	arenaRegisteredDesc = statsDesc("kvd_arena_registered_bytes", "Total size of the arena's memory regions.")
-	arenaUsedDesc       = statsDesc("kvd_arena_used_bytes",
+	arenaUsedDesc = statsDesc("kvd_arena_used_bytes",
 		"Size of the arena pages in use for objects and index tables.")
-	arenaObjectsDesc   = statsDesc("kvd_arena_objects", "Objects in the arena.")
 	arenaEvictionsDesc = statsDesc("kvd_arena_evictions_total", "Objects evicted from the arena to free memory.")
-	arenaFailuresDesc  = statsDesc("kvd_arena_allocation_failures_total",
-		"Values stored only on disk because they did not fit in the arena.")
 
 	certificateExpiryDesc = statsDesc("kvd_certificate_expiry_timestamp_seconds",
 		"Unix time at which the node's TLS certificate expires. Absent without TLS.")
@@ -92,8 +82,6 @@ var (
 	stateBytesDesc = statsDesc("kvd_state_bytes", "Size of the applied state on disk.")
 	valueBytesDesc = statsDesc("kvd_value_log_bytes",
 		"Size of the value log on disk, which holds the large values of both the Raft log and the state.")
-	relocatedDesc = statsDesc("kvd_value_log_relocated_bytes_total", "Live bytes copied by value log compaction.")
-	reclaimedDesc = statsDesc("kvd_value_log_reclaimed_bytes_total", "Size of the deleted value log segments.")
 )
 
 // statsDescs lists the metrics of statsCollector.
@@ -151,14 +139,7 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(shardsDesc, float64(c.shards))
 	for _, r := range c.replicas() {
 		shard := strconv.FormatUint(uint64(r.Number), 10)
-		st := r.Raft.Status()
-		gauge(shardTermDesc, float64(st.Term), shard)
-		gauge(shardIsLeaderDesc, boolToFloat(st.Leading), shard)
-		gauge(shardAppliedDesc, float64(st.Applied), shard)
-		gauge(shardCommitDesc, float64(st.Commit), shard)
-		if m, err := r.Store.Meta(); err == nil {
-			gauge(shardKeysDesc, float64(m.Keys), shard)
-		}
+		gauge(shardIsLeaderDesc, boolToFloat(r.Raft.Status().Leading), shard)
 	}
 
 	if c.tls != nil {
@@ -173,11 +154,8 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 
 	a := c.arena.Stats()
 	gauge(arenaLimitDesc, float64(c.arenaLimit))
-	gauge(arenaRegisteredDesc, float64(a.RegisteredBytes))
 	gauge(arenaUsedDesc, float64(a.UsedBytes))
-	gauge(arenaObjectsDesc, float64(a.Objects))
 	counter(arenaEvictionsDesc, a.Evictions)
-	counter(arenaFailuresDesc, a.NonResident)
 
 	e := c.engine.Metrics()
 	gauge(readOnlyDesc, boolToFloat(c.disk.ReadOnlyReason() != ""))
@@ -185,8 +163,6 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge(logBytesDesc, float64(e.LogBytes))
 	gauge(stateBytesDesc, float64(e.StateBytes))
 	gauge(valueBytesDesc, float64(e.ValueBytes))
-	counter(relocatedDesc, e.RelocatedBytes)
-	counter(reclaimedDesc, e.ReclaimedBytes)
 }
 
 func boolToFloat(b bool) float64 {

@@ -32,7 +32,7 @@ func TestMetrics(t *testing.T) {
 		return all
 	}
 	require.Subset(t, names(), []string{
-		"kvd_shard_is_leader", "kvd_shard_keys", "kvd_arena_objects", "kvd_rpc_total",
+		"kvd_shard_is_leader", "kvd_arena_used_bytes", "kvd_rpc_total",
 		"kvd_log_sync_seconds", "kvd_sessions", "kvd_read_only",
 	})
 	require.Positive(t, counted(t, n, "kvd_rpc_total", ""))

@@ -13,32 +13,17 @@ var (
 		"Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
 	chunks = desc("chunk_reads_total",
 		"Chunks read in a cache namespace, by source: one_sided, memory (over gRPC), disk or origin.", "source")
-	reads = desc("reads_total",
-		"One-sided READs posted, by target: object, index bucket or control record.", "kind")
-	queries       = desc("queries_total", "Server-side index lookups (tcp transport only).")
-	confirmations = desc("confirmations_total", "Leadership confirmations; one confirmation can serve several gets.")
-	confirmed     = desc("confirmed_total", "Read attempts that passed leadership confirmation.")
-	retries       = desc("retries_total", "Retried one-sided read attempts, by reason.", "reason")
 	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of one-sided reads, by reason.", "reason")
 	pathFallbacks = desc("transport_fallbacks_total",
 		"Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
-	hedges         = desc("hedges_total", "Hedged confirmation reads sent because a voter was slow.")
-	locationHits   = desc("location_hits_total", "Gets that knew the key's location.")
-	locationMisses = desc("location_misses_total", "Gets that had to look the key up in a node's index.")
-	writes         = desc("writes_total", "Acknowledged writes.")
-	writeRetries   = desc("write_retries_total", "Retried write attempts.")
-	unknown        = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
-	topologies     = desc("topology_updates_total", "Leader, replica and membership updates received from nodes.")
-	peer           = desc("peer_transport",
+	writes       = desc("writes_total", "Acknowledged writes.")
+	writeRetries = desc("write_retries_total", "Retried write attempts.")
+	unknown      = desc("unknown_outcomes_total", "Writes that failed with an unknown outcome.")
+	peer         = desc("peer_transport",
 		"Transport used to read from each node; the value is always 1.", "node", "address", "transport")
-	connected   = desc("peer_connected", "Whether the client has an open session with the node.", "node")
-	sessions    = desc("peer_sessions_total", "Sessions opened with the node.", "node")
-	connections = desc("peer_connections_total", "One-sided connections established to the node.", "node")
+	connected = desc("peer_connected", "Whether the client has an open session with the node.", "node")
 
-	all = []*prometheus.Desc{
-		gets, reads, queries, confirmations, confirmed, retries, fallbacks, pathFallbacks, hedges, locationHits, locationMisses,
-		writes, writeRetries, unknown, topologies, peer, connected, sessions, connections, chunks,
-	}
+	all = []*prometheus.Desc{gets, chunks, fallbacks, pathFallbacks, writes, writeRetries, unknown, peer, connected}
 )
 
 func desc(name, help string, labels ...string) *prometheus.Desc {
@@ -68,29 +53,19 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	for _, g := range s.Gets {
 		count(gets, g.Count, g.Transport, g.Consistency.String())
 	}
-	count(reads, s.ObjectReads, "object")
-	count(reads, s.BucketReads, "bucket")
-	count(reads, s.RecordReads, "record")
 	count(chunks, s.Chunks.OneSided, "one_sided")
 	count(chunks, s.Chunks.Memory, "memory")
 	count(chunks, s.Chunks.Disk, "disk")
 	count(chunks, s.Chunks.Origin, "origin")
-	for reason, n := range s.Retries {
-		count(retries, n, reason)
-	}
 	for reason, n := range s.Fallbacks {
 		count(fallbacks, n, reason)
 	}
 	for _, f := range s.TransportFallbacks {
 		count(pathFallbacks, f.Count, f.Transport, f.Reason)
 	}
-	for d, n := range map[*prometheus.Desc]uint64{
-		queries: s.Queries, confirmations: s.Confirmations, confirmed: s.Confirmed, hedges: s.Hedges,
-		locationHits: s.LocationHits, locationMisses: s.LocationMisses,
-		writes: s.Writes, writeRetries: s.WriteRetries, unknown: s.UnknownOutcomes, topologies: s.TopologyUpdates,
-	} {
-		count(d, n)
-	}
+	count(writes, s.Writes)
+	count(writeRetries, s.WriteRetries)
+	count(unknown, s.UnknownOutcomes)
 	for _, p := range s.Peers {
 		node := strconv.FormatUint(p.NodeID, 10)
 		is := 0.0
@@ -98,8 +73,6 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 			is = 1
 		}
 		ch <- prometheus.MustNewConstMetric(connected, prometheus.GaugeValue, is, node)
-		count(sessions, p.Sessions, node)
-		count(connections, p.Connections, node)
 		if p.Transport != "" { // empty until the first connection attempt finishes
 			ch <- prometheus.MustNewConstMetric(peer, prometheus.GaugeValue, 1, node, p.Address, p.Transport)
 		}

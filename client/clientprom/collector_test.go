@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-// Every Stats counter is exported under the expected name and labels.
+// Each metric is exported under the expected name and labels.
 func TestCollector(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		r := prometheus.NewPedanticRegistry()
@@ -20,14 +20,13 @@ func TestCollector(t *testing.T) {
 				Gets: []client.GetCount{
 					{Consistency: client.Linearizable, Transport: "shm", Count: 1}, {Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Stale, Transport: "grpc", Count: 3},
 				},
-				ObjectReads: 4, BucketReads: 5, RecordReads: 6, Queries: 7, Confirmations: 8, Confirmed: 9, LocationHits: 10, LocationMisses: 11, Hedges: 12,
-				Retries: map[string]uint64{"torn": 13, "slow": 14}, Fallbacks: map[string]uint64{"no_transport": 15},
+				Fallbacks:          map[string]uint64{"no_transport": 15},
 				TransportFallbacks: []client.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
-				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18, TopologyUpdates: 23,
+				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18,
 				Chunks: client.ChunkStats{OneSided: 24, Memory: 25, Disk: 26, Origin: 27},
 				Peers: []client.PeerStats{
-					{NodeID: 1, Address: "a:1", Transport: "shm", Reason: "any text", Connected: true, Sessions: 19, Connections: 22},
-					{NodeID: 2, Address: "b:2", Transport: "grpc", Sessions: 20},
+					{NodeID: 1, Address: "a:1", Transport: "shm", Reason: "any text", Connected: true},
+					{NodeID: 2, Address: "b:2", Transport: "grpc"},
 					{NodeID: 3, Address: "c:3"},
 				},
 			}
@@ -47,14 +46,10 @@ func TestCollector(t *testing.T) {
 		}
 		require.Equal(t, map[string]float64{
 			"gets_total linearizable shm": 1, "gets_total stale shm": 2, "gets_total stale grpc": 3,
-			"reads_total object": 4, "reads_total bucket": 5, "reads_total record": 6, "queries_total": 7,
-			"confirmations_total": 8, "confirmed_total": 9, "location_hits_total": 10, "location_misses_total": 11, "hedges_total": 12,
-			"retries_total torn": 13, "retries_total slow": 14, "fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,
-			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18, "topology_updates_total": 23,
+			"fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,
+			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18,
 			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26, "chunk_reads_total origin": 27,
 			"peer_connected 1": 1, "peer_connected 2": 0, "peer_connected 3": 0,
-			"peer_sessions_total 1": 19, "peer_sessions_total 2": 20, "peer_sessions_total 3": 0,
-			"peer_connections_total 1": 22, "peer_connections_total 2": 0, "peer_connections_total 3": 0,
 			"peer_transport a:1 1 shm": 1, "peer_transport b:2 2 grpc": 1,
 		}, got)
 	})

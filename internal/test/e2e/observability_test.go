@@ -31,9 +31,9 @@ func TestMetrics(t *testing.T) {
 		require.Equal(t, http.StatusOK, resp.StatusCode)
 		all += string(b)
 		for _, series := range []string{
-			`kvd_shard_term{shard="1"}`, `kvd_shard_is_leader{shard="4"}`, `kvd_shard_applied_index{`, `kvd_shard_commit_index{`, `kvd_shard_keys{`,
-			"kvd_arena_limit_bytes 6.7108864e+07", "kvd_arena_registered_bytes", "kvd_arena_used_bytes", "kvd_arena_objects", "kvd_arena_evictions_total",
-			"kvd_sessions", `kvd_transport_connections{transport="tcp"}`, `kvd_transport_reads_total{transport="tcp"}`, `kvd_transport_reads_total{transport="shm"} 0`,
+			`kvd_shard_is_leader{shard="4"}`,
+			"kvd_arena_limit_bytes 6.7108864e+07", "kvd_arena_used_bytes", "kvd_arena_evictions_total",
+			"kvd_sessions", `kvd_transport_reads_total{transport="tcp"}`, `kvd_transport_reads_total{transport="shm"} 0`,
 			"kvd_log_sync_seconds_count", "kvd_log_bytes", "kvd_state_bytes", "kvd_read_only 0", "kvd_rpc_total{", "kvd_rpc_seconds_bucket{", "kvd_leader_changes_total",
 			`kvd_raft_groups{state="active"}`, `kvd_raft_groups{state="quiesced"}`, "kvd_raft_messages_total", "kvd_node_heartbeats_total",
 			"process_cpu_seconds_total", "go_goroutines",
@@ -41,7 +41,7 @@ func TestMetrics(t *testing.T) {
 			require.Contains(t, string(b), "\n"+series, "node %d", n.ID)
 		}
 	}
-	require.Contains(t, all, `kvd_gets_total{consistency="linearizable",transport="grpc"}`)
+	require.Contains(t, all, `kvd_fallback_gets_total{reason="configured"}`)
 	require.Contains(t, all, `kvd_shard_is_leader{shard="1"} 1`, "shard 1 has no leader")
 }
 

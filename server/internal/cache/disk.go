@@ -49,8 +49,6 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 	counter := func(name, help string, value func() uint64) {
 		f.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
 	}
-	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_bytes", Help: "Size of the disk tier."},
-		func() float64 { return float64(stats().Bytes) })
 	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_faulty_drives", Help: "Cache drives that are out of use."},
 		func() (faulty float64) {
 			for _, d := range drives() {
@@ -60,8 +58,6 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 			}
 			return faulty
 		})
-	counter("kvd_cache_disk_read_bytes_total", "Bytes read from the disk tier's files, to serve hits or to fill spare memory.",
-		func() uint64 { return stats().ReadBytes })
 	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
 		func() uint64 { return stats().Evictions })
 	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",

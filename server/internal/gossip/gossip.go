@@ -108,26 +108,17 @@ func (g *Gossip) Members() []Member { return g.table.list() }
 // of the node is kept.
 func (g *Gossip) Forget(nodeID, except uint64) { g.table.forget(nodeID, except) }
 
-// Stats holds member counts and cumulative traffic counters.
+// Stats holds member counts and counts of what was rejected.
 type Stats struct {
-	Alive, Suspect, Dead, Left               int // peers in each state
-	PacketsIn, PacketsOut, BytesIn, BytesOut uint64
-	StreamsIn, StreamsOut, StreamsRefused    uint64
-	RefusedLabel, RefusedKey, RefusedMember  uint64
-	Conflicts                                uint64 // times that two processes claimed the same identity
-	// Health is memberlist's local health score. Zero is healthy; the score rises when this node
-	// seems too slow to exchange probes in time.
-	Health int
+	Alive, Suspect, Dead, Left              int // peers in each state
+	StreamsRefused                          uint64
+	RefusedLabel, RefusedKey, RefusedMember uint64
+	Conflicts                               uint64 // times that two processes claimed the same identity
 }
 
 // Stats returns the current statistics.
 func (g *Gossip) Stats() Stats {
-	t := g.transport
-	s := Stats{
-		PacketsIn: t.packetsIn.Load(), PacketsOut: t.packetsOut.Load(), BytesIn: t.bytesIn.Load(), BytesOut: t.bytesOut.Load(),
-		StreamsIn: t.streamsIn.Load(), StreamsOut: t.streamsOut.Load(), StreamsRefused: t.streamsRefused.Load(),
-		Health: g.list.GetHealthScore(),
-	}
+	s := Stats{StreamsRefused: g.transport.streamsRefused.Load()}
 	g.table.mu.Lock()
 	defer g.table.mu.Unlock()
 	mu := &g.table.mu

@@ -143,13 +143,6 @@ func TestThreeNodes(t *testing.T) {
 		require.Zero(t, s.Dead+s.Left)
 	}
 	testutil.Eventually(t, "a probe response", func() bool { return !ns[0].find(2).LastSeen.IsZero() })
-	s := ns[0].Stats()
-	require.NotZero(t, s.PacketsIn)
-	require.NotZero(t, s.PacketsOut)
-	require.NotZero(t, s.BytesIn)
-	require.NotZero(t, s.BytesOut)
-	require.NotZero(t, s.StreamsIn)
-	require.NotZero(t, ns[1].Stats().StreamsOut)
 }
 
 // A crashed node becomes suspect, then dead, and alive again after it restarts.

@@ -42,7 +42,7 @@ type transport struct {
 		closed bool
 	}
 
-	packetsIn, packetsOut, bytesIn, bytesOut, streamsIn, streamsOut, streamsRefused atomic.Uint64
+	streamsRefused atomic.Uint64
 }
 
 var _ memberlist.NodeAwareTransport = (*transport)(nil)
@@ -83,8 +83,6 @@ func (t *transport) receivePackets() {
 	for {
 		select {
 		case p := <-t.NetTransport.PacketCh():
-			t.packetsIn.Add(1)
-			t.bytesIn.Add(uint64(len(p.Buf)))
 			select {
 			case t.packets <- p:
 			case <-t.ctx.Done(): // drop the packet during shutdown
@@ -111,7 +109,6 @@ func (t *transport) receiveStreams() {
 			if tracked == nil {
 				continue
 			}
-			t.streamsIn.Add(1)
 			select {
 			case t.streams <- tracked:
 			case <-t.ctx.Done():
@@ -174,8 +171,6 @@ func (t *transport) WriteTo(b []byte, addr string) (time.Time, error) {
 
 // WriteToAddress implements memberlist.NodeAwareTransport.
 func (t *transport) WriteToAddress(b []byte, addr memberlist.Address) (time.Time, error) {
-	t.packetsOut.Add(1)
-	t.bytesOut.Add(uint64(len(b)))
 	return t.NetTransport.WriteToAddress(b, addr)
 }
 
@@ -186,7 +181,6 @@ func (t *transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, e
 
 // DialAddressTimeout implements memberlist.NodeAwareTransport.
 func (t *transport) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
-	t.streamsOut.Add(1)
 	c, err := (&net.Dialer{Timeout: timeout}).DialContext(t.ctx, "tcp", addr.Addr)
 	if err != nil {
 		return nil, err

@@ -6,8 +6,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
 const (
@@ -52,11 +50,4 @@ func (f *fallbackCounts) add(reason string) {
 		}
 	}
 	f.byReason[reason].Inc()
-}
-
-func consistencyLabel(c kvdv1.Consistency) string {
-	if c == kvdv1.Consistency_CONSISTENCY_STALE {
-		return "stale"
-	}
-	return "linearizable"
 }

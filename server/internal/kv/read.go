@@ -32,7 +32,6 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	if err != nil {
 		return nil, err
 	}
-	s.gets.WithLabelValues("grpc", consistencyLabel(req.GetConsistency())).Inc()
 	term, err := readBarrier(ctx, r, req.GetConsistency())
 	if err != nil {
 		return nil, err

@@ -92,7 +92,6 @@ type Config struct {
 // Service serves key-value operations. It is safe for concurrent use.
 type Service struct {
 	cfg       Config
-	gets      *prometheus.CounterVec
 	fallbacks *fallbackCounts
 	getBytes  *prometheus.CounterVec
 	putBytes  *prometheus.CounterVec
@@ -104,12 +103,8 @@ type Service struct {
 // New returns a Service.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg:    cfg,
-		claims: claimTable{pending: map[uint32]int64{}, waited: map[uint32]time.Time{}},
-		gets: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_gets_total",
-			Help: "Gets served by this node's CPU. One-sided gets are not included.",
-		}, []string{"transport", "consistency"}),
+		cfg:       cfg,
+		claims:    claimTable{pending: map[uint32]int64{}, waited: map[uint32]time.Time{}},
 		fallbacks: newFallbackCounts(cfg.Metrics),
 		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",

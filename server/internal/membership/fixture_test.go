@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -112,7 +111,7 @@ func (n *node) listen() error {
 	cfg.BootID, cfg.Logger = RandomID(), slog.New(slog.NewTextHandler(n.logs, nil))
 	cfg.Life = lifecycle.New(cfg.Logger)
 	cfg.Transport = peer.Config{
-		Dial: n.env.net.Dial, Logger: cfg.Logger, Metrics: prometheus.NewRegistry(), OnUnreachable: func(raft.NodeID) {},
+		Dial: n.env.net.Dial, Logger: cfg.Logger, OnUnreachable: func(raft.NodeID) {},
 	}
 	n.Manager = New(cfg)
 	n.SetAddress(n.addr)

@@ -17,8 +17,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
@@ -56,15 +54,13 @@ type Config struct {
 	// QueueBytes is divided equally among the send queues of all peers. The default is 128 MiB.
 	QueueBytes int
 
-	Logger  *slog.Logger
-	Metrics prometheus.Registerer
+	Logger *slog.Logger
 }
 
 // Transport holds the connections and send queues to other nodes. It implements raft.Transport
 // except for snapshots, and is safe for concurrent use.
 type Transport struct {
-	cfg     Config
-	dropped prometheus.Counter
+	cfg Config
 	// linkBytes is the size limit of each peer's send queue, which is its share of
 	// Config.QueueBytes.
 	linkBytes atomic.Int64
@@ -84,10 +80,6 @@ type Transport struct {
 // New returns a Transport that connects on demand.
 func New(cfg Config) *Transport {
 	t := &Transport{cfg: cfg}
-	t.dropped = promauto.With(cfg.Metrics).NewCounter(prometheus.CounterOpts{
-		Name: "kvd_raft_messages_dropped_total",
-		Help: "Raft messages dropped because the send queue to a peer was full.",
-	})
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.mu.conns = map[string]*grpc.ClientConn{}
 	t.mu.links = map[raft.NodeID]*link{}
@@ -119,7 +111,6 @@ func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
 		return
 	}
 	if dropped := l.enqueue(msgs, int(t.linkBytes.Load())); dropped > 0 {
-		t.dropped.Add(float64(dropped))
 		t.cfg.OnUnreachable(to)
 	}
 }

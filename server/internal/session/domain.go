@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
@@ -154,9 +153,7 @@ func (d *domain) register(id rdma.RegionID, r *registration) error {
 		return nil
 	default:
 	}
-	start := time.Now()
 	attr, err := d.Register(id, r.memory)
-	d.exporter.metrics.observe(d.target.name, time.Since(start), err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	r.err = err

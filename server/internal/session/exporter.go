@@ -40,7 +40,6 @@ type ExporterConfig struct {
 // and transport, containing the control table as region 0 and the namespace's own regions.
 type Exporter struct {
 	cfg             ExporterConfig
-	metrics         registrationMetrics
 	targets         []*target    // in order of preference; immutable after Open
 	control         *rdma.Memory // the arena's control table
 	closing         chan struct{}
@@ -84,7 +83,7 @@ type domainKey struct {
 
 // NewExporter returns an Exporter whose transports are not open yet.
 func NewExporter(cfg ExporterConfig) *Exporter {
-	e := &Exporter{cfg: cfg, metrics: newRegistrationMetrics(), closing: make(chan struct{})}
+	e := &Exporter{cfg: cfg, closing: make(chan struct{})}
 	e.mu.domains = map[domainKey]*domain{}
 	e.mu.retired = map[*domain]struct{}{}
 	e.mu.regions = map[uint32]map[rdma.RegionID]*rdma.Memory{}

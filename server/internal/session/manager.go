@@ -20,6 +20,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -63,15 +64,15 @@ type Config struct {
 type Manager struct {
 	kvdv1.UnimplementedAccessServer
 
-	cfg      Config
-	sessions *sessionTable
-	usage    usageMetrics
-	loaders  loaderTable
+	cfg       Config
+	sessions  *sessionTable
+	readBytes *prometheus.CounterVec
+	loaders   loaderTable
 }
 
 // NewManager returns a Manager without sessions.
 func NewManager(cfg Config) *Manager {
-	return &Manager{cfg: cfg, sessions: newSessionTable(), usage: newUsageMetrics()}
+	return &Manager{cfg: cfg, sessions: newSessionTable(), readBytes: newReadBytes()}
 }
 
 // Count returns the number of sessions, including those that are still closing.

@@ -61,20 +61,11 @@ func (u *usage) advance(now time.Time) {
 	}
 }
 
-type usageMetrics struct{ reads, bytes *prometheus.CounterVec }
-
-func newUsageMetrics() usageMetrics {
-	labels := []string{"namespace", "transport"}
-	return usageMetrics{
-		reads: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_one_sided_reads_total",
-			Help: "Values and chunks read one-sidedly from this node, as reported by clients.",
-		}, labels),
-		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_one_sided_read_bytes_total",
-			Help: "Bytes read one-sidedly from this node, as reported by clients.",
-		}, labels),
-	}
+func newReadBytes() *prometheus.CounterVec {
+	return prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "kvd_one_sided_read_bytes_total",
+		Help: "Bytes read one-sidedly from this node, as reported by clients.",
+	}, []string{"namespace", "transport"})
 }
 
 var clientsDesc = prometheus.NewDesc("kvd_clients",
@@ -94,8 +85,7 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	bytes := float64(r.GetReadBytes())
 	detail := r.GetFallbackDetail()
 	if reads > 0 {
-		m.usage.reads.WithLabelValues(s.namespace.GetName(), transport).Add(reads)
-		m.usage.bytes.WithLabelValues(s.namespace.GetName(), transport).Add(bytes)
+		m.readBytes.WithLabelValues(s.namespace.GetName(), transport).Add(bytes)
 	}
 	if len(detail) > maxDetailBytes {
 		detail = strings.ToValidUTF8(detail[:maxDetailBytes], "") + "..."
@@ -133,8 +123,7 @@ func (t *sessionTable) usages(yield func(*session, usage) bool) {
 }
 
 func (m *Manager) collectUsage(ch chan<- prometheus.Metric) {
-	m.usage.reads.Collect(ch)
-	m.usage.bytes.Collect(ch)
+	m.readBytes.Collect(ch)
 	counts := map[[3]string]float64{}
 	for s, u := range m.sessions.usages {
 		counts[[3]string{s.namespace.GetName(), u.transport, u.fallback}]++

@@ -218,7 +218,7 @@ func (w *world) elect() {
 	counter := prometheus.NewCounter(prometheus.CounterOpts{Name: "test"})
 	u := newUploader(uploaderConfig{
 		scope: layout.CacheScope{Seed: 1, Namespace: 1}, name: "runs", shard: w.shard, origin: n, cluster: n,
-		clock: clock.System, log: slog.New(slog.DiscardHandler), uploadedBytes: counter, conflicts: counter,
+		clock: clock.System, log: slog.New(slog.DiscardHandler), uploadedBytes: counter,
 	})
 	var wg sync.WaitGroup
 	wg.Go(func() { u.run(ctx) })

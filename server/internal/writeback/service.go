@@ -122,7 +122,6 @@ type Service struct {
 	cfg Config
 
 	uploadedBytes *prometheus.CounterVec
-	conflicts     *prometheus.CounterVec
 
 	mu struct {
 		sync.Mutex
@@ -148,9 +147,6 @@ func New(cfg Config) *Service {
 		cfg: cfg,
 		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_writeback_uploaded_bytes_total", Help: "Size of the writes that reached the origin while this node led their queue.",
-		}, []string{"namespace"}),
-		conflicts: metrics.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_writeback_conflicts_total", Help: "Writes and deletes that stopped because their key was changed in the origin.",
 		}, []string{"namespace"}),
 	}
 	s.accepting, s.stopAccepting = context.WithCancel(cfg.Life.Context())
@@ -248,8 +244,8 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	l.uploader = newUploader(uploaderConfig{
 		scope: layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()}, name: ns.GetName(),
 		shard: r.Shard, origin: o, cluster: l, clock: s.cfg.Clock, log: s.cfg.Logger.With("namespace", ns.GetName()),
-		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()), conflicts: s.conflicts.WithLabelValues(ns.GetName()),
-		writeThrough: ns.GetName() == s.cfg.WriteThrough,
+		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()),
+		writeThrough:  ns.GetName() == s.cfg.WriteThrough,
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -120,9 +120,6 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 			if !t.writeThrough || !needsOperator(f.err) {
 				t.log.Warn("failed to write to the origin; will retry", "key", t.key(), "err", f.err.GetMessage())
 			}
-			if reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT {
-				t.conflicts.Inc()
-			}
 		}
 		if !syncutil.Sleep(ctx, delay.Next()) {
 			return false

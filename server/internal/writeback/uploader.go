@@ -71,7 +71,7 @@ type uploaderConfig struct {
 	// writeThrough means that the client discards and reports a refused change, so no operator is needed.
 	writeThrough bool
 
-	uploadedBytes, conflicts prometheus.Counter
+	uploadedBytes prometheus.Counter
 }
 
 // An uploader works off one namespace's queue during one term of its shard's leader. It runs a task for
