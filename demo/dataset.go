@@ -46,11 +46,11 @@ func listDataset(ctx context.Context, c *client.Client, tree string) (*dataset, 
 	return d, nil
 }
 
-// A source returns the contents of a batch of files, which are valid until its next call.
-type source func(ctx context.Context, batch []client.Item) ([][]byte, error)
+// A batchReader returns the contents of a batch of files, which are valid until its next call.
+type batchReader func(ctx context.Context, batch []client.Item) ([][]byte, error)
 
 // epoch reads and verifies every file in a new random order.
-func (d *dataset) epoch(ctx context.Context, read source) error {
+func (d *dataset) epoch(ctx context.Context, read batchReader) error {
 	rand.Shuffle(len(d.items), func(i, j int) { d.items[i], d.items[j] = d.items[j], d.items[i] })
 	for batch := range slices.Chunk(d.items, batchFiles) {
 		contents, err := read(ctx, batch)
@@ -67,7 +67,7 @@ func (d *dataset) epoch(ctx context.Context, read source) error {
 }
 
 // fromKVD reads each batch with one call.
-func fromKVD(c *client.Client) source {
+func fromKVD(c *client.Client) batchReader {
 	var buf []byte
 	return func(ctx context.Context, batch []client.Item) ([][]byte, error) {
 		size := 0
@@ -87,7 +87,7 @@ func fromKVD(c *client.Client) source {
 }
 
 // fromBucket reads each batch with concurrent GETs on connections that it keeps open.
-func fromBucket(bucketURL string) source {
+func fromBucket(bucketURL string) batchReader {
 	c := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: batchFiles}}
 	return func(ctx context.Context, batch []client.Item) ([][]byte, error) {
 		contents := make([][]byte, len(batch))

@@ -106,7 +106,7 @@ func (s *story) print(step string, start time.Time, outcome string) {
 	fmt.Fprintf(s.out, "   %-33s %6.2f s   %s\n", step, time.Since(start).Seconds(), outcome)
 }
 
-func (s *story) epoch(ctx context.Context, step string, read source) error {
+func (s *story) epoch(ctx context.Context, step string, read batchReader) error {
 	gets := s.s3.Counts().Gets
 	before := s.reader.Stats()
 	start := time.Now()

@@ -108,7 +108,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	n.engine, err = engine.Open(engine.Config{
 		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log,
 		MemTableBytes: n.cfg.Memory.MemTable, LogCacheBytes: int64(n.cfg.Memory.LogCache()),
-		OnSync: n.metrics.onSync, OnCorruption: n.corruption.Raise, KeepStagings: true,
+		OnSync: n.metrics.onSync, OnCorruption: n.corruption.Raise, KeepIncoming: true,
 		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
 		// Check free space whenever the value log grows, because a bulk load can fill the disk
 		// between two periodic checks.
@@ -128,7 +128,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 		// A process never reuses a control record slot, so allocate extra slots for replicas that
 		// are removed from this node and later recreated.
 		Slots:      max(4096, 4*int(m.GetShards())),
-		LimitBytes: n.cfg.ArenaBytes, StagingBytes: cache.StagingBytes(n.cfg.ArenaBytes), MaxRegionBytes: n.cfg.MaxRegionBytes,
+		LimitBytes: n.cfg.ArenaBytes, IncomingBytes: cache.IncomingBytes(n.cfg.ArenaBytes), MaxRegionBytes: n.cfg.MaxRegionBytes,
 		HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.MemoryReuseDelay,
 		Name:          session.MemoryName(n.members.Self()),
 		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: opts.onStore,

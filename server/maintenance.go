@@ -35,7 +35,7 @@ func (n *Node) runMaintenance(ctx context.Context) {
 				n.log.Warn("failed to flush storage for log truncation; will retry", "err", err)
 			}
 		}
-		n.replicas.SweepStaged()
+		n.replicas.SweepPending()
 		n.replicas.SettleDoubt()
 		n.snapshots.Sweep()
 		n.cache.Reconcile(n.namespaces)

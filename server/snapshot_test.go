@@ -119,9 +119,9 @@ func (c *laggingCluster) awaitCatchUp() float64 {
 	want, size := c.state(c.lead)
 	got, _ := c.state(c.follower)
 	require.True(c.t, maps.Equal(want, got), "the follower's state differs from the leader's")
-	staged, err := filepath.Glob(filepath.Join(c.cfgs[c.follower].DataDir, "staging", "*"))
+	left, err := filepath.Glob(filepath.Join(c.cfgs[c.follower].DataDir, "incoming", "*"))
 	require.NoError(c.t, err)
-	require.Empty(c.t, staged)
+	require.Empty(c.t, left)
 	return size
 }
 

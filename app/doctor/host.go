@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 )
 
-// sources provides access to the host, so that tests can substitute a fake.
-type sources struct {
+// hostView provides access to the host, so that tests can substitute a fake.
+type hostView struct {
 	root   fs.FS                   // the root file system
 	access func(path string) error // checks read and write permission
 	env    func(string) string
@@ -22,8 +22,8 @@ type sources struct {
 	hostID string
 }
 
-func thisHost() sources {
-	return sources{
+func thisHost() hostView {
+	return hostView{
 		root: os.DirFS("/"),
 		access: func(p string) error {
 			return unix.Access(p, unix.R_OK|unix.W_OK)
@@ -49,7 +49,7 @@ const (
 )
 
 // collect gathers facts about the host, leaving unavailable ones empty.
-func (s sources) collect() Host {
+func (s hostView) collect() Host {
 	h := Host{
 		Kernel: s.text("proc/sys/kernel/osrelease"), ID: s.hostID, UID: s.uid, Container: s.container(),
 		Devices: s.names("sys/class/infiniband"), THP: chosen(s.text("sys/kernel/mm/transparent_hugepage/enabled")),
@@ -97,7 +97,7 @@ func orEmpty[T any](s []T) []T {
 }
 
 // text returns the trimmed content of a file, or "" if it cannot be read.
-func (s sources) text(name string) string {
+func (s hostView) text(name string) string {
 	b, err := fs.ReadFile(s.root, name)
 	if err != nil {
 		return ""
@@ -105,7 +105,7 @@ func (s sources) text(name string) string {
 	return strings.TrimSpace(string(b))
 }
 
-func (s sources) names(dir string) []string {
+func (s hostView) names(dir string) []string {
 	entries, err := fs.ReadDir(s.root, dir)
 	if err != nil {
 		return nil
@@ -137,7 +137,7 @@ func chosen(s string) string {
 	return word
 }
 
-func (s sources) container() string {
+func (s hostView) container() string {
 	exists := func(name string) bool {
 		_, err := fs.Stat(s.root, name)
 		return err == nil
@@ -157,7 +157,7 @@ func (s sources) container() string {
 }
 
 // deviceFiles returns the files in /dev/infiniband that READs need: uverbs*, and rdma_cm for iWARP.
-func (s sources) deviceFiles() []DeviceFile {
+func (s hostView) deviceFiles() []DeviceFile {
 	var out []DeviceFile
 	for _, name := range s.names("dev/infiniband") {
 		if !strings.HasPrefix(name, "uverbs") && name != "rdma_cm" {
@@ -175,7 +175,7 @@ func (s sources) deviceFiles() []DeviceFile {
 	return out
 }
 
-func (s sources) adapters() []Adapter {
+func (s hostView) adapters() []Adapter {
 	var out []Adapter
 	for _, address := range s.names("sys/bus/pci/devices") {
 		at := path.Join("sys/bus/pci/devices", address)
@@ -204,7 +204,7 @@ func driverOf(uevent string) string {
 }
 
 // cgroupLimits returns the lines of the cgroup's rdma.max that set a limit.
-func (s sources) cgroupLimits() []string {
+func (s hostView) cgroupLimits() []string {
 	for line := range strings.Lines(s.text("proc/self/cgroup")) {
 		at, ok := strings.CutPrefix(strings.TrimSpace(line), "0::/")
 		if !ok {
@@ -225,7 +225,7 @@ func (s sources) cgroupLimits() []string {
 	return nil
 }
 
-func (s sources) hugePages() []HugePages {
+func (s hostView) hugePages() []HugePages {
 	var out []HugePages
 	number := func(name string) uint64 {
 		n, _ := strconv.ParseUint(s.text(name), 10, 64)
@@ -243,13 +243,13 @@ func (s sources) hugePages() []HugePages {
 	return out
 }
 
-func (s sources) memoryBytes() uint64 {
+func (s hostView) memoryBytes() uint64 {
 	total := field(s.text("proc/meminfo"), "MemTotal")
 	kib, _ := strconv.ParseUint(strings.TrimSuffix(total, " kB"), 10, 64)
 	return kib << 10
 }
 
-func (s sources) numa() []NUMANode {
+func (s hostView) numa() []NUMANode {
 	allowed := cpuList(field(s.text("proc/self/status"), "Cpus_allowed_list"))
 	var out []NUMANode
 	for _, name := range s.names("sys/devices/system/node") {

@@ -20,8 +20,8 @@ func files(content map[string]string) fstest.MapFS {
 	return m
 }
 
-func fakeSources(root fs.FS) sources {
-	return sources{root: root, access: func(string) error { return nil }, env: func(string) string { return "" }, uid: 1000, hostID: "host/1"}
+func fakeHostView(root fs.FS) hostView {
+	return hostView{root: root, access: func(string) error { return nil }, env: func(string) string { return "" }, uid: 1000, hostID: "host/1"}
 }
 
 func TestCollect(t *testing.T) {
@@ -59,7 +59,7 @@ func TestCollect(t *testing.T) {
 		"sys/class/net/eth1/operstate":                               "down\n",
 		"sys/class/net/eth1/mtu":                                     "1500\n",
 	})
-	s := fakeSources(root)
+	s := fakeHostView(root)
 	s.access = func(p string) error {
 		if p == "/dev/infiniband/uverbs0" {
 			return unix.EACCES
@@ -108,7 +108,7 @@ func TestContainer(t *testing.T) {
 		{map[string]string{".dockerenv": ""}, "", "docker"},
 		{nil, "container", "x"},
 	} {
-		s := fakeSources(files(c.files))
+		s := fakeHostView(files(c.files))
 		s.env = env(c.env)
 		require.Equal(t, c.want, s.container(), "%+v", c)
 	}
@@ -117,7 +117,7 @@ func TestContainer(t *testing.T) {
 // Host information can be collected from an empty file system and from the real host. Empty lists
 // are encoded in JSON as [], never as null.
 func TestCollectEmptyHost(t *testing.T) {
-	for _, h := range []Host{fakeSources(fstest.MapFS{}).collect(), thisHost().collect()} {
+	for _, h := range []Host{fakeHostView(fstest.MapFS{}).collect(), thisHost().collect()} {
 		b, err := json.Marshal(h)
 		require.NoError(t, err)
 		require.NotContains(t, string(b), "null")

@@ -6,7 +6,7 @@
 //   - An inodeTable holds the names that the kernel knows. Each version of a file has its own inode,
 //     so the kernel's page cache cannot mix versions.
 //   - A file is an open inode. Its draft holds the changes that are not committed yet: sequential
-//     writes stream to the cluster, and others wait in a stagingFile.
+//     writes stream to the cluster, and others wait in a spoolFile.
 //     What is appended to a log waits in its tail instead, and is committed every few seconds.
 //   - A handle is one call to open. It decides which call to close commits the draft.
 //   - A lockTable holds the programs' file locks, and the cluster's locks that cover them.
@@ -14,7 +14,7 @@
 //
 // A mount outlives the process that serves it:
 //
-//   - A [Holder], in a process of its own, keeps /dev/fuse and the state file open, and starts one
+//   - A [Supervisor], in a process of its own, keeps /dev/fuse and the state file open, and starts one
 //     serving process after another.
 //   - The state file is shared memory with the unanswered requests and a record of each inode.
 //   - A [Session] is a serving process's turn. Its conn reads requests into the state file, and answers

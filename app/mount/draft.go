@@ -32,13 +32,13 @@ const (
 
 // A draft holds the uncommitted contents of a file. Each byte comes from the first of these that has it:
 //
-//  1. the staging file, which holds the writes that were not sequential;
+//  1. the spool file, which holds the writes that were not sequential;
 //  2. the stream, which holds the start of the file and is already in the cluster, but not visible;
 //  3. the base, which is the version that was opened;
 //  4. a hole.
 //
 // A stream cannot be read or cut short. When that becomes necessary, it is rewound and becomes the
-// base, and all further writes are staged.
+// base, and all further writes are spooled.
 //
 // After any error, a draft can only be closed. It is not safe for concurrent use.
 type draft struct {
@@ -50,7 +50,7 @@ type draft struct {
 	losses    uint64      // client.LockState.Losses when the draft was begun
 
 	size    int64
-	staged  stagingFile
+	spooled spoolFile
 	writer  *writer // nil until it is needed
 	base    *client.Reader
 	baseLen int64 // the number of leading bytes of base that are part of the file
@@ -59,8 +59,8 @@ type draft struct {
 
 // newDraft returns a draft that starts with the contents of base, which is nil for a new file and must
 // stay open for as long as the draft is.
-func newDraft(t tree, area *stagingArea, key string, base *client.Reader, c condition) *draft {
-	d := &draft{tree: t, key: key, condition: c, base: base, staged: stagingFile{area: area}}
+func newDraft(t tree, area *spoolArea, key string, base *client.Reader, c condition) *draft {
+	d := &draft{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
 	d.losses = t.client.LockState().Losses
 	if base != nil {
 		d.original = base.Info()
@@ -81,14 +81,14 @@ func (d *draft) streamed() int64 {
 func (d *draft) write(p []byte, off int64) error {
 	// A stream starts with all of the base, or with nothing if the base is no longer used.
 	startsStream := off == d.baseLen && (off == 0 || off == d.original.Size)
-	if d.writer == nil && d.key != "" && d.staged.empty() && startsStream {
+	if d.writer == nil && d.key != "" && d.spooled.empty() && startsStream {
 		if err := d.begin(off > 0); err != nil {
 			return err
 		}
 	}
 	d.size = max(d.size, off+int64(len(p)))
-	if d.writer == nil || d.rewound || off != d.streamed() || len(d.staged.from(off)) > 0 {
-		return d.staged.write(p, off)
+	if d.writer == nil || d.rewound || off != d.streamed() || len(d.spooled.from(off)) > 0 {
+		return d.spooled.write(p, off)
 	}
 	_, err := d.writer.Write(p)
 	return d.explain(err)
@@ -164,36 +164,36 @@ func (d *draft) truncate(size int64) error {
 	}
 	d.size = size
 	d.baseLen = min(d.baseLen, size)
-	return d.staged.truncate(size)
+	return d.spooled.truncate(size)
 }
 
-// A source is where a range of a draft that is not in the stream comes from.
-type source uint8
+// A layer is the part of a draft that has a range which is not in the stream.
+type layer uint8
 
 const (
-	fromStaging source = iota
+	fromSpool layer = iota
 	fromBase
 	fromHole
 )
 
-// sources divides a range that lies after the stream by where its bytes come from.
-func (d *draft) sources(whole span) iter.Seq2[source, span] {
-	return func(yield func(source, span) bool) {
-		staged := d.staged.from(whole.start)
+// layers divides a range that lies after the stream by where its bytes come from.
+func (d *draft) layers(whole span) iter.Seq2[layer, span] {
+	return func(yield func(layer, span) bool) {
+		spooled := d.spooled.from(whole.start)
 		for pos := whole.start; pos < whole.end; {
 			from := fromHole
 			end := whole.end
 			switch {
-			case len(staged) > 0 && staged[0].start <= pos:
-				from = fromStaging
-				end = min(end, staged[0].end)
-				staged = staged[1:]
+			case len(spooled) > 0 && spooled[0].start <= pos:
+				from = fromSpool
+				end = min(end, spooled[0].end)
+				spooled = spooled[1:]
 			case pos < d.baseLen:
 				from = fromBase
 				end = min(end, d.baseLen)
 			}
-			if len(staged) > 0 {
-				end = min(end, staged[0].start)
+			if len(spooled) > 0 {
+				end = min(end, spooled[0].start)
 			}
 			if !yield(from, span{pos, end}) {
 				return
@@ -206,11 +206,11 @@ func (d *draft) sources(whole span) iter.Seq2[source, span] {
 // ReadAt fills p, which must not extend past the end of the file. The caller must first call
 // rewindIfStreamed. Unlike other errors, a failure to read leaves the draft usable.
 func (d *draft) ReadAt(p []byte, off int64) (n int, err error) {
-	for from, s := range d.sources(span{off, off + int64(len(p))}) {
+	for from, s := range d.layers(span{off, off + int64(len(p))}) {
 		part := p[s.start-off : s.end-off]
 		switch from {
-		case fromStaging:
-			_, err = d.staged.file.ReadAt(part, s.start)
+		case fromSpool:
+			_, err = d.spooled.file.ReadAt(part, s.start)
 		case fromBase:
 			err = d.tree.read(d.base, part, s.start)
 		case fromHole:
@@ -226,8 +226,8 @@ func (d *draft) ReadAt(p []byte, off int64) (n int, err error) {
 
 // commit makes the draft the key's value, with the given modification time.
 func (d *draft) commit(unixMS int64) (client.Info, error) {
-	if !d.staged.empty() {
-		if err := d.rewindIfStreamed(d.staged.spans[0].start); err != nil {
+	if !d.spooled.empty() {
+		if err := d.rewindIfStreamed(d.spooled.spans[0].start); err != nil {
 			return client.Info{}, err
 		}
 	}
@@ -249,13 +249,13 @@ func (d *draft) commit(unixMS int64) (client.Info, error) {
 // checkHoles keeps a huge sparse file from filling the cluster with zeros.
 func (d *draft) checkHoles() error {
 	var holes int64
-	for from, s := range d.sources(span{d.streamed(), d.size}) {
+	for from, s := range d.layers(span{d.streamed(), d.size}) {
 		if from == fromHole {
 			holes += s.end - s.start
 		}
 	}
-	if holes > d.staged.area.limit {
-		return fmt.Errorf("%w: the file has %d bytes of holes, which would be stored as zeros; raise --staging-size to allow that",
+	if holes > d.spooled.area.limit {
+		return fmt.Errorf("%w: the file has %d bytes of holes, which would be stored as zeros; raise --spool-size to allow that",
 			syscall.EFBIG, holes)
 	}
 	return nil
@@ -274,7 +274,7 @@ func (d *draft) finish(unixMS, shareFrom int64) error {
 	}
 	rest := span{d.streamed(), d.size}
 	buf := make([]byte, min(rest.end-rest.start, copyBufferSize))
-	for from, s := range d.sources(rest) {
+	for from, s := range d.layers(rest) {
 		var err error
 		if n := s.end - s.start; from == fromBase && n >= shareFrom {
 			err = d.writer.CopyRange(d.base, s.start, n)
@@ -303,5 +303,5 @@ func (d *draft) dropWriter() {
 // close releases the draft's resources, and discards it unless it was committed.
 func (d *draft) close() {
 	d.dropWriter()
-	d.staged.close()
+	d.spooled.close()
 }

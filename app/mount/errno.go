@@ -36,7 +36,7 @@ func errnoOf(err error) syscall.Errno {
 	case errors.Is(err, client.ErrConflict):
 		return syscall.EEXIST
 	}
-	// Pass on only the numbers that this package chooses, or that mean the same for the staging disk.
+	// Pass on only the numbers that this package chooses, or that mean the same for the spool disk.
 	// One from a socket would mislead the program.
 	var errno syscall.Errno
 	errors.As(err, &errno)

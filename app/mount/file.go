@@ -17,9 +17,9 @@ var errReplaced = fmt.Errorf("%w: the file was replaced or removed; open it agai
 
 // A volume is what all files of a mount share.
 type volume struct {
-	tree    tree
-	inodes  *inodeTable
-	staging *stagingArea
+	tree   tree
+	inodes *inodeTable
+	spool  *spoolArea
 	// invalidate makes the kernel look a name up again. It does not wait.
 	invalidate func(link)
 	// dropCache makes the kernel forget an inode's attributes, and its pages from an offset on. It waits
@@ -127,7 +127,7 @@ func (f *file) loadLocked() error {
 	if err != nil {
 		return err
 	}
-	if err := f.tree.checkHolds(r, f.inodes.snapshot(f.node)); err != nil {
+	if err := f.tree.checkVersion(r, f.inodes.snapshot(f.node)); err != nil {
 		_ = r.Close()
 		return err
 	}
@@ -199,7 +199,7 @@ func (f *file) create(flags uint32) {
 		f.communal = flags&syscall.O_EXCL == 0
 		f.scheduleCommitLocked()
 	}
-	f.draft = newDraft(f.tree, f.staging, f.inodes.key(f.node), nil, c)
+	f.draft = newDraft(f.tree, f.spool, f.inodes.key(f.node), nil, c)
 	f.inodes.modified(f.node, 0)
 }
 
@@ -260,7 +260,7 @@ func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
 		if appending || f.base.Size() > 0 {
 			c = ifUnchanged
 		}
-		f.draft = newDraft(f.tree, f.staging, f.inodes.key(f.node), f.base, c)
+		f.draft = newDraft(f.tree, f.spool, f.inodes.key(f.node), f.base, c)
 	}
 	if f.inodes.snapshot(f.node).unlinked {
 		f.draft.key = ""

@@ -69,9 +69,9 @@ func newFileSystem(cfg Config) *fileSystem {
 		fs.absentTTL = fs.cfg.TTL
 	}
 	fs.volume = &volume{
-		tree:    tree{client: cfg.Client, timeout: cfg.Timeout},
-		inodes:  newInodeTable(cfg.Prefix),
-		staging: &stagingArea{dir: cfg.StagingDir, limit: cfg.StagingBytes},
+		tree:   tree{client: cfg.Client, timeout: cfg.Timeout},
+		inodes: newInodeTable(cfg.Prefix),
+		spool:  &spoolArea{dir: cfg.SpoolDir, limit: cfg.SpoolBytes},
 		// The kernel may hold the directory's lock until the current request is answered.
 		invalidate: func(l link) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
 		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },

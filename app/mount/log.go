@@ -95,9 +95,9 @@ func (f *file) saveDigest() {
 	}
 }
 
-// checkHolds returns errReplaced unless r reads the version that n stands for, or one that n's
+// checkVersion returns errReplaced unless r reads the version that n stands for, or one that n's
 // digest shows to extend it.
-func (t tree) checkHolds(r *client.Reader, n inode) error {
+func (t tree) checkVersion(r *client.Reader, n inode) error {
 	if tagOf(r.Info().ETag) == n.tag {
 		return nil
 	}
@@ -196,7 +196,7 @@ func (f *file) resolveTailLocked() error {
 	}
 	data := f.tail.data
 	f.tail = nil
-	f.draft = newDraft(f.tree, f.staging, "", f.base, always)
+	f.draft = newDraft(f.tree, f.spool, "", f.base, always)
 	if err := f.draft.write(data, f.draft.size); err != nil {
 		return f.discardLocked(err)
 	}

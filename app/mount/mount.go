@@ -69,9 +69,9 @@ type Config struct {
 	// some.
 	MaxInodes int
 
-	// StagingDir holds up to StagingBytes of writes that are not sequential.
-	StagingDir   string
-	StagingBytes int64
+	// SpoolDir holds up to SpoolBytes of writes that are not sequential.
+	SpoolDir   string
+	SpoolBytes int64
 
 	// UID and GID own all files. Users other than the one who mounts have access only with
 	// AllowOther.
@@ -191,12 +191,12 @@ func (fs *fileSystem) check(point Point) error {
 		return nil
 	}
 	fs.prepareForOutage(fs.inodes.get(rootID))
-	if point.Covers(fs.cfg.StagingDir) {
-		return fmt.Errorf("use the staging directory: %s is inside the mount point; choose another with --staging-dir", fs.cfg.StagingDir)
+	if point.Covers(fs.cfg.SpoolDir) {
+		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir", fs.cfg.SpoolDir)
 	}
-	f, err := fs.staging.createFile()
+	f, err := fs.spool.createFile()
 	if err != nil {
-		return fmt.Errorf("use the staging directory: %w; choose another with --staging-dir", err)
+		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
 	}
 	return f.Close()
 }

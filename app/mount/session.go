@@ -27,15 +27,15 @@ type Session struct {
 	unblock   sync.Once
 }
 
-// IsServing reports whether a [Holder] has started this process.
+// IsServing reports whether a [Supervisor] has started this process.
 func IsServing() bool { return os.Getenv(servingEnv) != "" }
 
-// InheritSession takes over what the Holder has passed to this process. Calls fail if the process
+// InheritSession takes over what the Supervisor has passed to this process. Calls fail if the process
 // has not begun to answer them within the timeout.
 func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 	control, err := socketConn(controlFD)
 	if err != nil {
-		return nil, fmt.Errorf("connect to the holder: %w", err)
+		return nil, fmt.Errorf("connect to the supervisor: %w", err)
 	}
 	syscall.CloseOnExec(stateFD)
 	state, err := openState(os.NewFile(stateFD, "state"))
@@ -68,7 +68,7 @@ func (s *Session) watch(timeout time.Duration) {
 
 func (s *Session) send(r report, rights []byte) {
 	text, _ := json.Marshal(r)                          // cannot fail
-	_, _, _ = s.control.WriteMsgUnix(text, rights, nil) // this process dies with its holder
+	_, _, _ = s.control.WriteMsgUnix(text, rights, nil) // this process dies with its supervisor
 }
 
 // Resumed reports whether an earlier process has served the mount.
@@ -126,8 +126,8 @@ func (s *Session) attach(point Point, cfg Config) error {
 	return nil
 }
 
-// End tells the Holder to end the mount and to exit with the given status. If the process exits
-// without calling End, the Holder starts another.
+// End tells the Supervisor to end the mount and to exit with the given status. If the process exits
+// without calling End, the Supervisor starts another.
 func (s *Session) End(code int, err error) {
 	exit := &ExitError{Code: code}
 	if err != nil {

@@ -51,7 +51,7 @@ type state struct {
 	mem  []byte
 }
 
-// NewState returns an empty state file for a [Holder].
+// NewState returns an empty state file for a [Supervisor].
 func NewState() (*os.File, error) {
 	fd, err := unix.MemfdCreate("kvd-mount", unix.MFD_CLOEXEC)
 	if err != nil {

@@ -147,37 +147,37 @@ func (u upload) Read(p []byte) (int, error) {
 	return n, errIncompleteBody
 }
 
-// A source is the object that a copy reads.
-type source struct {
+// A copySource is the object that a copy reads.
+type copySource struct {
 	*client.Reader
 	bucket, key string
 }
 
-func (r *request) openSource(header string, conditions backend.PreConditions) (source, error) {
+func (r *request) openSource(header string, conditions backend.PreConditions) (copySource, error) {
 	bucket, key, version, err := backend.ParseCopySource(header)
 	if err != nil {
-		return source{}, err
+		return copySource{}, err
 	}
 	if err := checkVersion(version); err != nil {
-		return source{}, err
+		return copySource{}, err
 	}
 	// Unlike opening it, this finds an object that no listing covers without downloading its start.
 	if _, err := r.stat(bucket, key); err != nil {
-		return source{}, err
+		return copySource{}, err
 	}
 	reader, err := r.open(bucket, key)
 	if err != nil {
-		return source{}, err
+		return copySource{}, err
 	}
 	err = checkConditions(reader.Info(), conditions)
 	if errors.Is(err, s3err.GetAPIError(s3err.ErrNotModified)) {
 		err = s3err.GetAPIError(s3err.ErrPreconditionFailed) // clients would take 304 for success
 	}
-	return source{reader, bucket, key}, err
+	return copySource{reader, bucket, key}, err
 }
 
 // copy fills w with a range of src and commits it. Within a namespace, no data moves.
-func (r *request) copy(w *client.Writer, src source, offset, length int64) error {
+func (r *request) copy(w *client.Writer, src copySource, offset, length int64) error {
 	r.watchdog.Reset(copyTimeout)
 	if err := w.CopyRange(src.Reader, offset, length); err != nil {
 		return err
@@ -186,7 +186,7 @@ func (r *request) copy(w *client.Writer, src source, offset, length int64) error
 }
 
 // copyObject stores all of src under a key.
-func (r *request) copyObject(src source, bucket, key string, opts []client.WriteOption) (client.Info, error) {
+func (r *request) copyObject(src copySource, bucket, key string, opts []client.WriteOption) (client.Info, error) {
 	c, err := r.bucket(bucket)
 	if err != nil {
 		return client.Info{}, err

@@ -164,10 +164,10 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 		blocked = fmt.Sprintf("A call has been waiting for at least %.0f s.", slowest.Blocked)
 		fed = " is being fed"
 	}
-	source := describeSource(ns)
+	cause := findBottleneck(ns)
 	switch {
 	case slowest.Blocked >= blockedRead:
-		return newFinding(health.Degraded, "blocked", name+" is blocked on "+source.name, blocked, source.advice)
+		return newFinding(health.Degraded, "blocked", name+" is blocked on "+cause.name, blocked, cause.advice)
 	case slowest.Wait+slowest.Transform < busyShare:
 		return newFinding(health.Healthy, "fed", name+fed,
 			times, "If the job is slow, the time goes to the model or to collating batches.")
@@ -175,7 +175,7 @@ func diagnoseJob(ns *namespaceView, job *jobView) finding {
 		return newFinding(health.Degraded, "transform_bound", name+" is limited by its own transform",
 			times, "Add loader workers or CPUs, or make the transform cheaper. A faster cache would not help.")
 	}
-	return newFinding(health.Degraded, source.code, name+" is waiting for "+source.name, times, source.advice)
+	return newFinding(health.Degraded, cause.code, name+" is waiting for "+cause.name, times, cause.advice)
 }
 
 // describeTraffic describes a namespace whose clients do not report how long they wait.
@@ -186,7 +186,7 @@ func describeTraffic(ns *namespaceView) finding {
 	case ns.Rates[flowWritten] > total:
 		return newFinding(health.Healthy, "writing", name+" is being written at "+formatRate(ns.Rates[flowWritten]))
 	case total > 0:
-		return newFinding(health.Healthy, "reading", name+" is being read at "+formatRate(total), describeSource(ns).advice,
+		return newFinding(health.Healthy, "reading", name+" is being read at "+formatRate(total), findBottleneck(ns).advice,
 			"Its clients do not report how long they wait. Mounts and the datasets of kvd.torch do.")
 	case ns.WarmDone < ns.WarmTotal:
 		return newFinding(health.Info, "warming", name+" is warming up")
@@ -195,33 +195,33 @@ func describeTraffic(ns *namespaceView) finding {
 		english.Plural(ns.Clients, "client is", "clients are")+" connected, but no reads have completed recently.")
 }
 
-// A source is what a job that waits for its reads is waiting for.
-type source struct {
+// A bottleneck is what a job that waits for its reads is waiting for.
+type bottleneck struct {
 	code, name, advice string
 }
 
-// describeSource returns the slowest source that serves a significant share of a namespace's reads.
-func describeSource(ns *namespaceView) source {
+// findBottleneck returns the slowest source that serves a significant share of a namespace's reads.
+func findBottleneck(ns *namespaceView) bottleneck {
 	total := ns.readRate()
 	share := func(f flow) string { return fmt.Sprintf("%.0f%% of the bytes", 100*ns.Rates[f]/total) }
 	switch {
 	case total == 0 && ns.originBlocked > 0:
-		return source{"origin_bound", "origin " + ns.Origin, "No reads have completed recently. Check the origin."}
+		return bottleneck{"origin_bound", "origin " + ns.Origin, "No reads have completed recently. Check the origin."}
 	case total == 0:
-		return source{"kvd_bound", "kvd", "No reads have completed recently. Run kvctl doctor on the job's host."}
+		return bottleneck{"kvd_bound", "kvd", "No reads have completed recently. Run kvctl doctor on the job's host."}
 	case ns.Rates[flowOrigin] > originShare*total:
-		return source{"origin_bound", "origin " + ns.Origin,
+		return bottleneck{"origin_bound", "origin " + ns.Origin,
 			share(flowOrigin) + " come from origin " + ns.Origin + ". This is normal in the first epoch, and warming " +
 				"the cache avoids it. If it persists, the dataset does not fit in the cache: add disk space or nodes."}
 	case ns.Rates[flowDisk] > slowShare*total:
-		return source{"disk_bound", "the disk tier",
+		return bottleneck{"disk_bound", "the disk tier",
 			share(flowDisk) + " come from the disk tier. To read faster, raise --memory or add nodes."}
 	case ns.Rates[flowRPC] > slowShare*total:
-		return source{"rpc_bound", "reads over gRPC",
+		return bottleneck{"rpc_bound", "reads over gRPC",
 			share(flowRPC) + " pass through the nodes' CPUs. Either the clients have no one-sided transport or " +
 				"the values are not in memory; kvctl explain KEY shows which."}
 	}
-	return source{"kvd_bound", "kvd",
+	return bottleneck{"kvd_bound", "kvd",
 		share(flowOneSided) + " are one-sided reads from memory. To read faster, use more workers or larger batches."}
 }
 

@@ -137,7 +137,7 @@ func (v *verifier) compare(ctx context.Context, shard uint32) error {
 	var at *kvdv1.PrepareHashResponse
 	call, cancel := context.WithTimeout(ctx, v.a.cfg.CallTimeout)
 	defer cancel()
-	err := v.a.callLeader(call, "create checkpoint", shard, v.a.cfg.ConnectTimeout,
+	err := v.a.callLeader(call, "prepare hash", shard, v.a.cfg.ConnectTimeout,
 		func(ctx context.Context, r *conn.Remote) (err error) {
 			at, err = r.Integrity.PrepareHash(ctx, &kvdv1.PrepareHashRequest{Shard: shard})
 			return conn.FromRPC(r.Addr, err)
@@ -162,7 +162,7 @@ func (v *verifier) compare(ctx context.Context, shard uint32) error {
 	return nil
 }
 
-// hashes asks each voter for the hash of the shard's state at the given checkpoint, and returns the
+// hashes asks each voter for the hash of the shard's state at the given log index, and returns the
 // node IDs grouped by hash.
 func (v *verifier) hashes(ctx context.Context, shard uint32, at *kvdv1.PrepareHashResponse) map[uint64][]uint64 {
 	byHash := map[uint64][]uint64{}

@@ -20,14 +20,14 @@ import (
 
 // mountSettings holds the settings of "kvd mount".
 type mountSettings struct {
-	fs           mount.Config
-	revision     string
-	snapshot     bool
-	stagingBytes uint64
-	background   bool
-	logFile      string
-	stopTimeout  time.Duration
-	ignoreTerm   ignoreSIGTERM
+	fs          mount.Config
+	revision    string
+	snapshot    bool
+	spoolBytes  uint64
+	background  bool
+	logFile     string
+	stopTimeout time.Duration
+	ignoreTerm  ignoreSIGTERM
 
 	cluster     client.Config
 	credentials cliflags.Credentials
@@ -80,7 +80,7 @@ run kvctl --mount DIRECTORY flush first.`,
 			if s.background && parent == nil {
 				return startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
 			}
-			err := hold(cmd.Context(), args[1], func() { parent.report(nil) })
+			err := supervise(cmd.Context(), args[1], func() { parent.report(nil) })
 			parent.report(err)
 			return err
 		},
@@ -99,8 +99,8 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
 		fs.BoolVar(&s.fs.AllowOther, "allow-other", false, "let other users read the mount, and the user in --owner write to it")
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner", "owner of all files, as UID:GID (default: the current user)")
-		fs.StringVar(&s.fs.StagingDir, "staging-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
-		fs.Var(newBytes(&s.stagingBytes, 16<<30), "staging-size", "maximum space to use in --staging-dir")
+		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
+		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space to use in --spool-dir")
 		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
 			"fail a call that has waited this long for the cluster or the origin (default: wait indefinitely)")
 	})
@@ -179,8 +179,8 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	}
 	cfg := s.fs
 	cfg.Logger = log
-	cfg.StagingDir = cmp.Or(cfg.StagingDir, os.Getenv("TMPDIR"), "/var/tmp")
-	cfg.StagingBytes = int64(min(s.stagingBytes, math.MaxInt64))
+	cfg.SpoolDir = cmp.Or(cfg.SpoolDir, os.Getenv("TMPDIR"), "/var/tmp")
+	cfg.SpoolBytes = int64(min(s.spoolBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
 	cfg.Snapshot = s.snapshot
 

@@ -40,8 +40,8 @@ func notifyHangup(c chan<- os.Signal) {
 	signal.Notify(c, syscall.SIGHUP)
 }
 
-// hold keeps a mount on dir alive until it ends. It calls ready once programs can use it.
-func hold(ctx context.Context, dir string, ready func()) error {
+// supervise keeps a mount on dir alive until it ends. It calls ready once programs can use it.
+func supervise(ctx context.Context, dir string, ready func()) error {
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
@@ -55,7 +55,7 @@ func hold(ctx context.Context, dir string, ready func()) error {
 	notifyHangup(signals)
 	signal.Notify(signals, stopSignals()...)
 	log := mountLogger()
-	holder := mount.Holder{
+	supervisor := mount.Supervisor{
 		Executable: self,
 		Args:       os.Args,
 		Device:     device,
@@ -69,7 +69,7 @@ func hold(ctx context.Context, dir string, ready func()) error {
 			ready()
 		}),
 	}
-	return holder.Run(ctx)
+	return supervisor.Run(ctx)
 }
 
 // A servingProcess answers a mount's requests for a time.
@@ -83,7 +83,7 @@ type servingProcess struct {
 	left    bool // it has left the mount to the next process
 }
 
-// serve is the main function of a serving process. It reports errors through the holder.
+// serve is the main function of a serving process. It reports errors through the supervisor.
 func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 	p := &servingProcess{log: mountLogger(), stopTimeout: s.stopTimeout, hangup: make(chan os.Signal, 1)}
 	notifyHangup(p.hangup)

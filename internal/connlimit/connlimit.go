@@ -1,7 +1,7 @@
 // Package connlimit bounds the connections of callers that have not been authenticated.
 //
 // Rejecting new connections at a limit would let one attacker lock out everybody else by holding
-// idle connections. This package instead evicts the oldest connection of the source that has the
+// idle connections. This package instead evicts the oldest connection of the peer that has the
 // most, so a flood displaces only its own connections.
 package connlimit
 
@@ -16,34 +16,34 @@ import (
 type Set struct {
 	limit int
 
-	mu       sync.Mutex
-	entries  list.List          // of *entry, oldest first
-	bySource map[string]*source // a source is deleted with its last entry
+	mu      sync.Mutex
+	entries list.List        // of *entry, oldest first
+	byPeer  map[string]*peer // a peer is deleted with its last entry
 }
 
-type source struct {
+type peer struct {
 	name    string
 	entries int
 }
 
 type entry struct {
-	conn   io.Closer
-	source *source // nil once the entry is removed
+	conn io.Closer
+	peer *peer // nil once the entry is removed
 }
 
 // NewSet returns a Set that holds at most limit entries.
-func NewSet(limit int) *Set { return &Set{limit: limit, bySource: map[string]*source{}} }
+func NewSet(limit int) *Set { return &Set{limit: limit, byPeer: map[string]*peer{}} }
 
-// Add adds a connection from the named source, such as a host or a user. If the set is full, it
+// Add adds a connection from the named peer, such as a host or a user. If the set is full, it
 // closes and removes an older entry. To make requests count toward the limit too, call Add once per
 // request. The caller must call the returned function to remove the entry. That function is
 // idempotent and does not close conn.
 func (s *Set) Add(from string, conn io.Closer) (remove func()) {
 	s.mu.Lock()
-	src := s.bySource[from]
+	src := s.byPeer[from]
 	if src == nil {
-		src = &source{name: from}
-		s.bySource[from] = src
+		src = &peer{name: from}
+		s.byPeer[from] = src
 	}
 	src.entries++
 	added := s.entries.PushBack(&entry{conn, src})
@@ -65,7 +65,7 @@ func (s *Set) Add(from string, conn io.Closer) (remove func()) {
 func (s *Set) evictLocked() io.Closer {
 	victim, most := s.entries.Front(), 0
 	for e := victim; e != nil && most <= s.limit/2; e = e.Next() {
-		if n := e.Value.(*entry).source.entries; n > most {
+		if n := e.Value.(*entry).peer.entries; n > most {
 			victim, most = e, n
 		}
 	}
@@ -75,14 +75,14 @@ func (s *Set) evictLocked() io.Closer {
 
 func (s *Set) removeLocked(element *list.Element) {
 	e := element.Value.(*entry)
-	if e.source == nil {
+	if e.peer == nil {
 		return
 	}
-	e.source.entries--
-	if e.source.entries == 0 {
-		delete(s.bySource, e.source.name)
+	e.peer.entries--
+	if e.peer.entries == 0 {
+		delete(s.byPeer, e.peer.name)
 	}
-	e.source = nil
+	e.peer = nil
 	s.entries.Remove(element)
 }
 
@@ -93,7 +93,7 @@ func (s *Set) Len() int {
 	return s.entries.Len()
 }
 
-// Host returns the remote host of c, for use as the source name in Set.Add.
+// Host returns the remote host of c, for use as the peer name in Set.Add.
 func Host(c net.Conn) string {
 	host, _, _ := net.SplitHostPort(c.RemoteAddr().String())
 	return host

@@ -25,12 +25,12 @@ func TestSetEvictsFromBusiestSource(t *testing.T) {
 			removes[i]()
 		})))
 	}
-	require.Equal(t, []int{1, 2, 3, 0}, closed, "source a must be evicted only when no other source has more connections")
+	require.Equal(t, []int{1, 2, 3, 0}, closed, "peer a must be evicted only when no other peer has more connections")
 	for _, remove := range removes {
 		remove()
 	}
 	require.Zero(t, s.Len())
-	require.Empty(t, s.bySource)
+	require.Empty(t, s.byPeer)
 }
 
 func TestListen(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 )
 
 // WriteFile atomically and durably replaces the file at path: after a crash it has either its old
-// or its new content. The data is staged in path+".tmp", so calls for the same path must not run
+// or its new content. The data is first written to path+".tmp", so calls for the same path must not run
 // concurrently. Only the umask restricts the file's permissions.
 func WriteFile(fs vfs.FS, path string, data []byte) error {
 	tmp := path + ".tmp"

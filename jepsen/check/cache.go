@@ -44,7 +44,7 @@ func spansOf(rewrites []*history.Op) []span {
 }
 
 // checkRevisions checks the operations on a cache namespace, and returns the number of its files.
-func (x *index) checkRevisions(ops []*history.Op) int {
+func (x *keyedHistory) checkRevisions(ops []*history.Op) int {
 	rewrites := map[string][]*history.Op{}
 	var refreshes []*history.Op
 	for _, op := range ops {
@@ -99,7 +99,7 @@ func notBefore(op *history.Op, refreshes []*history.Op) int64 {
 	return earliest
 }
 
-func (x *index) checkListing(op *history.Op, files map[string][]span, earliest int64) {
+func (x *keyedHistory) checkListing(op *history.Op, files map[string][]span, earliest int64) {
 	for _, key := range slices.Sorted(maps.Keys(op.Listing)) {
 		if files[key] == nil {
 			x.report(KindPhantom, op, key, "revision %s lists a file that was never written", op.Opened)
@@ -115,7 +115,7 @@ func (x *index) checkListing(op *history.Op, files map[string][]span, earliest i
 	}
 }
 
-func (x *index) checkSample(op *history.Op, it history.Item, spans []span) {
+func (x *keyedHistory) checkSample(op *history.Op, it history.Item, spans []span) {
 	listed := op.Listing[it.Key]
 	replaced := func(s span) bool { return s.value == listed && s.replaced <= op.Return }
 	switch {

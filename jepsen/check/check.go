@@ -67,7 +67,7 @@ func Analyze(h *history.History, opt Options) *Report {
 	if opt.Timeout <= 0 {
 		opt.Timeout = 30 * time.Second
 	}
-	x := newIndex(h)
+	x := groupByKey(h)
 	x.locks()
 	x.checkComposed(h.Ops)
 	files := x.checkRevisions(h.Ops) + x.checkWriteBack(h.Ops)
@@ -135,7 +135,7 @@ func Analyze(h *history.History, opt Options) *Report {
 }
 
 // linearizable checks all keys in parallel.
-func (x *index) linearizable(timeout time.Duration) []result {
+func (x *keyedHistory) linearizable(timeout time.Duration) []result {
 	results := make([]result, len(x.names))
 	next := make(chan int)
 	var wg sync.WaitGroup
@@ -175,7 +175,7 @@ func (x *index) linearizable(timeout time.Duration) []result {
 // chooseKey selects the key to visualize. It prefers a key with a violation, then one whose check
 // timed out, then the one with the most operations. If the violation did not come from Porcupine,
 // all operations are drawn under a model that accepts any order.
-func (r *Report) chooseKey(x *index, results []result, timeout time.Duration) {
+func (r *Report) chooseKey(x *keyedHistory, results []result, timeout time.Duration) {
 	if len(results) == 0 {
 		return
 	}

@@ -427,7 +427,7 @@ func TestAnalyzeDoesNotModifyHistory(t *testing.T) {
 }
 
 func TestPanicsReachTheCaller(t *testing.T) {
-	x := &index{keys: map[string]*key{}, names: []string{"a", "b", "c", "d", "e", "f", "g"}}
+	x := &keyedHistory{keys: map[string]*key{}, names: []string{"a", "b", "c", "d", "e", "f", "g"}}
 	require.Panics(t, func() { x.linearizable(time.Second) })
 }
 

@@ -94,7 +94,7 @@ func (all changes) firstCall(key string, value uint64) (call int64, ok bool) {
 
 // checkWriteBack checks the operations on a namespace that writes back, and returns the number of
 // its keys.
-func (x *index) checkWriteBack(ops []*history.Op) int {
+func (x *keyedHistory) checkWriteBack(ops []*history.Op) int {
 	all := changesOf(ops)
 	var events []*history.Op
 	for _, op := range ops {
@@ -111,7 +111,7 @@ func (x *index) checkWriteBack(ops []*history.Op) int {
 		}
 	}
 	slices.SortStableFunc(events, func(a, b *history.Op) int { return cmp.Compare(a.Return, b.Return) })
-	o := &replayedOrigin{index: x, changes: all, values: map[string]uint64{}, shown: map[string]int64{}, horizons: map[string]*horizon{}}
+	o := &replayedOrigin{keyedHistory: x, changes: all, values: map[string]uint64{}, shown: map[string]int64{}, horizons: map[string]*horizon{}}
 	for _, op := range events {
 		if op.Kind == history.Flush {
 			o.advance(op, op.Key, op.Call)
@@ -122,7 +122,7 @@ func (x *index) checkWriteBack(ops []*history.Op) int {
 	return len(all)
 }
 
-func (x *index) checkSurvey(op *history.Op, all changes) {
+func (x *keyedHistory) checkSurvey(op *history.Op, all changes) {
 	for _, key := range op.Keys {
 		if all[key] == nil {
 			x.report(KindPhantom, op, key, "operation %d listed a key that was never written", op.ID)
@@ -141,7 +141,7 @@ func (x *index) checkSurvey(op *history.Op, all changes) {
 
 // A replayedOrigin follows the changes of the origin.
 type replayedOrigin struct {
-	*index
+	*keyedHistory
 	changes  changes
 	values   map[string]uint64
 	shown    map[string]int64    // the latest call of a change that each key has shown

@@ -44,7 +44,7 @@ func asRegisterOps(ops []*history.Op) []*history.Op {
 type contents map[uint64][]uint64
 
 // checkComposed checks the pieces of every composed value that was read.
-func (x *index) checkComposed(ops []*history.Op) {
+func (x *keyedHistory) checkComposed(ops []*history.Op) {
 	known := contents{}
 	for _, op := range ops {
 		if op.Composed() && op.Kind == history.Put {
@@ -77,7 +77,7 @@ func (x *index) checkComposed(ops []*history.Op) {
 }
 
 // checkCopy checks that a copy or rename has the pieces of some version of its source.
-func (x *index) checkCopy(op *history.Op, known contents) {
+func (x *keyedHistory) checkCopy(op *history.Op, known contents) {
 	source := x.key(op.Source, 0)
 	for _, w := range source.strong {
 		if !mayHaveStored(w, op.Return) || op.Expect != 0 && w.Version != op.Expect {
@@ -92,7 +92,7 @@ func (x *index) checkCopy(op *history.Op, known contents) {
 }
 
 // checkAppend checks that an append added its piece to the immediately preceding version of its key.
-func (x *index) checkAppend(op *history.Op, known contents) {
+func (x *keyedHistory) checkAppend(op *history.Op, known contents) {
 	pieces := known[op.Value]
 	if len(pieces) == 0 || slices.Index(pieces, op.Value) != len(pieces)-1 {
 		x.report(KindCompose, op, op.Key, "append %d produced pieces %v, want piece %d once, at the end", op.ID, pieces, op.Value)
@@ -125,7 +125,7 @@ func (x *index) checkAppend(op *history.Op, known contents) {
 }
 
 // checkSourceGone checks that no read finds the version that a completed rename has moved.
-func (x *index) checkSourceGone(rename *history.Op) {
+func (x *keyedHistory) checkSourceGone(rename *history.Op) {
 	for _, op := range x.key(rename.Source, 0).strong {
 		if op.Kind == history.Get && op.Outcome == history.OK && op.Version == rename.Expect && op.Call > rename.Return {
 			x.report(KindCompose, op, op.Key, "operation %d found version %d after rename %d had moved it", op.ID, op.Version, rename.ID)

@@ -22,7 +22,7 @@ type lockInterval struct {
 
 // locks reports overlapping lock holders. The linearizability check also finds these, but with a
 // less specific message.
-func (x *index) locks() {
+func (x *keyedHistory) locks() {
 	for _, name := range x.names {
 		if !strings.HasPrefix(name, LockPrefix) {
 			continue

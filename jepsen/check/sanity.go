@@ -36,12 +36,12 @@ type Finding struct {
 
 func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Kind, f.Key, f.Text) }
 
-func (x *index) report(kind string, op *history.Op, key, format string, args ...any) {
+func (x *keyedHistory) report(kind string, op *history.Op, key, format string, args ...any) {
 	x.findings = append(x.findings, Finding{Kind: kind, Key: key, Text: fmt.Sprintf(format, args...), Ops: []*history.Op{op}})
 }
 
 // sanity checks reads of every consistency level against the writes.
-func (x *index) sanity() {
+func (x *keyedHistory) sanity() {
 	// A version is a log index, so it identifies one write within a shard.
 	type place struct {
 		shard   uint32
@@ -84,7 +84,7 @@ func (x *index) sanity() {
 	}
 }
 
-func (x *index) checkValue(k *key, op *history.Op, bind func(*history.Op, uint64, uint64)) {
+func (x *keyedHistory) checkValue(k *key, op *history.Op, bind func(*history.Op, uint64, uint64)) {
 	if op.Corruption != "" {
 		x.report(KindTorn, op, k.name, "operation %d read a corrupted value: %s", op.ID, op.Corruption)
 		return

@@ -94,7 +94,7 @@ func (r *Runner) Run(ctx context.Context, lanes Lanes) {
 					return
 				}
 				if !NeedsSpare(e.Kind) {
-					held += r.holdBack(ctx)
+					held += r.waitWhileQuiet(ctx)
 				}
 				f := r.injectWithRetry(ctx, e)
 				r.Record(f)
@@ -146,8 +146,8 @@ func (r *Runner) shouldContinue(began time.Time, least time.Duration, seen bool)
 	return took < least || !seen && took < least+cmp.Or(r.timeout, effectTimeout)
 }
 
-// holdBack blocks while r.quiet is set and returns the time it waited.
-func (r *Runner) holdBack(ctx context.Context) time.Duration {
+// waitWhileQuiet blocks while r.quiet is set and returns the time it waited.
+func (r *Runner) waitWhileQuiet(ctx context.Context) time.Duration {
 	began := time.Now()
 	for r.quiet.Load() && pause(ctx, pollInterval) {
 	}

@@ -42,12 +42,12 @@ func TestQuiet(t *testing.T) {
 			require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
 		}
 		r := &Runner{}
-		r.holdBack(t.Context()) // returns immediately
+		r.waitWhileQuiet(t.Context()) // returns immediately
 		r.quiet.Store(true)
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(2*pollInterval, cancel)
-		r.holdBack(ctx)
-		require.Error(t, ctx.Err(), "holdBack returned while quiet was set")
+		r.waitWhileQuiet(ctx)
+		require.Error(t, ctx.Err(), "waitWhileQuiet returned while quiet was set")
 		_, err := r.await(t.Context(), 0, "nothing", func() error { return errors.New("not yet") })
 		require.ErrorContains(t, err, "not yet")
 		require.False(t, r.quiet.Load(), "Runner.await must let other faults resume")

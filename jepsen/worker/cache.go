@@ -70,15 +70,15 @@ func (o Origin) rewrite(op *history.Op) error {
 		}
 		return nil
 	}
-	staged := o.path(fmt.Sprint("value", op.Value))
+	temporary := o.path(fmt.Sprint("value", op.Value))
 	id := time.Unix(int64(op.Value), 0)
-	if err := os.WriteFile(staged, Value(op.Value, op.Size), 0o600); err != nil {
+	if err := os.WriteFile(temporary, Value(op.Value, op.Size), 0o600); err != nil {
 		return err
 	}
-	if err := errors.Join(os.Chtimes(staged, id, id), os.MkdirAll(filepath.Dir(path), 0o700)); err != nil {
+	if err := errors.Join(os.Chtimes(temporary, id, id), os.MkdirAll(filepath.Dir(path), 0o700)); err != nil {
 		return err
 	}
-	return os.Rename(staged, path)
+	return os.Rename(temporary, path)
 }
 
 // createCache creates the cache namespace, unless another worker has done so.

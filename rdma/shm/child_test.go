@@ -116,7 +116,7 @@ func serverRole(socket, lock string) error {
 // heldLock prevents the garbage collector from closing the lock file.
 var heldLock *os.File
 
-// holderRole maps named memory and keeps it mapped, for tests of ScanHolders.
+// holderRole maps named memory and keeps it mapped, for tests of ScanMappers.
 func holderRole(name string) error {
 	m, err := rdma.AllocMemory(name, 3<<20, rdma.MemoryOptions{Shareable: true})
 	if err != nil {

@@ -24,5 +24,5 @@ func (p *Provider) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
 // HostID returns the empty string on this platform.
 func HostID() string { return "" }
 
-// ScanHolders returns ErrUnsupported on this platform.
-func ScanHolders(string, string) (Holders, error) { return Holders{}, unsupported() }
+// ScanMappers returns ErrUnsupported on this platform.
+func ScanMappers(string, string) (Mappers, error) { return Mappers{}, unsupported() }

@@ -66,7 +66,7 @@ type drive struct {
 	savedGaps   []byte // the contents of the file gapsName
 
 	mu         sync.Mutex
-	index      index
+	index      hashIndex
 	namespaces map[uint32]*namespace
 	queue      queue
 }
@@ -76,7 +76,7 @@ func newDrive(cache *shared, dir string) *drive {
 		cache: cache, dir: dir, seed: xxh3.HashString(dir), log: logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
 		readSlots: make(chan struct{}, maxBatches), wake: make(chan struct{}, 1), linger: time.NewTimer(lingerTime),
 		opened: make(chan struct{}), closed: make(chan struct{}),
-		index: newIndex(), namespaces: map[uint32]*namespace{}, queue: newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
+		index: newHashIndex(), namespaces: map[uint32]*namespace{}, queue: newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
 	}
 }
 

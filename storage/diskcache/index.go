@@ -57,10 +57,10 @@ const (
 	entriesPerBucket = 2
 )
 
-// index holds the segments of a drive and a hash table of their entries. The table chains entries
+// hashIndex holds the segments of a drive and a hash table of their entries. The table chains entries
 // through entry.next and grows by one bucket at a time (Litwin, "Linear Hashing", 1980), so it adds
 // two bytes per entry and is never rehashed as a whole. All versions of a chunk share a bucket.
-type index struct {
+type hashIndex struct {
 	segments []*segment // has gaps, and one at position 0
 	buckets  []ref
 	count    int   // segments
@@ -68,10 +68,10 @@ type index struct {
 	size     int64 // the sum of the segments' footprints
 }
 
-func newIndex() index { return index{segments: make([]*segment, 1), buckets: make([]ref, 1)} }
+func newHashIndex() hashIndex { return hashIndex{segments: make([]*segment, 1), buckets: make([]ref, 1)} }
 
 // all iterates over the segments.
-func (x *index) all() iter.Seq[*segment] {
+func (x *hashIndex) all() iter.Seq[*segment] {
 	return func(yield func(*segment) bool) {
 		for _, s := range x.segments {
 			if s != nil && !yield(s) {
@@ -81,16 +81,16 @@ func (x *index) all() iter.Seq[*segment] {
 	}
 }
 
-func (x *index) resolve(r ref) (s *segment, slot int) {
+func (x *hashIndex) resolve(r ref) (s *segment, slot int) {
 	return x.segments[r>>slotBits], int(r % maxSegmentEntries)
 }
 
-func (x *index) entry(r ref) *entry {
+func (x *hashIndex) entry(r ref) *entry {
 	s, slot := x.resolve(r)
 	return &s.entries[slot]
 }
 
-func (x *index) bucket(f fingerprint) *ref {
+func (x *hashIndex) bucket(f fingerprint) *ref {
 	n := uint64(len(x.buckets))
 	mask := uint64(1)<<bits.Len64(n) - 1
 	i := mix(f.lineage()) & mask
@@ -101,7 +101,7 @@ func (x *index) bucket(f fingerprint) *ref {
 }
 
 // grow adds a bucket by splitting one.
-func (x *index) grow() {
+func (x *hashIndex) grow() {
 	n := uint(len(x.buckets))
 	split := n - 1<<(bits.Len(n)-1)
 	r := x.buckets[split]
@@ -114,7 +114,7 @@ func (x *index) grow() {
 	}
 }
 
-func (x *index) push(r ref) {
+func (x *hashIndex) push(r ref) {
 	e := x.entry(r)
 	head := x.bucket(e.fingerprint)
 	e.next = *head
@@ -122,7 +122,7 @@ func (x *index) push(r ref) {
 }
 
 // versions iterates over the entries of a namespace that have the same lineage as f.
-func (x *index) versions(ns uint32, f fingerprint) iter.Seq2[*segment, int] {
+func (x *hashIndex) versions(ns uint32, f fingerprint) iter.Seq2[*segment, int] {
 	return func(yield func(*segment, int) bool) {
 		for r := *x.bucket(f); r != 0; {
 			s, slot := x.resolve(r)
@@ -136,7 +136,7 @@ func (x *index) versions(ns uint32, f fingerprint) iter.Seq2[*segment, int] {
 }
 
 // find returns the entry with a fingerprint. The segment is nil if there is none.
-func (x *index) find(ns uint32, f fingerprint) (*segment, int) {
+func (x *hashIndex) find(ns uint32, f fingerprint) (*segment, int) {
 	for s, slot := range x.versions(ns, f) {
 		if s.entries[slot].fingerprint == f {
 			return s, slot
@@ -146,7 +146,7 @@ func (x *index) find(ns uint32, f fingerprint) (*segment, int) {
 }
 
 // addSegment adds an empty segment. There must be fewer than maxSegments.
-func (x *index) addSegment(s *segment) {
+func (x *hashIndex) addSegment(s *segment) {
 	s.position = len(x.segments)
 	if x.count < len(x.segments)-1 {
 		s.position = 1 + slices.Index(x.segments[1:], nil)
@@ -158,13 +158,13 @@ func (x *index) addSegment(s *segment) {
 }
 
 // removeSegment removes a segment whose entries are all deleted.
-func (x *index) removeSegment(s *segment) {
+func (x *hashIndex) removeSegment(s *segment) {
 	x.account(s, -s.footprint(), -len(s.entries))
 	x.segments[s.position] = nil
 	x.count--
 }
 
-func (x *index) account(s *segment, size int64, slots int) {
+func (x *hashIndex) account(s *segment, size int64, slots int) {
 	s.ns.size += size
 	x.size += size
 	x.slots += slots
@@ -172,7 +172,7 @@ func (x *index) account(s *segment, size int64, slots int) {
 
 // extend adds the entries of records that have made a segment's data file dataSize bytes long. An
 // entry replaces an earlier one with the same fingerprint.
-func (x *index) extend(s *segment, entries []entry, dataSize int64) {
+func (x *hashIndex) extend(s *segment, entries []entry, dataSize int64) {
 	first := len(s.entries)
 	before := s.footprint()
 	s.entries = append(s.entries, entries...)
@@ -198,7 +198,7 @@ func (x *index) extend(s *segment, entries []entry, dataSize int64) {
 }
 
 // delete deletes an entry and reports whether it still existed.
-func (x *index) delete(s *segment, slot int) bool {
+func (x *hashIndex) delete(s *segment, slot int) bool {
 	e := &s.entries[slot]
 	if e.deleted() {
 		return false

@@ -22,7 +22,7 @@ type Batch struct {
 	changed bool
 	done    bool
 
-	source   source
+	entry    appliedEntry
 	added    vlog.Refs // value log references of new values; released unless committed
 	dropped  vlog.Refs // value log references of replaced values; released on commit
 	needSync bool      // the batch appended to the value log
@@ -50,8 +50,8 @@ func (m *batchMemory) allocate(n int) []byte {
 	return slices.Clip(m.records[len(m.records)-n:])
 }
 
-// source is the log entry being applied.
-type source struct {
+// appliedEntry is the log entry being applied.
+type appliedEntry struct {
 	index, term uint64
 	rest        []byte // the remainder of the entry's data, where sharePayload searches next
 }
@@ -192,17 +192,17 @@ func (b *Batch) ExpectAbsent(namespace uint32, keys [][]byte) error {
 	return nil
 }
 
-// SetSource names the log entry that the following writes come from. data must be a suffix of the
+// SetEntry names the log entry that the following writes come from. data must be a suffix of the
 // entry's data. If Put finds a large value within data, it stores a pointer to the entry's bytes in
 // the value log instead of writing them again. This works only if values are put in the order in
 // which they occur in data.
-func (b *Batch) SetSource(index, term uint64, data []byte) { b.source = source{index, term, data} }
+func (b *Batch) SetEntry(index, term uint64, data []byte) { b.entry = appliedEntry{index, term, data} }
 
-// sharePayload looks for the given bytes in the log entry set by SetSource. If that entry's data is
+// sharePayload looks for the given bytes in the log entry set by SetEntry. If that entry's data is
 // in the value log, it returns a pointer to the bytes there and takes a reference on them.
 // Otherwise it returns a zero pointer.
 func (b *Batch) sharePayload(data []byte) (vlog.Pointer, error) {
-	src := &b.source
+	src := &b.entry
 	at := locate(src.rest, data)
 	if at < 0 {
 		return vlog.Pointer{}, nil

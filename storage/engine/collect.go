@@ -47,7 +47,7 @@ type collector struct {
 	sync.Mutex // serializes Collect and guards the fields below
 	census     census
 	// stuck holds, by segment, the referenced bytes that compaction could not move because they are
-	// damaged or belong to a staged snapshot. The segment is skipped until that count changes.
+	// damaged or belong to an incoming snapshot. The segment is skipped until that count changes.
 	stuck    vlog.Refs
 	selected map[uint64]bool // segments that the previous Collect chose for compaction
 	// plan holds, by segment, the keys that pointed into it at the last scan of the state store.

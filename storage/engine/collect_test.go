@@ -66,7 +66,7 @@ func (r replica) apply(index uint64, share bool) {
 	defer b.Discard()
 	for _, e := range entries {
 		if share {
-			b.SetSource(e.GetIndex(), e.GetTerm(), e.GetData()[1:])
+			b.SetEntry(e.GetIndex(), e.GetTerm(), e.GetData()[1:])
 		}
 		if key, value, _ := bytes.Cut(e.GetData(), []byte("=")); len(value) == 0 {
 			require.NoError(r.t, b.Delete(1, key))
@@ -104,15 +104,15 @@ func (r replica) contents() map[string]string {
 	return all
 }
 
-// stage copies the source replica's key-value pairs into st, skipping those that st already has. It
-// takes a checkpoint after the second pair.
-func (r replica) stage(from replica, st *Staging) {
+// receive copies the source replica's key-value pairs into st, skipping those that st already has. It
+// takes a savepoint after the second pair.
+func (r replica) receive(from replica, st *Incoming) {
 	snap, err := from.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
 	n := 0
 	err = snap.ItemsAfter(st.Last(), func(key, value []byte) error {
 		if n++; n == 2 {
-			return errors.Join(st.Add(key, value), st.Checkpoint(nil))
+			return errors.Join(st.Add(key, value), st.Save(nil))
 		}
 		return st.Add(key, value)
 	})
@@ -207,9 +207,9 @@ func (m *crashModel) step(r replica) {
 
 func (m *crashModel) receiveSnapshot(r replica) {
 	index, command := m.propose()
-	st, err := r.NewStaging(1)
+	st, err := r.NewIncoming(1)
 	require.NoError(m.t, err)
-	r.stage(m.leader, st)
+	r.receive(m.leader, st)
 	r.collect()
 	if m.rng.Intn(3) == 0 {
 		require.NoError(m.t, st.Abort())
@@ -234,7 +234,7 @@ func (m *crashModel) recover(fs vfs.FS, acked uint64) replica {
 		r.apply(acked, true)
 	}
 	require.Equal(m.t, m.stateAt(r.applied()), r.contents())
-	for _, st := range r.RecoveredStagings() {
+	for _, st := range r.RecoveredIncoming() {
 		require.NoError(m.t, st.Abort())
 	}
 	r.requireExactRefs()
@@ -415,18 +415,18 @@ func TestUncommittedBatchesHoldSegments(t *testing.T) {
 	require.Zero(t, r.Metrics().ValueBytes)
 }
 
-func TestRecoveredStagingHoldsSegments(t *testing.T) {
+func TestRecoveredIncomingHoldsSegments(t *testing.T) {
 	leader, mem := sparseReplica(t, vfs.NewMem()), memfs.New()
 	r := openReplica(t, mem)
-	st, err := r.NewStaging(1)
+	st, err := r.NewIncoming(1)
 	require.NoError(t, err)
-	r.stage(leader, st)
+	r.receive(leader, st)
 
 	r = openReplica(t, mem.CrashClone(vfs.CrashCloneCfg{}))
 	r.collect()
-	require.EqualValues(t, 1000, r.Metrics().ValueBytes, "only the checkpointed value is kept")
-	st = r.RecoveredStagings()[0]
-	r.stage(leader, st)
+	require.EqualValues(t, 1000, r.Metrics().ValueBytes, "only the savepointed value is kept")
+	st = r.RecoveredIncoming()[0]
+	r.receive(leader, st)
 	_, err = st.Install()
 	require.NoError(t, err)
 	require.Equal(t, leader.contents(), r.contents())
@@ -453,8 +453,8 @@ func TestWritesBeforeCensus(t *testing.T) {
 	}
 }
 
-func TestStagingRejectsPointers(t *testing.T) {
-	st, err := openReplica(t, vfs.NewMem()).NewStaging(1)
+func TestIncomingRejectsPointers(t *testing.T) {
+	st, err := openReplica(t, vfs.NewMem()).NewIncoming(1)
 	require.NoError(t, err)
 	raw := appendKVKey(nil, 1, 1, []byte("a"))
 	require.ErrorIs(t, st.Add(raw[groupLen:], valueRecord(raw, Value{}, vlog.Pointer{Segment: 1, Length: 1})), ErrCorrupt)

@@ -4,7 +4,7 @@
 //	Dir/log/      Raft entries and hard states of all groups
 //	Dir/state/    applied key-value pairs; the Raft log is their write-ahead log
 //	Dir/values/   the data of large entries and values, shared by both stores
-//	Dir/staging/  snapshots being received
+//	Dir/incoming/  snapshots being received
 //
 // The caller must follow these rules:
 //

@@ -74,8 +74,8 @@ type Config struct {
 	// OnPayloads, if set, is called after each log commit that grew the value log.
 	OnPayloads func()
 
-	// KeepStagings makes Open recover partially received snapshots. See RecoveredStagings.
-	KeepStagings bool
+	// KeepIncoming makes Open recover partially received snapshots. See RecoveredIncoming.
+	KeepIncoming bool
 
 	// DisableWALPrefill skips zero-filling new WAL segments, which is useless on an in-memory file
 	// system.
@@ -144,7 +144,7 @@ type Engine struct {
 	state  *pebble.DB
 	health io.Closer
 	wals   *walFS
-	marks  *watermarkFS
+	marks  *syncMarkFS
 
 	values   *vlog.Log
 	appender *vlog.Writer // writes large entries and values to the value log
@@ -161,10 +161,10 @@ type Engine struct {
 
 	mu struct {
 		sync.Mutex
-		logs        map[uint64]*logGroup
-		groups      map[uint64]*groupState
-		nextStaging uint64
-		recovered   []*Staging
+		logs         map[uint64]*logGroup
+		groups       map[uint64]*groupState
+		nextIncoming uint64
+		recovered    []*Incoming
 	}
 }
 
@@ -183,7 +183,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if err := prepareDir(e.cfg.FS, e.cfg.Dir); err != nil && !(e.cfg.Salvage && errors.Is(err, ErrCorrupt)) {
 		return nil, err
 	}
-	if e.marks, err = openWatermarks(e.cfg.FS, e.cfg.Dir); err != nil {
+	if e.marks, err = openSyncMarks(e.cfg.FS, e.cfg.Dir); err != nil {
 		return nil, err
 	}
 	e.fs = &storeFS{FS: e.healthFS(), background: &e.background, failure: e.failure}
@@ -208,7 +208,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 		return nil, pathError(e.valuesPath(), err)
 	}
 	e.appender = e.values.NewWriter()
-	if err := e.findStagings(); err != nil {
+	if err := e.findIncoming(); err != nil {
 		return nil, err
 	}
 	logPath := fs.PathJoin(e.cfg.Dir, logDir)

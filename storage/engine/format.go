@@ -25,7 +25,7 @@ const (
 	walDir           = "wal" // a subdirectory of logDir
 	stateDir         = "state"
 	valuesDir        = "values"
-	stagingDir       = "staging"
+	incomingDir      = "incoming"
 
 	// storeFormat fixes Pebble's format version. Pebble upgrades a store irreversibly on open, so a
 	// dependency update must not change this value. Raise formatVersion along with it.
@@ -57,7 +57,7 @@ func prepareDir(f vfs.FS, dir string) error {
 		return err
 	}
 	if _, err := f.Stat(f.PathJoin(dir, formatFile)); errors.Is(err, fs.ErrNotExist) {
-		if _, err := f.Stat(f.PathJoin(dir, watermarkFile)); err == nil { // the directory is kvd's
+		if _, err := f.Stat(f.PathJoin(dir, syncMarkFile)); err == nil { // the directory is kvd's
 			return corrupt(f.PathJoin(dir, formatFile), errors.New("the file is missing"))
 		}
 		for _, sub := range []string{logDir, stateDir} {

@@ -260,7 +260,7 @@ func (b *LogBatch) Commit(sync bool) error {
 	o := pebble.NoSync
 	if sync {
 		o = pebble.Sync
-		_ = b.b.LogData(b.e.marks.wal.Load().encode(), nil) // never fails; see watermarkFS
+		_ = b.b.LogData(b.e.marks.wal.Load().encode(), nil) // never fails; see syncMarkFS
 	}
 	for _, p := range b.pending {
 		p.begin()

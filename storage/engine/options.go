@@ -25,12 +25,12 @@ const (
 	stateMemTableBytes = 64 << 20
 	// Pebble charges memtables to the block cache: one active, one flushing and one kept for reuse.
 	// The cache is enlarged by that much, or it would hold no blocks at all.
-	reservedMemTables = 3
-	maxCompactions    = 2
-	stagingTableBytes = 64 << 20
-	// stagingBytesPerSync is the number of bytes written between syncs of a received snapshot's
+	reservedMemTables  = 3
+	maxCompactions     = 2
+	incomingTableBytes = 64 << 20
+	// incomingBytesPerSync is the number of bytes written between syncs of a received snapshot's
 	// table. It matches Pebble's default for its own tables.
-	stagingBytesPerSync = 512 << 10
+	incomingBytesPerSync = 512 << 10
 )
 
 // logOptions tunes the log store for data that is written once, synced and soon truncated. It is
@@ -85,7 +85,7 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 		o.Levels[i].FilterType = pebble.TableFilter
 	}
 	// By default, Pebble may queue ingested tables in memory and rely on the WAL to recover them.
-	// The state store has no WAL, so disable this. Staging.Install then returns only after the
+	// The state store has no WAL, so disable this. Incoming.Install then returns only after the
 	// tables are recorded in the synced MANIFEST.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	o.EnsureDefaults()

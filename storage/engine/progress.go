@@ -40,7 +40,7 @@ func (e *Engine) SetNote(note []byte) error {
 	value := append(make([]byte, sumLen), note...)
 	seal(key, value)
 	b := e.log.NewBatch()
-	// Neither call fails on a new batch. See watermarkFS for the second.
+	// Neither call fails on a new batch. See syncMarkFS for the second.
 	_ = b.Set(key, value, nil)
 	_ = b.LogData(e.marks.wal.Load().encode(), nil)
 	return errors.Join(e.commit(b, pebble.Sync), b.Close())

@@ -18,7 +18,7 @@ type script struct {
 	fs   *memfs.FS
 	e    *Engine
 	peer *Engine
-	st   *Staging
+	st   *Incoming
 }
 
 // TestScripts runs the scripts in testdata.
@@ -156,7 +156,7 @@ func (s *script) receive(group uint64) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if s.st, err = s.e.NewStaging(group); err != nil {
+	if s.st, err = s.e.NewIncoming(group); err != nil {
 		return "", err
 	}
 	n := 0

@@ -26,7 +26,7 @@ func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 		}
 	}()
 	lower, upper := groupBounds(g.id)
-	// Use an iterator rather than a Pebble snapshot. Staging.Install deletes the group's data in a
+	// Use an iterator rather than a Pebble snapshot. Incoming.Install deletes the group's data in a
 	// way that affects open Pebble snapshots but not open iterators.
 	it, err := g.e.state.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
@@ -143,7 +143,7 @@ type Item struct {
 }
 
 // DecodeItem decodes a pair from Snapshot.Items so that a receiver can validate it. ok is false for
-// the metadata record and for malformed pairs. It does not verify the checksum; Staging.Add does.
+// the metadata record and for malformed pairs. It does not verify the checksum; Incoming.Add does.
 func DecodeItem(key, value []byte) (it Item, ok bool) {
 	const kvLen, auxLen = kvPrefixLen - groupLen, auxPrefixLen - groupLen
 	switch {

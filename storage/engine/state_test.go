@@ -287,7 +287,7 @@ func TestScanAuxMayWrite(t *testing.T) {
 	require.Len(t, scanAux(t, e.Group(1), 1, nil, nil, 100), 10)
 }
 
-func TestSnapshotAndStaging(t *testing.T) {
+func TestSnapshotAndIncoming(t *testing.T) {
 	rng := newRand(t)
 	src := openChecked(t, testConfig(vfs.NewMem()))
 	fs := memfs.New()
@@ -313,7 +313,7 @@ func TestSnapshotAndStaging(t *testing.T) {
 	require.NoError(t, err)
 	fill(src.Group(9), model.clone(), 101) // not seen by the snapshot
 	require.EqualValues(t, 100, snap.Meta().Applied)
-	st, err := dst.NewStaging(9)
+	st, err := dst.NewIncoming(9)
 	require.NoError(t, err)
 	require.NoError(t, snap.Items(st.Add))
 	require.NoError(t, snap.Close())

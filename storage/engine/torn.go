@@ -59,7 +59,7 @@ func (e *Engine) verifyFiles() error {
 
 // endsTorn reports whether the last intact record of a WAL segment is followed by a trace of
 // another one. The rest of a segment holds zeros or records of an earlier segment, so the traces are
-// the segment's number, which begins a record, and the ID of its watermark, which ends a commit.
+// the segment's number, which begins a record, and the ID of its sync mark, which ends a commit.
 func endsTorn(data []byte, number, id uint64) bool {
 	r := openSegment(record.NewReader, data, number)
 	var end int64

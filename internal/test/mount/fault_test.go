@@ -59,14 +59,14 @@ func TestKilledWorkerOfLaunchedWriter(t *testing.T) {
 func TestKilledMount(t *testing.T) {
 	ns := newNamespace(t)
 	ns.put("f", "old")
-	staging := tempDir(t)
-	m := ns.mount("--staging-dir", staging)
+	spool := tempDir(t)
+	m := ns.mount("--spool-dir", spool)
 	f := m.create("f", random(5*mib))
-	_, err := f.WriteAt([]byte("staged"), 0)
+	_, err := f.WriteAt([]byte("spooled"), 0)
 	require.NoError(t, err)
 	m.stop(syscall.SIGKILL)
 	requireDisconnected(t, f.Close())
-	require.Empty(t, shell(t, staging, "ls -A"))
+	require.Empty(t, shell(t, spool, "ls -A"))
 
 	again := start(t, m.dir, nil, ns.name, ns.endpoints())
 	require.Equal(t, "old", readFile(t, again.path("f")))
@@ -75,10 +75,10 @@ func TestKilledMount(t *testing.T) {
 	require.False(t, isMounted(t, m.dir))
 }
 
-func TestFullStaging(t *testing.T) {
+func TestFullSpool(t *testing.T) {
 	smallDisk := tempDir(t)
 	require.NoError(t, syscall.Mount("tmpfs", smallDisk, "tmpfs", 0, "size=1m"))
-	for _, limit := range []string{"--staging-size=1MiB", "--staging-dir=" + smallDisk} {
+	for _, limit := range []string{"--spool-size=1MiB", "--spool-dir=" + smallDisk} {
 		ns := newNamespace(t)
 		ns.put("f", "old")
 		m := ns.mount(limit)
@@ -267,7 +267,7 @@ func TestBackground(t *testing.T) {
 	refused("./data", dir, "file:///dir")
 	refused("file://"+filepath.Dir(dir), dir, "would read from itself")
 	refused(ns.name, dir+"/missing", "create the directory")
-	refused(ns.name, dir, "inside the mount point", "--staging-dir", dir)
+	refused(ns.name, dir, "inside the mount point", "--spool-dir", dir)
 	refused("file://"+tempDir(t), dir, "inside the mount point", "--cache-dir", dir+"/cache")
 	require.NoError(t, os.RemoveAll(dir+"/cache"))
 	out, err := mount(ns.name, dir)

@@ -25,7 +25,7 @@ func TestFilesKeepTheirIdentityAndAttributes(t *testing.T) {
 		"X-Amz-Server-Side-Encryption":                {"aws:kms"},
 		"X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id": {"arn:aws:kms:key"},
 		"X-Amz-Storage-Class":                         {"STANDARD_IA"},
-		"X-Amz-Tagging":                               {"stage=raw"},
+		"X-Amz-Tagging":                               {"spool=raw"},
 	}
 	data := random(3 * mib)
 	bucket := &s3test.Memory{}

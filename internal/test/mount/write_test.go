@@ -106,9 +106,9 @@ func TestTruncateByPath(t *testing.T) {
 	require.Equal(t, "unfin", ns.stored("f"))
 }
 
-func TestLargeFilesNeedLittleStaging(t *testing.T) {
+func TestLargeFilesNeedLittleSpool(t *testing.T) {
 	ns := newNamespace(t)
-	m := ns.mount("--staging-size=64KiB")
+	m := ns.mount("--spool-size=64KiB")
 	data := random(20 * mib)
 
 	// Like safetensors, set the size first. Like zip, go back to fill in a header.
@@ -237,7 +237,7 @@ func TestWritersOnTwoMounts(t *testing.T) {
 }
 
 func TestErrorNumbers(t *testing.T) {
-	m := newNamespace(t).mount("--staging-size=1MiB")
+	m := newNamespace(t).mount("--spool-size=1MiB")
 	shell(t, m.dir, "touch f g; df .; flock f sh -c '! flock -n f true'")
 	f := m.path("f")
 	require.ErrorIs(t, os.Link(f, m.path("link")), syscall.EPERM)

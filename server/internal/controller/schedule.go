@@ -209,8 +209,8 @@ func (v *view) urgentTransfers() (transfers []placement.Transfer) {
 func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 	for _, r := range v.nodes {
 		id := r.GetNodeId()
-		mayHold := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
-		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && !slices.ContainsFunc(v.shards, mayHold) {
+		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
+		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && !slices.ContainsFunc(v.shards, mayHaveReplica) {
 			ids = append(ids, id)
 		}
 	}

@@ -104,7 +104,7 @@ func (s *shard) moving() bool {
 // involves reports whether a node has a replica of the shard or is about to get one.
 func (s *shard) involves(node uint64) bool {
 	_, has := s.replicaBytes[node]
-	return has || meta.Holds(s.config(), node) || slices.Contains(s.desired, node)
+	return has || meta.HasReplica(s.config(), node) || slices.Contains(s.desired, node)
 }
 
 // view is the input to all scheduling decisions. Its methods are pure functions.

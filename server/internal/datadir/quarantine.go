@@ -28,7 +28,7 @@ const (
 // directory.
 var NodeFiles = []string{
 	IdentityFile, "joining", "nodes.json", "replicas.json", "boots.json", "diverged.json",
-	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "staging",
+	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "incoming",
 }
 
 // Quarantine describes damaged data that a node has moved into a subdirectory (see SetAside). The

@@ -1,5 +1,5 @@
 // Package fsm implements the replicated state machines that Raft drives. [StateMachine] holds what
-// all groups share: the apply lock, the applied index and staged snapshots. An [Applier] interprets
+// all groups share: the apply lock, the applied index and pending snapshots. An [Applier] interprets
 // a group's commands; [Shard] is the one for key-value data.
 //
 // # Apply order

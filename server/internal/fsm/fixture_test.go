@@ -156,28 +156,28 @@ func (r *fixture) items() []string {
 
 // send takes a snapshot of r and installs it on the destination fixture.
 func (r *fixture) send(to *fixture) {
-	md, name := r.stage(to)
+	md, name := r.deliver(to)
 	st, err := to.shard.InstallSnapshot(md, name)
 	require.NoError(r.t, err)
 	require.Equal(r.t, md.GetIndex(), st.Index)
 }
 
-// stage copies a snapshot of r to the destination fixture without installing it.
-func (r *fixture) stage(to *fixture) (md *raftpb.SnapshotMetadata, name []byte) {
+// deliver copies a snapshot of r to the destination fixture without installing it.
+func (r *fixture) deliver(to *fixture) (md *raftpb.SnapshotMetadata, name []byte) {
 	s, err := r.eng.Group(1).OpenSnapshot()
 	require.NoError(r.t, err)
-	staging, err := to.eng.NewStaging(1)
+	incoming, err := to.eng.NewIncoming(1)
 	require.NoError(r.t, err)
 	require.NoError(r.t, s.Items(func(k, v []byte) error {
 		require.NoError(r.t, to.shard.ValidateItem(k, v))
-		return staging.Add(k, v)
+		return incoming.Add(k, v)
 	}))
-	require.NoError(r.t, staging.Finish())
+	require.NoError(r.t, incoming.Finish())
 	meta := s.Meta()
 	require.NoError(r.t, s.Close())
 	md = &raftpb.SnapshotMetadata{Index: &meta.Applied, Term: &meta.AppliedTerm, ConfState: meta.Conf}
-	require.Equal(r.t, meta.Applied, staging.Meta().Applied)
-	name, ok := to.shard.Stage(staging, meta.Applied)
+	require.Equal(r.t, meta.Applied, incoming.Meta().Applied)
+	name, ok := to.shard.AddPending(incoming, meta.Applied)
 	require.True(r.t, ok)
 	return md, name
 }

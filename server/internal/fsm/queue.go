@@ -212,10 +212,10 @@ var ErrValueLost = errors.New("the value was lost")
 
 // Data returns the inline value or the manifest of a write. Unless that is sealed, a merge can replace it.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
-	for holder := c; ; {
-		index := holder.Next
-		if !holder.IsPrefix {
-			data, ok, err := q.storedData(holder)
+	for carrier := c; ; {
+		index := carrier.Next
+		if !carrier.IsPrefix {
+			data, ok, err := q.storedData(carrier)
 			switch {
 			case err != nil:
 				return nil, err
@@ -226,16 +226,16 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			case ok:
 				return data, nil
 			}
-			index = holder.Index // the key has been appended to since the holder was read
+			index = carrier.Index // the key has been appended to since the carrier was read
 		}
 		current, err := q.Change(index)
 		if err != nil {
 			return nil, err
 		}
-		if current == nil || proto.Equal(current, holder) {
+		if current == nil || proto.Equal(current, carrier) {
 			return nil, ErrValueLost
 		}
-		holder = current
+		carrier = current
 	}
 }
 

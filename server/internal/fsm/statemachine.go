@@ -39,13 +39,13 @@ type StateMachine struct {
 	// engine commit, so applied <= maxVisible always holds.
 	maxVisible atomic.Uint64
 
-	checkpoint atomic.Pointer[checkpoint] // nil after TakeCheckpoint or expiry
+	prepared atomic.Pointer[preparedState] // nil after TakePrepared or expiry
 
 	mu struct {
 		sync.Mutex
 		waiters map[chan struct{}]uint64 // each channel is closed once its log index is applied
 		token   uint64
-		staged  []stagedSnapshot // received, not yet installed; oldest first
+		pending []pendingSnapshot // received, not yet installed; oldest first
 		closed  bool
 	}
 }
@@ -185,14 +185,14 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 				engine.ErrFormat, e.Index, m.ID, f, entryFormat)
 		}
 		if cmd.GetPrepareHash() != nil {
-			if err := m.checkpointLocked(b, e); err != nil {
+			if err := m.prepareHashLocked(b, e); err != nil {
 				return nil, err
 			}
 			b = m.Store.NewBatch()
 			continue
 		}
 		m.applyingTerm = e.Term
-		b.SetSource(e.Index, e.Term, e.Data)
+		b.SetEntry(e.Index, e.Term, e.Data)
 		r, err := m.applier.ApplyCommand(b, e.Index, cmd)
 		if err != nil {
 			b.Discard()

@@ -157,14 +157,14 @@ func TestApplyOrderConcurrent(t *testing.T) {
 	require.NoError(t, readers.Wait())
 }
 
-// Raft may install one snapshot after a second has been staged. Rejected snapshots must not
+// Raft may install one snapshot after a second has been received. Rejected snapshots must not
 // accumulate.
-func TestStageMultipleSnapshots(t *testing.T) {
+func TestDeliverMultipleSnapshots(t *testing.T) {
 	from, to := newFixture(t, smallLimits, 64<<20), newFixture(t, smallLimits, 64<<20)
 	from.applyOne(putCommand(1, put(1, "k", "v")))
-	first, firstName := from.stage(to)
+	first, firstName := from.deliver(to)
 	from.applyOne(putCommand(1, put(1, "l", "w")))
-	second, secondName := from.stage(to)
+	second, secondName := from.deliver(to)
 	for _, s := range []struct {
 		md   *raftpb.SnapshotMetadata
 		name []byte
@@ -173,21 +173,21 @@ func TestStageMultipleSnapshots(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, s.md.GetIndex(), st.Index)
 		_, err = to.shard.InstallSnapshot(s.md, s.name)
-		require.ErrorIs(t, err, errNotStaged)
+		require.ErrorIs(t, err, errNotPending)
 	}
 	require.Equal(t, from.items(), to.items())
-	from.stage(to)
-	require.Len(t, to.shard.mu.staged, 1)
+	from.deliver(to)
+	require.Len(t, to.shard.mu.pending, 1)
 	from.applyOne(putCommand(1, put(1, "m", "x")))
 	for range 5 {
-		_, name := from.stage(to)
+		_, name := from.deliver(to)
 		to.shard.DropSnapshot(name)
-		require.LessOrEqual(t, len(to.shard.mu.staged), MaxStaged)
+		require.LessOrEqual(t, len(to.shard.mu.pending), MaxPending)
 	}
-	md, name := from.stage(to)
+	md, name := from.deliver(to)
 	_, err := to.shard.InstallSnapshot(md, name)
 	require.NoError(t, err)
-	require.Empty(t, to.shard.mu.staged)
+	require.Empty(t, to.shard.mu.pending)
 }
 
 func TestApplyRejectsNewerFormat(t *testing.T) {

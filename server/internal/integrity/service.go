@@ -30,7 +30,7 @@ func (m *Monitor) Scrub(ctx context.Context, _ *kvdv1.ScrubRequest) (*kvdv1.Scru
 	return &kvdv1.ScrubResponse{}, nil
 }
 
-// Checkpoint implements kvdv1.IntegrityServer.
+// PrepareHash implements kvdv1.IntegrityServer.
 func (m *Monitor) PrepareHash(ctx context.Context, req *kvdv1.PrepareHashRequest) (*kvdv1.PrepareHashResponse, error) {
 	g, _ := m.cfg.Replicas.Group(raft.GroupID(req.GetShard()))
 	if g == nil {
@@ -54,11 +54,11 @@ func (m *Monitor) Hash(ctx context.Context, req *kvdv1.HashRequest) (*kvdv1.Hash
 	defer cancel()
 	var s *engine.Snapshot
 	if sm.WaitApplied(wait, req.GetIndex()) == nil {
-		s = sm.TakeCheckpoint(req.GetIndex())
+		s = sm.TakePrepared(req.GetIndex())
 	}
 	if s == nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"cannot hash the replica, because it has no checkpoint at the requested log index: the replica is lagging, or another verification is running; retry later")
+			"cannot hash the replica, because it has not kept its state at the requested log index: the replica is lagging, or another verification is running; retry later")
 	}
 	hash, err := s.Hash(ctx)
 	if err = errors.Join(err, s.Close()); err != nil {

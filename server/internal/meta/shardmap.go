@@ -45,8 +45,8 @@ func (s *ShardMap) Observed(number uint32) *kvdv1.ShardReport {
 	return &kvdv1.ShardReport{Shard: number, ConfigId: 1, Voters: voters, Learners: learners}
 }
 
-// Holds reports whether node is a voter, outgoing voter or learner in r.
-func Holds(r *kvdv1.ShardReport, node uint64) bool {
+// HasReplica reports whether node is a voter, outgoing voter or learner in r.
+func HasReplica(r *kvdv1.ShardReport, node uint64) bool {
 	return slices.Contains(r.GetVoters(), node) || slices.Contains(r.GetVotersOutgoing(), node) ||
 		slices.Contains(r.GetLearners(), node)
 }

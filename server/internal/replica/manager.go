@@ -42,7 +42,7 @@ type Disk interface {
 
 // Config configures a Manager.
 type Config struct {
-	// FS and Dir locate the catalog, the file that lists this node's replicas.
+	// FS and Dir locate the inventory, the file that lists this node's replicas.
 	FS  vfs.FS
 	Dir string
 
@@ -77,7 +77,7 @@ type Manager struct {
 	// mu is held for the whole creation or removal of a replica, including disk I/O.
 	mu struct {
 		sync.Mutex
-		catalog catalog
+		inventory inventory
 	}
 }
 
@@ -96,7 +96,7 @@ func Open(cfg Config) (*Manager, error) {
 func (m *Manager) openAll() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := m.recoverCatalogLocked(); err != nil {
+	if err := m.recoverInventoryLocked(); err != nil {
 		return err
 	}
 	if m.cfg.Engine.TornLog() {
@@ -105,7 +105,7 @@ func (m *Manager) openAll() error {
 	// Control records are allocated in shard order, so one RDMA read can fetch the control records
 	// of adjacent shards.
 	groups := []uint64{0}
-	for _, shard := range slices.Sorted(maps.Keys(m.mu.catalog)) {
+	for _, shard := range slices.Sorted(maps.Keys(m.mu.inventory)) {
 		// This also reads the metadata of the replica's state.
 		if _, err := m.cfg.Engine.OpenLog(uint64(shard)); errors.Is(err, engine.ErrCorrupt) {
 			m.keepClosed(shard, err)
@@ -171,10 +171,10 @@ func (m *Manager) groups(yield func(*raft.Group, *fsm.StateMachine) bool) {
 	}
 }
 
-// SweepStaged deletes the snapshots that Raft rejected. It must be called periodically.
-func (m *Manager) SweepStaged() {
+// SweepPending deletes the snapshots that Raft rejected. It must be called periodically.
+func (m *Manager) SweepPending() {
 	for _, sm := range m.groups {
-		if err := sm.SweepStaged(); err != nil {
+		if err := sm.SweepPending(); err != nil {
 			m.cfg.Logger.Warn("failed to delete rejected snapshot; will retry at next start",
 				"shard", sm.ID, "err", err)
 		}
@@ -225,7 +225,7 @@ func (m *Manager) TransferLeadership(ctx context.Context) {
 	m.cfg.Logger.Info("leadership transfer finished", "transferred", transferred.Load(), "retained", retained.Load())
 }
 
-// Close deletes all staged snapshots. It must be called after the Raft host is closed and before
+// Close deletes all incoming snapshots. It must be called after the Raft host is closed and before
 // the engine is.
 func (m *Manager) Close() (err error) {
 	for _, sm := range m.groups {

@@ -149,9 +149,9 @@ func TestOpenAfterCrash(t *testing.T) {
 
 		require.Nil(t, f.Get(3))
 		require.NotZero(t, f.Get(1).AppliedIndex())
-		c, err := loadCatalog(f.fs, "data")
+		c, err := loadInventory(f.fs, "data")
 		require.NoError(t, err)
-		require.Equal(t, catalog{1: stateOpen, 5: stateOpen, 7: stateOpen}, c)
+		require.Equal(t, inventory{1: stateOpen, 5: stateOpen, 7: stateOpen}, c)
 		log, err := f.cfg.Engine.OpenLog(3)
 		require.NoError(t, err)
 		require.Zero(t, log.Last)

@@ -221,7 +221,7 @@ func (c *Reconciler) callReplica(
 // excludesSelf reports whether conf is at least as new as the local configuration and does not
 // include this node.
 func (c *Reconciler) excludesSelf(conf *kvdv1.ShardReport, st raft.Status) bool {
-	return conf != nil && conf.GetConfigId() >= st.ConfigID && !meta.Holds(conf, c.nodeID())
+	return conf != nil && conf.GetConfigId() >= st.ConfigID && !meta.HasReplica(conf, c.nodeID())
 }
 
 // seemsObsolete reports whether, according to the meta group, r is not a member of its shard and is

@@ -8,7 +8,7 @@
 //     accept partially deleted state.
 //  3. A replica is deleted only on the authority of its shard's leader. The meta group's view of a
 //     shard may be stale.
-//  4. A durable catalog lists the replicas. The node refuses to start if the catalog and the stored
+//  4. A durable inventory lists the replicas. The node refuses to start if the inventory and the stored
 //     data disagree, rather than treating a lost replica as a new one.
 //
 // See docs/adr/0007-membership.md for the full argument.

@@ -94,7 +94,7 @@ func (m *Manager) createStores(shard uint32, term uint64) error {
 	return m.resetLog(uint64(shard), term)
 }
 
-// destroyLocked deletes a closed replica's log entries, state and catalog entry.
+// destroyLocked deletes a closed replica's log entries, state and inventory entry.
 func (m *Manager) destroyLocked(shard uint32) error {
 	if err := m.resetLog(uint64(shard), 0); err != nil {
 		return err

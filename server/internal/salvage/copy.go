@@ -50,18 +50,18 @@ func writeGroup(to *engine.Engine, group uint64, r *replica, spec *kvdv1.Cluster
 }
 
 func (r *replica) copyState(to *engine.Engine) error {
-	staging, err := to.NewStaging(r.group)
+	tables, err := to.NewIncoming(r.group)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = staging.Abort() }()
-	if err := r.items(staging.Add); err != nil {
+	defer func() { _ = tables.Abort() }()
+	if err := r.items(tables.Add); err != nil {
 		return err
 	}
-	if err := staging.Finish(); err != nil {
+	if err := tables.Finish(); err != nil {
 		return err
 	}
-	_, err = staging.Install()
+	_, err = tables.Install()
 	return err
 }
 

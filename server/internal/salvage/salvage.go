@@ -51,7 +51,7 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 		return nil, fmt.Errorf("%w: %s is not empty; recover into a new directory", datadir.ErrInvalid, into)
 	}
 	report := &Report{}
-	var from sources
+	var from survivors
 	defer from.close()
 	if err := from.open(dirs, report); err != nil {
 		return nil, err

@@ -13,15 +13,15 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// survivor describes a replica in a group whose voters are nodes 1 to 3. It has applied index 1.
-type survivor struct {
+// replicaLog describes a replica in a group whose voters are nodes 1 to 3. It has applied index 1.
+type replicaLog struct {
 	terms      []uint64 // terms of the log entries from index 2
 	commit     uint64
 	confChange bool // the entry at index 2 changes the configuration
 	damaged    bool
 }
 
-func (s survivor) write(t *testing.T, e *engine.Engine, group uint64) {
+func (s replicaLog) write(t *testing.T, e *engine.Engine, group uint64) {
 	b := e.Group(group).NewBatch()
 	require.NoError(t, b.Put(1, []byte("k"), engine.Value{Data: []byte("v"), Version: 1}))
 	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, Conf: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}))
@@ -49,32 +49,32 @@ func openEngine(t *testing.T, fs vfs.FS, dir string) *engine.Engine {
 }
 
 func TestChoose(t *testing.T) {
-	short, long := survivor{terms: []uint64{1}}, survivor{terms: []uint64{1, 1, 1}}
+	short, long := replicaLog{terms: []uint64{1}}, replicaLog{terms: []uint64{1, 1, 1}}
 	complete, uncertain := Report{Complete: []uint32{1}}, Report{Uncertain: []uint32{1}}
 	for name, tc := range map[string]struct {
 		nodes  []uint64
-		logs   []survivor
+		logs   []replicaLog
 		chosen uint64
 		want   Report
 	}{
-		"no survivor":         {want: Report{Lost: []uint32{1}}},
-		"longer log":          {[]uint64{1, 2}, []survivor{short, long}, 2, complete},
-		"later term":          {[]uint64{1, 2}, []survivor{long, {terms: []uint64{2}}}, 2, complete},
-		"minority":            {[]uint64{1}, []survivor{long}, 1, uncertain},
-		"non-voter":           {[]uint64{1, 4}, []survivor{short, long}, 4, uncertain},
-		"same node twice":     {[]uint64{1, 1}, []survivor{short, long}, 1, uncertain},
-		"damaged voter":       {[]uint64{1, 2}, []survivor{long, {terms: short.terms, damaged: true}}, 1, uncertain},
-		"lost end of log":     {[]uint64{1, 2}, []survivor{long, {terms: short.terms, commit: 9}}, 1, uncertain},
-		"voters are changing": {[]uint64{1, 2}, []survivor{short, {terms: long.terms, confChange: true}}, 2, uncertain},
+		"no replicaLog":         {want: Report{Lost: []uint32{1}}},
+		"longer log":          {[]uint64{1, 2}, []replicaLog{short, long}, 2, complete},
+		"later term":          {[]uint64{1, 2}, []replicaLog{long, {terms: []uint64{2}}}, 2, complete},
+		"minority":            {[]uint64{1}, []replicaLog{long}, 1, uncertain},
+		"non-voter":           {[]uint64{1, 4}, []replicaLog{short, long}, 4, uncertain},
+		"same node twice":     {[]uint64{1, 1}, []replicaLog{short, long}, 1, uncertain},
+		"damaged voter":       {[]uint64{1, 2}, []replicaLog{long, {terms: short.terms, damaged: true}}, 1, uncertain},
+		"lost end of log":     {[]uint64{1, 2}, []replicaLog{long, {terms: short.terms, commit: 9}}, 1, uncertain},
+		"voters are changing": {[]uint64{1, 2}, []replicaLog{short, {terms: long.terms, confChange: true}}, 2, uncertain},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var from sources
+			var from survivors
 			defer from.close()
 			for i, s := range tc.logs {
 				e := openEngine(t, vfs.NewMem(), "data")
 				from.cleanup = append(from.cleanup, e.Close)
 				s.write(t, e, 1)
-				from.all = append(from.all, &source{id: &datadir.Identity{NodeID: tc.nodes[i]}, engine: e, damaged: s.damaged})
+				from.all = append(from.all, &survivor{id: &datadir.Identity{NodeID: tc.nodes[i]}, engine: e, damaged: s.damaged})
 			}
 			var got Report
 			if r := choose(1, from.replicas(1, &Report{}), &got); tc.chosen != 0 {
@@ -90,8 +90,8 @@ func TestRun(t *testing.T) {
 	dir, err := datadir.Open(from)
 	require.NoError(t, err)
 	e := openEngine(t, vfs.Default, from)
-	for group := range uint64(2) { // shard 2 has no survivor
-		survivor{terms: []uint64{1, 2}, confChange: true}.write(t, e, group)
+	for group := range uint64(2) { // shard 2 has no replicaLog
+		replicaLog{terms: []uint64{1, 2}, confChange: true}.write(t, e, group)
 	}
 	old := successor(&kvdv1.ClusterSpec{Shards: 2, Replication: 1, HashSeed: 7})
 	require.NoError(t, errors.Join(e.Close(), dir.SaveIdentity(&datadir.Identity{Spec: old, NodeID: 1, Opened: true})))

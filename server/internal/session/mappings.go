@@ -35,7 +35,7 @@ func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clo
 	tick := clk.NewTicker(mappingScanInterval)
 	defer tick.Stop()
 	for {
-		found, err := shm.ScanHolders(memoryPrefix(self), MemoryName(self))
+		found, err := shm.ScanMappers(memoryPrefix(self), MemoryName(self))
 		if errors.Is(err, rdma.ErrUnsupported) {
 			return
 		}

@@ -26,9 +26,9 @@ import (
 )
 
 const (
-	// checkpointBytes is how much snapshot data the receiver takes in before it saves its progress.
+	// savepointBytes is how much snapshot data the receiver takes in before it saves its progress.
 	// It bounds the data that must be sent again if the receiver crashes.
-	checkpointBytes = 32 << 20
+	savepointBytes = 32 << 20
 	// incomingTTL is how long a partial snapshot is retained. It exceeds outgoingTTL so that the
 	// data is available for as long as the sender may resume.
 	incomingTTL = 2 * outgoingTTL
@@ -87,31 +87,31 @@ type stream struct {
 }
 
 // incoming is a partially received snapshot. It is owned by a stream or, between streams, by
-// Receiver.mu.retained. The exported fields are persisted with each checkpoint.
+// Receiver.mu.retained. The exported fields are persisted with each savepoint.
 type incoming struct {
 	ID    transferID
 	Index uint64
 	Pos   position
 
 	sm        *fsm.StateMachine
-	staging   *engine.Staging
+	tables    *engine.Incoming
 	idleSince time.Time
 }
 
-func (in *incoming) checkpoint() error {
+func (in *incoming) save() error {
 	note, err := json.Marshal(in)
 	if err != nil {
 		return fmt.Errorf("encode the progress of a snapshot transfer: %w", err)
 	}
-	return in.staging.Checkpoint(note)
+	return in.tables.Save(note)
 }
 
 // recoverPartial retains the partial snapshots that the previous process left on disk.
 func (r *Receiver) recoverPartial() {
-	for _, staging := range r.cfg.Engine.RecoveredStagings() {
-		in := &incoming{staging: staging}
-		_, in.sm = r.cfg.Lookup(raft.GroupID(staging.Group()))
-		if in.sm == nil || json.Unmarshal(staging.Note(), in) != nil {
+	for _, tables := range r.cfg.Engine.RecoveredIncoming() {
+		in := &incoming{tables: tables}
+		_, in.sm = r.cfg.Lookup(raft.GroupID(tables.Group()))
+		if in.sm == nil || json.Unmarshal(tables.Note(), in) != nil {
 			r.discard(in)
 			continue
 		}
@@ -127,7 +127,7 @@ func (r *Receiver) close() error {
 	r.mu.Unlock()
 	var err error
 	for _, in := range retained {
-		err = errors.Join(err, in.staging.Suspend())
+		err = errors.Join(err, in.tables.Suspend())
 	}
 	return err
 }
@@ -179,7 +179,7 @@ func (r *Receiver) progress(ctx context.Context, sm *fsm.StateMachine, id transf
 	return position{}
 }
 
-// Snapshot receives and stages a snapshot. Raft then decides whether to install it.
+// Snapshot receives a snapshot onto disk. Raft then decides whether to install it.
 func (r *Receiver) Snapshot(rpc kvdv1.Peer_SnapshotServer) error {
 	switch err := r.receive(rpc); {
 	case err == nil:
@@ -227,7 +227,7 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 	interrupted, err := r.receiveItems(rpc, s, in)
 	if interrupted && in.Pos.Items > 0 {
-		if cerr := in.checkpoint(); cerr != nil {
+		if cerr := in.save(); cerr != nil {
 			r.discard(in)
 			return errors.Join(err, cerr)
 		}
@@ -237,13 +237,13 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 		return err
 	}
 	if err == nil {
-		err = checkMetadata(md, in.staging.Meta())
+		err = checkMetadata(md, in.tables.Meta())
 	}
 	if err != nil {
 		r.discard(in)
 		return err
 	}
-	token, ok := sm.Stage(in.staging, in.Index)
+	token, ok := sm.AddPending(in.tables, in.Index)
 	if !ok {
 		return errNoReplica
 	}
@@ -281,7 +281,7 @@ func (r *Receiver) admit(ctx context.Context, sm *fsm.StateMachine, id transferI
 	if err := r.checkDisk(sm, r.progress(ctx, sm, id), shrinks); err != nil {
 		return nil, err
 	}
-	if n := sm.NumStaged(); n >= fsm.MaxStaged {
+	if n := sm.NumPending(); n >= fsm.MaxPending {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, retryDelay,
 			"group %d already has %d snapshots awaiting installation", sm.ID, n)
 	}
@@ -355,11 +355,11 @@ func (r *Receiver) openIncoming(
 		return nil, status.Errorf(codes.Aborted,
 			"cannot resume snapshot of group %d at item %d: no matching partial snapshot", sm.ID, h.GetResumeItems())
 	}
-	staging, err := r.cfg.Engine.NewStaging(sm.ID)
+	tables, err := r.cfg.Engine.NewIncoming(sm.ID)
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "prepare to store the incoming snapshot of group %d: %v", sm.ID, err)
 	}
-	return &incoming{ID: id, Index: index, sm: sm, staging: staging}, nil
+	return &incoming{ID: id, Index: index, sm: sm, tables: tables}, nil
 }
 
 // receiveItems adds the stream's items to the partial snapshot until the trailer arrives. On error,
@@ -434,15 +434,15 @@ func (in *incoming) add(c *kvdv1.SnapshotChunk) error {
 		if err := in.sm.ValidateItem(it.GetKey(), it.GetValue()); err != nil {
 			return err
 		}
-		if err := in.staging.Add(it.GetKey(), it.GetValue()); err != nil {
+		if err := in.tables.Add(it.GetKey(), it.GetValue()); err != nil {
 			return err
 		}
 		in.Pos.add(it.GetKey(), it.GetValue())
 	}
 	t := c.GetTrailer()
 	if t == nil {
-		if in.staging.Unsaved() >= checkpointBytes {
-			return in.checkpoint()
+		if in.tables.Unsaved() >= savepointBytes {
+			return in.save()
 		}
 		return nil
 	}
@@ -452,10 +452,10 @@ func (in *incoming) add(c *kvdv1.SnapshotChunk) error {
 	}
 	// Save the transfer's progress, so that the snapshot need not be sent again if this node
 	// crashes before installing it.
-	if err := in.checkpoint(); err != nil {
+	if err := in.save(); err != nil {
 		return err
 	}
-	return in.staging.Finish()
+	return in.tables.Finish()
 }
 
 // checkMetadata verifies that the metadata that Raft will act on describes the received state.
@@ -512,9 +512,9 @@ func (r *Receiver) sweep() {
 
 func (r *Receiver) discard(partial ...*incoming) {
 	for _, in := range partial {
-		if err := in.staging.Abort(); err != nil {
+		if err := in.tables.Abort(); err != nil {
 			r.cfg.Logger.Warn("failed to delete partial snapshot; will retry at next start",
-				"shard", in.staging.Group(), "err", err)
+				"shard", in.tables.Group(), "err", err)
 		}
 	}
 }

@@ -95,7 +95,7 @@ func (n *testNode) retainedItems(id uint64) int {
 func (n *testNode) receivePartial(src *testNode) {
 	require.Equal(n.t, codes.Unavailable, status.Code(n.Snapshot(src.script(0).cutAfter(15))))
 	require.Equal(n.t, 15, n.retainedItems(7))
-	require.Len(n.t, n.stagings(), 1)
+	require.Len(n.t, n.received(), 1)
 }
 
 func TestReceiveInvalid(t *testing.T) {
@@ -104,7 +104,7 @@ func TestReceiveInvalid(t *testing.T) {
 	requireUnchanged := func(name string) {
 		require.Equal(t, before, dst.items(), name)
 		require.Empty(t, dst.stepped, name)
-		require.Empty(t, dst.stagings(), name)
+		require.Empty(t, dst.received(), name)
 	}
 	for want, cases := range map[codes.Code]map[string]func(*script){
 		codes.DataLoss: {
@@ -177,7 +177,7 @@ func TestReceiveResume(t *testing.T) {
 		tc.mutate(s)
 		require.Equal(t, tc.want, status.Code(dst.Snapshot(s)), name)
 		require.Zero(t, dst.retainedItems(7), name)
-		require.Empty(t, dst.stagings(), name)
+		require.Empty(t, dst.received(), name)
 	}
 
 	// A partially received snapshot survives a restart of the receiver.
@@ -223,7 +223,7 @@ func TestReceiveForRecreatedReplica(t *testing.T) {
 		return old.Close()
 	}
 	require.ErrorIs(t, dst.receive(s), errNoReplica)
-	require.Empty(t, dst.stagings())
+	require.Empty(t, dst.received())
 	require.Empty(t, dst.stepped)
 }
 
@@ -234,14 +234,14 @@ func requireBackoff(t *testing.T, err error, wantResumable bool) {
 }
 
 // A slow replica must be able to install every snapshot that was passed to Raft.
-func TestReceiveLimitsStaged(t *testing.T) {
+func TestReceiveLimitsPending(t *testing.T) {
 	src, dst := newSource(t, 100), newTestNode(t, 2)
-	for i := range uint64(fsm.MaxStaged) {
+	for i := range uint64(fsm.MaxPending) {
 		src.write(1, 101+i, nil)
 		require.NoError(t, dst.receive(src.script(0)))
 	}
 	requireBackoff(t, dst.receive(src.script(0)), false)
-	for range fsm.MaxStaged - 1 {
+	for range fsm.MaxPending - 1 {
 		snap := (<-dst.stepped).GetSnapshot()
 		_, err := dst.machines[1].InstallSnapshot(snap.GetMetadata(), snap.GetData())
 		require.NoError(t, err)
@@ -254,7 +254,7 @@ func TestReceiveDiskFull(t *testing.T) {
 	dst.capacity.Store(0)
 	requireBackoff(t, dst.Snapshot(src.script(0)), false)
 	require.Zero(t, dst.received.n.Load())
-	require.Empty(t, dst.stagings())
+	require.Empty(t, dst.received())
 	require.NoError(t, dst.checkDisk(dst.machines[0], position{}, false), "the meta group is exempt")
 
 	// When the receiver rejects an attempt to resume, it keeps the items that it already has.
@@ -313,11 +313,11 @@ func TestReceiverSweep(t *testing.T) {
 			dst := newTestNode(t, 2)
 			for i, items := range []int{20, 20, 3, 9, 5, 7} {
 				dst.clock.Advance(time.Second)
-				staging, err := dst.engine.NewStaging(uint64(i + 1))
+				tables, err := dst.engine.NewIncoming(uint64(i + 1))
 				require.NoError(t, err)
 				dst.Receiver.retain(&incoming{
 					Index: 100, Pos: positionAfter(src.items()[:items]),
-					sm: dst.machines[raft.GroupID(i+1)], staging: staging,
+					sm: dst.machines[raft.GroupID(i+1)], tables: tables,
 				})
 			}
 			tc.change(dst)
@@ -327,7 +327,7 @@ func TestReceiverSweep(t *testing.T) {
 				groups = append(groups, in.sm.ID)
 			}
 			require.Equal(t, tc.want, groups)
-			require.Len(t, dst.stagings(), len(tc.want))
+			require.Len(t, dst.received(), len(tc.want))
 		})
 	}
 }

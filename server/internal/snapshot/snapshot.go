@@ -1,11 +1,11 @@
 // Package snapshot transfers Raft snapshots between nodes.
 //
-// A snapshot is streamed from an engine iterator into staging tables on the receiver's disk, so
+// A snapshot is streamed from an engine iterator into temporary tables on the receiver's disk, so
 // memory use does not depend on its size. The receiver validates each item and the snapshot as a
 // whole before passing it to Raft, because installation cannot be undone.
 //
 // Transfers are resumable. After an interruption the sender retains its iterator, and the Raft log
-// that follows it, and the receiver checkpoints its progress. When Raft retries, the sender queries
+// that follows it, and the receiver saves its progress. When Raft retries, the sender queries
 // the receiver's position, verifies it and continues from there, even if the receiver restarted.
 // Both sides limit the number and age of the transfers they retain.
 //
@@ -136,7 +136,7 @@ func (m *Manager) Close() error {
 
 // position identifies how far a snapshot transfer has progressed. Sum is the checksum of the items
 // so far, computed by using each item's hash as the seed for the next. Unlike the state of a
-// streaming hasher, that single number can be saved in a checkpoint.
+// streaming hasher, that single number can be saved in a savepoint.
 type position struct {
 	Items uint64
 	Key   []byte // key of the last item

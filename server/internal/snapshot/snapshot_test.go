@@ -70,7 +70,7 @@ func (n *testNode) start() {
 	var err error
 	log := slog.New(slog.DiscardHandler)
 	n.engine, err = engine.Open(engine.Config{
-		Dir: "data", FS: n.fs, CacheBytes: 1 << 20, KeepStagings: true, DisableWALPrefill: true, DiskSlowAfter: -1,
+		Dir: "data", FS: n.fs, CacheBytes: 1 << 20, KeepIncoming: true, DisableWALPrefill: true, DiskSlowAfter: -1,
 	})
 	require.NoError(n.t, err)
 	n.machines = map[raft.GroupID]*fsm.StateMachine{}
@@ -137,12 +137,12 @@ func (n *testNode) requireInstalls(src *testNode) {
 	_, err := n.machines[1].InstallSnapshot(snap.GetMetadata(), snap.GetData())
 	require.NoError(n.t, err)
 	require.Equal(n.t, positionAfter(src.items()), positionAfter(n.items()))
-	require.Empty(n.t, n.stagings())
+	require.Empty(n.t, n.received())
 }
 
-// stagings lists the received snapshots on disk.
-func (n *testNode) stagings() []string {
-	names, _ := n.fs.List("data/staging")
+// received lists the received snapshots on disk.
+func (n *testNode) received() []string {
+	names, _ := n.fs.List("data/incoming")
 	return names
 }
 

@@ -25,8 +25,8 @@ import (
 type task struct {
 	*uploaderConfig
 	*turn
-	queue   fsm.Queue
-	staging *semaphore.Weighted
+	queue      fsm.Queue
+	multiparts *semaphore.Weighted
 
 	// Only run uses these.
 	change     *kvdv1.Change // its value is final once it is sealed
@@ -168,12 +168,12 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	return item
 }
 
-// prepare stages a value, unless only the record of its completion is missing.
+// prepare uploads a value's parts, unless only the record of its completion is missing.
 func (t *task) prepare(ctx context.Context) error {
 	if version, err := t.landed(ctx); version != "" || err != nil {
 		return err
 	}
-	return t.stage(ctx)
+	return t.uploadParts(ctx)
 }
 
 // landed returns the version that an earlier leader's multipart upload has made in the origin, or "".
@@ -230,15 +230,15 @@ func (t *task) multipart() bool {
 	return isCopy || t.change.Size > origin.PartSize(t.change.Size)
 }
 
-// stage gives the origin all parts of a value that needs a multipart upload.
-func (t *task) stage(ctx context.Context) error {
+// uploadParts gives the origin all parts of a value that needs a multipart upload.
+func (t *task) uploadParts(ctx context.Context) error {
 	if !t.multipart() {
 		return nil
 	}
-	if err := t.staging.Acquire(ctx, 1); err != nil {
+	if err := t.multiparts.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer t.staging.Release(1)
+	defer t.multiparts.Release(1)
 	if t.upload.ID == "" {
 		if err := t.createUpload(ctx); err != nil {
 			return err
@@ -406,7 +406,7 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 		if obj.Version != "" {
 			return obj, t.abortLogged(ctx) // the object may have come from an upload before the logged one
 		}
-		if err := t.stage(ctx); err != nil {
+		if err := t.uploadParts(ctx); err != nil {
 			return obj, err
 		}
 	}

@@ -23,8 +23,8 @@ import (
 const (
 	// maxTasks is how far an uploader looks ahead in its queue. Logs do not count, because they wait.
 	maxTasks = 256
-	// maxStaging is the number of values whose parts are uploaded at the same time.
-	maxStaging = 16
+	// maxMultiparts is the number of values whose parts are uploaded at the same time.
+	maxMultiparts = 16
 
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
@@ -78,9 +78,9 @@ type uploaderConfig struct {
 // each of the oldest changes, and keeps nothing that its successor cannot rebuild from the log.
 type uploader struct {
 	uploaderConfig
-	queue    fsm.Queue
-	staging  *semaphore.Weighted
-	discards chan discardRequest
+	queue      fsm.Queue
+	multiparts *semaphore.Weighted
+	discards   chan discardRequest
 
 	mu    sync.Mutex
 	tasks []*task // in order of their changes
@@ -95,7 +95,7 @@ type discardRequest struct {
 func newUploader(cfg uploaderConfig) *uploader {
 	return &uploader{
 		uploaderConfig: cfg, queue: cfg.shard.Queue(cfg.scope.Namespace),
-		staging: semaphore.NewWeighted(maxStaging), discards: make(chan discardRequest),
+		multiparts: semaphore.NewWeighted(maxMultiparts), discards: make(chan discardRequest),
 	}
 }
 
@@ -172,7 +172,7 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 
 // add creates the task of a change.
 func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
-	t := &task{uploaderConfig: &u.uploaderConfig, turn: turn, queue: u.queue, staging: u.staging, change: c}
+	t := &task{uploaderConfig: &u.uploaderConfig, turn: turn, queue: u.queue, multiparts: u.multiparts, change: c}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.tasks = append(u.tasks, t)

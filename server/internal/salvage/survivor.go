@@ -20,21 +20,21 @@ import (
 // batchBytes bounds the data that is held in memory while copying.
 const batchBytes = 16 << 20
 
-// source is one surviving data directory, opened for recovery.
-type source struct {
+// survivor is one surviving data directory, opened for recovery.
+type survivor struct {
 	path    string
 	id      *datadir.Identity
 	engine  *engine.Engine
 	damaged bool // the Raft logs may lack entries that the node acknowledged
 }
 
-// sources holds the open data directories of one cluster.
-type sources struct {
-	all     []*source
+// survivors holds the open data directories of one cluster.
+type survivors struct {
+	all     []*survivor
 	cleanup []func() error
 }
 
-func (s *sources) close() {
+func (s *survivors) close() {
 	for _, f := range slices.Backward(s.cleanup) {
 		_ = f() // errors do not matter, because only scratch copies were modified
 	}
@@ -42,7 +42,7 @@ func (s *sources) close() {
 
 // open locks dirs and opens all usable data in them, including damaged data that a node has
 // quarantined.
-func (s *sources) open(dirs []string, report *Report) error {
+func (s *survivors) open(dirs []string, report *Report) error {
 	for _, path := range dirs {
 		if _, err := os.ReadDir(path); err != nil {
 			return fmt.Errorf("%w: %w", datadir.ErrInvalid, err)
@@ -72,7 +72,7 @@ func (s *sources) open(dirs []string, report *Report) error {
 var errNoData = errors.New("the directory contains no data")
 
 // add opens a scratch copy of path, because opening the storage engine modifies its files.
-func (s *sources) add(path string, report *Report) error {
+func (s *survivors) add(path string, report *Report) error {
 	id, err := datadir.ReadIdentity(path)
 	if id == nil {
 		return cmp.Or(err, errNoData)
@@ -102,7 +102,7 @@ func (s *sources) add(path string, report *Report) error {
 		return err
 	}
 	s.cleanup = append(s.cleanup, e.Close)
-	s.all = append(s.all, &source{path: path, id: id, engine: e, damaged: cfg.Salvage || datadir.KnownDamaged(path)})
+	s.all = append(s.all, &survivor{path: path, id: id, engine: e, damaged: cfg.Salvage || datadir.KnownDamaged(path)})
 	return nil
 }
 
@@ -131,7 +131,7 @@ func shadow(from, to string) error {
 
 // replica is one node's copy of a group: its applied state and the log entries that follow it.
 type replica struct {
-	*source
+	*survivor
 	group          uint64
 	meta           engine.Meta
 	last, lastTerm uint64
@@ -140,9 +140,9 @@ type replica struct {
 }
 
 // replicas returns the initialized replicas of a group.
-func (s *sources) replicas(group uint32, report *Report) (all []*replica) {
+func (s *survivors) replicas(group uint32, report *Report) (all []*replica) {
 	for _, src := range s.all {
-		r := &replica{source: src, group: uint64(group)}
+		r := &replica{survivor: src, group: uint64(group)}
 		if err := r.load(); err != nil {
 			report.note("%s: failed to load the replica of shard %d: %v", src.path, group, err)
 			src.damaged = true

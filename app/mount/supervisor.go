@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// servingEnv tells a process that a Holder has started it. Its value is one of the next two.
+	// servingEnv tells a process that a Supervisor has started it. Its value is one of the next two.
 	servingEnv    = "_KVD_SERVING"
 	withDevice    = "device"
 	withoutDevice = "new"
@@ -31,7 +31,7 @@ const (
 	heartbeatInterval = time.Second
 	// maxSilence is the number of missed heartbeats after which a serving process is replaced.
 	// Counting them, instead of reading a clock, spares one that was suspended together with its
-	// holder.
+	// supervisor.
 	maxSilence = 10
 	// exitTimeout bounds the wait for a killed process. One of its threads may be stuck in the
 	// kernel until its successor answers a request.
@@ -43,7 +43,7 @@ const (
 	maxReport = 64 << 10
 )
 
-// A report is a message from a serving process to its holder. An empty one is a heartbeat. A report
+// A report is a message from a serving process to its supervisor. An empty one is a heartbeat. A report
 // can carry the descriptor of a new mount.
 type report struct {
 	Ready bool       `json:"ready,omitempty"` // programs can use the mount
@@ -58,12 +58,12 @@ type ExitError struct {
 
 func (e *ExitError) Error() string { return e.Message }
 
-// A Holder keeps a mount alive while the process that serves it is replaced.
+// A Supervisor keeps a mount alive while the process that serves it is replaced.
 //
-// A mount consists of two files, Device and State, whose contents a Holder never reads. It lasts as
-// long as any process has both open, so another program can take a Holder's place, or pass them to
+// A mount consists of two files, Device and State, whose contents a Supervisor never reads. It lasts as
+// long as any process has both open, so another program can take a Supervisor's place, or pass them to
 // a new one.
-type Holder struct {
+type Supervisor struct {
 	// Executable is run with Args, which start with the program's name. It must call
 	// [InheritSession].
 	Executable string
@@ -92,14 +92,14 @@ type outcome struct {
 
 // Run serves the mount until it is unmounted, stopped by a signal or by ctx, or can never be served
 // again. It returns an [*ExitError] if the serving process has given a reason.
-func (h *Holder) Run(ctx context.Context) error {
-	executable := h.Executable
+func (s *Supervisor) Run(ctx context.Context) error {
+	executable := s.Executable
 	for first := true; ; first = false {
-		o := h.supervise(ctx, executable)
-		mayRestart := !h.stopping && (o.ready || !first)
+		o := s.supervise(ctx, executable)
+		mayRestart := !s.stopping && (o.ready || !first)
 		switch {
 		case mayRestart && !o.ready && executable != ownExecutable:
-			h.Logger.Warn("the serving process failed to start; trying the version that made the mount",
+			s.Logger.Warn("the serving process failed to start; trying the version that made the mount",
 				"err", o.cause())
 			executable = ownExecutable
 			continue
@@ -110,10 +110,10 @@ func (h *Holder) Run(ctx context.Context) error {
 		case !mayRestart:
 			return fmt.Errorf("the serving process ended unexpectedly: %w", o.cause())
 		case o.err != nil:
-			h.Logger.Warn("the serving process has died; restarting it", "err", o.err)
+			s.Logger.Warn("the serving process has died; restarting it", "err", o.err)
 			syncutil.Sleep(ctx, o.backoff())
 		}
-		executable = h.Executable
+		executable = s.Executable
 	}
 }
 
@@ -135,9 +135,9 @@ func (o outcome) backoff() time.Duration {
 }
 
 // supervise runs one serving process.
-func (h *Holder) supervise(ctx context.Context, executable string) (o outcome) {
-	h.stopping = h.stopping || ctx.Err() != nil
-	cmd, control, err := h.start(executable)
+func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcome) {
+	s.stopping = s.stopping || ctx.Err() != nil
+	cmd, control, err := s.start(executable)
 	if err != nil {
 		return outcome{err: err}
 	}
@@ -158,10 +158,10 @@ func (h *Holder) supervise(ctx context.Context, executable string) (o outcome) {
 			silence++
 		case <-canceled:
 			canceled = nil
-			h.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
-		case s := <-h.Signals:
-			if s != syscall.SIGHUP || o.ready { // a process that is starting is new enough
-				h.forward(cmd.Process, s)
+			s.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
+		case sig := <-s.Signals:
+			if sig != syscall.SIGHUP || o.ready { // a process that is starting is new enough
+				s.forward(cmd.Process, sig)
 			}
 		case r, ok := <-reports:
 			if !ok {
@@ -169,7 +169,7 @@ func (h *Holder) supervise(ctx context.Context, executable string) (o outcome) {
 				return o
 			}
 			silence = 0
-			h.accept(r, &o)
+			s.accept(r, &o)
 		}
 	}
 	_ = cmd.Process.Kill() // it may have exited
@@ -181,45 +181,45 @@ func (h *Holder) supervise(ctx context.Context, executable string) (o outcome) {
 	return o
 }
 
-func (h *Holder) forward(p *os.Process, s os.Signal) {
-	h.stopping = h.stopping || s != syscall.SIGHUP
-	_ = p.Signal(s) // it may have exited
+func (s *Supervisor) forward(p *os.Process, sig os.Signal) {
+	s.stopping = s.stopping || sig != syscall.SIGHUP
+	_ = p.Signal(sig) // it may have exited
 }
 
-func (h *Holder) accept(r received, o *outcome) {
+func (s *Supervisor) accept(r received, o *outcome) {
 	if r.device != nil {
-		h.Device = r.device
+		s.Device = r.device
 	}
 	if r.Ready {
 		o.ready = true
-		h.Ready()
+		s.Ready()
 	}
 	if r.Exit != nil {
 		o.exit = r.Exit
 	}
 }
 
-func (h *Holder) start(executable string) (*exec.Cmd, *net.UnixConn, error) {
+func (s *Supervisor) start(executable string) (*exec.Cmd, *net.UnixConn, error) {
 	ours, theirs, err := socketPair()
 	if err != nil {
 		return nil, nil, err
 	}
 	defer func() { _ = theirs.Close() }()
 	inherits := withoutDevice
-	files := []*os.File{theirs, h.State}
-	if h.Device != nil {
+	files := []*os.File{theirs, s.State}
+	if s.Device != nil {
 		inherits = withDevice
-		files = append(files, h.Device)
+		files = append(files, s.Device)
 	}
 	cmd := &exec.Cmd{
 		Path:       executable,
-		Args:       h.Args,
+		Args:       s.Args,
 		Env:        append(os.Environ(), servingEnv+"="+inherits),
 		Stdin:      os.Stdin,
 		Stdout:     os.Stdout,
 		Stderr:     os.Stderr,
 		ExtraFiles: files,
-		// Signals from the terminal go through the holder, and killing the holder ends the mount.
+		// Signals from the terminal go through the supervisor, and killing the supervisor ends the mount.
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL},
 	}
 	if err := cmd.Start(); err != nil {

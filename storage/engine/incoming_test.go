@@ -14,7 +14,7 @@ import (
 
 // A received snapshot is synced incrementally, so that a large final sync cannot delay Raft log
 // writes.
-func TestStagingSyncsIncrementally(t *testing.T) {
+func TestIncomingSyncsIncrementally(t *testing.T) {
 	const values, bytes = 40, 256 << 10
 	g := openChecked(t, testConfig(vfs.NewMem())).Group(1)
 	b := g.NewBatch()
@@ -31,13 +31,13 @@ func TestStagingSyncsIncrementally(t *testing.T) {
 	fs := inject(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
 		switch op.Kind { // MemFS falls back from SyncTo to a full sync
 		case errorfs.OpFileSyncTo, errorfs.OpFileSync, errorfs.OpFileSyncData:
-			if strings.Contains(op.Path, stagingDir) {
+			if strings.Contains(op.Path, incomingDir) {
 				began.Add(1)
 			}
 		}
 		return nil
 	}))
-	st, err := openChecked(t, testConfig(fs)).NewStaging(1)
+	st, err := openChecked(t, testConfig(fs)).NewIncoming(1)
 	require.NoError(t, err)
 	receive(t, g, st, values*2, 0)
 	// Pebble syncs about every 1.5 MiB, because it leaves the last MiB unsynced.

@@ -15,7 +15,7 @@ import (
 
 func keepingConfig(fs vfs.FS) Config {
 	cfg := testConfig(fs)
-	cfg.KeepStagings = true
+	cfg.KeepIncoming = true
 	return cfg
 }
 
@@ -47,9 +47,9 @@ func peerState(t *testing.T, applied uint64) *Group {
 	return g
 }
 
-// receive resumes copying a snapshot into st with periodic checkpoints. If the stop parameter is
+// receive resumes copying a snapshot into st with periodic savepoints. If the stop parameter is
 // nonzero, it copies only that many pairs.
-func receive(t *testing.T, from *Group, st *Staging, every, stop int) {
+func receive(t *testing.T, from *Group, st *Incoming, every, stop int) {
 	t.Helper()
 	s, err := from.OpenSnapshot()
 	require.NoError(t, err)
@@ -62,7 +62,7 @@ func receive(t *testing.T, from *Group, st *Staging, every, stop int) {
 		}
 		n++
 		if n%every == 0 {
-			require.NoError(t, st.Checkpoint(fmt.Append(nil, n)))
+			require.NoError(t, st.Save(fmt.Append(nil, n)))
 			require.Zero(t, st.Unsaved())
 		}
 		if n == stop {
@@ -111,7 +111,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 	require.NoError(t, e.Flush())
 	old := pairsOf(t, e.Group(1))
 	c.on.Store(true)
-	st, err := e.NewStaging(1)
+	st, err := e.NewIncoming(1)
 	require.NoError(t, err)
 	receive(t, src, st, 7, 0)
 	require.NoError(t, st.Finish())
@@ -123,7 +123,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 	from := map[int]int{} // number of simulated crashes for each resume position
 	for _, image := range images {
 		e := open(t, keepingConfig(image))
-		kept := e.RecoveredStagings()
+		kept := e.RecoveredIncoming()
 		require.LessOrEqual(t, len(kept), 1)
 		if state := pairsOf(t, e.Group(1)); len(state) > 0 && state[0] == want[0] {
 			require.Equal(t, want, state)
@@ -134,7 +134,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 		} else {
 			require.Equal(t, old, state)
 			if len(kept) == 0 {
-				st, err := e.NewStaging(1)
+				st, err := e.NewIncoming(1)
 				require.NoError(t, err)
 				kept = append(kept, st)
 			}
@@ -154,7 +154,7 @@ func TestCrashWhileReceiving(t *testing.T) {
 			require.Equal(t, want, pairsOf(t, e.Group(1)))
 		}
 		require.NoError(t, e.Check())
-		names, err := image.List("data/" + stagingDir)
+		names, err := image.List("data/" + incomingDir)
 		if err == nil {
 			require.Empty(t, names)
 		}
@@ -167,13 +167,13 @@ func TestCrashWhileReceiving(t *testing.T) {
 	require.Positive(t, from[-1])
 }
 
-// Open recovers a partially received snapshot only if its files are intact and KeepStagings is set.
-func TestRecoveredStagings(t *testing.T) {
+// Open recovers a partially received snapshot only if its files are intact and KeepIncoming is set.
+func TestRecoveredIncoming(t *testing.T) {
 	src := peerState(t, 50)
 	leave := func(t *testing.T, saved bool) *memfs.FS {
 		fs := memfs.New()
 		e := open(t, keepingConfig(fs))
-		st, err := e.NewStaging(1)
+		st, err := e.NewIncoming(1)
 		require.NoError(t, err)
 		every := 100
 		if saved {
@@ -185,8 +185,8 @@ func TestRecoveredStagings(t *testing.T) {
 		require.NoError(t, e.Close())
 		return fs
 	}
-	const dir = "data/" + stagingDir + "/1-1/"
-	// rewrite returns a function that modifies a staged file.
+	const dir = "data/" + incomingDir + "/1-1/"
+	// rewrite returns a function that modifies an incoming file.
 	rewrite := func(name string, change func([]byte) []byte) func(*testing.T, *memfs.FS) {
 		return func(t *testing.T, fs *memfs.FS) {
 			f, err := fs.Open(dir + name)
@@ -194,7 +194,7 @@ func TestRecoveredStagings(t *testing.T) {
 			b, err := io.ReadAll(f)
 			require.NoError(t, err)
 			require.NoError(t, f.Close())
-			f, err = fs.Create(dir+name, "kvd-staging")
+			f, err = fs.Create(dir+name, "kvd-incoming")
 			require.NoError(t, err)
 			_, err = f.Write(change(b))
 			require.NoError(t, err)
@@ -211,16 +211,16 @@ func TestRecoveredStagings(t *testing.T) {
 		damage      func(*testing.T, *memfs.FS)
 		want        int
 	}{
-		"saved":              {saved: true, keep: true, want: 1},
-		"not saved":          {keep: true},
-		"recovery disabled":  {saved: true},
-		"damaged checkpoint": {saved: true, keep: true, damage: rewrite(checkpointFile, otherKeys)},
-		"wrong table size":   {saved: true, keep: true, damage: rewrite("000001.sst", longer)},
+		"saved":             {saved: true, keep: true, want: 1},
+		"not saved":         {keep: true},
+		"recovery disabled": {saved: true},
+		"damaged savepoint": {saved: true, keep: true, damage: rewrite(savepointFile, otherKeys)},
+		"wrong table size":  {saved: true, keep: true, damage: rewrite("000001.sst", longer)},
 		"missing table": {saved: true, keep: true, damage: func(t *testing.T, fs *memfs.FS) {
 			require.NoError(t, fs.Remove(dir+"000000.sst"))
 		}},
 		"unrelated directory": {saved: true, keep: true, want: 1, damage: func(t *testing.T, fs *memfs.FS) {
-			require.NoError(t, fs.MkdirAll("data/"+stagingDir+"/else", 0o755))
+			require.NoError(t, fs.MkdirAll("data/"+incomingDir+"/else", 0o755))
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -229,16 +229,16 @@ func TestRecoveredStagings(t *testing.T) {
 				c.damage(t, fs)
 			}
 			cfg := testConfig(fs)
-			cfg.KeepStagings = c.keep
+			cfg.KeepIncoming = c.keep
 			e := openChecked(t, cfg)
-			kept := e.RecoveredStagings()
+			kept := e.RecoveredIncoming()
 			require.Len(t, kept, c.want)
-			require.Empty(t, e.RecoveredStagings(), "stagings should be returned only once")
-			names, _ := fs.List("data/" + stagingDir)
+			require.Empty(t, e.RecoveredIncoming(), "incoming snapshots should be returned only once")
+			names, _ := fs.List("data/" + incomingDir)
 			require.Len(t, names, c.want)
-			another, err := e.NewStaging(1)
+			another, err := e.NewIncoming(1)
 			require.NoError(t, err)
-			require.Equal(t, c.keep, another.dir == "data/"+stagingDir+"/1-2", "unexpected staging number: %s", another.dir)
+			require.Equal(t, c.keep, another.dir == "data/"+incomingDir+"/1-2", "unexpected incoming number: %s", another.dir)
 			require.NoError(t, another.Abort())
 			for _, st := range kept {
 				require.Equal(t, "20", string(st.Note()))

@@ -28,24 +28,24 @@ type key struct {
 	valueOf  map[uint64]uint64 // maps each version to its value ID
 }
 
-// index groups a history by key and infers the outcome of writes from reads.
-type index struct {
+// keyedHistory groups a history by key and infers the outcome of writes from reads.
+type keyedHistory struct {
 	keys     map[string]*key
 	names    []string               // sorted
 	written  map[uint64]*history.Op // the write that stored each value
-	reached  map[uint32][]watermark // by shard, sorted by log index
+	reached  map[uint32][]milestone // by shard, sorted by log index
 	findings []Finding
 }
 
-// watermark records a time by which a shard's log had reached an index, as proven by a linearizable
+// milestone records a time by which a shard's log had reached an index, as proven by a linearizable
 // operation that returned that index or a later one.
-type watermark struct {
+type milestone struct {
 	index uint64
 	at    int64
 }
 
-func newIndex(h *history.History) *index {
-	x := &index{keys: map[string]*key{}, written: map[uint64]*history.Op{}}
+func groupByKey(h *history.History) *keyedHistory {
+	x := &keyedHistory{keys: map[string]*key{}, written: map[uint64]*history.Op{}}
 	ops := slices.DeleteFunc(asRegisterOps(h.Ops), func(op *history.Op) bool { return op.Kind.Cached() })
 	for _, op := range ops {
 		if op.Kind.Writes() {
@@ -66,12 +66,12 @@ func newIndex(h *history.History) *index {
 	}
 	slices.Sort(x.names)
 	x.sanity()
-	x.buildWatermarks()
+	x.buildMilestones()
 	x.resolve()
 	return x
 }
 
-func (x *index) key(name string, shard uint32) *key {
+func (x *keyedHistory) key(name string, shard uint32) *key {
 	k := x.keys[name]
 	if k == nil {
 		k = &key{name: name, valueOf: map[uint64]uint64{}}
@@ -83,7 +83,7 @@ func (x *index) key(name string, shard uint32) *key {
 	return k
 }
 
-func (x *index) add(op *history.Op) {
+func (x *keyedHistory) add(op *history.Op) {
 	switch op.Kind {
 	case history.List:
 		x.addList(op)
@@ -117,7 +117,7 @@ func (x *index) add(op *history.Op) {
 	}
 }
 
-func (x *index) place(op *history.Op) {
+func (x *keyedHistory) place(op *history.Op) {
 	k := x.key(op.Key, op.Shard)
 	if op.Consistency == "" {
 		k.strong = append(k.strong, op)
@@ -129,7 +129,7 @@ func (x *index) place(op *history.Op) {
 // addList models a List call as one get per key in its range, each lasting as long as the whole
 // call. This is valid because each page is linearizable. A key that the result omits counts as a
 // get that found no value.
-func (x *index) addList(op *history.Op) {
+func (x *keyedHistory) addList(op *history.Op) {
 	if op.Outcome != history.OK {
 		return // a partial list is ignored, like a failed read
 	}
@@ -175,19 +175,19 @@ func (x *index) addList(op *history.Op) {
 	}
 }
 
-// buildWatermarks records when each shard's log reached each index. It ignores stale
+// buildMilestones records when each shard's log reached each index. It ignores stale
 // reads because a follower may make an entry visible to readers before the leader does.
-func (x *index) buildWatermarks() {
-	x.reached = map[uint32][]watermark{}
+func (x *keyedHistory) buildMilestones() {
+	x.reached = map[uint32][]milestone{}
 	for _, k := range x.keys {
 		for _, op := range k.strong {
 			if op.Version != 0 && op.Corruption == "" && (op.Outcome == history.OK || op.Outcome == history.Conflict) {
-				x.reached[k.shard] = append(x.reached[k.shard], watermark{op.Version, op.Return})
+				x.reached[k.shard] = append(x.reached[k.shard], milestone{op.Version, op.Return})
 			}
 		}
 	}
 	for _, list := range x.reached {
-		slices.SortFunc(list, func(a, b watermark) int { return cmp.Compare(a.index, b.index) })
+		slices.SortFunc(list, func(a, b milestone) int { return cmp.Compare(a.index, b.index) })
 		for i := len(list) - 2; i >= 0; i-- {
 			list[i].at = min(list[i].at, list[i+1].at)
 		}
@@ -196,9 +196,9 @@ func (x *index) buildWatermarks() {
 
 // reachedBy returns a time by which the shard's log had reached the given index, or MaxInt64 if
 // unknown.
-func (x *index) reachedBy(shard uint32, index uint64) int64 {
+func (x *keyedHistory) reachedBy(shard uint32, index uint64) int64 {
 	list := x.reached[shard]
-	i, _ := slices.BinarySearchFunc(list, index, func(r watermark, v uint64) int { return cmp.Compare(r.index, v) })
+	i, _ := slices.BinarySearchFunc(list, index, func(r milestone, v uint64) int { return cmp.Compare(r.index, v) })
 	if i == len(list) {
 		return math.MaxInt64
 	}
@@ -207,7 +207,7 @@ func (x *index) reachedBy(shard uint32, index uint64) int64 {
 
 // resolve infers the versions of writes with an unknown outcome from the reads that observed them,
 // and sorts the writes by version.
-func (x *index) resolve() {
+func (x *keyedHistory) resolve() {
 	for _, name := range x.names {
 		k := x.keys[name]
 		seenAt := map[uint64]uint64{} // maps each value ID to the version at which it was read

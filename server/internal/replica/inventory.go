@@ -18,51 +18,51 @@ import (
 )
 
 const (
-	catalogFile   = "replicas.json"
-	catalogFormat = 1
+	inventoryFile   = "replicas.json"
+	inventoryFormat = 1
 )
 
-// state is the state of a replica in the catalog. A replica is added to the catalog before its Raft
+// state is the state of a replica in the inventory. A replica is added to the inventory before its Raft
 // log and applied state are created, and stays in it until they are durably deleted.
 type state string
 
 const (
-	stateAbsent   state = ""         // not in the catalog
+	stateAbsent   state = ""         // not in the inventory
 	stateCreating state = "creating" // data may be incomplete; has not participated in Raft
 	stateOpen     state = "open"     // participates in Raft
 	stateRemoving state = "removing" // data may be incomplete; no longer participates in Raft
 )
 
-// catalog lists a node's replicas by shard. The catalog file is not written until the set of
+// inventory lists a node's replicas by shard. The inventory file is not written until the set of
 // replicas differs from the cluster's initial placement.
-type catalog map[uint32]state
+type inventory map[uint32]state
 
-type catalogJSON struct {
-	Format   int     `json:"format"`
-	Replicas catalog `json:"replicas"`
-	Sum      string  `json:"sum"`
+type inventoryJSON struct {
+	Format   int       `json:"format"`
+	Replicas inventory `json:"replicas"`
+	Sum      string    `json:"sum"`
 }
 
-func (j catalogJSON) checksum() string {
+func (j inventoryJSON) checksum() string {
 	j.Sum = ""
 	b, _ := json.Marshal(j) // deterministic: map keys are sorted
 	return fmt.Sprintf("%016x", xxh3.Hash(b))
 }
 
-func (c catalog) encode() []byte {
-	j := catalogJSON{Format: catalogFormat, Replicas: c}
+func (c inventory) encode() []byte {
+	j := inventoryJSON{Format: inventoryFormat, Replicas: c}
 	j.Sum = j.checksum()
 	b, _ := json.MarshalIndent(j, "", "  ") // cannot fail for this type
 	return append(b, '\n')
 }
 
-func decodeCatalog(path string, b []byte) (catalog, error) {
-	var j catalogJSON
+func decodeInventory(path string, b []byte) (inventory, error) {
+	var j inventoryJSON
 	err := json.Unmarshal(b, &j)
 	// If the checksum matches once the current format number is substituted, the stored number is
 	// corrupt. Do not report that as an unsupported format.
-	current := catalogJSON{Format: catalogFormat, Replicas: j.Replicas}
-	if err := datadir.CheckFormat(path, b, catalogFormat); err != nil && j.Sum != current.checksum() {
+	current := inventoryJSON{Format: inventoryFormat, Replicas: j.Replicas}
+	if err := datadir.CheckFormat(path, b, inventoryFormat); err != nil && j.Sum != current.checksum() {
 		return nil, err
 	}
 	switch {
@@ -86,11 +86,11 @@ func dataLoss(format string, args ...any) error {
 	return fmt.Errorf("%w: %s", datadir.ErrDamaged, fmt.Sprintf(format, args...))
 }
 
-func (m *Manager) catalogPath() string { return m.cfg.FS.PathJoin(m.cfg.Dir, catalogFile) }
+func (m *Manager) inventoryPath() string { return m.cfg.FS.PathJoin(m.cfg.Dir, inventoryFile) }
 
-// loadCatalog returns the catalog stored in dir, or nil if none has been written.
-func loadCatalog(files vfs.FS, dir string) (catalog, error) {
-	path := files.PathJoin(dir, catalogFile)
+// loadInventory returns the inventory stored in dir, or nil if none has been written.
+func loadInventory(files vfs.FS, dir string) (inventory, error) {
+	path := files.PathJoin(dir, inventoryFile)
 	b, err := fsutil.ReadFile(files, path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -98,45 +98,45 @@ func loadCatalog(files vfs.FS, dir string) (catalog, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: read %s: %w", datadir.ErrInvalid, path, err)
 	}
-	return decodeCatalog(path, b)
+	return decodeInventory(path, b)
 }
 
-// CheckFormat returns datadir.ErrInvalid if the catalog in dir is corrupt or has a newer format. It
+// CheckFormat returns datadir.ErrInvalid if the inventory in dir is corrupt or has a newer format. It
 // modifies nothing.
 func CheckFormat(files vfs.FS, dir string) error {
-	_, err := loadCatalog(files, dir)
+	_, err := loadInventory(files, dir)
 	return err
 }
 
 // setStateLocked durably records the state of a replica.
 func (m *Manager) setStateLocked(shard uint32, s state) error {
-	next := maps.Clone(m.mu.catalog)
+	next := maps.Clone(m.mu.inventory)
 	if s == stateAbsent {
 		delete(next, shard)
 	} else {
 		next[shard] = s
 	}
-	if err := fsutil.WriteFile(m.cfg.FS, m.catalogPath(), next.encode()); err != nil {
-		return fmt.Errorf("%w: write %s: %w", datadir.ErrInvalid, m.catalogPath(), err)
+	if err := fsutil.WriteFile(m.cfg.FS, m.inventoryPath(), next.encode()); err != nil {
+		return fmt.Errorf("%w: write %s: %w", datadir.ErrInvalid, m.inventoryPath(), err)
 	}
-	m.mu.catalog = next
+	m.mu.inventory = next
 	return nil
 }
 
-// recoverCatalogLocked loads and verifies the catalog, and deletes the replicas whose creation or
+// recoverInventoryLocked loads and verifies the inventory, and deletes the replicas whose creation or
 // removal was interrupted by a crash. A leader that still needs one will request it again.
-func (m *Manager) recoverCatalogLocked() error {
-	c, err := loadCatalog(m.cfg.FS, m.cfg.Dir)
+func (m *Manager) recoverInventoryLocked() error {
+	c, err := loadInventory(m.cfg.FS, m.cfg.Dir)
 	if err != nil {
 		return err
 	}
 	if c == nil {
-		c = initialCatalog(m.cfg.Identity)
+		c = initialInventory(m.cfg.Identity)
 	}
-	if err := m.verifyCatalog(c); err != nil {
+	if err := m.verifyInventory(c); err != nil {
 		return err
 	}
-	m.mu.catalog = c
+	m.mu.inventory = c
 	for _, shard := range slices.Sorted(maps.Keys(c)) {
 		if c[shard] != stateOpen {
 			if err := m.destroyLocked(shard); err != nil {
@@ -147,9 +147,9 @@ func (m *Manager) recoverCatalogLocked() error {
 	return nil
 }
 
-// initialCatalog returns the replicas assigned at bootstrap. A node that joined later has none.
-func initialCatalog(id *datadir.Identity) catalog {
-	c := catalog{}
+// initialInventory returns the replicas assigned at bootstrap. A node that joined later has none.
+func initialInventory(id *datadir.Identity) inventory {
+	c := inventory{}
 	for shard := uint32(1); shard <= id.Spec.GetShards(); shard++ {
 		if voters, _ := meta.InitialPlacement(id.Spec, uint64(shard)); slices.Contains(voters, id.NodeID) {
 			c[shard] = stateOpen
@@ -158,14 +158,14 @@ func initialCatalog(id *datadir.Identity) catalog {
 	return c
 }
 
-// verifyCatalog checks that the catalog lists every replica that is stored on disk. A crash cannot
-// leave a replica unlisted, but a lost or outdated catalog file can. That replica would never be
+// verifyInventory checks that the inventory lists every replica that is stored on disk. A crash cannot
+// leave a replica unlisted, but a lost or outdated inventory file can. That replica would never be
 // opened, so its shard would silently lose a voter.
-func (m *Manager) verifyCatalog(c catalog) error {
+func (m *Manager) verifyInventory(c inventory) error {
 	shards := m.cfg.Identity.Spec.GetShards()
 	for shard := range c {
 		if shard > shards {
-			return dataLoss("%s lists shard %d, but the cluster has %d shards", m.catalogPath(), shard, shards)
+			return dataLoss("%s lists shard %d, but the cluster has %d shards", m.inventoryPath(), shard, shards)
 		}
 	}
 	for shard := uint32(1); shard <= shards; shard++ {
@@ -177,7 +177,7 @@ func (m *Manager) verifyCatalog(c catalog) error {
 			return err
 		}
 		if stored.Conf != nil && c[shard] == stateAbsent {
-			return dataLoss("%s is missing or outdated: it does not list the replica of shard %d that is stored on this node", m.catalogPath(), shard)
+			return dataLoss("%s is missing or outdated: it does not list the replica of shard %d that is stored on this node", m.inventoryPath(), shard)
 		}
 	}
 	return nil

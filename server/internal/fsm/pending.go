@@ -12,30 +12,30 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// MaxStaged is the maximum number of snapshots of a group that may await installation. Several can
+// MaxPending is the maximum number of snapshots of a group that may await installation. Several can
 // accumulate when the leader times out and sends another. The receiver must enforce the limit
 // before a transfer starts, because a snapshot that Raft has accepted cannot be discarded.
-const MaxStaged = 3
+const MaxPending = 3
 
-var errNotStaged = errors.New("snapshot data has not been received and staged on disk")
+var errNotPending = errors.New("snapshot data has not been received")
 
-type stagedSnapshot struct {
+type pendingSnapshot struct {
 	token   uint64
 	index   uint64
 	dropped bool // rejected by Raft; awaiting deletion
-	*engine.Staging
+	*engine.Incoming
 }
 
-// Stage takes ownership of a received snapshot and returns the token that identifies it to
+// AddPending takes ownership of a received snapshot and returns the token that identifies it to
 // InstallSnapshot and DropSnapshot. After Close, it deletes the snapshot and returns false.
-func (m *StateMachine) Stage(s *engine.Staging, index uint64) ([]byte, bool) {
+func (m *StateMachine) AddPending(s *engine.Incoming, index uint64) ([]byte, bool) {
 	applied := m.AppliedIndex()
 	m.mu.Lock()
 	m.mu.token++
 	token := m.mu.token
-	m.mu.staged = append(m.mu.staged, stagedSnapshot{token: token, index: index, Staging: s})
+	m.mu.pending = append(m.mu.pending, pendingSnapshot{token: token, index: index, Incoming: s})
 	closed := m.mu.closed
-	drop := m.unstageLocked(func(s stagedSnapshot) bool {
+	drop := m.removePendingLocked(func(s pendingSnapshot) bool {
 		return closed || s.dropped || s.token != token && s.index <= applied
 	})
 	m.mu.Unlock()
@@ -43,11 +43,11 @@ func (m *StateMachine) Stage(s *engine.Staging, index uint64) ([]byte, bool) {
 	return binary.LittleEndian.AppendUint64(nil, token), !closed
 }
 
-// NumStaged returns the number of snapshots awaiting installation.
-func (m *StateMachine) NumStaged() (n int) {
+// NumPending returns the number of snapshots awaiting installation.
+func (m *StateMachine) NumPending() (n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, s := range m.mu.staged {
+	for _, s := range m.mu.pending {
 		if !s.dropped {
 			n++
 		}
@@ -55,83 +55,83 @@ func (m *StateMachine) NumStaged() (n int) {
 	return n
 }
 
-// unstageLocked removes and returns the staged snapshots that match f.
-func (m *StateMachine) unstageLocked(f func(s stagedSnapshot) bool) (out []stagedSnapshot) {
-	var keep []stagedSnapshot
-	for _, s := range m.mu.staged {
+// removePendingLocked removes and returns the pending snapshots that match f.
+func (m *StateMachine) removePendingLocked(f func(s pendingSnapshot) bool) (out []pendingSnapshot) {
+	var keep []pendingSnapshot
+	for _, s := range m.mu.pending {
 		if f(s) {
 			out = append(out, s)
 		} else {
 			keep = append(keep, s)
 		}
 	}
-	m.mu.staged = keep
+	m.mu.pending = keep
 	return out
 }
 
 // abort deletes the snapshots' files. Files that it fails to delete are removed at the next start.
-func abort(staged []stagedSnapshot) error {
+func abort(pending []pendingSnapshot) error {
 	var errs []error
-	for _, s := range staged {
+	for _, s := range pending {
 		errs = append(errs, s.Abort())
 	}
 	return errors.Join(errs...)
 }
 
 // DropSnapshot implements raft.StateMachine. It must not block, so it only marks the snapshot, and
-// SweepStaged deletes it later.
+// SweepPending deletes it later.
 func (m *StateMachine) DropSnapshot(data []byte) {
-	token := stagedToken(data)
+	token := pendingToken(data)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for i := range m.mu.staged {
-		if m.mu.staged[i].token == token {
-			m.mu.staged[i].dropped = true
+	for i := range m.mu.pending {
+		if m.mu.pending[i].token == token {
+			m.mu.pending[i].dropped = true
 		}
 	}
 }
 
-// SweepStaged deletes the snapshots that Raft rejected and releases an expired checkpoint.
-func (m *StateMachine) SweepStaged() error {
-	m.dropCheckpoint(false)
+// SweepPending deletes the snapshots that Raft rejected and releases an expired prepared state.
+func (m *StateMachine) SweepPending() error {
+	m.dropPrepared(false)
 	m.mu.Lock()
-	drop := m.unstageLocked(func(s stagedSnapshot) bool { return s.dropped })
+	drop := m.removePendingLocked(func(s pendingSnapshot) bool { return s.dropped })
 	m.mu.Unlock()
 	return abort(drop)
 }
 
-// stagedToken decodes a token returned by Stage. It returns 0 if the token is malformed.
-func stagedToken(name []byte) uint64 {
+// pendingToken decodes a token returned by AddPending. It returns 0 if the token is malformed.
+func pendingToken(name []byte) uint64 {
 	if len(name) != 8 {
 		return 0
 	}
 	return binary.LittleEndian.Uint64(name)
 }
 
-// takeStaged removes the named snapshot from those awaiting installation and returns it, or nil if
+// takePending removes the named snapshot from those awaiting installation and returns it, or nil if
 // it is not among them. It deletes older snapshots, which will never be used because Raft installs
 // snapshots in order.
-func (m *StateMachine) takeStaged(name []byte) *engine.Staging {
-	token := stagedToken(name)
+func (m *StateMachine) takePending(name []byte) *engine.Incoming {
+	token := pendingToken(name)
 	m.mu.Lock()
-	out := m.unstageLocked(func(s stagedSnapshot) bool { return s.token <= token })
+	out := m.removePendingLocked(func(s pendingSnapshot) bool { return s.token <= token })
 	m.mu.Unlock()
-	var found *engine.Staging
+	var found *engine.Incoming
 	if n := len(out); n > 0 && out[n-1].token == token {
-		found, out = out[n-1].Staging, out[:n-1]
+		found, out = out[n-1].Incoming, out[:n-1]
 	}
 	_ = abort(out)
 	return found
 }
 
-// Close deletes all staged snapshots and makes Stage reject new ones.
+// Close deletes all pending snapshots and makes AddPending reject new ones.
 func (m *StateMachine) Close() error {
-	m.dropCheckpoint(true)
+	m.dropPrepared(true)
 	m.mu.Lock()
-	staged := m.mu.staged
-	m.mu.staged, m.mu.closed = nil, true
+	pending := m.mu.pending
+	m.mu.pending, m.mu.closed = nil, true
 	m.mu.Unlock()
-	return abort(staged)
+	return abort(pending)
 }
 
 // Closed reports whether Close has been called.
@@ -156,10 +156,10 @@ func (m *StateMachine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byt
 	m.applyMu.Lock()
 	defer m.applyMu.Unlock()
 	chaos.RunLater(m)
-	s := m.takeStaged(data)
+	s := m.takePending(data)
 	if s == nil {
 		return raft.AppliedState{}, fmt.Errorf("install snapshot of group %d at index %d: %w",
-			m.ID, meta.GetIndex(), errNotStaged)
+			m.ID, meta.GetIndex(), errNotPending)
 	}
 	m.maxVisible.Store(max(m.maxVisible.Load(), meta.GetIndex()))
 	got, err := s.Install()

@@ -12,26 +12,26 @@ import (
 // spanOverhead is the space that a range is charged in addition to its length, for partly used blocks.
 const spanOverhead = 4096
 
-// A stagingArea bounds the local disk space for writes that cannot be streamed. It is safe for
+// A spoolArea bounds the local disk space for writes that cannot be streamed. It is safe for
 // concurrent use.
-type stagingArea struct {
+type spoolArea struct {
 	dir   string
 	limit int64
 	used  atomic.Int64
 }
 
 // charge accounts for n more bytes, or releases space if n is negative.
-func (a *stagingArea) charge(n int64) error {
+func (a *spoolArea) charge(n int64) error {
 	if a.used.Add(n) > a.limit && n > 0 {
 		a.used.Add(-n)
-		return fmt.Errorf("%w: the staging area is limited to %d bytes; raise --staging-size", syscall.ENOSPC, a.limit)
+		return fmt.Errorf("%w: the spool area is limited to %d bytes; raise --spool-size", syscall.ENOSPC, a.limit)
 	}
 	return nil
 }
 
 // createFile returns a file without a name, so that a crash leaves nothing to clean up.
-func (a *stagingArea) createFile() (*os.File, error) {
-	f, err := os.CreateTemp(a.dir, "kvd-staging-")
+func (a *spoolArea) createFile() (*os.File, error) {
+	f, err := os.CreateTemp(a.dir, "kvd-spool-")
 	if err != nil {
 		return nil, err
 	}
@@ -47,22 +47,22 @@ type span struct{ start, end int64 }
 
 func (s span) cost() int64 { return s.end - s.start + spanOverhead }
 
-// A stagingFile holds written ranges at their own offsets in a sparse local file.
-type stagingFile struct {
-	area    *stagingArea
+// A spoolFile holds written ranges at their own offsets in a sparse local file.
+type spoolFile struct {
+	area    *spoolArea
 	file    *os.File // nil until the first write
 	spans   []span   // sorted, and neither overlapping nor adjacent
 	charged int64
 }
 
-func (s *stagingFile) empty() bool { return len(s.spans) == 0 }
+func (s *spoolFile) empty() bool { return len(s.spans) == 0 }
 
 // from returns the spans that end after off.
-func (s *stagingFile) from(off int64) []span {
+func (s *spoolFile) from(off int64) []span {
 	return s.spans[sort.Search(len(s.spans), func(i int) bool { return s.spans[i].end > off }):]
 }
 
-func (s *stagingFile) write(p []byte, off int64) error {
+func (s *spoolFile) write(p []byte, off int64) error {
 	merged := span{off, off + int64(len(p))}
 	first := len(s.spans) - len(s.from(off-1))
 	last := first
@@ -87,7 +87,7 @@ func (s *stagingFile) write(p []byte, off int64) error {
 	return err
 }
 
-func (s *stagingFile) charge(n int64) error {
+func (s *spoolFile) charge(n int64) error {
 	err := s.area.charge(n)
 	if err == nil {
 		s.charged += n
@@ -96,7 +96,7 @@ func (s *stagingFile) charge(n int64) error {
 }
 
 // truncate drops the bytes from size on.
-func (s *stagingFile) truncate(size int64) error {
+func (s *spoolFile) truncate(size int64) error {
 	dropped := s.from(size)
 	if len(dropped) == 0 {
 		return nil
@@ -114,7 +114,7 @@ func (s *stagingFile) truncate(size int64) error {
 	return s.file.Truncate(size)
 }
 
-func (s *stagingFile) close() {
+func (s *spoolFile) close() {
 	_ = s.charge(-s.charged) // releasing cannot fail
 	if s.file != nil {
 		_ = s.file.Close() // its contents are no longer needed

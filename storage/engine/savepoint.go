@@ -14,11 +14,11 @@ import (
 	"github.com/kvd-io/kvd/storage/vlog"
 )
 
-// checkpointFile records the durable part of a staged snapshot. It is replaced atomically.
-const checkpointFile = "CHECKPOINT"
+// savepointFile records the durable part of an incoming snapshot. It is replaced atomically.
+const savepointFile = "SAVEPOINT"
 
-// checkpoint is the content of checkpointFile, stored as JSON after a checksum.
-type checkpoint struct {
+// savepoint is the content of savepointFile, stored as JSON after a checksum.
+type savepoint struct {
 	Group       uint64
 	Tables      []int64 // size of each table file, in order
 	Last        []byte  // last raw key added
@@ -28,17 +28,17 @@ type checkpoint struct {
 	Note        []byte    `json:",omitempty"`
 }
 
-// Checkpoint makes the pairs added so far durable, along with an opaque note. With
-// Config.KeepStagings, the snapshot transfer can resume from here after a restart. Each call ends
+// Save makes the pairs added so far durable, along with an opaque note. With
+// Config.KeepIncoming, the snapshot transfer can resume from here after a restart. Each call ends
 // the current SSTable, so frequent calls produce small files.
-func (s *Staging) Checkpoint(note []byte) error {
+func (s *Incoming) Save(note []byte) error {
 	if s.finished || s.done {
-		return errors.New("engine: staging: Checkpoint called after Finish")
+		return errors.New("engine: incoming snapshot: Save called after Finish")
 	}
 	if err := s.closeFiles(); err != nil {
 		return err
 	}
-	c := checkpoint{Group: s.group, Last: s.last, Keys: s.keys, Bytes: s.bytes, Refs: s.refs, Note: note}
+	c := savepoint{Group: s.group, Last: s.last, Keys: s.keys, Bytes: s.bytes, Refs: s.refs, Note: note}
 	f := s.e.fs
 	for _, path := range s.tables {
 		info, err := f.Stat(path)
@@ -55,13 +55,13 @@ func (s *Staging) Checkpoint(note []byte) error {
 	}
 	b, err := json.Marshal(c)
 	if err != nil {
-		return fmt.Errorf("engine: encoding a checkpoint: %w", err)
+		return fmt.Errorf("engine: encoding a savepoint: %w", err)
 	}
 	b = append(make([]byte, sumLen), b...)
-	seal([]byte(checkpointFile), b)
-	path := f.PathJoin(s.dir, checkpointFile)
-	// A crash may preserve the checkpoint but lose the directory entry of a table that it lists.
-	// That is safe, because Open then discards the staged snapshot.
+	seal([]byte(savepointFile), b)
+	path := f.PathJoin(s.dir, savepointFile)
+	// A crash may preserve the savepoint but lose the directory entry of a table that it lists.
+	// That is safe, because Open then discards the incoming snapshot.
 	if err := fsutil.WriteFile(f, path, b); err != nil {
 		return pathError(path, err)
 	}
@@ -69,19 +69,19 @@ func (s *Staging) Checkpoint(note []byte) error {
 	return nil
 }
 
-func (s *Staging) metaKey() []byte { return appendGroup(nil, s.group, stateMeta) }
+func (s *Incoming) metaKey() []byte { return appendGroup(nil, s.group, stateMeta) }
 
-// Unsaved returns the number of bytes added since the last checkpoint.
-func (s *Staging) Unsaved() int { return s.unsaved }
+// Unsaved returns the number of bytes added since the last savepoint.
+func (s *Incoming) Unsaved() int { return s.unsaved }
 
 // Group returns the ID of the group whose snapshot is being received.
-func (s *Staging) Group() uint64 { return s.group }
+func (s *Incoming) Group() uint64 { return s.group }
 
-// Note returns the opaque data that was passed to the last call to Checkpoint.
-func (s *Staging) Note() []byte { return s.note }
+// Note returns the opaque data that was passed to the last call to Save.
+func (s *Incoming) Note() []byte { return s.note }
 
 // Last returns the last key passed to Add, or nil.
-func (s *Staging) Last() []byte {
+func (s *Incoming) Last() []byte {
 	if s.last == nil {
 		return nil
 	}
@@ -89,8 +89,8 @@ func (s *Staging) Last() []byte {
 }
 
 // Suspend closes the partially received snapshot but keeps its files, so that the next Open can
-// recover it up to the last checkpoint.
-func (s *Staging) Suspend() error {
+// recover it up to the last savepoint.
+func (s *Incoming) Suspend() error {
 	if s.done {
 		return nil
 	}
@@ -98,9 +98,9 @@ func (s *Staging) Suspend() error {
 	return s.closeFiles()
 }
 
-// RecoveredStagings returns the partially received snapshots that Open recovered; later calls
+// RecoveredIncoming returns the partially received snapshots that Open recovered; later calls
 // return nil. The caller must resume or abort each one.
-func (e *Engine) RecoveredStagings() []*Staging {
+func (e *Engine) RecoveredIncoming() []*Incoming {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	kept := e.mu.recovered
@@ -108,17 +108,17 @@ func (e *Engine) RecoveredStagings() []*Staging {
 	return kept
 }
 
-// findStagings recovers the partially received snapshots left by a previous process. It deletes
+// findIncoming recovers the partially received snapshots left by a previous process. It deletes
 // those that cannot be resumed; the leader will send them again.
-func (e *Engine) findStagings() error {
-	root := e.fs.PathJoin(e.cfg.Dir, stagingDir)
+func (e *Engine) findIncoming() error {
+	root := e.fs.PathJoin(e.cfg.Dir, incomingDir)
 	removed := func(path string) error {
 		if err := e.fs.RemoveAll(path); err != nil {
-			return fmt.Errorf("engine: removing old staging directories: %w", err)
+			return fmt.Errorf("engine: removing old snapshot directories: %w", err)
 		}
 		return nil
 	}
-	if !e.cfg.KeepStagings {
+	if !e.cfg.KeepIncoming {
 		return removed(root)
 	}
 	names, err := e.fs.List(root)
@@ -130,13 +130,13 @@ func (e *Engine) findStagings() error {
 	}
 	for _, name := range names {
 		dir := e.fs.PathJoin(root, name)
-		// The directory's name ends in a sequence number. New staging directories must get higher
+		// The directory's name ends in a sequence number. New snapshot directories must get higher
 		// numbers, even if this one is deleted below.
 		_, after, _ := strings.Cut(name, "-")
 		if n, err := strconv.ParseUint(after, 10, 64); err == nil {
-			e.mu.nextStaging = max(e.mu.nextStaging, n)
+			e.mu.nextIncoming = max(e.mu.nextIncoming, n)
 		}
-		s, err := e.reopenStaging(dir)
+		s, err := e.reopenIncoming(dir)
 		if err != nil {
 			e.cfg.Logger.Info("engine: discarding partial snapshot that cannot be resumed", "dir", dir, "err", err)
 			if err := removed(dir); err != nil {
@@ -149,12 +149,12 @@ func (e *Engine) findStagings() error {
 	return nil
 }
 
-func (e *Engine) reopenStaging(dir string) (*Staging, error) {
-	c, err := readCheckpoint(e.fs, e.fs.PathJoin(dir, checkpointFile))
+func (e *Engine) reopenIncoming(dir string) (*Incoming, error) {
+	c, err := readSavepoint(e.fs, e.fs.PathJoin(dir, savepointFile))
 	if err != nil {
 		return nil, err
 	}
-	s := &Staging{e: e, group: c.Group, dir: dir, last: c.Last, keys: c.Keys, bytes: c.Bytes, note: c.Note}
+	s := &Incoming{e: e, group: c.Group, dir: dir, last: c.Last, keys: c.Keys, bytes: c.Bytes, note: c.Note}
 	if c.Meta != nil {
 		m, err := decodeMeta(s.metaKey(), c.Meta)
 		if err != nil {
@@ -169,24 +169,24 @@ func (e *Engine) reopenStaging(dir string) (*Staging, error) {
 			return nil, err
 		}
 		if info.Size() != size {
-			return nil, fmt.Errorf("staged table %s has %d bytes, but the checkpoint expects %d", path, info.Size(), size)
+			return nil, fmt.Errorf("incoming table %s has %d bytes, but the savepoint expects %d", path, info.Size(), size)
 		}
 		s.tables = append(s.tables, path)
 	}
-	// Tables written after the checkpoint are overwritten when the transfer resumes.
+	// Tables written after the savepoint are overwritten when the transfer resumes.
 	s.payloads = e.values.NewWriter()
 	s.refs = c.Refs
 	return s, e.values.Retain(s.refs)
 }
 
-func (s *Staging) tablePath(i int) string { return s.e.fs.PathJoin(s.dir, fmt.Sprintf("%06d.sst", i)) }
+func (s *Incoming) tablePath(i int) string { return s.e.fs.PathJoin(s.dir, fmt.Sprintf("%06d.sst", i)) }
 
-func readCheckpoint(f vfs.FS, path string) (c checkpoint, err error) {
+func readSavepoint(f vfs.FS, path string) (c savepoint, err error) {
 	b, err := fsutil.ReadFile(f, path)
 	if err != nil {
 		return c, err
 	}
-	p, err := unseal([]byte(checkpointFile), b)
+	p, err := unseal([]byte(savepointFile), b)
 	if err != nil {
 		return c, fmt.Errorf("%s: %w", path, err)
 	}

@@ -12,10 +12,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
-func TestDecodeCatalog(t *testing.T) {
-	want := catalog{1: stateOpen, 2: stateRemoving, 70: stateCreating}
-	for _, c := range []catalog{want, {}} {
-		got, err := decodeCatalog(catalogFile, c.encode())
+func TestDecodeInventory(t *testing.T) {
+	want := inventory{1: stateOpen, 2: stateRemoving, 70: stateCreating}
+	for _, c := range []inventory{want, {}} {
+		got, err := decodeInventory(inventoryFile, c.encode())
 		require.NoError(t, err)
 		require.Equal(t, c, got)
 	}
@@ -25,35 +25,35 @@ func TestDecodeCatalog(t *testing.T) {
 		b := bytes.Clone(valid)
 		b[bit/8] ^= 1 << (bit % 8)
 		// Changes to whitespace or to the case of a field name are harmless.
-		if got, err := decodeCatalog(catalogFile, b); err == nil {
+		if got, err := decodeInventory(inventoryFile, b); err == nil {
 			require.Equal(t, want, got, "%q", b)
 		}
 	}
 
 	invalid := [][]byte{
 		[]byte(" \n"), []byte("null"), []byte("[]"), []byte("{}"), []byte(`{"replicas": {"1": "open"}, "sum": ""}`),
-		slices.Concat(valid, valid), catalog{7: "unknown"}.encode(),
-		catalog{0: stateOpen}.encode(), catalog{datadir.MaxShards + 1: stateOpen}.encode(),
+		slices.Concat(valid, valid), inventory{7: "unknown"}.encode(),
+		inventory{0: stateOpen}.encode(), inventory{datadir.MaxShards + 1: stateOpen}.encode(),
 	}
 	for n := range len(bytes.TrimSpace(valid)) {
 		invalid = append(invalid, valid[:n])
 	}
 	for _, b := range invalid {
-		_, err := decodeCatalog(catalogFile, b)
+		_, err := decodeInventory(inventoryFile, b)
 		require.ErrorIs(t, err, datadir.ErrInvalid, "%q", b)
-		require.ErrorContains(t, err, catalogFile)
+		require.ErrorContains(t, err, inventoryFile)
 	}
 
-	_, err := decodeCatalog(catalogFile, []byte(`{"format": 2, "replicas": [1]}`))
+	_, err := decodeInventory(inventoryFile, []byte(`{"format": 2, "replicas": [1]}`))
 	require.ErrorIs(t, err, datadir.ErrInvalid)
 	require.ErrorContains(t, err, "format 2", "the format must be checked before the contents")
 }
 
-// Open rejects a catalog that does not match the replicas on disk, without modifying either.
-func TestOpenWithBadCatalog(t *testing.T) {
+// Open rejects an inventory that does not match the replicas on disk, without modifying either.
+func TestOpenWithBadInventory(t *testing.T) {
 	f := newFixture(t)
 	require.NoError(t, f.create(2, 1, 1))
-	path, valid := f.catalogPath(), f.mu.catalog
+	path, valid := f.inventoryPath(), f.mu.inventory
 	with := func(shard uint32, s state) []byte {
 		c := maps.Clone(valid)
 		c[shard] = s
@@ -64,7 +64,7 @@ func TestOpenWithBadCatalog(t *testing.T) {
 	for name, content := range map[string][]byte{
 		"empty":            {},
 		"truncated":        valid.encode()[:20],
-		"unlisted replica": catalog{1: stateRemoving}.encode(),
+		"unlisted replica": inventory{1: stateRemoving}.encode(),
 		"missing replica":  with(4, stateOpen),
 		"unknown shard":    with(testShards+1, stateRemoving),
 	} {

@@ -10,17 +10,17 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestScanHolders(t *testing.T) {
+func TestScanMappers(t *testing.T) {
 	prefix := "kvd-shm-scan-" + itoa(os.Getpid()) + "-"
-	find := func(current string) []Holder {
-		h, err := ScanHolders(prefix, current)
+	find := func(current string) []Mapper {
+		h, err := ScanMappers(prefix, current)
 		require.NoError(t, err)
 		return h.Processes
 	}
 	require.Empty(t, find(""))
-	old := startChild(t, "holder", prefix+"boot1-region")
+	old := startChild(t, "mapper", prefix+"boot1-region")
 	old.expect("mapped")
-	now := startChild(t, "holder", prefix+"boot2-region")
+	now := startChild(t, "mapper", prefix+"boot2-region")
 	now.expect("mapped")
 
 	got := find(prefix + "boot2-")
@@ -38,22 +38,22 @@ func TestScanHolders(t *testing.T) {
 	require.Empty(t, find(prefix+"boot2-"))
 }
 
-func TestHolderIn(t *testing.T) {
+func TestMapperIn(t *testing.T) {
 	const maps = "55d000000000-55d000001000 r--p 00000000 fe:00 12  /usr/bin/x\n" +
 		"7f0000000000-7f0000002000 r--s 00000000 00:01 1042                       /memfd:kvd-1-a-region (deleted)\n" +
 		"7f0000100000-7f0000101000 r--s 00002000 00:01 1042                       /memfd:kvd-1-a-region (deleted)\n" +
 		"7f0000200000-7f0000300000 r--s 00000000 00:01 1043                       /memfd:kvd-1-b-region (deleted)\n" +
 		"7f0000400000-7f0000500000 r--s 00000000 00:01 1044                       /memfd:kvd-12-a-region (deleted)\n" +
 		"noise /memfd:kvd-1-c"
-	require.Equal(t, Holder{Bytes: 0x3000, Names: []string{"kvd-1-a-region", "kvd-1-c"}}, holderIn([]byte(maps), "kvd-1-", "kvd-1-b-"))
-	require.Equal(t, Holder{}, holderIn([]byte(maps), "other", ""))
-	require.Equal(t, Holder{}, holderIn(nil, "kvd", ""))
+	require.Equal(t, Mapper{Bytes: 0x3000, Names: []string{"kvd-1-a-region", "kvd-1-c"}}, mapperIn([]byte(maps), "kvd-1-", "kvd-1-b-"))
+	require.Equal(t, Mapper{}, mapperIn([]byte(maps), "other", ""))
+	require.Equal(t, Mapper{}, mapperIn(nil, "kvd", ""))
 }
 
-func BenchmarkScanHolders(b *testing.B) {
+func BenchmarkScanMappers(b *testing.B) {
 	before := cpuTime(b)
 	for b.Loop() {
-		_, err := ScanHolders("kvd-", "")
+		_, err := ScanMappers("kvd-", "")
 		require.NoError(b, err)
 	}
 	b.ReportMetric(float64(cpuTime(b)-before)/float64(b.N), "cpu-ns/op")

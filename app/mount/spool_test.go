@@ -9,10 +9,10 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
-func TestStagingTracksSpansAndSpace(t *testing.T) {
+func TestSpoolTracksSpansAndSpace(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
-	area := &stagingArea{dir: t.TempDir(), limit: 1 << 30}
-	s := stagingFile{area: area}
+	area := &spoolArea{dir: t.TempDir(), limit: 1 << 30}
+	s := spoolFile{area: area}
 	var written [300]bool
 	for range 2000 {
 		off := rng.IntN(len(written) - 10)

@@ -15,19 +15,19 @@ import (
 	"github.com/kvd-io/kvd/storage/vlog"
 )
 
-// Staging writes an incoming snapshot to tables outside the store, using bounded memory. It is not
+// Incoming writes an incoming snapshot to tables outside the store, using bounded memory. It is not
 // safe for concurrent use.
 //
 // Install ingests the tables and excises the group's old data in one synced MANIFEST edit. A batch
 // would not be durable, because the state store has no WAL.
-type Staging struct {
+type Incoming struct {
 	e     *Engine
 	group uint64
 	dir   string
 
 	w       *sstable.Writer
 	wBytes  int
-	unsaved int // bytes added since the last checkpoint
+	unsaved int // bytes added since the last savepoint
 	tables  []string
 	last    []byte // last encoded key added; used to check that keys arrive in order
 
@@ -39,32 +39,32 @@ type Staging struct {
 
 	finished, done bool
 
-	note []byte // opaque data that the caller passed to the last Checkpoint
+	note []byte // opaque data that the caller passed to the last Save
 }
 
-// NewStaging starts receiving a snapshot into temporary files. The caller must call Install, Abort
+// NewIncoming starts receiving a snapshot into temporary files. The caller must call Install, Abort
 // or Suspend. A crash before Install leaves the group's state unchanged.
-func (e *Engine) NewStaging(group uint64) (*Staging, error) {
+func (e *Engine) NewIncoming(group uint64) (*Incoming, error) {
 	if err := e.writable(); err != nil {
 		return nil, err
 	}
 	e.mu.Lock()
-	e.mu.nextStaging++
-	n := e.mu.nextStaging
+	e.mu.nextIncoming++
+	n := e.mu.nextIncoming
 	e.mu.Unlock()
-	dir := e.fs.PathJoin(e.cfg.Dir, stagingDir, fmt.Sprintf("%d-%d", group, n))
-	// The directory must be durable before a checkpoint relies on it.
+	dir := e.fs.PathJoin(e.cfg.Dir, incomingDir, fmt.Sprintf("%d-%d", group, n))
+	// The directory must be durable before a savepoint relies on it.
 	if err := makeDir(e.fs, dir); err != nil {
 		return nil, err
 	}
-	return &Staging{e: e, group: group, dir: dir, payloads: e.values.NewWriter()}, nil
+	return &Incoming{e: e, group: group, dir: dir, payloads: e.values.NewWriter()}, nil
 }
 
 // Add copies the next pair from Snapshot.Items. It returns ErrCorrupt if the pair is out of order
 // or its checksum does not match.
-func (s *Staging) Add(key, value []byte) error {
+func (s *Incoming) Add(key, value []byte) error {
 	if s.finished || s.done {
-		return errors.New("engine: staging: Add called after Finish")
+		return errors.New("engine: incoming snapshot: Add called after Finish")
 	}
 	if len(key) == 0 {
 		return corrupt("received snapshot", errors.New("empty key"))
@@ -102,17 +102,17 @@ func (s *Staging) Add(key, value []byte) error {
 	return s.write(raw, value)
 }
 
-func (s *Staging) write(raw, value []byte) error {
+func (s *Incoming) write(raw, value []byte) error {
 	if s.w == nil {
 		path := s.tablePath(len(s.tables))
-		f, err := s.e.fs.Create(path, "kvd-staging")
+		f, err := s.e.fs.Create(path, "kvd-incoming")
 		if err != nil {
 			return pathError(path, err)
 		}
 		s.tables = append(s.tables, path)
 		// Sync incrementally. One large sync at the end would delay the Raft log's syncs, which
 		// client writes wait for.
-		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: stagingBytesPerSync})
+		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: incomingBytesPerSync})
 		// The LSM level (6) only selects the table's compression and filter settings.
 		o := s.e.stateOptions(s.e.fs).MakeWriterOptions(6, s.e.state.TableFormat())
 		s.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o)
@@ -123,14 +123,14 @@ func (s *Staging) write(raw, value []byte) error {
 	}
 	s.unsaved += len(raw) + len(value)
 	s.wBytes += len(raw) + len(value)
-	if s.wBytes >= stagingTableBytes {
+	if s.wBytes >= incomingTableBytes {
 		return s.closeTable()
 	}
 	return nil
 }
 
 // closeTable finishes and syncs the current table.
-func (s *Staging) closeTable() error {
+func (s *Incoming) closeTable() error {
 	if s.w == nil {
 		return nil
 	}
@@ -143,15 +143,15 @@ func (s *Staging) closeTable() error {
 }
 
 // closeFiles makes everything added so far durable.
-func (s *Staging) closeFiles() error {
+func (s *Incoming) closeFiles() error {
 	return errors.Join(pathError(s.e.valuesPath(), s.payloads.Seal()), s.closeTable())
 }
 
 // Finish marks the snapshot complete. It returns ErrCorrupt if the metadata is missing or does not
 // match the data.
-func (s *Staging) Finish() error {
+func (s *Incoming) Finish() error {
 	if s.finished || s.done {
-		return errors.New("engine: cannot finish a staged snapshot that is already finished or closed")
+		return errors.New("engine: cannot finish an incoming snapshot that is already finished or closed")
 	}
 	if err := s.closeFiles(); err != nil {
 		return err
@@ -168,7 +168,7 @@ func (s *Staging) Finish() error {
 }
 
 // Meta returns the snapshot's metadata, which is zero before Finish.
-func (s *Staging) Meta() Meta {
+func (s *Incoming) Meta() Meta {
 	if !s.finished {
 		return Meta{}
 	}
@@ -178,9 +178,9 @@ func (s *Staging) Meta() Meta {
 // Install atomically and durably replaces the group's state and returns the new Meta. The group
 // must have no open batch. Afterwards, the caller must reset the log to Meta.Applied and
 // Meta.AppliedTerm.
-func (s *Staging) Install() (Meta, error) {
+func (s *Incoming) Install() (Meta, error) {
 	if !s.finished || s.done {
-		return Meta{}, errors.New("engine: staging: Install called without Finish")
+		return Meta{}, errors.New("engine: incoming snapshot: Install called without Finish")
 	}
 	if err := s.e.writable(); err != nil {
 		return Meta{}, err
@@ -221,7 +221,7 @@ func (e *Engine) ingest(tables []string, span pebble.KeyRange) (err error) {
 }
 
 // Destroy durably deletes the group's state, including its Meta. The group must have no open Batch,
-// Snapshot or Staging.
+// Snapshot or Incoming.
 func (g *Group) Destroy() error {
 	if err := g.e.writable(); err != nil {
 		return err
@@ -249,16 +249,16 @@ func (g *Group) Destroy() error {
 	return nil
 }
 
-// Abort deletes the staged files. It is idempotent and may be called after Install.
-func (s *Staging) Abort() error {
+// Abort deletes the incoming files. It is idempotent and may be called after Install.
+func (s *Incoming) Abort() error {
 	if s.done {
 		return nil
 	}
 	s.done = true
 	err := s.closeFiles()
 	s.e.values.Release(s.refs)
-	// Remove the checkpoint first, so that a partly deleted snapshot is never resumed.
-	if rerr := s.e.fs.Remove(s.e.fs.PathJoin(s.dir, checkpointFile)); rerr != nil && !errors.Is(rerr, fs.ErrNotExist) {
+	// Remove the savepoint first, so that a partly deleted snapshot is never resumed.
+	if rerr := s.e.fs.Remove(s.e.fs.PathJoin(s.dir, savepointFile)); rerr != nil && !errors.Is(rerr, fs.ErrNotExist) {
 		err = errors.Join(err, pathError(s.dir, rerr))
 	}
 	if rerr := s.e.fs.RemoveAll(s.dir); rerr != nil {

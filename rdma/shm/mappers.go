@@ -7,25 +7,25 @@ import (
 	"strings"
 )
 
-// Holder is a process that has mapped a server's memory.
-type Holder struct {
+// Mapper is a process that has mapped a server's memory.
+type Mapper struct {
 	PID     int
 	Command string
 	Bytes   uint64   // total size of the mappings; memory that is mapped twice counts twice
 	Names   []string // distinct names, as passed to rdma.AllocMemory
 }
 
-// Holders is the result of ScanHolders.
-type Holders struct {
-	Processes []Holder
+// Mappers is the result of ScanMappers.
+type Mappers struct {
+	Processes []Mapper
 	// Unreadable is the number of processes skipped for lack of permission.
 	Unreadable int
 }
 
-// holderIn sums the matching lines of a /proc/PID/maps file, such as
+// mapperIn sums the matching lines of a /proc/PID/maps file, such as
 //
 //	7f00c0000000-7f00c0200000 r--s 00000000 00:01 1042   /memfd:kvd-1-boot-region (deleted)
-func holderIn(maps []byte, prefix, current string) (h Holder) {
+func mapperIn(maps []byte, prefix, current string) (h Mapper) {
 	mark := []byte("/memfd:" + prefix)
 	for {
 		at := bytes.Index(maps, mark)

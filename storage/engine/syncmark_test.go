@@ -69,7 +69,7 @@ func TestWALDamageAfterCrash(t *testing.T) {
 	}
 }
 
-// Without its watermarks, the engine cannot tell whether its log is complete.
+// Without its sync marks, the engine cannot tell whether its log is complete.
 func TestTornLog(t *testing.T) {
 	mem := memfs.New()
 	e := openChecked(t, testConfig(mem))
@@ -119,8 +119,8 @@ func TestTornLog(t *testing.T) {
 
 func TestOpenDetectsLostFiles(t *testing.T) {
 	for name, damage := range map[string]func(vfs.FS) error{
-		"watermarks removed": func(fs vfs.FS) error { return fs.Remove("data/" + watermarkFile) },
-		"watermarks emptied": func(fs vfs.FS) error { return fsutil.WriteFile(fs, "data/"+watermarkFile, nil) },
+		"sync marks removed": func(fs vfs.FS) error { return fs.Remove("data/" + syncMarkFile) },
+		"sync marks emptied": func(fs vfs.FS) error { return fsutil.WriteFile(fs, "data/"+syncMarkFile, nil) },
 		"format removed":     func(fs vfs.FS) error { return fs.Remove("data/" + formatFile) },
 	} {
 		t.Run(name, func(t *testing.T) {

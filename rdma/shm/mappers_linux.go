@@ -9,16 +9,16 @@ import (
 	"strings"
 )
 
-// ScanHolders finds other processes that map shareable memory whose name starts with the given
+// ScanMappers finds other processes that map shareable memory whose name starts with the given
 // prefix. If the second argument is not empty, names that start with it are ignored. A node uses
-// ScanHolders to find clients that still hold memory from before a restart. It reads /proc/*/maps,
+// ScanMappers to find clients that still hold memory from before a restart. It reads /proc/*/maps,
 // at 0.1 to 0.2 ms per process, and does not detect descriptors that are open but not mapped.
-func ScanHolders(prefix, current string) (Holders, error) {
+func ScanMappers(prefix, current string) (Mappers, error) {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {
-		return Holders{}, fmt.Errorf("shm: list processes: %w", err)
+		return Mappers{}, fmt.Errorf("shm: list processes: %w", err)
 	}
-	var h Holders
+	var h Mappers
 	self := os.Getpid()
 	for _, e := range entries {
 		pid, err := strconv.Atoi(e.Name())
@@ -33,7 +33,7 @@ func ScanHolders(prefix, current string) (Holders, error) {
 		if err != nil { // the process has exited
 			continue
 		}
-		if p := holderIn(maps, prefix, current); p.Bytes > 0 {
+		if p := mapperIn(maps, prefix, current); p.Bytes > 0 {
 			p.PID = pid
 			comm, _ := os.ReadFile("/proc/" + e.Name() + "/comm")
 			p.Command = strings.TrimSpace(string(comm))
