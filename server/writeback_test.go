@@ -352,7 +352,7 @@ func TestManyWrittenKeys(t *testing.T) {
 
 func TestInvalidWritesToAnOrigin(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
-		for _, key := range []string{"../up", "a//b", "/", "marker/", strings.Repeat("k", 2000), origin.StagingDir + "/k"} {
+		for _, key := range []string{"../up", "a//b", "/", "marker/", strings.Repeat("k", 2000), origin.UploadDir + "/k"} {
 			_, err := w.runs.Put(w.ctx, []byte(key), []byte("x"))
 			require.ErrorIs(t, err, client.ErrInvalid, key)
 		}

@@ -27,9 +27,9 @@ const (
 	// maxWrittenMetadataSize leaves room for that entry.
 	maxWrittenMetadataSize = MaxMetadataSize - len(WriteIDName) - 128
 
-	// StagingDir and MarkDir are the directories of an origin that kvd keeps for itself.
-	StagingDir = ".kvd-uploads"
-	MarkDir    = ".kvd-namespaces"
+	// UploadDir and MarkDir are the directories of an origin that kvd keeps for itself.
+	UploadDir = ".kvd-uploads"
+	MarkDir   = ".kvd-namespaces"
 	// acmePrefix is reserved by GCS.
 	acmePrefix = ".well-known/acme-challenge/"
 )
@@ -65,7 +65,7 @@ func CheckNewName(name string, maxSize int) error {
 		case len(element) > maxElementSize:
 			return fmt.Errorf("%w: it has an element of %d bytes; use at most %d between slashes",
 				ErrNameTooLong, len(element), maxElementSize)
-		case element == StagingDir, element == MarkDir, trimmed == ".", trimmed == "..":
+		case element == UploadDir, element == MarkDir, trimmed == ".", trimmed == "..":
 			return fmt.Errorf("the name %q is reserved; use another", element)
 		}
 	}

@@ -17,7 +17,7 @@ func TestCheckNewName(t *testing.T) {
 	}
 	invalid := []string{
 		"", "/a", "a//b", "a/../b", `a\..\b`, "a/ ../b", ". ", "a\nb", "\xff",
-		".well-known/acme-challenge/x", "a/" + StagingDir, MarkDir + "/a",
+		".well-known/acme-challenge/x", "a/" + UploadDir, MarkDir + "/a",
 	}
 	for _, name := range invalid {
 		err := CheckNewName(name, 511)

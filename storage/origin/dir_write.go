@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// An object is written to a file in StagingDir, synced, and renamed into place. An upload is such a
+// An object is written to a file in UploadDir, synced, and renamed into place. An upload is such a
 // file, and its parts are written at their offsets. A file system has no conditional rename, so the
 // version is checked just before.
 
@@ -79,11 +79,11 @@ func (d *dirDriver) Prepare(ctx context.Context) error {
 		}
 		defer store.Close()
 		// The directory stays, so that an origin without objects differs from a missing mount.
-		staging := path.Join(d.path, StagingDir)
-		if err := store.MkdirAll(staging, 0o777); err != nil {
+		uploadDir := path.Join(d.path, UploadDir)
+		if err := store.MkdirAll(uploadDir, 0o777); err != nil {
 			return struct{}{}, classifyWriteError(err)
 		}
-		return struct{}{}, classifyWriteError(syncAncestors(store, staging))
+		return struct{}{}, classifyWriteError(syncAncestors(store, uploadDir))
 	})
 	return err
 }
@@ -172,17 +172,17 @@ func (d *dirDriver) checkVersion(root *os.Root, key, version string) error {
 	return nil
 }
 
-func stagedName(uploadID string) string { return StagingDir + "/" + path.Base(uploadID) }
+func tempName(uploadID string) string { return UploadDir + "/" + path.Base(uploadID) }
 
-func createStaged(root *os.Root, uploadID string) (*os.File, error) {
-	if err := root.MkdirAll(StagingDir, 0o777); err != nil {
+func createTemp(root *os.Root, uploadID string) (*os.File, error) {
+	if err := root.MkdirAll(UploadDir, 0o777); err != nil {
 		return nil, err
 	}
-	return root.OpenFile(stagedName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
+	return root.OpenFile(tempName(uploadID), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
 }
 
-func openStaged(root *os.Root, uploadID string) (*os.File, error) {
-	f, err := root.OpenFile(stagedName(uploadID), os.O_WRONLY, 0)
+func openTemp(root *os.Root, uploadID string) (*os.File, error) {
+	f, err := root.OpenFile(tempName(uploadID), os.O_WRONLY, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, ErrNoUpload
 	}
@@ -219,7 +219,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := expired(ctx); err != nil {
 		return "", err
 	}
-	if err := root.Rename(stagedName(uploadID), w.Key); err != nil {
+	if err := root.Rename(tempName(uploadID), w.Key); err != nil {
 		return "", err
 	}
 	if err := settle(root, w.Key); err != nil {
@@ -235,11 +235,11 @@ func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, er
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		id := rand.Text()
-		f, err := createStaged(root, id)
+		f, err := createTemp(root, id)
 		if err != nil {
 			return "", err
 		}
-		defer root.Remove(stagedName(id))
+		defer root.Remove(tempName(id))
 		defer f.Close()
 		if err := writeAt(f, data, 0); err != nil {
 			return "", err
@@ -270,7 +270,7 @@ func (d *dirDriver) Delete(ctx context.Context, key, version string) error {
 
 // removeEmptyAncestors makes a directory disappear with its last object or marker, as in a bucket.
 func removeEmptyAncestors(root *os.Root, key string) {
-	for dir := path.Dir(key); dir != "." && dir != StagingDir; dir = path.Dir(dir) {
+	for dir := path.Dir(key); dir != "." && dir != UploadDir; dir = path.Dir(dir) {
 		info, err := root.Lstat(dir)
 		if err != nil || !info.IsDir() || isMarked(root, dir) || root.Remove(dir) != nil {
 			return
@@ -281,7 +281,7 @@ func removeEmptyAncestors(root *os.Root, key string) {
 func (d *dirDriver) CreateUpload(ctx context.Context, _ Write) (string, error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
 		id := rand.Text()
-		f, err := createStaged(root, id)
+		f, err := createTemp(root, id)
 		if err != nil {
 			return "", err
 		}
@@ -292,7 +292,7 @@ func (d *dirDriver) CreateUpload(ctx context.Context, _ Write) (string, error) {
 // PutPart returns the offset of the part's end as its tag.
 func (d *dirDriver) PutPart(ctx context.Context, u Upload, p Part, data *Payload) (string, error) {
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		f, err := openStaged(root, u.ID)
+		f, err := openTemp(root, u.ID)
 		if err != nil {
 			return "", err
 		}
@@ -308,7 +308,7 @@ func (d *dirDriver) CopyParts(ctx context.Context, u Upload, source Object, prog
 			return nil, err
 		}
 		defer from.Close()
-		to, err := openStaged(root, u.ID)
+		to, err := openTemp(root, u.ID)
 		if err != nil {
 			return nil, err
 		}
@@ -349,7 +349,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 		end = next
 	}
 	return inRoot(ctx, d, func(root *os.Root) (string, error) {
-		f, err := openStaged(root, u.ID)
+		f, err := openTemp(root, u.ID)
 		if err != nil {
 			return "", err
 		}
@@ -367,7 +367,7 @@ func (d *dirDriver) Complete(ctx context.Context, w Write, u Upload, parts []Par
 
 func (d *dirDriver) Abort(ctx context.Context, u Upload) error {
 	_, err := inRoot(ctx, d, func(root *os.Root) (struct{}, error) {
-		return struct{}{}, root.Remove(stagedName(u.ID))
+		return struct{}{}, root.Remove(tempName(u.ID))
 	})
 	if errors.Is(err, ErrNotFound) {
 		return ErrNoUpload

@@ -103,9 +103,9 @@ func (a answer) Unwrap() error { return a.error }
 func Answered(err error) error { return answer{err} }
 
 const (
-	// StagingDir is the directory of an origin that holds unfinished uploads, in stores that have no
+	// UploadDir is the directory of an origin that holds unfinished uploads, in stores that have no
 	// other place for them. Listings omit it.
-	StagingDir = layout.StagingDir
+	UploadDir = layout.UploadDir
 
 	// The limit of S3, which is the lowest.
 	maxParts = 10000
@@ -116,7 +116,7 @@ const (
 	partTimeout  = 100 * time.Millisecond
 )
 
-func isHidden(key string) bool { return inDir(key, StagingDir) || inDir(key, MarkDir) }
+func isHidden(key string) bool { return inDir(key, UploadDir) || inDir(key, MarkDir) }
 
 func inDir(key, dir string) bool {
 	return strings.HasPrefix(key, dir+"/") || strings.Contains(key, "/"+dir+"/")
@@ -149,7 +149,7 @@ func OpenWritable(stores []Store, name string, memory *Memory) (*Origin, error) 
 // CheckWritable verifies that objects can be written, deleted, listed and read. It creates the
 // origin's directory if necessary.
 func (o *Origin) CheckWritable(ctx context.Context) error {
-	if err := o.stage(ctx, o.driver.Prepare); err != nil {
+	if err := o.invisibleWrite(ctx, o.driver.Prepare); err != nil {
 		return o.wrap("create", "", err)
 	}
 	if err := o.ProbeWrite(ctx); err != nil {
@@ -162,7 +162,7 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 // is missing.
 func (o *Origin) ProbeWrite(ctx context.Context) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: StagingDir + "/probe-" + id, ID: id}, []byte(id))
+	probe, err := o.put(ctx, Write{Key: UploadDir + "/probe-" + id, ID: id}, []byte(id))
 	if err != nil {
 		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
 	}
@@ -356,8 +356,8 @@ func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
 	return err
 }
 
-// stage makes a write request that has no visible effect, and can therefore be repeated freely.
-func (o *Origin) stage(ctx context.Context, call func(context.Context) error) error {
+// invisibleWrite makes a write request that has no visible effect, and can therefore be repeated freely.
+func (o *Origin) invisibleWrite(ctx context.Context, call func(context.Context) error) error {
 	if err := o.checkMark(ctx); err != nil {
 		return err
 	}
@@ -371,7 +371,7 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 		return Upload{}, o.wrap("upload", w.Key, err)
 	}
 	u := Upload{Key: w.Key}
-	err := o.stage(ctx, func(ctx context.Context) (err error) {
+	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
 		u.ID, err = o.driver.CreateUpload(ctx, w)
 		return err
 	})
@@ -381,7 +381,7 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 // PutPart uploads a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
 func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, data []byte) (Part, error) {
-	err := o.stage(ctx, func(ctx context.Context) (err error) {
+	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
 		payload := newPayload(ctx, data)
 		defer payload.revoke()
 		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
@@ -397,7 +397,7 @@ func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part
 		return nil, o.wrap("copy", source.Key, err)
 	}
 	var parts []Part
-	err := o.stage(ctx, func(ctx context.Context) (err error) {
+	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
 		parts, err = o.driver.CopyParts(ctx, u, source, watchdogOf(ctx).progress)
 		return err
 	})
@@ -420,7 +420,7 @@ func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {
 
 // Abort discards the parts of an upload. It succeeds if the upload has already ended.
 func (o *Origin) Abort(ctx context.Context, u Upload) error {
-	err := o.stage(ctx, func(ctx context.Context) error { return o.driver.Abort(ctx, u) })
+	err := o.invisibleWrite(ctx, func(ctx context.Context) error { return o.driver.Abort(ctx, u) })
 	if errors.Is(err, ErrNoUpload) {
 		return nil
 	}

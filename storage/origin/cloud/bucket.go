@@ -176,19 +176,19 @@ func (b *bucket) List(ctx context.Context, q origin.Query) (origin.Page, error) 
 
 // A cursor is a position in a listing. It detects a store whose tokens repeat, with Brent's algorithm.
 type cursor struct {
-	token      string
-	pages      int
-	checkpoint string // the token at the last power of two
+	token string
+	pages int
+	saved string // the token at the last power of two
 }
 
 func (c cursor) advance(token string) (cursor, error) {
-	if token == c.token || token == c.checkpoint {
+	if token == c.token || token == c.saved {
 		return cursor{}, malformed("the listing repeats itself")
 	}
 	c.token = token
 	c.pages++
 	if c.pages&(c.pages-1) == 0 {
-		c.checkpoint = token
+		c.saved = token
 	}
 	return c, nil
 }

@@ -21,8 +21,8 @@ const maxMetadataBytes = 2048 - len(writeIDKey) - 128
 type writeAPI interface {
 	put(ctx context.Context, w origin.Write, data *origin.Payload) (version string, err error)
 	delete(ctx context.Context, key, version string) error
-	// createUpload may keep parts under the prefix staging.
-	createUpload(ctx context.Context, w origin.Write, staging string) (id string, err error)
+	// createUpload may keep parts under uploadDir.
+	createUpload(ctx context.Context, w origin.Write, uploadDir string) (id string, err error)
 	putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (tag string, err error)
 	copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error)
 	complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (version string, err error)
@@ -94,7 +94,7 @@ func (b writableBucket) Delete(ctx context.Context, key, version string) error {
 
 func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
 	return b.receipt(func() (string, error) {
-		return b.writer.createUpload(ctx, b.absolute(w), b.prefix+origin.StagingDir+"/")
+		return b.writer.createUpload(ctx, b.absolute(w), b.prefix+origin.UploadDir+"/")
 	})
 }
 

@@ -39,7 +39,7 @@ func TestGCS(t *testing.T) {
 		g := startGCS(t)
 		conform(t, s)
 		for name := range g.objects {
-			require.NotContains(t, name, origin.StagingDir)
+			require.NotContains(t, name, origin.UploadDir)
 		}
 	})
 	t.Run("versioned and paid", func(t *testing.T) {

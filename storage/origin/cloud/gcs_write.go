@@ -120,8 +120,8 @@ func (b *gcsBucket) delete(ctx context.Context, key, version string) error {
 	return nil
 }
 
-func (*gcsBucket) createUpload(_ context.Context, _ origin.Write, staging string) (string, error) {
-	return staging + rand.Text() + "/", nil
+func (*gcsBucket) createUpload(_ context.Context, _ origin.Write, uploadDir string) (string, error) {
+	return uploadDir + rand.Text() + "/", nil
 }
 
 func (b *gcsBucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
@@ -165,18 +165,18 @@ func (b *gcsBucket) complete(ctx context.Context, w origin.Write, u origin.Uploa
 }
 
 func (b *gcsBucket) abort(ctx context.Context, u origin.Upload) error {
-	if !strings.Contains(u.ID, origin.StagingDir+"/") {
+	if !strings.Contains(u.ID, origin.UploadDir+"/") {
 		return origin.ErrNoUpload // never delete under another prefix
 	}
 	token := ""
 	for {
-		staged, next, err := b.list(ctx, origin.Query{Prefix: u.ID}, token, listPageSize)
+		parts, next, err := b.list(ctx, origin.Query{Prefix: u.ID}, token, listPageSize)
 		if err != nil {
 			return err
 		}
 		var group errgroup.Group
 		group.SetLimit(deleteConcurrency)
-		for _, obj := range staged {
+		for _, obj := range parts {
 			if !strings.HasPrefix(obj.Key, u.ID) {
 				continue
 			}

@@ -147,7 +147,7 @@ func TestDirectoryWrites(t *testing.T) {
 	require.NoError(t, err)
 	outside := t.TempDir()
 	require.NoError(t, os.Symlink(outside, filepath.Join(runs, "link")))
-	for _, key := range []string{"a", "a/b/c", "link/x", origin.StagingDir + "/x", strings.Repeat("x", 300)} {
+	for _, key := range []string{"a", "a/b/c", "link/x", origin.UploadDir + "/x", strings.Repeat("x", 300)} {
 		_, err = o.Put(ctx, origin.Write{Key: key, ID: "2"}, nil)
 		require.ErrorIs(t, err, origin.ErrInvalidKey, key)
 	}
