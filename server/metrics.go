@@ -61,9 +61,6 @@ var (
 
 	raftGroupsDesc = statsDesc("kvd_raft_groups",
 		"Local Raft groups by state: active, or quiesced (idle, without per-group heartbeats).", "state")
-	raftMessagesDesc = statsDesc("kvd_raft_messages_total", "Raft messages sent to other nodes.")
-	heartbeatsDesc   = statsDesc("kvd_node_heartbeats_total",
-		"Heartbeats sent to other nodes. Each covers all Raft groups.")
 
 	arenaLimitDesc = statsDesc("kvd_arena_limit_bytes",
 		"Size limit of the arena, the memory that clients read directly.")
@@ -149,8 +146,6 @@ func (c *statsCollector) Collect(ch chan<- prometheus.Metric) {
 	h := c.host.Stats()
 	gauge(raftGroupsDesc, float64(h.Groups-h.Quiesced), "active")
 	gauge(raftGroupsDesc, float64(h.Quiesced), "quiesced")
-	counter(raftMessagesDesc, h.MessagesOut)
-	counter(heartbeatsDesc, h.NodeHeartbeatsOut)
 
 	a := c.arena.Stats()
 	gauge(arenaLimitDesc, float64(c.arenaLimit))

@@ -26,7 +26,6 @@ func TestDurationLimits(t *testing.T) {
 		"--stop-timeout=-1s":       "stop-timeout is -1s",
 		"--stop-timeout=2000000h":  "stop-timeout is 2000000h0m0s",
 		"--lock-ttl=0s":            "lock-ttl is 0s",
-		"--quiesce-ticks=-1":       accepted,
 		"--memory-reuse-delay=13s": accepted,
 		"--replace-after=20s":      accepted,
 		"--bootstrap-timeout=24h":  accepted,

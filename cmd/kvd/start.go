@@ -175,8 +175,6 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
 		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
 		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks; heartbeats are sent five times per timeout")
-		fs.IntVar(&s.QuiesceTicks, "quiesce-ticks", 0,
-			"number of idle ticks before a shard stops sending heartbeats; if negative, it never stops (default: --election-ticks)")
 	})
 	s.chaos.define(fs)
 }

@@ -12,12 +12,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// observedByTests lists the metrics that exist because a test or a benchmark has no other way to see
-// what a node did.
+// observedByTests lists the metrics that exist because a test has no other way to see what
+// a node did.
 var observedByTests = []string{
 	"kvd_cache_reads_total",
-	"kvd_node_heartbeats_total",
-	"kvd_raft_messages_total",
 	"kvd_snapshot_sent_bytes_total",
 	"kvd_snapshot_throttled_seconds_total",
 	"kvd_snapshots_resumed_total",

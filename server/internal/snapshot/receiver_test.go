@@ -95,7 +95,7 @@ func (n *testNode) retainedItems(id uint64) int {
 func (n *testNode) receivePartial(src *testNode) {
 	require.Equal(n.t, codes.Unavailable, status.Code(n.Snapshot(src.script(0).cutAfter(15))))
 	require.Equal(n.t, 15, n.retainedItems(7))
-	require.Len(n.t, n.received(), 1)
+	require.Len(n.t, n.onDisk(), 1)
 }
 
 func TestReceiveInvalid(t *testing.T) {
@@ -104,7 +104,7 @@ func TestReceiveInvalid(t *testing.T) {
 	requireUnchanged := func(name string) {
 		require.Equal(t, before, dst.items(), name)
 		require.Empty(t, dst.stepped, name)
-		require.Empty(t, dst.received(), name)
+		require.Empty(t, dst.onDisk(), name)
 	}
 	for want, cases := range map[codes.Code]map[string]func(*script){
 		codes.DataLoss: {
@@ -177,7 +177,7 @@ func TestReceiveResume(t *testing.T) {
 		tc.mutate(s)
 		require.Equal(t, tc.want, status.Code(dst.Snapshot(s)), name)
 		require.Zero(t, dst.retainedItems(7), name)
-		require.Empty(t, dst.received(), name)
+		require.Empty(t, dst.onDisk(), name)
 	}
 
 	// A partially received snapshot survives a restart of the receiver.
@@ -223,7 +223,7 @@ func TestReceiveForRecreatedReplica(t *testing.T) {
 		return old.Close()
 	}
 	require.ErrorIs(t, dst.receive(s), errNoReplica)
-	require.Empty(t, dst.received())
+	require.Empty(t, dst.onDisk())
 	require.Empty(t, dst.stepped)
 }
 
@@ -254,7 +254,7 @@ func TestReceiveDiskFull(t *testing.T) {
 	dst.capacity.Store(0)
 	requireBackoff(t, dst.Snapshot(src.script(0)), false)
 	require.Zero(t, dst.received.n.Load())
-	require.Empty(t, dst.received())
+	require.Empty(t, dst.onDisk())
 	require.NoError(t, dst.checkDisk(dst.machines[0], position{}, false), "the meta group is exempt")
 
 	// When the receiver rejects an attempt to resume, it keeps the items that it already has.
@@ -327,7 +327,7 @@ func TestReceiverSweep(t *testing.T) {
 				groups = append(groups, in.sm.ID)
 			}
 			require.Equal(t, tc.want, groups)
-			require.Len(t, dst.received(), len(tc.want))
+			require.Len(t, dst.onDisk(), len(tc.want))
 		})
 	}
 }

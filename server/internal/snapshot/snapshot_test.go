@@ -137,11 +137,11 @@ func (n *testNode) requireInstalls(src *testNode) {
 	_, err := n.machines[1].InstallSnapshot(snap.GetMetadata(), snap.GetData())
 	require.NoError(n.t, err)
 	require.Equal(n.t, positionAfter(src.items()), positionAfter(n.items()))
-	require.Empty(n.t, n.received())
+	require.Empty(n.t, n.onDisk())
 }
 
-// received lists the received snapshots on disk.
-func (n *testNode) received() []string {
+// onDisk lists the received snapshots on disk.
+func (n *testNode) onDisk() []string {
 	names, _ := n.fs.List("data/incoming")
 	return names
 }

@@ -33,9 +33,9 @@ func TestDirectory(t *testing.T) {
 				remove:     func(key string) error { return os.Remove(filepath.Join(dir, key)) },
 				missingURL: filepath.Join(dir, "none"),
 			})
-			staged, err := filepath.Glob(filepath.Join(dir, "*", origin.UploadDir, "*"))
+			left, err := filepath.Glob(filepath.Join(dir, "*", origin.UploadDir, "*"))
 			require.NoError(t, err)
-			require.Empty(t, staged)
+			require.Empty(t, left)
 		})
 	}
 }
