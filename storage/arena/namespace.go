@@ -29,7 +29,7 @@ type Namespace struct {
 	mu struct {
 		sync.Mutex
 		regions []*region // indexed by ID-1; nil if released or for staging, as IDs are never reused
-		runs    runIndex  // indexed like regions; kept current by indexLocked
+		runs    runTree  // indexed like regions; kept current by indexLocked
 		added   uint64    // number of regions ever added
 		shards  map[uint32]*Shard
 		pools   [layout.MaxClass + 1]*pool
@@ -296,7 +296,7 @@ func (n *Namespace) free() error {
 	}
 	n.staging.regions = nil
 	n.mu.regions = nil
-	n.mu.runs = runIndex{}
+	n.mu.runs = runTree{}
 	n.list.Clear()
 	return err
 }

@@ -1,21 +1,21 @@
 package arena
 
-// A runIndex finds the first region that may have a free run of a given length, in time
+// A runTree finds the first region that may have a free run of a given length, in time
 // logarithmic in the number of regions. A full arena searches on every admission, and a large one
 // has thousands of regions.
 //
 // It is a binary tree in an array. The children of node i are 2i and 2i+1, the second half of the
 // array holds one leaf per region, and every other node is the maximum of its children.
-type runIndex struct {
+type runTree struct {
 	nodes []int
 }
 
-func (x *runIndex) leaves() int { return len(x.nodes) / 2 }
+func (x *runTree) leaves() int { return len(x.nodes) / 2 }
 
-func (x *runIndex) get(i int) int { return x.nodes[x.leaves()+i] }
+func (x *runTree) get(i int) int { return x.nodes[x.leaves()+i] }
 
 // set records an upper bound on the longest free run of region i, in pages.
-func (x *runIndex) set(i, pages int) {
+func (x *runTree) set(i, pages int) {
 	for i >= x.leaves() {
 		x.grow()
 	}
@@ -27,7 +27,7 @@ func (x *runIndex) set(i, pages int) {
 }
 
 // grow doubles the number of leaves.
-func (x *runIndex) grow() {
+func (x *runTree) grow() {
 	old := x.nodes[x.leaves():]
 	x.nodes = make([]int, max(2, 2*len(x.nodes)))
 	copy(x.nodes[x.leaves():], old)
@@ -37,7 +37,7 @@ func (x *runIndex) grow() {
 }
 
 // first returns the lowest region whose bound is at least the given positive number of pages.
-func (x *runIndex) first(pages int) (i int, ok bool) {
+func (x *runTree) first(pages int) (i int, ok bool) {
 	if len(x.nodes) == 0 || x.nodes[1] < pages {
 		return 0, false
 	}

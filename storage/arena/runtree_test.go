@@ -8,10 +8,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestRunIndex checks that the index agrees with a linear search.
-func TestRunIndex(t *testing.T) {
+// TestRunTree checks that the index agrees with a linear search.
+func TestRunTree(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(1, 2))
-	var index runIndex
+	var index runTree
 	bounds := make([]int, 100)
 	for step := range 5000 {
 		pages := 1 + rnd.IntN(60)
