@@ -128,7 +128,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 		// A process never reuses a control record slot, so allocate extra slots for replicas that
 		// are removed from this node and later recreated.
 		Slots:      max(4096, 4*int(m.GetShards())),
-		LimitBytes: n.cfg.ArenaBytes, IncomingBytes: cache.IncomingBytes(n.cfg.ArenaBytes), MaxRegionBytes: n.cfg.MaxRegionBytes,
+		LimitBytes: n.cfg.ArenaBytes, StagingBytes: cache.StagingBytes(n.cfg.ArenaBytes), MaxRegionBytes: n.cfg.MaxRegionBytes,
 		HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.MemoryReuseDelay,
 		Name:          session.MemoryName(n.members.Self()),
 		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: opts.onStore,
