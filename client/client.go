@@ -7,9 +7,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/stack"
-	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
-	"github.com/kvd-io/kvd/client/internal/writer"
 )
 
 // Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or
@@ -22,12 +20,7 @@ type Client struct {
 	objects *object.Namespace
 	writes  *write.Sender
 	locks   *lock.Table
-	bulk    *writer.Window // shared by large Puts, PutMany and all Writers
-
-	uploadSlots upload.Slots // shared by all Writers
-
-	chunks    *chunk.Reader
-	readAhead *chunk.Budget // shared by all Readers
+	chunks  *chunk.Reader
 
 	revision string // set in a view from At
 }
@@ -60,7 +53,19 @@ func (c *Client) ShardOf(key []byte) uint32 {
 func (c *Client) Origin() string { return c.cluster.Namespace().Origin }
 
 // Writable reports whether the namespace accepts writes. The Client's token may still forbid them.
-func (c *Client) Writable() bool { return c.Origin() == "" || c.WritesBack() }
+func (c *Client) Writable() bool { return c.objects.Writable() }
 
 // Immutable reports whether the namespace lets each key be written only once.
 func (c *Client) Immutable() bool { return c.cluster.Namespace().Immutable }
+
+// convert applies f to each element. It preserves nil.
+func convert[From, To any](from []From, f func(From) To) []To {
+	if from == nil {
+		return nil
+	}
+	to := make([]To, len(from))
+	for i := range from {
+		to[i] = f(from[i])
+	}
+	return to
+}

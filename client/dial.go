@@ -11,7 +11,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/stack"
 	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
-	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
@@ -36,14 +35,22 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{cfg: cfg, cluster: cluster, bulk: writer.NewWindow(), uploadSlots: upload.NewSlots()}
+	c := &Client{cfg: cfg, cluster: cluster}
 	params := tuning.Of(&cfg)
 	c.records = read.NewReader(cluster, read.Config{HedgeMin: params.HedgeMin, MaxLocations: params.MaxLocations})
 	c.chunks = chunk.NewReader(cluster)
-	c.readAhead = chunk.NewBudget(cfg.ReadAheadBytes)
-	c.objects = object.NewNamespace(cluster, c.records, c.chunks)
-	c.writes = write.NewSender(cluster, c.bulk, c.records)
+	window := write.NewWindow()
+	c.writes = write.NewSender(cluster, window, c.records)
 	c.locks = lock.NewTable(cluster)
+	c.objects = object.NewNamespace(object.Layers{
+		Cluster:   cluster,
+		Records:   c.records,
+		Chunks:    c.chunks,
+		ReadAhead: chunk.NewBudget(cfg.ReadAheadBytes),
+		Writes:    c.writes,
+		Uploads:   upload.NewUploader(cluster, window),
+		Locks:     c.locks,
+	})
 	c.layerHolder = stack.Hold(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	return c, nil
 }

@@ -1,13 +1,12 @@
 package client
 
 import (
-	"errors"
-	"fmt"
-
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/lock"
+	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/upload"
+	"github.com/kvd-io/kvd/client/internal/write"
 )
 
 // Errors returned by this package and by package admin. Match them with [errors.Is].
@@ -16,7 +15,7 @@ var (
 	ErrNotFound = conn.ErrNotFound
 	// ErrConflict means that a precondition failed or that an immutable key has a different value.
 	// For writes, a [*ConflictError] carries the current version.
-	ErrConflict = errors.New("conflict")
+	ErrConflict = write.ErrConflict
 	// ErrUnavailable means that the request had no effect and may succeed later.
 	ErrUnavailable = conn.ErrUnavailable
 	// ErrOutcomeUnknown means that a write may or may not have been applied.
@@ -42,10 +41,10 @@ var (
 	// it had no effect.
 	ErrLockLost = lock.ErrLost
 	// ErrSameKey means that a rename's source and destination are equal. It wraps ErrInvalid.
-	ErrSameKey = fmt.Errorf("%w: the source and the destination are the same key", ErrInvalid)
+	ErrSameKey = object.ErrSameKey
 	// ErrSourceRemains means that a rename wrote its destination but may not have deleted its
 	// source.
-	ErrSourceRemains = errors.New("the destination was written, but the source may still exist")
+	ErrSourceRemains = object.ErrSourceRemains
 	// ErrTooManyExtents means that a value would consist of more than 10,000 separately written
 	// ranges. It wraps ErrInvalid.
 	ErrTooManyExtents = upload.ErrTooManyExtents
@@ -123,31 +122,12 @@ var (
 )
 
 // ConflictError describes a write rejected because of the key's current state. It matches
-// [ErrConflict].
-type ConflictError struct {
-	Current uint64 // current version, or zero if the key does not exist
-	// Immutable is set if the write was unconditional but the namespace is immutable.
-	Immutable bool
-	// Source is set if the key is the source of a copy or rename. See IfSourceVersion.
-	Source bool
-}
-
-// Error implements the error interface.
-func (e *ConflictError) Error() string {
-	switch {
-	case e.Current == 0:
-		return "conflict: the key is absent"
-	case e.Source:
-		return fmt.Sprintf("conflict: the source has version %d", e.Current)
-	case e.Immutable:
-		return fmt.Sprintf("conflict: the namespace is immutable and the key has a different value (version %d)",
-			e.Current)
-	}
-	return fmt.Sprintf("conflict: the key has version %d", e.Current)
-}
-
-// Is reports whether target is [ErrConflict].
-func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
+// [ErrConflict]. Its fields are:
+//
+//	Current   uint64 // the current version, or zero if the key does not exist
+//	Immutable bool   // the write was unconditional, but the namespace is immutable
+//	Source    bool   // the key is the source of a copy or rename; see [IfSourceVersion]
+type ConflictError = write.ConflictError
 
 // Retryable reports whether a call that failed with err is safe to repeat and may succeed. It is
 // false for [ErrOutcomeUnknown], since repeating the write could apply it twice.

@@ -76,13 +76,6 @@ func Items(keys ...[]byte) []Item {
 	return items
 }
 
-// lookup returns a key's object with its attributes, without reading any chunks.
-func (c *Client) lookup(ctx context.Context, key []byte, opts []ReadOption) (object.Object, error) {
-	o := c.readOptions(opts)
-	o.Attributes = true
-	return c.objects.Lookup(ctx, key, o)
-}
-
 func (c *Client) readOptions(opts []ReadOption) read.Options {
 	consistency := c.cfg.Consistency
 	for _, o := range opts {
@@ -100,12 +93,4 @@ func (v *Value) set(r *read.Record) {
 	if r.Expiry != 0 {
 		v.Expires = time.UnixMilli(r.Expiry)
 	}
-}
-
-// expires converts Unix milliseconds to a time, mapping zero to the zero time.
-func expires(unixMS int64) time.Time {
-	if unixMS == 0 {
-		return time.Time{}
-	}
-	return time.UnixMilli(unixMS)
 }

@@ -1,15 +1,10 @@
 package client
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/client/internal/object"
-	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -25,12 +20,12 @@ const (
 
 // Info describes one version of a value. The caller owns its maps.
 type Info struct {
-	Size    int64 // in bytes
-	Version uint64
+	Size    int64     // in bytes
+	Version uint64    // as in [Value]
 	Expires time.Time // zero if the value does not expire
 	// ModTime is when the value was written, in whole milliseconds by the clock of its shard's
 	// leader, unless the writer chose a time with [ModTime]. In a cache namespace it is the origin's
-	// time. Clocks can go backward, so compare versions to order writes.
+	// time. Clocks can go backward, so it does not order writes; see [Client.ListInWriteOrder].
 	ModTime time.Time
 	// ETag changes whenever the contents do. Unlike Version, it survives a rename and a restore
 	// from backup. It is an opaque string of ASCII letters, digits and hyphens, without the quotes
@@ -91,92 +86,10 @@ func AttributesOf(info Info) WriteOption {
 // epoch select the default, which is the time of the write.
 func ModTime(t time.Time) WriteOption { return WriteOption{modTime: t} }
 
-// checkAttributes returns ErrInvalid if the attributes set in o cannot be stored.
-func (o WriteOption) checkAttributes() error {
-	if ms := unixMillis(o.modTime); ms < -layout.MaxModTime || ms > layout.MaxModTime {
-		return fmt.Errorf("%w: modification time %v is out of range", ErrInvalid, o.modTime)
-	}
-	if err := o.attributes().Validate(); err != nil {
-		return fmt.Errorf("%w: %w", ErrInvalid, err)
-	}
-	return nil
-}
-
-func (o WriteOption) setsAttributes() bool {
-	return o.contentType != "" || o.metadata != nil || o.headers != nil
-}
-
-func (o WriteOption) attributes() layout.Attributes {
-	return layout.Attributes{ContentType: o.contentType, Metadata: o.metadata, Headers: o.headers}
-}
-
-// unixMillis converts a time to Unix milliseconds, mapping the zero time to zero.
-func unixMillis(t time.Time) int64 {
-	if t.IsZero() {
-		return 0
-	}
-	return t.UnixMilli()
-}
-
 // Stat describes a key's value. It transfers no value larger than 32 KiB and loads none from disk. It
 // returns the same errors as [Client.Get].
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
-	options := c.readOptions(opts)
-	options.Attributes = true
-	options.OmitValue = true
-	o, err := c.objects.Lookup(ctx, key, options)
-	if err != nil {
-		return Info{}, err
-	}
-	info, err := c.describe(ctx, &o, options.Consistency)
-	if err != nil || !slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes }) {
-		return info, err
-	}
-	return withOriginAttributes(ctx, c.objects, &o, info)
-}
-
-// withOriginAttributes completes the description of o. Cached data stays readable while the origin fails,
-// so that is no error.
-func withOriginAttributes(ctx context.Context, objects *object.Namespace, o *object.Object, info Info) (Info, error) {
-	if !o.LacksAttributes() {
-		return info, nil
-	}
-	encoded, _, err := objects.OriginAttributes(ctx, o, false)
-	if err != nil && !errors.Is(err, ErrOrigin) {
-		return Info{}, err
-	}
-	info.AttributesUnknown = err != nil
-	info.setAttributes(encoded)
-	return info, nil
-}
-
-func (info *Info) setAttributes(encoded string) {
-	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
-	info.ETag = cmp.Or(attributes.ETag, info.ETag)
-	info.ContentType = attributes.ContentType
-	info.Metadata = attributes.Metadata
-	info.Headers = attributes.Headers
-}
-
-func (c *Client) describe(ctx context.Context, o *object.Object, consistency read.Consistency) (info Info, err error) {
-	info = describe(o)
-	info.Dirty, err = c.objects.Dirty(ctx, o, consistency)
-	return info, err
-}
-
-func describe(o *object.Object) Info {
-	info := Info{Size: o.Size(), Version: o.Version, Expires: expires(o.Expiry), ModTime: expires(o.ModTime)}
-	switch {
-	case o.Manifest != nil:
-		info.Digest = o.Manifest.Digest
-		info.ETag = o.Manifest.ETag()
-	case o.Omitted != nil:
-		info.Digest = o.Omitted.Digest
-		info.ETag = layout.ETag(info.Digest)
-	default:
-		info.Digest = layout.Digest(o.Data)
-		info.ETag = layout.ETag(info.Digest)
-	}
-	info.setAttributes(o.Attributes)
-	return info
+	askOrigin := slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes })
+	info, err := c.objects.Stat(ctx, key, c.readOptions(opts).Consistency, askOrigin)
+	return Info(info), err
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
 )
@@ -54,7 +55,7 @@ func jobOf(j *kvdv1.Job) Job {
 	return Job{
 		ID: fmt.Sprintf("%016x", j.GetId()), Kind: strings.ToLower(strings.TrimPrefix(j.GetKind().String(), "KIND_")),
 		Prefix: string(j.GetPrefix()), Node: j.GetNode(), Err: revision.JobError(j), Revision: p.GetRevision(),
-		Started: expires(j.GetStartedUnixMs()), Finished: expires(j.GetFinishedUnixMs()),
+		Started: object.Time(j.GetStartedUnixMs()), Finished: object.Time(j.GetFinishedUnixMs()),
 		Objects: p.GetObjects(), Bytes: p.GetBytes(), Skipped: p.GetSkipped(), SkippedExample: p.GetSkippedExample(),
 		Added: p.GetAdded(), Changed: p.GetChanged(), Removed: p.GetRemoved(),
 		TotalObjects: p.GetTotalObjects(), TotalBytes: p.GetTotalBytes(), Failed: p.GetFailed(),
@@ -94,7 +95,7 @@ func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions
 	if err != nil {
 		return job, err
 	}
-	return job, c.prune(ctx, prefix)
+	return job, c.objects.Prune(ctx, prefix)
 }
 
 // Evict removes the listed objects under a prefix of a cache namespace from memory and disk. It also

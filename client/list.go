@@ -83,10 +83,7 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		if err != nil {
 			return err
 		}
-		page := make([]Item, len(listed))
-		for i, it := range listed {
-			page[i] = itemOf(it)
-		}
+		page := convert(listed, itemOf)
 		for len(page) > 0 {
 			items := nextBatch(page[:min(len(page), left)])
 			page = page[len(items):]
@@ -122,8 +119,8 @@ func nextBatch(items []Item) []Item {
 func itemOf(it object.Item) Item {
 	return Item{
 		Key: it.Key, Version: it.Version, Size: it.Size, IsPrefix: it.IsPrefix,
-		Expires: expires(it.Expiry), ModTime: expires(it.ModTime), ETag: it.ETag, Handle: it.Handle,
-		Dirty: it.Dirty, Written: it.Written,
+		Expires: object.Time(it.Expiry), ModTime: object.Time(it.ModTime), ETag: it.ETag, Handle: it.Handle,
+		Dirty: it.Dirty, WriteOrder: it.WriteOrder,
 	}
 }
 

@@ -50,7 +50,7 @@ func (c *Client) checkLock(key []byte, mode LockMode) error {
 	if mode < Unlocked || mode > Exclusive {
 		return fmt.Errorf("lock: %w: unknown mode %d", ErrInvalid, mode)
 	}
-	if err := c.checkWritable(key); err != nil {
+	if err := c.CheckKey(key); err != nil {
 		return fmt.Errorf("lock: %w", err)
 	}
 	return nil

@@ -1,17 +1,20 @@
 package client
 
 import (
+	"cmp"
+	"fmt"
+	"maps"
 	"time"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/object"
 )
 
 // Value is the result of a get.
 type Value struct {
 	// Data is owned by the caller. After GetInto, it aliases the destination if the value fit.
 	Data []byte
-	// Version identifies the write that stored the value and increases with each write to the key.
-	// See IfVersion. The version of an origin object is a hash, which has no order.
+	// Version identifies this value among those that the key has had, and is never zero. It is opaque:
+	// compare it only for equality, or pass it to [IfVersion].
 	Version uint64
 	// Expires is the expiry time, or zero if the value does not expire.
 	Expires time.Time
@@ -44,7 +47,6 @@ type WriteOption struct {
 	explicit  bool  // the condition also applies to an origin
 	log       *bool // nil selects the call's default
 	ttl       time.Duration
-	bulk      bool // the write is subject to congestion control (Client.bulk)
 
 	contentType string
 	metadata    map[string]string
@@ -52,10 +54,39 @@ type WriteOption struct {
 	modTime     time.Time
 
 	ifSourceVersion uint64
-	expires         time.Time         // inherited from an existing value; replaces ttl
-	sourceKey       []byte            // the key that Copy or Rename read
-	source          *kvdv1.CopySource // set if the cluster takes the value from there by itself
-	lockLosses      *uint64           // LockState.Losses when a Writer was created
+}
+
+// copyOptions merges opts. A later option overrides an earlier one.
+func copyOptions(opts []WriteOption) object.CopyOptions {
+	var o object.CopyOptions
+	for _, p := range opts {
+		o.IfAbsent = o.IfAbsent || p.ifAbsent
+		o.IfVersion = cmp.Or(p.ifVersion, o.IfVersion)
+		o.InOrigin = o.InOrigin || p.explicit
+		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
+		o.Log = cmp.Or(p.log, o.Log)
+		o.TTL = cmp.Or(p.ttl, o.TTL)
+		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)
+		if p.metadata != nil {
+			o.Attributes.Metadata = maps.Clone(p.metadata) // a Writer uses it after the call has returned
+		}
+		if p.headers != nil {
+			o.Attributes.Headers = maps.Clone(p.headers)
+		}
+		if !p.modTime.IsZero() {
+			o.ModTime = p.modTime
+		}
+	}
+	return o
+}
+
+// writeOptions is like copyOptions for an operation that has no source.
+func writeOptions(op string, opts []WriteOption) (object.WriteOptions, error) {
+	o := copyOptions(opts)
+	if o.IfSourceVersion != 0 {
+		return o.WriteOptions, fmt.Errorf("%s: %w: IfSourceVersion can be used only with Copy and Rename", op, ErrInvalid)
+	}
+	return o.WriteOptions, nil
 }
 
 // IfAbsent makes a put fail with [ErrConflict] if the key exists. It is IfVersion(0).
@@ -99,9 +130,9 @@ type Item struct {
 	ModTime time.Time
 	ETag    string
 	Dirty   bool // as in [Info]
-	// Written means that the value was written through a namespace that [Client.WritesBack], and not
-	// just found in its origin. The versions of such values increase in the order of their writes.
-	Written bool
+	// WriteOrder increases with each write to a namespace that [Client.WritesBack]. It is zero for a
+	// value that was only found in the origin, and in other namespaces.
+	WriteOrder uint64
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See [Delimiter].
 	IsPrefix bool
 	// Handle makes [Client.GetMany] read this version of an origin object and no other. It is opaque,

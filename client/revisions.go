@@ -218,7 +218,7 @@ func (c *Client) Revisions(ctx context.Context, opts ...ReadOption) ([]RevisionI
 func describeRevision(catalog *kvdv1.Catalog, r *kvdv1.Revision) RevisionInfo {
 	info := RevisionInfo{
 		ID: r.GetId(), Current: r.GetId() == catalog.GetHead().GetRevision(), Tags: []string{},
-		Created: expires(r.GetCreatedUnixMs()), Objects: r.GetObjects(), Bytes: r.GetBytes(),
+		Created: object.Time(r.GetCreatedUnixMs()), Objects: r.GetObjects(), Bytes: r.GetBytes(),
 	}
 	for name, id := range catalog.GetTags() {
 		if id == r.GetId() {
@@ -252,7 +252,7 @@ func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInf
 	catalog, err := c.catalog(ctx, "list prefixes", c.readOptions(opts).Consistency)
 	var infos []ListingInfo
 	for _, l := range catalog.GetListings() {
-		infos = append(infos, ListingInfo{Prefix: string(l.GetPrefix()), Listed: expires(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
+		infos = append(infos, ListingInfo{Prefix: string(l.GetPrefix()), Listed: object.Time(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
 	}
 	return infos, err
 }

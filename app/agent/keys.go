@@ -183,7 +183,7 @@ func (r *response) appendInfo(key []byte, info client.Info) {
 // appendItem appends item to the response in the encoding of the Python class kvd.Info. Its
 // attributes are JSON, or empty if there are none.
 func (r *response) appendItem(item client.Item, attributes []byte) {
-	const isPrefix, isDirty, isWritten = 1, 2, 4
+	const isPrefix, isDirty = 1, 2
 	var flags uint64
 	if item.IsPrefix {
 		flags |= isPrefix
@@ -191,11 +191,8 @@ func (r *response) appendItem(item client.Item, attributes []byte) {
 	if item.Dirty {
 		flags |= isDirty
 	}
-	if item.Written {
-		flags |= isWritten
-	}
 	r.append(uint64(len(item.Key)), uint64(len(item.Handle)), uint64(len(item.ETag)), uint64(len(attributes)))
-	r.append(uint64(item.Size), item.Version, flags, unixMillis(item.Expires), unixMillis(item.ModTime))
+	r.append(uint64(item.Size), item.Version, item.WriteOrder, flags, unixMillis(item.Expires), unixMillis(item.ModTime))
 	r.buf = append(r.buf, item.Key...)
 	r.buf = append(r.buf, item.Handle...)
 	r.buf = append(r.buf, item.ETag...)

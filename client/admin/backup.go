@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -126,12 +127,13 @@ func (e *Export) Close(ctx context.Context) {
 type Importer struct {
 	a       *Client
 	cluster *kvdv1.BackupCluster
+	window  *write.Window // shared by all large values
 }
 
 // NewImporter fetches the target cluster's metadata and returns an Importer for it.
 func (a *Client) NewImporter(ctx context.Context) (*Importer, error) {
 	c, err := a.BackupCluster(ctx)
-	return &Importer{a: a, cluster: c}, err
+	return &Importer{a: a, cluster: c, window: write.NewWindow()}, err
 }
 
 // Cluster returns the target cluster's metadata, which NewImporter fetched.

@@ -102,35 +102,25 @@ func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.Bac
 	return nil, fmt.Errorf("%s: a chunk is missing: %w", op, ErrExportLost)
 }
 
-// importLeaders implements upload.Cluster.
-type importLeaders struct {
-	a       *Client
-	cluster *kvdv1.BackupCluster
-	op      string
-}
-
-func (l importLeaders) ShardOf(key []byte) uint32 { return shardOf(l.cluster, key) }
-
-// Slots shares nothing, because the caller limits the number of imports.
-func (importLeaders) Slots() upload.Slots { return upload.NewSlots() }
-
-func (importLeaders) CallTimeout() time.Duration { return pageTimeout }
-
-func (l importLeaders) Call(ctx context.Context, shard uint32, _ int, rpc upload.RPC) error {
-	return l.a.callLeader(ctx, l.op, shard, pageTimeout, rpc)
-}
-
 // ImportLarge is like Import for one value that is stored as chunks. The contents callback
 // writes the value. It is not called if the key exists and the item's manifest has a digest.
 func (m *Importer) ImportLarge(
 	ctx context.Context, it *kvdv1.BackupItem, contents func(io.Writer) error,
 ) (*kvdv1.ImportResponse, error) {
 	op := fmt.Sprintf("restore key %q", it.GetKey())
-	u, err := upload.Begin(ctx, importLeaders{m.a, m.cluster, op}, &kvdv1.BeginUploadRequest{
-		NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Precondition: &kvdv1.Precondition{IfAbsent: true},
-	}, int(m.cluster.GetMaxInlineBytes()))
+	uploader := &upload.Uploader{
+		Namespace: it.GetNamespaceId(),
+		MaxInline: int(m.cluster.GetMaxInlineBytes()),
+		Window:    m.window,
+		ShardOf:   func(key []byte) uint32 { return shardOf(m.cluster, key) },
+		CallLeader: func(ctx context.Context, shard uint32, rpc upload.RPC) error {
+			return m.a.callLeader(ctx, op, shard, pageTimeout, rpc)
+		},
+		CallTimeout: pageTimeout,
+	}
+	u, err := uploader.Begin(ctx, it.GetKey(), &kvdv1.Precondition{IfAbsent: true})
 	switch {
-	case errors.As(err, new(*upload.ConflictError)):
+	case errors.Is(err, client.ErrConflict):
 		// The key exists, so skip the upload. The call to Import below checks whether the existing
 		// value has the length and digest in the item's manifest.
 		if it, err = withDigest(it, contents); err != nil {

@@ -71,8 +71,8 @@ type Item struct {
 	Expiry, ModTime int64 // Unix milliseconds, or zero
 	ETag            string
 	Handle          []byte // set for an origin object; see Batch.Add
-	Written         bool   // through a namespace that writes back
-	Dirty           bool   // see Namespace.Dirty
+	WriteOrder      uint64 // zero unless written through a namespace that writes back
+	Dirty           bool   // see Namespace.dirty
 
 	originVersion []byte // set by a listing of the origin itself
 }

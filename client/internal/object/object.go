@@ -1,9 +1,12 @@
-// Package object defines what a key is in each kind of namespace, and reads whole values.
+// Package object defines what a key is in each kind of namespace, and reads and writes values.
 //
 // In a replicated namespace, a key is its record in a shard. In a cache namespace, it is an object
 // of the origin, as a revision lists it or as a node has found it. A writable cache namespace lays
 // records over those objects. In each case a lookup yields an [Object], which holds a small value itself
 // and the manifest of a large one.
+//
+// An object's bytes can go away while it is being used. Only [Namespace.successor] decides whether that
+// means that the value was replaced or that it is lost.
 package object
 
 import (
@@ -12,9 +15,12 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/revision"
 	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/upload"
+	"github.com/kvd-io/kvd/client/internal/write"
 )
 
 // An Object is one version of a key's value.
@@ -69,32 +75,49 @@ type rangeReader interface {
 	Read(ctx context.Context, ranges []chunk.Range)
 }
 
-// A Namespace looks up and reads objects. It is safe for concurrent use.
+// Layers holds the parts of a client that a Namespace is built on.
+type Layers struct {
+	Cluster   *session.Cluster
+	Records   *read.Reader
+	Chunks    *chunk.Reader
+	ReadAhead *chunk.Budget // shared by all Readers
+	Writes    *write.Sender
+	Uploads   *upload.Uploader
+	Locks     *lock.Table
+}
+
+// A Namespace looks up, reads and writes objects. It is safe for concurrent use.
 type Namespace struct {
+	layers Layers
 	finder finder
 	origin *originFinder // nil in a replicated namespace
 	chunks rangeReader
 }
 
 // NewNamespace returns the Namespace that the cluster was dialed for.
-func NewNamespace(cluster *session.Cluster, records *read.Reader, chunks *chunk.Reader) *Namespace {
-	if cluster.Namespace().Origin == "" {
-		return &Namespace{finder: &replicatedFinder{cluster: cluster, records: records}, chunks: chunks}
+func NewNamespace(l Layers) *Namespace {
+	ns := &Namespace{layers: l, chunks: l.Chunks}
+	info := l.Cluster.Namespace()
+	if info.Origin == "" {
+		ns.finder = &replicatedFinder{cluster: l.Cluster, records: l.Records}
+		return ns
 	}
-	origin := &originFinder{cluster: cluster, chunks: chunks, revisions: revision.NewStore(cluster, records)}
-	if ttl := cluster.Namespace().OriginTTL; ttl > 0 {
-		origin.follower = newFollower(cluster.Nanos, ttl)
+	ns.origin = &originFinder{cluster: l.Cluster, chunks: l.Chunks, revisions: revision.NewStore(l.Cluster, l.Records)}
+	if info.OriginTTL > 0 {
+		ns.origin.follower = newFollower(l.Cluster.Nanos, info.OriginTTL)
 	}
-	if cluster.Namespace().WritesBack {
-		return &Namespace{finder: &writableFinder{cluster: cluster, records: records, origin: origin}, origin: origin, chunks: chunks}
+	ns.finder = ns.origin
+	if info.WritesBack {
+		ns.finder = &writableFinder{cluster: l.Cluster, records: l.Records, origin: ns.origin}
 	}
-	return &Namespace{finder: origin, origin: origin, chunks: chunks}
+	return ns
 }
 
-// withOrigin returns a copy of a cache namespace that consults the origin through another finder.
+// withOrigin returns a copy of a cache namespace that consults the origin through another finder. A
+// finder of one revision hides the written keys.
 func (ns *Namespace) withOrigin(origin *originFinder) *Namespace {
-	view := &Namespace{finder: origin, origin: origin, chunks: ns.chunks}
-	if f, ok := ns.finder.(*writableFinder); ok {
+	view := &Namespace{layers: ns.layers, finder: origin, origin: origin, chunks: ns.chunks}
+	if f, ok := ns.finder.(*writableFinder); ok && origin.fixed == nil {
 		writable := *f
 		writable.origin = origin
 		view.finder = &writable
@@ -110,20 +133,6 @@ func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) 
 		return Object{}, err
 	}
 	return Object{Key: key, Record: record}, nil
-}
-
-// OriginAttributes is like chunk.Reader.Attributes for an object that is InOrigin.
-func (ns *Namespace) OriginAttributes(ctx context.Context, o *Object, verify bool) (string, bool, error) {
-	q := chunk.AttributesQuery{Key: o.Key, Manifest: o.Manifest, ModTime: o.ModTime, Verify: verify}
-	return ns.origin.chunks.Attributes(ctx, q)
-}
-
-// NoteReadError must be called with any error from reading the object's chunks directly. If they
-// are gone, it makes sure that the next lookup finds the current version.
-func (ns *Namespace) NoteReadError(ctx context.Context, o *Object, err error) {
-	if errors.Is(err, conn.ErrChanged) {
-		ns.finder.invalidate(ctx, o)
-	}
 }
 
 // Get returns the key's record with the whole value in Data, which is dst[:cap(dst)] if the value
@@ -163,24 +172,31 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 // successor returns the version that replaced one whose chunks are gone. It reads linearizably,
 // because a stale replica could keep returning the old manifest.
 func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*Object, error) {
-	ns.finder.invalidate(ctx, old)
+	if old.Manifest != nil {
+		ns.finder.invalidate(ctx, old)
+	}
 	record, err := ns.finder.lookup(ctx, old.Key, dst, read.Options{Consistency: read.Linearizable})
 	if err != nil {
 		return nil, err
 	}
 	current := &Object{Key: old.Key, Record: record}
-	if current.SameBytes(old) {
-		return nil, ns.finder.lost(old)
+	switch {
+	case !current.SameBytes(old):
+		return current, nil
+	case old.Manifest == nil:
+		return nil, missingChunk(old)
 	}
-	return current, nil
+	return nil, ns.finder.lost(old)
 }
 
-// Lost returns the error for an object whose bytes are gone although it is still current.
-func (ns *Namespace) Lost(o *Object) error {
-	if o.Manifest == nil {
-		return missingChunk(o)
+// checkReplaced returns nil if an object whose bytes are gone has been replaced or deleted, so that the
+// caller can start over.
+func (ns *Namespace) checkReplaced(ctx context.Context, old *Object) error {
+	_, err := ns.successor(ctx, old, nil)
+	if errors.Is(err, conn.ErrNotFound) {
+		return nil
 	}
-	return ns.finder.lost(o)
+	return err
 }
 
 // resize returns a slice of the given size. It reuses dst if that is large enough.

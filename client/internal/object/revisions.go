@@ -14,6 +14,7 @@ import (
 type Origin struct {
 	*revision.Store
 	finder *originFinder
+	ns     *Namespace
 }
 
 // Origin returns the operations of a cache namespace. For a replicated one, it returns an error
@@ -22,7 +23,7 @@ func (ns *Namespace) Origin(op string) (Origin, error) {
 	if ns.origin == nil {
 		return Origin{}, fmt.Errorf("%s: %w: the namespace has no origin", op, conn.ErrInvalid)
 	}
-	return Origin{Store: ns.origin.revisions, finder: ns.origin}, nil
+	return Origin{Store: ns.origin.revisions, finder: ns.origin, ns: ns}, nil
 }
 
 // At returns a Namespace that reads only the given revision.
@@ -31,7 +32,7 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 	f := *o.finder
 	f.fixed = snapshot
 	f.follower = nil
-	return &Namespace{finder: &f, origin: &f, chunks: f.chunks}
+	return o.ns.withOrigin(&f)
 }
 
 // Listed returns the revision that a listing of the prefix would read, listing the origin first if

@@ -120,8 +120,8 @@ func (f *writableFinder) watermark(ctx context.Context, consistency read.Consist
 	return layout.DecodeWatermark(record.Data), nil
 }
 
-// Dirty reports whether an object was written to the namespace and has not reached its origin yet.
-func (ns *Namespace) Dirty(ctx context.Context, o *Object, consistency read.Consistency) (bool, error) {
+// dirty reports whether an object was written to the namespace and has not reached its origin yet.
+func (ns *Namespace) dirty(ctx context.Context, o *Object, consistency read.Consistency) (bool, error) {
 	f, ok := ns.finder.(*writableFinder)
 	if !ok || (o.InOrigin() && o.Manifest.OriginKey == "") {
 		return false, nil
@@ -164,7 +164,7 @@ func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, err
 	for _, it := range page.GetItems() {
 		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
 		item.Key = layout.WrittenName(item.Key)
-		item.Written = true
+		item.WriteOrder = item.Version // written keys share a shard, and so a log
 		item.Dirty = item.Version > watermark
 		o.items = append(o.items, item)
 	}

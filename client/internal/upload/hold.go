@@ -16,14 +16,14 @@ import (
 // the first half of it.
 //
 // Hold does not block and reports no errors. If the hold lapses, reads find the chunks missing.
-func Hold(ctx context.Context, cluster Cluster, value *kvdv1.UploadRequest, grace time.Duration) {
+func (up *Uploader) Hold(ctx context.Context, key []byte, id layout.ValueID, grace time.Duration) {
 	if grace <= 0 {
 		return
 	}
 	timer := time.AfterFunc(grace/2, func() {
-		shard := layout.ValueID(value.GetId()).Shard()
+		value := &kvdv1.UploadRequest{NamespaceId: up.Namespace, Key: key, Id: id[:]}
 		for {
-			resp, err := call(ctx, cluster, shard, kvdv1.UploadsClient.HoldValue, value)
+			resp, err := call(ctx, up, id.Shard(), kvdv1.UploadsClient.HoldValue, value)
 			if errors.Is(err, conn.ErrClosed) || resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
 				return
 			}

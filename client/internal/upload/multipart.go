@@ -24,10 +24,9 @@ var (
 
 // Multipart names a multipart upload. All of its state is in the cluster.
 type Multipart struct {
-	Cluster   Cluster
-	Namespace uint32
-	Key       []byte
-	ID        layout.ValueID
+	Uploader *Uploader
+	Key      []byte
+	ID       layout.ValueID
 }
 
 // Part is a committed part.
@@ -46,23 +45,23 @@ type Selection struct {
 
 // Create starts the upload and sets m.ID. The encoded attributes are stored for Assemble.
 func (m *Multipart) Create(ctx context.Context, attributes []byte) error {
-	resp, err := begin(ctx, m.Cluster, &kvdv1.BeginUploadRequest{
-		NamespaceId: m.Namespace, Key: m.Key, Multipart: &kvdv1.Multipart{Attributes: attributes},
+	resp, err := m.Uploader.begin(ctx, &kvdv1.BeginUploadRequest{
+		NamespaceId: m.Uploader.Namespace, Key: m.Key, Multipart: &kvdv1.Multipart{Attributes: attributes},
 	})
 	copy(m.ID[:], resp.GetId())
 	return err
 }
 
 // BeginPart is like Begin for a part. The caller commits the part with CommitPart.
-func (m *Multipart) BeginPart(ctx context.Context, maxChunk int) (*Upload, error) {
-	req := &kvdv1.BeginUploadRequest{NamespaceId: m.Namespace, Key: m.Key, PartOf: m.ID[:]}
-	return Begin(ctx, m.Cluster, req, maxChunk)
+func (m *Multipart) BeginPart(ctx context.Context) (*Upload, error) {
+	req := &kvdv1.BeginUploadRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, PartOf: m.ID[:]}
+	return m.Uploader.open(ctx, req)
 }
 
 // CommitPart adds a finished upload as the part with the given number.
 func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Manifest) error {
-	resp, err := call(ctx, m.Cluster, m.shard(), kvdv1.UploadsClient.CommitPart, &kvdv1.CommitPartRequest{
-		NamespaceId: m.Namespace, Key: m.Key, PartOf: m.ID[:],
+	resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.CommitPart, &kvdv1.CommitPartRequest{
+		NamespaceId: m.Uploader.Namespace, Key: m.Key, PartOf: m.ID[:],
 		Part: &kvdv1.Part{Number: uint32(number), Manifest: part.Encode()},
 	})
 	switch resp.GetOutcome() {
@@ -74,14 +73,14 @@ func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Mani
 	return err
 }
 
-func (m *Multipart) shard() uint32 { return m.Cluster.ShardOf(m.Key) }
+func (m *Multipart) shard() uint32 { return m.Uploader.ShardOf(m.Key) }
 
 // Parts returns the committed parts in order of their numbers, and the attributes given to Create.
 func (m *Multipart) Parts(ctx context.Context) (parts []Part, attributes []byte, err error) {
 	var after uint32
 	for {
-		req := &kvdv1.ListPartsRequest{NamespaceId: m.Namespace, Key: m.Key, Id: m.ID[:], After: after}
-		resp, err := call(ctx, m.Cluster, m.shard(), kvdv1.UploadsClient.ListParts, req)
+		req := &kvdv1.ListPartsRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:], After: after}
+		resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.ListParts, req)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -150,23 +149,23 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 // Abort discards the upload and its parts.
 func (m *Multipart) Abort(ctx context.Context) error {
 	// Check first: an abort that is retried cannot tell its own effect from a missing upload.
-	list := &kvdv1.ListPartsRequest{NamespaceId: m.Namespace, Key: m.Key, Id: m.ID[:], After: layout.MaxParts}
-	resp, err := call(ctx, m.Cluster, m.shard(), kvdv1.UploadsClient.ListParts, list)
+	list := &kvdv1.ListPartsRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:], After: layout.MaxParts}
+	resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.ListParts, list)
 	if err != nil {
 		return err
 	}
 	if resp.GetMultipart() == nil {
 		return ErrNoSuchUpload
 	}
-	req := &kvdv1.UploadRequest{NamespaceId: m.Namespace, Key: m.Key, Id: m.ID[:]}
-	_, err = call(ctx, m.Cluster, m.shard(), kvdv1.UploadsClient.Abort, req)
+	req := &kvdv1.UploadRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:]}
+	_, err = call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.Abort, req)
 	return err
 }
 
 // ListMultiparts returns a namespace's open multipart uploads whose keys have the given prefix, in
 // order of key and then age. shards is the number of shards in the cluster.
-func ListMultiparts(
-	ctx context.Context, cluster Cluster, namespace, shards uint32, prefix []byte,
+func (up *Uploader) ListMultiparts(
+	ctx context.Context, shards uint32, prefix []byte,
 ) ([]*kvdv1.ListMultipartsResponse_Upload, error) {
 	byShard := make([][]*kvdv1.ListMultipartsResponse_Upload, shards)
 	g, ctx := errgroup.WithContext(ctx)
@@ -175,8 +174,8 @@ func ListMultiparts(
 		g.Go(func() error {
 			var start []byte
 			for {
-				req := &kvdv1.ListMultipartsRequest{NamespaceId: namespace, Shard: i + 1, Prefix: prefix, Start: start}
-				resp, err := call(ctx, cluster, req.Shard, kvdv1.UploadsClient.ListMultiparts, req)
+				req := &kvdv1.ListMultipartsRequest{NamespaceId: up.Namespace, Shard: i + 1, Prefix: prefix, Start: start}
+				resp, err := call(ctx, up, req.Shard, kvdv1.UploadsClient.ListMultiparts, req)
 				byShard[i] = append(byShard[i], resp.GetUploads()...)
 				start = resp.GetNext()
 				if len(start) == 0 {

@@ -55,7 +55,7 @@ func (u *Upload) reference(extents []layout.Extent) error {
 	for _, shard := range slices.Sorted(maps.Keys(byShard)) {
 		req := &kvdv1.ShareRequest{NamespaceId: u.target.NamespaceId, Referrer: referrer, Ids: byShard[shard]}
 		g.Go(func() error {
-			resp, err := call(ctx, u.cluster, shard, kvdv1.UploadsClient.Share, req)
+			resp, err := call(ctx, u.up, shard, kvdv1.UploadsClient.Share, req)
 			if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 				return fmt.Errorf("share the chunks of the source: %w", conn.ErrChanged)
 			}

@@ -4,6 +4,7 @@
 package upload
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,18 +19,16 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
-	// window is the number of chunks that one upload has in flight. The more there are, the more
-	// of them share a node's log sync.
-	window = 32
-	// sharedWindow is the number that all uploads of a client have in flight. It exceeds the largest
-	// congestion window, so it limits only the memory of chunks that wait for their turn.
-	sharedWindow = 36
+	// minChunkCost is the least that a chunk takes of the window, which limits their number too.
+	minChunkCost = 32 << 10
 	// fanOut is the number of shards that one operation contacts at a time.
 	fanOut = 16
 	// abortTimeout is short because the server discards the upload anyway once its TTL expires.
@@ -45,48 +44,53 @@ var (
 		conn.ErrInvalid, layout.MaxExtents)
 )
 
-// ConflictError means that the write's IfAbsent or IfVersion precondition had already failed when
-// the upload began.
-type ConflictError struct{ Version uint64 }
-
-func (e *ConflictError) Error() string {
-	return fmt.Sprintf("conflict: the key has version %d", e.Version)
-}
-
 // RPC makes one attempt at a request and returns a classified error.
 type RPC = func(context.Context, *conn.Remote) error
 
-// Cluster sends requests to shard leaders.
-type Cluster interface {
-	ShardOf(key []byte) uint32
-	// Call retries rpc until it reaches the shard's leader. It applies a default timeout if ctx has
-	// no deadline. A request that carries a chunk passes its size, for congestion control.
-	Call(ctx context.Context, shard uint32, chunkBytes int, rpc RPC) error
-	// CallTimeout returns that default timeout.
-	CallTimeout() time.Duration
-	// Slots returns the limit that the upload shares with others.
-	Slots() Slots
+// An Uploader starts uploads in one namespace. It is safe for concurrent use.
+type Uploader struct {
+	Namespace uint32
+	MaxInline int // the cluster's limit on a record, which also limits a chunk
+	// Window limits the chunks in flight. Uploads hold no other memory than that, and one chunk each.
+	Window  *write.Window
+	ShardOf func(key []byte) uint32
+	// CallLeader delivers a request to a shard's leader, within CallTimeout if ctx has no deadline.
+	CallLeader  func(ctx context.Context, shard uint32, rpc RPC) error
+	CallTimeout time.Duration
 }
 
-// Slots limits the memory of a set of uploads. It has one element per chunk in flight.
-type Slots chan struct{}
-
-// NewSlots returns the Slots for one client.
-func NewSlots() Slots { return make(Slots, sharedWindow) }
+// NewUploader returns an Uploader that uses a client's sessions.
+func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
+	return &Uploader{
+		Namespace:   cluster.Namespace().ID,
+		MaxInline:   cluster.Namespace().MaxValue,
+		CallTimeout: cluster.Config().CallTimeout,
+		Window:      window,
+		ShardOf: func(key []byte) uint32 {
+			_, shard := cluster.HashKey(key)
+			return shard.ID
+		},
+		CallLeader: func(ctx context.Context, shard uint32, rpc RPC) error {
+			ctx, cancel := cluster.WithDeadline(ctx)
+			defer cancel()
+			// A request may have to wait behind other chunks, so its first timeout is doubled.
+			call := session.LeaderCall{Cluster: cluster, Shard: cluster.Shard(shard), Op: "upload", Timeouts: 1}
+			return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error { return rpc(ctx, r) })
+		},
+	}
+}
 
 // Upload builds one large value, or one part of a multipart upload. It is not safe for concurrent
 // use.
 type Upload struct {
-	cluster Cluster
-	target  *kvdv1.UploadRequest
-	partOf  []byte // nil unless this is a part
-	ttl     time.Duration
+	up     *Uploader
+	target *kvdv1.UploadRequest
+	partOf []byte // nil unless this is a part
+	ttl    time.Duration
 
-	ctx    context.Context // canceled when the upload ends; its cause is the first error
-	fail   context.CancelCauseFunc
-	slots  chan struct{} // one element per chunk in flight
-	shared Slots
-	puts   sync.WaitGroup
+	ctx  context.Context // canceled when the upload ends; its cause is the first error
+	fail context.CancelCauseFunc
+	puts sync.WaitGroup
 
 	own     layout.Manifest // covers the chunks sent so far
 	hash    *xxh3.Hasher    // of those chunks
@@ -104,21 +108,25 @@ type Upload struct {
 	whole      layout.Manifest // the last value that was shared in full
 }
 
-// Begin opens an upload whose chunks have at most maxChunk bytes, and renews the upload's TTL in
-// the background. The caller must call Close or Abort.
-func Begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest, maxChunk int) (*Upload, error) {
-	resp, err := begin(ctx, cluster, req)
+// Begin opens an upload for a stored key, and renews the upload's TTL in the background. It returns a
+// *write.ConflictError if the condition, which may be nil, has already failed. The caller must call
+// Close or Abort.
+func (up *Uploader) Begin(ctx context.Context, key []byte, condition *kvdv1.Precondition) (*Upload, error) {
+	return up.open(ctx, &kvdv1.BeginUploadRequest{NamespaceId: up.Namespace, Key: key, Precondition: condition})
+}
+
+func (up *Uploader) open(ctx context.Context, req *kvdv1.BeginUploadRequest) (*Upload, error) {
+	resp, err := up.begin(ctx, req)
 	if err != nil {
 		return nil, err
 	}
+	chunkSize := min(cmp.Or(up.MaxInline, layout.ChunkSize), layout.ChunkSize)
 	u := &Upload{
-		cluster:    cluster,
+		up:         up,
 		target:     &kvdv1.UploadRequest{NamespaceId: req.GetNamespaceId(), Key: req.GetKey(), Id: resp.GetId()},
 		partOf:     req.GetPartOf(),
 		ttl:        time.Duration(resp.GetTtlMs()) * time.Millisecond,
-		slots:      make(chan struct{}, window),
-		shared:     cluster.Slots(),
-		own:        layout.Manifest{ID: layout.ValueID(resp.GetId()), ChunkSize: min(maxChunk, layout.ChunkSize)},
+		own:        layout.Manifest{ID: layout.ValueID(resp.GetId()), ChunkSize: chunkSize},
 		hash:       xxh3.New(),
 		referenced: map[layout.ValueID]bool{},
 	}
@@ -131,13 +139,13 @@ func Begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest, 
 	return u, nil
 }
 
-func begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest) (*kvdv1.UploadResponse, error) {
-	resp, err := call(ctx, cluster, cluster.ShardOf(req.GetKey()), kvdv1.UploadsClient.Begin, req)
+func (up *Uploader) begin(ctx context.Context, req *kvdv1.BeginUploadRequest) (*kvdv1.UploadResponse, error) {
+	resp, err := call(ctx, up, up.ShardOf(req.GetKey()), kvdv1.UploadsClient.Begin, req)
 	switch {
 	case err != nil:
 		return nil, err
 	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT:
-		return nil, &ConflictError{resp.GetVersion()}
+		return nil, &write.ConflictError{Current: resp.GetVersion()}
 	case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND:
 		return nil, ErrNoSuchUpload
 	case len(resp.GetId()) != len(layout.ValueID{}) || resp.GetTtlMs() == 0:
@@ -149,12 +157,11 @@ func begin(ctx context.Context, cluster Cluster, req *kvdv1.BeginUploadRequest) 
 // call invokes a method of the Uploads service. All of its methods are idempotent, so a request is
 // retried even if it may already have taken effect.
 func call[Req, Resp any](
-	ctx context.Context, cluster Cluster, shard uint32,
+	ctx context.Context, up *Uploader, shard uint32,
 	method func(kvdv1.UploadsClient, context.Context, Req, ...grpc.CallOption) (Resp, error), req Req,
 	opts ...grpc.CallOption,
 ) (resp Resp, err error) {
-	chunk, _ := any(req).(*kvdv1.PutChunkRequest)
-	err = cluster.Call(ctx, shard, len(chunk.GetData()), func(ctx context.Context, r *conn.Remote) (err error) {
+	err = up.CallLeader(ctx, shard, func(ctx context.Context, r *conn.Remote) (err error) {
 		resp, err = method(r.Uploads, ctx, req, opts...)
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
@@ -163,7 +170,7 @@ func call[Req, Resp any](
 
 func (u *Upload) renew() {
 	for syncutil.Sleep(u.ctx, u.ttl/4) {
-		resp, err := call(u.ctx, u.cluster, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, u.target)
+		resp, err := call(u.ctx, u.up, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, u.target)
 		if errors.Is(err, conn.ErrClosed) {
 			u.fail(err)
 		} else if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
@@ -180,7 +187,7 @@ func (u *Upload) reserve(size int64) error {
 	}
 	req := proto.CloneOf(u.target)
 	req.ReserveBytes = size
-	resp, err := call(u.ctx, u.cluster, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, req)
+	resp, err := call(u.ctx, u.up, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, req)
 	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED {
 		return ErrExpired
 	}
@@ -191,12 +198,11 @@ func (u *Upload) reserve(size int64) error {
 	return err
 }
 
-// Write implements io.Writer. It blocks while the maximum number of chunks is in flight, or while the
-// namespace has no room.
+// Write implements io.Writer. It blocks while the window is full or the namespace has no room.
 func (u *Upload) Write(p []byte) (n int, err error) {
 	for n < len(p) && u.ctx.Err() == nil {
 		if u.pending == nil {
-			u.pending = (*protoalias.Buffers.Get(layout.ChunkSize))[:0]
+			u.pending = (*protoalias.Buffers.Get(u.own.ChunkSize))[:0]
 		}
 		take := min(len(p)-n, u.own.ChunkSize-len(u.pending))
 		u.pending = append(u.pending, p[n:n+take]...)
@@ -230,32 +236,29 @@ func (u *Upload) flush() {
 		return
 	}
 	_, _ = u.hash.Write(data) // never fails
-	u.slots <- struct{}{}
-	select {
-	case u.shared <- struct{}{}:
-	case <-u.ctx.Done(): // the caller finds the cause in u.err
-		<-u.slots
-		return
+	release, ok := u.up.Window.Acquire(u.ctx, max(len(data), minChunkCost))
+	if !ok {
+		return // the caller finds the cause in u.err
 	}
 	u.puts.Go(func() {
 		chunk := mem.NewBuffer(&data, protoalias.Buffers)
-		if err := u.putChunk(index, chunk); err != nil {
+		err := u.putChunk(index, chunk)
+		if err != nil {
 			u.fail(err)
 		}
 		chunk.Free()
-		<-u.shared
-		<-u.slots
+		release(err)
 	})
 }
 
 func (u *Upload) putChunk(index int64, chunk mem.Buffer) error {
 	// The whole upload fails if one chunk does, so keep retrying for the upload's full TTL. A short
 	// TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
-	ctx, cancel := context.WithTimeout(u.ctx, max(u.ttl, u.cluster.CallTimeout()))
+	ctx, cancel := context.WithTimeout(u.ctx, max(u.ttl, u.up.CallTimeout))
 	defer cancel()
 	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: chunk.ReadOnlyData()}
-	shard := u.cluster.ShardOf(layout.ChunkKey(u.own.ID, index))
-	resp, err := call(ctx, u.cluster, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
+	shard := u.up.ShardOf(layout.ChunkKey(u.own.ID, index))
+	resp, err := call(ctx, u.up, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
 	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		return fmt.Errorf("%w: chunk %d already exists with different contents", conn.ErrCorrupt, index)
 	}
@@ -327,5 +330,5 @@ func (u *Upload) Abort() {
 	u.Close()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(u.ctx), abortTimeout)
 	defer cancel()
-	_, _ = call(ctx, u.cluster, u.own.ID.Shard(), kvdv1.UploadsClient.Abort, u.target)
+	_, _ = call(ctx, u.up, u.own.ID.Shard(), kvdv1.UploadsClient.Abort, u.target)
 }

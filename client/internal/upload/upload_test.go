@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -20,18 +21,23 @@ import (
 type stalledNode struct {
 	kvdv1.UploadsClient
 	chunks atomic.Int32
-	slots  Slots
 }
 
-func (n *stalledNode) Slots() Slots { return n.slots }
-
-func (*stalledNode) CallTimeout() time.Duration { return 10 * time.Second }
-
-func (*stalledNode) ShardOf([]byte) uint32 { return 1 }
-
-func (n *stalledNode) Call(ctx context.Context, _ uint32, _ int, rpc RPC) error {
-	return rpc(ctx, &conn.Remote{Uploads: n})
+// newUploader returns an Uploader whose requests all go to node. Its chunks have one byte.
+func newUploader(node kvdv1.UploadsClient) *Uploader {
+	return &Uploader{
+		MaxInline:   1,
+		CallTimeout: 10 * time.Second,
+		Window:      write.NewWindow(),
+		ShardOf:     func([]byte) uint32 { return 1 },
+		CallLeader: func(ctx context.Context, _ uint32, rpc RPC) error {
+			return rpc(ctx, &conn.Remote{Uploads: node})
+		},
+	}
 }
+
+// window is the number of tiny chunks that fit in a new write.Window.
+const window = 4 << 20 / minChunkCost
 
 func (*stalledNode) Begin(context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
 	return &kvdv1.UploadResponse{Id: make([]byte, 16), TtlMs: 1000}, nil
@@ -53,8 +59,8 @@ func (n *stalledNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ 
 func TestStalledUpload(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		for _, chunks := range []int{1, 3 * window} {
-			node := &stalledNode{slots: NewSlots()}
-			u, err := Begin(t.Context(), node, &kvdv1.BeginUploadRequest{}, 1)
+			node := &stalledNode{}
+			u, err := newUploader(node).Begin(t.Context(), nil, nil)
 			require.NoError(t, err)
 			_, _ = u.Write(make([]byte, chunks))
 			_, err = u.Finish()
@@ -65,31 +71,38 @@ func TestStalledUpload(t *testing.T) {
 	})
 }
 
-func TestUploadsShareSlots(t *testing.T) {
+// All uploads together buffer no more than the window and one chunk each, and return their share of
+// the window when they fail.
+func TestUploadsShareWindow(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		node := &stalledNode{slots: NewSlots()}
-		var writers sync.WaitGroup
-		for range 2 * sharedWindow / window {
-			u, err := Begin(t.Context(), node, &kvdv1.BeginUploadRequest{}, 1)
-			require.NoError(t, err)
-			writers.Go(func() {
-				_, _ = u.Write(make([]byte, window))
-				_, _ = u.Finish() // waits for the upload to expire
-			})
+		const uploads = 5
+		node := &stalledNode{}
+		up := newUploader(node)
+		for range 2 {
+			node.chunks.Store(0)
+			var accepted atomic.Int32
+			var writers sync.WaitGroup
+			for range uploads {
+				u, err := up.Begin(t.Context(), nil, nil)
+				require.NoError(t, err)
+				writers.Go(func() {
+					defer u.Close()
+					for err == nil { // until the upload expires
+						accepted.Add(1)
+						_, err = u.Write([]byte{0})
+					}
+				})
+			}
+			synctest.Wait()
+			require.EqualValues(t, window, node.chunks.Load())
+			require.EqualValues(t, window+uploads, accepted.Load())
+			writers.Wait()
 		}
-		synctest.Wait()
-		require.EqualValues(t, sharedWindow, node.chunks.Load())
-		writers.Wait()
-		require.Empty(t, node.slots)
 	})
 }
 
 // electingNode renews uploads, but needs longer than their TTL to store a chunk.
 type electingNode struct{ stalledNode }
-
-func (n *electingNode) Call(ctx context.Context, _ uint32, _ int, rpc RPC) error {
-	return rpc(ctx, &conn.Remote{Uploads: n})
-}
 
 func (*electingNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
 	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
@@ -106,7 +119,7 @@ func (*electingNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ .
 
 func TestChunkOutlastsElection(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		u, err := Begin(t.Context(), &electingNode{stalledNode{slots: NewSlots()}}, &kvdv1.BeginUploadRequest{}, 1)
+		u, err := newUploader(&electingNode{}).Begin(t.Context(), nil, nil)
 		require.NoError(t, err)
 		defer u.Close()
 		_, err = u.Write([]byte("x"))

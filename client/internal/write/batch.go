@@ -12,7 +12,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -178,7 +177,7 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 		calls = append(calls, w)
 	}
 	attempt := func(ctx context.Context, n *session.Node, remote *conn.Remote) (first error) {
-		pending := make([]writer.Pending, len(calls))
+		pending := make([]Pending, len(calls))
 		for j, w := range calls {
 			*w.stamp = s.sequencers[r.sh.ID].Stamp(w.ticket)
 			w.sent = 1

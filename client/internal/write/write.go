@@ -3,6 +3,9 @@
 // Every write carries a writer ID and a sequence number, which let the shard recognize a retry. A
 // write is therefore retried until the leader answers. If the deadline passes first and an attempt
 // may have been applied, it fails with conn.ErrOutcomeUnknown.
+//
+// A [Sequencer] numbers the writes to a shard, [Streams] multiplexes them over one gRPC stream per
+// node, and the [Window] limits the bytes in flight.
 package write
 
 import (
@@ -17,7 +20,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/client/internal/writer"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -33,9 +35,9 @@ type Locations interface {
 type Sender struct {
 	cluster     *session.Cluster
 	locations   Locations
-	window      *writer.Window
-	streams     *writer.Streams
-	sequencers  []writer.Sequencer // indexed by shard ID
+	window      *Window
+	streams     *Streams
+	sequencers  []Sequencer        // indexed by shard ID
 	registering singleflight.Group // deduplicates the registration of writer IDs
 
 	count struct {
@@ -44,13 +46,13 @@ type Sender struct {
 }
 
 // NewSender returns a Sender whose large and bulk writes wait for the given congestion window.
-func NewSender(cluster *session.Cluster, window *writer.Window, locations Locations) *Sender {
+func NewSender(cluster *session.Cluster, window *Window, locations Locations) *Sender {
 	return &Sender{
 		cluster:    cluster,
 		locations:  locations,
 		window:     window,
-		streams:    writer.NewStreams(cluster.Context(), cluster.Tasks(), cluster.Config().Jitter),
-		sequencers: make([]writer.Sequencer, cluster.Namespace().Shards+1),
+		streams:    NewStreams(cluster.Context(), cluster.Tasks(), cluster.Config().Jitter),
+		sequencers: make([]Sequencer, cluster.Namespace().Shards+1),
 	}
 }
 
@@ -117,7 +119,7 @@ type writeCall struct {
 	sent      int
 	large     bool // the value exceeds largeValueBytes
 	ambiguous bool // an earlier attempt may have been applied
-	ticket    writer.Ticket
+	ticket    Ticket
 }
 
 func (s *Sender) newCall(op string, key []byte) *writeCall {
@@ -151,7 +153,7 @@ func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
 				// it.
 				return nil, w.finalError(fmt.Errorf("%s: cannot retry safely because the client's writer ID expired", w.op))
 			}
-			w.ticket = writer.Ticket{}
+			w.ticket = Ticket{}
 			continue
 		}
 		w.finish(resp, from)
@@ -223,7 +225,7 @@ func (w *writeCall) finish(resp *kvdv1.WriteResponse, from *session.Node) {
 
 // nextTicket returns the writer ID and sequence number for a new write. If the Sender has no writer
 // ID in the shard, it registers one first.
-func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (writer.Ticket, error) {
+func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (Ticket, error) {
 	for {
 		if t, ok := s.sequencers[sh.ID].Next(); ok {
 			return t, nil
@@ -237,14 +239,14 @@ func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (
 		})
 		select {
 		case <-ctx.Done():
-			return writer.Ticket{}, s.cluster.AbortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.ID), nil)
+			return Ticket{}, s.cluster.AbortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.ID), nil)
 		case r := <-result:
 			// Concurrent writes share one registration, which has its own deadline. If it timed out
 			// but this caller has time left, try again.
 			end, bounded := ctx.Deadline()
 			late := errors.Is(r.Err, context.DeadlineExceeded) && (!bounded || time.Until(end) > 0)
 			if r.Err != nil && !late {
-				return writer.Ticket{}, r.Err
+				return Ticket{}, r.Err
 			}
 		}
 	}

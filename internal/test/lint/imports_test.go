@@ -27,7 +27,7 @@ var layers = map[string][]string{
 		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "chunks", "catalog", "cache", "revision", "writeback",
 		"sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "leader", "loccache", "writer", "session", "owner", "lock", "read", "write", "chunk", "listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
+	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk", "listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }
 
 // utilities may be imported by any package, so they import only each other.

@@ -23,8 +23,8 @@ Consistency = Literal["linearizable", "stale"]
 Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
 
 _LEVELS = {"linearizable": 1, "stale": 2}
-_ITEM = struct.Struct("7Q2q")
-_IS_PREFIX, _IS_DIRTY, _IS_WRITTEN = 1, 2, 4  # the flags of an item
+_ITEM = struct.Struct("8Q2q")
+_IS_PREFIX, _IS_DIRTY = 1, 2  # the flags of an item
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class Info:
     size: int
     """The length of the value in bytes."""
     version: int
-    """Increases with each write to the key. In a cache namespace it is a hash, without order."""
+    """Identifies this value among those that the key has had. Compare it only for equality."""
     expires: datetime | None
     is_prefix: bool
     """Whether `key` is a common prefix in a listing with a delimiter."""
@@ -54,8 +54,8 @@ class Info:
     """The ID of the revision that `Client.list` read, if it is known."""
     dirty: bool = field(default=False, compare=False)
     """Whether the value was written to a cache namespace and is not in the origin yet."""
-    written: bool = field(default=False, compare=False, repr=False)
-    """In a listing: whether it was written to a cache namespace, which orders its version."""
+    write_order: int = field(default=0, compare=False, repr=False)
+    """In a listing: increases with each write to a cache namespace. Zero for other objects."""
 
 
 @dataclass(frozen=True)
@@ -269,7 +269,7 @@ def _check_text(name: str, text: object) -> None:
 def decode_items(body: bytes) -> Iterator[Info]:
     end = 0
     while end < len(body):
-        key_size, pin_size, etag_size, json_size, size, version, flags, expires, modified = (
+        key_size, pin_size, etag_size, json_size, size, version, order, flags, expires, modified = (
             _ITEM.unpack_from(body, end)
         )
         key_start = end + _ITEM.size
@@ -287,7 +287,7 @@ def decode_items(body: bytes) -> Iterator[Info]:
             _decode_time(modified),
             body[etag_start:json_start].decode(),
             dirty=bool(flags & _IS_DIRTY),
-            written=bool(flags & _IS_WRITTEN),
+            write_order=order,
         )
         if json_size:
             attributes = json.loads(body[json_start:end])

@@ -740,9 +740,8 @@ def _oldest_first(client: Client, keys: list[str]) -> list[Info]:
     wanted = set(keys)
     prefix = os.path.commonprefix(keys)  # noqa: RUF071 (it need not be a directory)
     files = [info for info in client.list(prefix) if info.key in wanted]
-    listed = [info for info in files if not info.written]
-    listed.sort(key=lambda info: (info.modified.timestamp() if info.modified else 0, -info.size))
-    return listed + sorted((info for info in files if info.written), key=lambda info: info.version)
+    files.sort(key=lambda info: (info.modified.timestamp() if info.modified else 0, -info.size))
+    return sorted(files, key=lambda info: info.write_order)
 
 
 def _ancestors(path: str) -> Iterator[str]:

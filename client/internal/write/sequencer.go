@@ -1,6 +1,4 @@
-// Package writer sends puts and deletes. A Sequencer makes retries safe, and Streams multiplexes
-// writes over one gRPC stream per node.
-package writer
+package write
 
 import (
 	"slices"

@@ -1,4 +1,4 @@
-package writer
+package write
 
 import (
 	"context"
@@ -31,13 +31,13 @@ func (f fakeKV) Write(s kvdv1.KV_WriteServer) error {
 	return f.write(&writetest.Server{KV_WriteServer: s})
 }
 
-type fixture struct {
+type streamFixture struct {
 	*Streams
 	remote *conn.Remote
 }
 
-// start connects to an in-memory server that runs h. If h is nil, the connection is refused.
-func start(t *testing.T, h handler) fixture {
+// startStreams connects to an in-memory server that runs h. If h is nil, the connection is refused.
+func startStreams(t *testing.T, h handler) streamFixture {
 	var network memnet.Network
 	addr := network.FreeAddr()
 	if h != nil {
@@ -54,11 +54,11 @@ func start(t *testing.T, h handler) fixture {
 	r, err := pool.Get(addr)
 	require.NoError(t, err)
 	noJitter := func(uint64) float64 { return 0.5 }
-	return fixture{NewStreams(t.Context(), new(syncutil.Group), noJitter), r}
+	return streamFixture{NewStreams(t.Context(), new(syncutil.Group), noJitter), r}
 }
 
 // put writes a value of the given size with a one-second timeout.
-func (f fixture) put(ctx context.Context, key string, size int) error {
+func (f streamFixture) put(ctx context.Context, key string, size int) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	req := &kvdv1.PutRequest{Key: []byte(key), Value: make([]byte, size)}
@@ -67,14 +67,14 @@ func (f fixture) put(ctx context.Context, key string, size int) error {
 }
 
 // settled returns the current stream once all goroutines are idle.
-func (f fixture) settled() *stream {
+func (f streamFixture) settled() *stream {
 	synctest.Wait()
 	return f.targets[f.remote].current
 }
 
 func TestConnectionRefused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, nil)
+		f := startStreams(t, nil)
 		for range 3 { // the last two writes fail while the client waits to reopen the stream
 			err := f.put(t.Context(), "a", 0)
 			require.ErrorIs(t, err, conn.ErrUnavailable)
@@ -87,7 +87,7 @@ func TestConnectionRefused(t *testing.T) {
 func TestInFlightLimit(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		frames, release := make(chan *kvdv1.WriteFrame, 2*maxStreamWrites), make(chan struct{})
-		f := start(t, func(s *writetest.Server) error {
+		f := startStreams(t, func(s *writetest.Server) error {
 			go func() {
 				defer close(frames)
 				for frame, err := s.Recv(); err == nil; frame, err = s.Recv() {
@@ -136,7 +136,7 @@ func TestInFlightLimit(t *testing.T) {
 // Flow control must not block a caller beyond its deadline.
 func TestServerDoesNotRead(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, func(s *writetest.Server) error {
+		f := startStreams(t, func(s *writetest.Server) error {
 			<-s.Context().Done()
 			return nil
 		})
@@ -155,7 +155,7 @@ func TestServerDoesNotRead(t *testing.T) {
 func TestReopenBackoff(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var streams atomic.Int64
-		f := start(t, func(*writetest.Server) error {
+		f := startStreams(t, func(*writetest.Server) error {
 			streams.Add(1)
 			return status.Error(codes.Unavailable, "injected failure")
 		})

@@ -1,4 +1,4 @@
-package writer
+package write
 
 import (
 	"sync"

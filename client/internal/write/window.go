@@ -1,4 +1,4 @@
-package writer
+package write
 
 import (
 	"context"
@@ -17,7 +17,10 @@ const (
 
 // Window is congestion control for bulk writes. It limits the bytes in flight to what the cluster
 // completes within targetLatency. With a fixed limit, writes to a slow cluster time out while
-// queued, and their retries slow it down further. A Window is safe for concurrent use.
+// queued, and their retries slow it down further.
+//
+// It also bounds the memory of uploads, which wait for it before they fill another chunk. A Window is
+// safe for concurrent use.
 type Window struct {
 	turn  chan struct{} // held by the write at the head of the queue
 	freed chan struct{} // wakes the write at the head of the queue
@@ -31,20 +34,33 @@ func NewWindow() *Window {
 	return &Window{turn: make(chan struct{}, 1), freed: make(chan struct{}, 1), limit: initialWindowBytes}
 }
 
-// Do waits until the window has space for a write of the given size in bytes, and then calls the
-// write function. If ctx is done first, Do still calls the function, which is expected to fail
-// without sending anything.
-func (w *Window) Do(ctx context.Context, size int, write func() error) error {
+// Acquire waits for its turn and for space for a write of the given size in bytes. The caller must
+// call release with the write's result. ok is false if ctx is done first.
+func (w *Window) Acquire(ctx context.Context, size int) (release func(error), ok bool) {
 	if !w.acquire(ctx, size) {
-		return write()
+		return nil, false
 	}
 	start := time.Now()
+	return func(err error) { w.release(size, time.Since(start), err) }, true
+}
+
+// Do calls write within the window. If ctx is done first, Do still calls it, and expects it to fail
+// without sending anything.
+func (w *Window) Do(ctx context.Context, size int, write func() error) error {
+	release, ok := w.Acquire(ctx, size)
 	err := write()
+	if ok {
+		release(err)
+	}
+	return err
+}
+
+func (w *Window) release(size int, latency time.Duration, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	switch {
 	case err != nil: // the latency of a failure says nothing about throughput
-	case time.Since(start) > targetLatency:
+	case latency > targetLatency:
 		w.limit = max(w.limit-size/2, minWindowBytes)
 	case w.used > w.limit/2: // raise the limit only if most of it is in use
 		w.limit = min(w.limit+size/2, maxWindowBytes)
@@ -54,7 +70,6 @@ func (w *Window) Do(ctx context.Context, size int, write func() error) error {
 	case w.freed <- struct{}{}:
 	default:
 	}
-	return err
 }
 
 func (w *Window) acquire(ctx context.Context, size int) bool {

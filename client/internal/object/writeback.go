@@ -1,0 +1,152 @@
+package object
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// WritesBack reports whether the namespace is writable and has an origin.
+func (ns *Namespace) WritesBack() bool {
+	_, ok := ns.finder.(*writableFinder)
+	return ok
+}
+
+// Backlog describes all dirty writes and deletes.
+func (ns *Namespace) Backlog(ctx context.Context) (conn.Backlog, error) {
+	if !ns.WritesBack() {
+		return conn.Backlog{}, nil
+	}
+	b, err := ns.backlog(ctx, "get backlog", &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID})
+	return conn.BacklogOf(b), err
+}
+
+// Flush waits until the origin has the earlier changes under prefix, or one of them needs an operator.
+func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(conn.Backlog)) error {
+	if !ns.WritesBack() {
+		return nil
+	}
+	req := &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix}
+	var began time.Time
+	var left conn.Backlog
+	for {
+		elapsed := time.Since(began)
+		b, err := ns.backlog(ctx, "flush", req)
+		switch {
+		case err != nil && left.Err != nil && ctx.Err() != nil:
+			return fmt.Errorf("flush: %w with %d changes left: %w", ctx.Err(), left.Changes, left.Err)
+		case err != nil:
+			return err
+		}
+		left = conn.BacklogOf(b)
+		if progress != nil {
+			progress(left)
+		}
+		if left.Changes == 0 && left.Loss != nil {
+			return fmt.Errorf("flush: %w", left.Loss)
+		}
+		if left.Changes == 0 {
+			return nil
+		}
+		// An error from before the call may have been remedied since.
+		current := req.Wait && b.GetErrorAgeMs() < elapsed.Milliseconds()
+		if left.Err != nil && current && !conn.Retryable(left.Err) {
+			return fmt.Errorf("flush: %w", errors.Join(left.Err, left.Loss))
+		}
+		if !req.Wait {
+			began = time.Now()
+			req.Through = b.GetThrough()
+			req.Wait = true
+		}
+	}
+}
+
+func (ns *Namespace) backlog(ctx context.Context, op string, req *kvdv1.BacklogRequest) (b *kvdv1.Backlog, err error) {
+	err = ns.callQueue(ctx, op, func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+		b, err = queue.GetBacklog(ctx, req)
+		return err
+	})
+	return b, err
+}
+
+// ListInWriteOrder returns the items that q selects, from the oldest to the newest.
+func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query) ([]Item, error) {
+	var items []Item
+	for page, err := range ns.List(ctx, q) {
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, page...)
+	}
+	slices.SortStableFunc(items, func(a, b Item) int {
+		return cmp.Or(cmp.Compare(a.WriteOrder, b.WriteOrder), cmp.Compare(a.ModTime, b.ModTime), cmp.Compare(b.Size, a.Size))
+	})
+	return items, nil
+}
+
+// Resolve unblocks a key whose change cannot be uploaded.
+func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveRequest_Resolution) error {
+	req := &kvdv1.ResolveRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Key: key, Resolution: r}
+	var resp *kvdv1.ResolveResponse
+	err := ns.callQueue(ctx, "resolve", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+		resp, err = queue.Resolve(ctx, req)
+		return err
+	})
+	if err == nil && !resp.GetFound() {
+		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush shows which key is blocked",
+			key, conn.ErrNotFound)
+	}
+	return err
+}
+
+// Prune makes reads under a prefix see the origin's changes that a refresh has found.
+func (ns *Namespace) Prune(ctx context.Context, prefix []byte) error {
+	if !ns.layers.Cluster.Namespace().WritesBack {
+		return nil
+	}
+	return ns.callQueue(ctx, "refresh", func(ctx context.Context, queue kvdv1.WriteBackClient) error {
+		_, err := queue.Prune(ctx, &kvdv1.PruneRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix})
+		return err
+	})
+}
+
+// callQueue sends an idempotent request to the node that leads the namespace's upload queue.
+func (ns *Namespace) callQueue(
+	ctx context.Context, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
+) error {
+	cluster := ns.layers.Cluster
+	_, shard := cluster.HashKey(layout.WatermarkKey(cluster.Namespace().ID))
+	var originErr error // another node would not do better
+	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
+		err := rpc(ctx, r.WriteBack)
+		if cause := conn.FromRPC(r.Addr, err); errors.Is(cause, conn.ErrOrigin) {
+			originErr = fmt.Errorf("%s: %w", op, cause)
+			return nil
+		}
+		return err
+	})
+	return cmp.Or(err, originErr)
+}
+
+// withUnwrittenVersion completes the condition, which may be nil, of a write that depends on the key's
+// current value. A shard knows nothing of the keys that only the origin has.
+func (ns *Namespace) withUnwrittenVersion(ctx context.Context, key []byte, p *kvdv1.Precondition) (*kvdv1.Precondition, error) {
+	if !ns.WritesBack() {
+		return p, nil
+	}
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+		return nil, err
+	}
+	p = cmp.Or(p, &kvdv1.Precondition{})
+	p.UnwrittenVersion = o.Version
+	return p, nil
+}

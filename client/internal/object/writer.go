@@ -1,0 +1,224 @@
+package object
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/client/internal/upload"
+	"github.com/kvd-io/kvd/client/internal/write"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// moveBytes is the size of the reads with which a Writer copies bytes that it cannot share. It
+// spans several chunks, which are read in parallel.
+const moveBytes = 8 << 20
+
+// A Writer streams a value, or a part of one, and commits it in Close. After any error it is aborted,
+// and Close returns that error. It is not safe for concurrent use.
+//
+// It decides only whether the value is inline and what to commit. Where and how chunks are stored is up
+// to package upload.
+type Writer struct {
+	ns  *Namespace
+	ctx context.Context
+	put put
+	// These are set instead of put if the Writer writes a part.
+	multipart *upload.Multipart
+	part      int
+
+	inline []byte         // buffers the value until it is large enough to need chunks
+	upload *upload.Upload // nil until the value is large enough to need chunks
+	info   Info
+	err    error // set once the Writer is finished
+}
+
+// Create returns a Writer for key. The caller must call Close or Abort.
+func (ns *Namespace) Create(ctx context.Context, key []byte, opts WriteOptions) (*Writer, error) {
+	return ns.create(ctx, put{key: key, WriteOptions: opts})
+}
+
+func (ns *Namespace) create(ctx context.Context, p put) (*Writer, error) {
+	if err := cmp.Or(p.check(), ns.CheckPut(p.key)); err != nil {
+		return nil, fmt.Errorf("put: %w", err)
+	}
+	p.key = bytes.Clone(p.key)
+	p.bulk = true
+	p.lockLosses = new(ns.layers.Locks.State().Losses)
+	return &Writer{ns: ns, ctx: ctx, put: p}, nil
+}
+
+// Write implements [io.Writer].
+func (w *Writer) Write(p []byte) (n int, err error) {
+	if w.err != nil {
+		return 0, w.err
+	}
+	if w.upload == nil && len(w.inline)+len(p) <= w.ns.inlineLimit() {
+		w.inline = append(w.inline, p...)
+		return len(p), nil
+	}
+	if err := w.prepare(int64(len(p))); err != nil {
+		return 0, w.abortOn(err)
+	}
+	n, err = w.upload.Write(p)
+	return n, w.abortOn(err)
+}
+
+// CopyRange appends the n bytes at offset off of the value that r reads. It shares its chunks if it can.
+func (w *Writer) CopyRange(r *Reader, off, n int64) error {
+	if w.err != nil {
+		return w.err
+	}
+	if off < 0 || n < 0 || n > r.Size()-off {
+		return w.abortOn(fmt.Errorf("%w: cannot copy %d bytes at offset %d of a value of %d bytes",
+			conn.ErrInvalid, n, off, r.Size()))
+	}
+	m := r.manifest()
+	if m == nil || n == 0 || r.ns.space() != w.ns.space() {
+		return w.moveRange(r, off, n)
+	}
+	if err := w.prepare(n); err != nil {
+		return w.abortOn(err)
+	}
+	return w.abortOn(w.upload.Share(*m, off, n))
+}
+
+// moveRange is like CopyRange, but always reads and writes the bytes.
+func (w *Writer) moveRange(r *Reader, off, n int64) error {
+	if w.err != nil || n == 0 {
+		return w.err
+	}
+	buf := make([]byte, min(n, moveBytes))
+	_, err := io.CopyBuffer(struct{ io.Writer }{w}, io.NewSectionReader(r, off, n), buf)
+	return w.abortOn(err)
+}
+
+// Rewind empties the Writer and returns a Reader of the bytes that it held, without making them visible.
+func (w *Writer) Rewind() (*Reader, error) {
+	if w.err != nil {
+		return nil, w.err
+	}
+	if w.multipart != nil {
+		return nil, w.abortOn(fmt.Errorf("%w: cannot rewind a part; write it again", conn.ErrInvalid))
+	}
+	o := Object{Key: w.put.key}
+	o.Data = w.inline
+	w.inline = nil
+	if w.upload != nil && w.upload.Size() > 0 {
+		m, err := w.upload.Rewind()
+		if err != nil {
+			return nil, w.abortOn(err)
+		}
+		o.Manifest = &m
+	}
+	return w.ns.newReader(w.ctx, o, Info{Size: o.Size()}), nil
+}
+
+// SetModTime sets WriteOptions.ModTime. An invalid time aborts the Writer.
+func (w *Writer) SetModTime(t time.Time) {
+	w.put.ModTime = t
+	_ = w.abortOn(w.put.check()) // Close returns any error
+}
+
+// Size returns the length in bytes of the value so far.
+func (w *Writer) Size() int64 {
+	if w.upload != nil {
+		return w.upload.Size()
+	}
+	return max(int64(len(w.inline)), w.info.Size)
+}
+
+// prepare makes the Writer ready to add n bytes to its upload. If there is no upload yet, it starts
+// one and moves the buffered bytes into it.
+func (w *Writer) prepare(n int64) error {
+	if w.multipart != nil && n > layout.MaxPartSize-w.upload.Size() {
+		return fmt.Errorf("put part %d: %w", w.part, upload.ErrPartTooLarge)
+	}
+	if w.upload != nil {
+		return nil
+	}
+	condition, err := w.ns.putCondition(w.ctx, &w.put)
+	if err != nil {
+		return fmt.Errorf("put: %w", err)
+	}
+	w.upload, err = w.ns.layers.Uploads.Begin(w.ctx, w.ns.layers.Cluster.StoredKey(w.put.key), condition)
+	if errors.Is(err, write.ErrConflict) {
+		return fmt.Errorf("put: %w", err)
+	}
+	if err != nil {
+		return err
+	}
+	_, err = w.upload.Write(w.inline)
+	w.inline = nil
+	return err
+}
+
+// ReadFrom implements [io.ReaderFrom]. An error from r aborts the Writer, so that a truncated value
+// cannot be committed.
+func (w *Writer) ReadFrom(r io.Reader) (int64, error) {
+	n, err := io.Copy(struct{ io.Writer }{w}, r)
+	return n, w.abortOn(err)
+}
+
+// Close commits the value. Later calls return fs.ErrClosed.
+func (w *Writer) Close() error {
+	if w.err != nil {
+		return w.err
+	}
+	info, err := w.commit()
+	if err != nil {
+		return w.abortOn(err)
+	}
+	if w.upload != nil {
+		w.upload.Close()
+	}
+	w.info = info
+	w.info.Dirty = w.ns.WritesBack()
+	w.inline = nil
+	w.err = fs.ErrClosed
+	return nil
+}
+
+func (w *Writer) commit() (info Info, err error) {
+	if w.upload == nil {
+		digest := layout.Digest(w.inline)
+		info = Info{Size: int64(len(w.inline)), Digest: digest, ETag: layout.ETag(digest)}
+		info.Version, err = w.ns.commit(w.ctx, &w.put, w.inline, nil)
+		return info, err
+	}
+	m, err := w.upload.Finish()
+	if err != nil {
+		return Info{}, err
+	}
+	info = Info{Size: m.Size, Digest: m.Digest, ETag: m.ETag()}
+	if w.multipart != nil {
+		return info, w.multipart.CommitPart(w.ctx, w.part, m)
+	}
+	info.Version, err = w.ns.commit(w.ctx, &w.put, nil, &m)
+	return info, err
+}
+
+// Info returns the size, version, ETag and digest of the value after a successful Close. A part has
+// no version.
+func (w *Writer) Info() Info { return w.info }
+
+// Abort discards the data and leaves the key unchanged. It does nothing after Close.
+func (w *Writer) Abort() { _ = w.abortOn(fs.ErrClosed) }
+
+// abortOn aborts the Writer if err is not nil, and returns err.
+func (w *Writer) abortOn(err error) error {
+	if err != nil && w.err == nil {
+		w.err = err
+		w.inline = nil
+		if w.upload != nil {
+			w.upload.Abort()
+		}
+	}
+	return err
+}
