@@ -42,7 +42,7 @@ func (c *Client) ClusterID() string { return c.cluster.ID() }
 
 // ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
 func (c *Client) ShardOf(key []byte) uint32 {
-	_, sh := c.cluster.HashKey(c.cluster.StoredKey(key))
+	_, sh := c.cluster.Namespace().HashKey(c.cluster.Namespace().StoredKey(key))
 	return sh.ID
 }
 

@@ -262,12 +262,12 @@ func TestTokenFile(t *testing.T) {
 
 		w.set("kvd_2_b") // revoke the token and close its sessions
 		end := func() {
-			for _, s := range f.c.cluster.Sessions() {
+			for _, s := range f.c.cluster.Members.Sessions() {
 				s.Fail(errSessionClosed)
 			}
 		}
 		end()
-		testutil.Eventually(t, "the sessions to end", func() bool { return len(f.c.cluster.Sessions()) == 0 })
+		testutil.Eventually(t, "the sessions to end", func() bool { return len(f.c.cluster.Members.Sessions()) == 0 })
 		began := time.Now()
 		_, err := f.c.Get(ctx, []byte(theKey))
 		require.ErrorIs(t, err, ErrDenied)

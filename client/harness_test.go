@@ -126,7 +126,7 @@ var errSessionClosed = &conn.Error{Class: ErrUnavailable, Detail: &kvdv1.ErrorDe
 func (f *fixture) prefer(nodes ...uint64) {
 	var sessions []*session.Session
 	for _, id := range nodes {
-		sessions = append(sessions, f.c.cluster.Session(id))
+		sessions = append(sessions, f.c.cluster.Members.Session(id))
 	}
-	f.c.cluster.Shard(1).SetNearest(sessions, time.Now().Add(time.Hour))
+	f.c.cluster.Namespace().Shard(1).SetNearest(sessions, time.Now().Add(time.Hour))
 }

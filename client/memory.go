@@ -8,7 +8,7 @@ import "fmt"
 //
 // It returns [ErrExhausted] if the memory cannot be pinned. Reads into mem still work in that case.
 func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error) {
-	a, name := c.cluster.Allocator()
+	a, name := c.cluster.Transports.Allocator()
 	if a == nil || len(mem) == 0 {
 		return func() error { return nil }, nil
 	}

@@ -51,8 +51,8 @@ func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
 	t.Helper()
 	for _, id := range nodes {
 		testutil.Eventually(t, fmt.Sprint("node ", id, " to use ", transport), func() bool {
-			s := f.c.cluster.Session(id)
-			return s != nil && f.c.cluster.TransportNames()[s.Via] == transport
+			s := f.c.cluster.Members.Session(id)
+			return s != nil && f.c.cluster.Transports.Names()[s.Via] == transport
 		})
 	}
 }
@@ -295,10 +295,10 @@ func TestSessionReopened(t *testing.T) {
 		f.want(t, theKey, "1")
 		reopened := func(old *session.Session) *session.Session {
 			var s *session.Session
-			testutil.Eventually(t, "a new session", func() bool { s = f.c.cluster.Session(1); return s != nil && s != old })
+			testutil.Eventually(t, "a new session", func() bool { s = f.c.cluster.Members.Session(1); return s != nil && s != old })
 			return s
 		}
-		old := f.c.cluster.Session(1)
+		old := f.c.cluster.Members.Session(1)
 		old.Fail(errSessionClosed)
 		next := reopened(old)
 		require.Equal(t, old.Epoch, next.Epoch)

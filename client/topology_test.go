@@ -19,7 +19,7 @@ func (f *fixture) awaitUpdates(t testing.TB, before Stats, times uint64) {
 }
 
 func (f *fixture) routedLeader() uint64 {
-	if r := f.c.cluster.Shard(1).Route(); r != nil {
+	if r := f.c.cluster.Namespace().Shard(1).Route(); r != nil {
 		return r.Leader.NodeID
 	}
 	return 0
@@ -65,7 +65,7 @@ func TestPushedRoutes(t *testing.T) {
 			f.want(t, theKey, "3")
 		})
 		require.EqualValues(t, 2, f.routedLeader())
-		require.Equal(t, []uint64{2, 3}, f.c.cluster.Shard(1).Route().Voters)
+		require.Equal(t, []uint64{2, 3}, f.c.cluster.Namespace().Shard(1).Route().Voters)
 		require.Empty(t, stats.Retries)
 		require.Empty(t, stats.Fallbacks)
 		require.Zero(t, stats.WriteRetries)
@@ -99,7 +99,7 @@ func TestRouteRefreshWithoutPush(t *testing.T) {
 
 // known returns the IDs of the nodes that the client knows.
 func (c *Client) known() (ids []uint64) {
-	for _, n := range c.cluster.Nodes() {
+	for _, n := range c.cluster.Members.All() {
 		ids = append(ids, n.ID)
 	}
 	return ids
@@ -112,7 +112,7 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 		f.Locked(func() { f.Version, f.Removed[4], f.Removed[5] = 1, true, true })
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.Nodes[0].Addr} })
-		testutil.Eventually(t, "sessions with three nodes", func() bool { return len(f.c.cluster.Sessions()) == 3 })
+		testutil.Eventually(t, "sessions with three nodes", func() bool { return len(f.c.cluster.Members.Sessions()) == 3 })
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 
@@ -131,7 +131,7 @@ func TestOnlyEndpointLeaves(t *testing.T) {
 			n := f.Nodes[from-1]
 			n.Push(&kvdv1.Topology{Members: n.MemberList(), MembersVersion: f.Version})
 			for _, id := range join {
-				testutil.Eventually(t, "a session with the new node", func() bool { return f.c.cluster.Session(id) != nil })
+				testutil.Eventually(t, "a session with the new node", func() bool { return f.c.cluster.Members.Session(id) != nil })
 			}
 			f.PushRoute(leader)
 			for _, id := range leave {
@@ -156,7 +156,7 @@ func TestRediscoverReplacedCluster(t *testing.T) {
 		f.Locked(func() { f.Version, f.Removed[4], f.Removed[5] = 1, true, true })
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Endpoints = []string{f.Nodes[0].Addr, f.Nodes[3].Addr} })
-		testutil.Eventually(t, "sessions with three nodes", func() bool { return len(f.c.cluster.Sessions()) == 3 })
+		testutil.Eventually(t, "sessions with three nodes", func() bool { return len(f.c.cluster.Members.Sessions()) == 3 })
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
 
@@ -178,7 +178,7 @@ func TestRediscoverReplacedCluster(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "1", string(v.Data))
 
-		testutil.Eventually(t, "a session with the new node", func() bool { return f.c.cluster.Session(4) != nil })
+		testutil.Eventually(t, "a session with the new node", func() bool { return f.c.cluster.Members.Session(4) != nil })
 		f.want(t, theKey, "1")
 	})
 }

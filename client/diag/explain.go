@@ -50,15 +50,15 @@ type ReplicaExplanation struct {
 func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, error) {
 	layers := stack.Of(c)
 	cluster := layers.Cluster
-	if err := cluster.CheckKey(key); err != nil {
+	if err := cluster.Namespace().CheckKey(key); err != nil {
 		return Explanation{}, err
 	}
 	ctx, cancel := cluster.WithDeadline(ctx)
 	defer cancel()
-	stored := cluster.StoredKey(key)
-	hash, sh := cluster.HashKey(stored)
+	stored := cluster.Namespace().StoredKey(key)
+	hash, sh := cluster.Namespace().HashKey(stored)
 	x := Explanation{Namespace: cluster.Config().Namespace, Key: key, Shard: sh.ID}
-	nodes := cluster.Nodes()
+	nodes := cluster.Members.All()
 	responses := make([]ReplicaExplanation, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {

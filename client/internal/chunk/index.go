@@ -97,7 +97,7 @@ func (r *Reader) currentTable(ctx context.Context, s *session.Session, shard uin
 	}
 	ctx, cancel := context.WithTimeout(ctx, session.AttemptTimeout)
 	defer cancel()
-	r.cluster.RefreshTable(ctx, r.cluster.Shard(shard), s)
+	s.RefreshTable(ctx, r.cluster.Namespace().Shard(shard))
 	return current()
 }
 
@@ -107,8 +107,8 @@ func (r *Reader) checkRecord(s *session.Session, x index) bool {
 	rec, _ := layout.DecodeRecord(x.record)
 	identified := s.Identifies(&rec, shard) && rec.Term != layout.RetiredTerm
 	if !identified || rec.ServedTerm == 0 { // another node loads the shard's chunks from now on
-		sh := r.cluster.Shard(shard)
-		r.cluster.RefreshRouteAsync(sh, sh.Route())
+		sh := r.cluster.Namespace().Shard(shard)
+		r.cluster.Routes.RefreshAsync(sh, sh.Route())
 	}
 	if identified {
 		s.Replica(shard).Observe(&rec, 0)

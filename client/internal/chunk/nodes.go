@@ -21,7 +21,7 @@ func (r *Reader) Scope() layout.CacheScope {
 func (r *Reader) place(p *part) {
 	if p.manifest != nil && !p.manifest.Cached() {
 		p.key = layout.ChunkKey(p.ID, p.Index)
-		hash, sh := r.cluster.HashKey(p.key)
+		hash, sh := r.cluster.Namespace().HashKey(p.key)
 		p.hash = hash
 		p.placement = hash
 		p.shard = sh.ID
@@ -55,7 +55,7 @@ func (r *Reader) score(p *part, n *session.Node) float64 {
 }
 
 func (r *Reader) leads(s *session.Session, shard uint32) bool {
-	rt := r.cluster.Shard(shard).Route()
+	rt := r.cluster.Namespace().Shard(shard).Route()
 	return rt != nil && rt.Leader == s
 }
 
@@ -68,9 +68,9 @@ func (r *Reader) awaitNodes(ctx context.Context, parts []*part) {
 		if p.cached() {
 			return false
 		}
-		sh := r.cluster.Shard(p.shard)
+		sh := r.cluster.Namespace().Shard(p.shard)
 		rt := sh.Route()
-		return (rt == nil || rt.Leader.Ended()) && !r.cluster.RefreshedRecently(sh)
+		return (rt == nil || rt.Leader.Ended()) && !r.cluster.Routes.RefreshedRecently(sh)
 	}
 	if !slices.ContainsFunc(parts, leaderUnknown) {
 		return
@@ -80,8 +80,8 @@ func (r *Reader) awaitNodes(ctx context.Context, parts []*part) {
 	defer cancel()
 	for _, p := range parts {
 		if ctx.Err() == nil && leaderUnknown(p) {
-			sh := r.cluster.Shard(p.shard)
-			r.cluster.RefreshRoute(ctx, sh, sh.Route())
+			sh := r.cluster.Namespace().Shard(p.shard)
+			r.cluster.Routes.Refresh(ctx, sh, sh.Route())
 		}
 	}
 }

@@ -119,7 +119,7 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 }
 
 // Parallelism returns the number of requests that keeps all nodes busy.
-func (r *Reader) Parallelism() int { return max(minRequests, 2*len(r.cluster.Nodes())) }
+func (r *Reader) Parallelism() int { return max(minRequests, 2*len(r.cluster.Members.All())) }
 
 // partPool exists because parts are large: allocating them takes several percent of an epoch over
 // shared memory.

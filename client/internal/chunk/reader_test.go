@@ -63,7 +63,7 @@ func newFixture(t *testing.T) *fixture {
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, cluster.Close()) })
-	testutil.Eventually(t, "sessions with all nodes", func() bool { return len(cluster.Sessions()) == len(f.Nodes) })
+	testutil.Eventually(t, "sessions with all nodes", func() bool { return len(cluster.Members.Sessions()) == len(f.Nodes) })
 	f.reader = NewReader(cluster)
 	return f
 }

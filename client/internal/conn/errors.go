@@ -55,6 +55,15 @@ func Retryable(err error) bool {
 	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrExhausted)
 }
 
+// NodeFault reports whether a cache request failed because of the node, so that another may serve
+// it. An error from the origin is not the node's fault: it still serves what it has cached.
+func NodeFault(err error) bool {
+	if errors.Is(err, ErrOrigin) || errors.Is(err, ErrReadOnly) {
+		return false
+	}
+	return Retryable(err) || errors.Is(err, ErrWrongCluster)
+}
+
 // Error is a classified RPC failure. It unwraps to Class.
 type Error struct {
 	Class     error

@@ -63,7 +63,7 @@ func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint
 	for _, shard := range shards {
 		call := session.LeaderCall{
 			Cluster:    cluster,
-			Shard:      cluster.Shard(shard),
+			Shard:      cluster.Namespace().Shard(shard),
 			Op:         "list",
 			AnyReplica: req.GetConsistency() == kvdv1.Consistency_CONSISTENCY_STALE,
 		}
@@ -91,7 +91,7 @@ func (g *group) read(ctx context.Context, _ *session.Node, r *conn.Remote) error
 	g.unread = nil
 	var first error
 	for _, id := range req.Shards {
-		shard := g.call.Cluster.Shard(id)
+		shard := g.call.Cluster.Namespace().Shard(id)
 		failure := page.GetErrors()[id]
 		if failure == nil {
 			continue

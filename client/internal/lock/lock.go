@@ -312,7 +312,7 @@ func (t *Table) raiseFences(ctx context.Context, fence uint64) error {
 	var g errgroup.Group
 	g.SetLimit(parallelFences)
 	for i := range t.cluster.Namespace().Shards {
-		shard := t.cluster.Shard(i + 1)
+		shard := t.cluster.Namespace().Shard(i + 1)
 		g.Go(func() error {
 			_, err := t.call(ctx, shard, func() *kvdv1.LockRequest {
 				return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_FENCE, Shard: shard.ID, Fence: fence}
@@ -342,7 +342,7 @@ func (t *Table) renew(interval time.Duration) {
 
 // shard returns the namespace's lock shard.
 func (t *Table) shard() *session.Shard {
-	_, shard := t.cluster.HashKey(layout.WatermarkKey(t.cluster.Namespace().ID))
+	_, shard := t.cluster.Namespace().HashKey(layout.WatermarkKey(t.cluster.Namespace().ID))
 	return shard
 }
 

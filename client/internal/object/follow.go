@@ -131,7 +131,7 @@ func (f *writableFinder) revalidate(ctx context.Context, keys ...[]byte) error {
 		return nil
 	}
 	for _, key := range keys {
-		if f.cluster.CheckKey(key) != nil {
+		if f.cluster.Namespace().CheckKey(key) != nil {
 			continue
 		}
 		if err := f.revalidateRecord(ctx, key); err != nil {
@@ -145,7 +145,7 @@ func (f *writableFinder) revalidateRecord(ctx context.Context, key []byte) error
 	follower := f.origin.follower
 	asked := f.cluster.Nanos()
 	opts := read.Options{Consistency: read.Linearizable, OmitValue: true}
-	record, err := f.records.Get(ctx, f.cluster.StoredKey(key), nil, opts)
+	record, err := f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), nil, opts)
 	if errors.Is(err, conn.ErrNotFound) {
 		return nil
 	}
@@ -204,7 +204,7 @@ func (f *writableFinder) reconcile(ctx context.Context, keys ...*kvdv1.Reconcile
 		return nil, nil
 	}
 	req := &kvdv1.ReconcileRequest{NamespaceId: f.cluster.Namespace().ID, Keys: keys}
-	_, shard := f.cluster.HashKey(layout.WatermarkKey(req.NamespaceId))
+	_, shard := f.cluster.Namespace().HashKey(layout.WatermarkKey(req.NamespaceId))
 	err = f.cluster.CallLeader(ctx, "compare with the origin", shard, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.WriteBack.Reconcile(ctx, req)
 		removed = resp.GetRemoved()

@@ -64,7 +64,7 @@ func (ns *Namespace) Multipart(key []byte, id string) *Multipart {
 	}
 	raw, err := hex.DecodeString(id)
 	copy(m.upload.ID[:], raw)
-	_, shard := ns.layers.Cluster.HashKey(m.upload.Key)
+	_, shard := ns.layers.Cluster.Namespace().HashKey(m.upload.Key)
 	if err != nil || len(raw) != len(m.upload.ID) || m.upload.ID.Shard() != shard.ID {
 		m.err = upload.ErrNoSuchUpload
 	}
@@ -73,14 +73,14 @@ func (ns *Namespace) Multipart(key []byte, id string) *Multipart {
 
 func (ns *Namespace) newMultipart(key []byte) *Multipart {
 	key = bytes.Clone(key)
-	stored := upload.Multipart{Uploader: ns.layers.Uploads, Key: ns.layers.Cluster.StoredKey(key)}
+	stored := upload.Multipart{Uploader: ns.layers.Uploads, Key: ns.layers.Cluster.Namespace().StoredKey(key)}
 	return &Multipart{ns: ns, key: key, upload: stored}
 }
 
 // ListMultiparts returns the open multipart uploads whose keys start with prefix.
 func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
 	cluster := ns.layers.Cluster
-	uploads, err := ns.layers.Uploads.ListMultiparts(ctx, cluster.Namespace().Shards, cluster.StoredKey(prefix))
+	uploads, err := ns.layers.Uploads.ListMultiparts(ctx, cluster.Namespace().Shards, cluster.Namespace().StoredKey(prefix))
 	if err != nil {
 		return nil, fmt.Errorf("list multipart uploads: %w", err)
 	}

@@ -83,7 +83,7 @@ func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.R
 	for i, key := range keys {
 		covered := f.reads(head, names[i])
 		r := &results[i]
-		*r = read.Result{Err: f.cluster.CheckKey(key)}
+		*r = read.Result{Err: f.cluster.Namespace().CheckKey(key)}
 		switch {
 		case r.Err != nil:
 		case covered && err != nil:

@@ -43,7 +43,7 @@ func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Cons
 	r := ns.newReader(ctx, o, info)
 	if m := r.manifest(); m != nil {
 		cluster := ns.layers.Cluster
-		ns.layers.Uploads.Hold(r.ctx, cluster.StoredKey(o.Key), m.ID, cluster.Namespace().ChunkGrace)
+		ns.layers.Uploads.Hold(r.ctx, cluster.Namespace().StoredKey(o.Key), m.ID, cluster.Namespace().ChunkGrace)
 	}
 	return r, nil
 }

@@ -26,7 +26,7 @@ type writableFinder struct {
 
 // consultOrigin interprets the result of reading a key's record, and reports whether the origin decides.
 func (f *writableFinder) consultOrigin(key []byte, r *read.Result) bool {
-	if err := f.cluster.CheckKey(key); err != nil {
+	if err := f.cluster.Namespace().CheckKey(key); err != nil {
 		r.Err = err
 		return false
 	}
@@ -42,7 +42,7 @@ func (f *writableFinder) describe(ctx context.Context, key []byte, opts read.Opt
 		return read.Record{}, err
 	}
 	var r read.Result
-	r.Record, r.Err = f.records.Get(ctx, f.cluster.StoredKey(key), nil, opts)
+	r.Record, r.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), nil, opts)
 	if f.consultOrigin(key, &r) {
 		return f.origin.describe(ctx, key, opts)
 	}
@@ -54,7 +54,7 @@ func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.
 		return read.Record{}, err
 	}
 	var r read.Result
-	r.Record, r.Err = f.records.Get(ctx, f.cluster.StoredKey(key), dst, opts)
+	r.Record, r.Err = f.records.Get(ctx, f.cluster.Namespace().StoredKey(key), dst, opts)
 	if f.consultOrigin(key, &r) {
 		return f.origin.lookup(ctx, key, dst, opts)
 	}
@@ -71,7 +71,7 @@ func (f *writableFinder) lookupMany(ctx context.Context, keys [][]byte, results 
 	written := make([][]byte, len(keys))
 	for i, key := range keys {
 		if len(key) > 0 { // otherwise the read must fail instead of finding the watermark
-			written[i] = f.cluster.StoredKey(key)
+			written[i] = f.cluster.Namespace().StoredKey(key)
 		}
 	}
 	f.records.GetMany(ctx, written, results, pack, opts)
@@ -147,10 +147,10 @@ type overlayItem struct {
 
 func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, error) {
 	req := q.request(f.cluster.Namespace().ID)
-	req.Prefix = f.cluster.StoredKey(q.Prefix)
-	req.StartAfter = f.cluster.StoredKey(q.StartAfter)
+	req.Prefix = f.cluster.Namespace().StoredKey(q.Prefix)
+	req.StartAfter = f.cluster.Namespace().StoredKey(q.StartAfter)
 	req.Limit = listPageSize // each page restarts the origin's listing, so avoid pages of only tombstones
-	_, shard := f.cluster.HashKey(req.Prefix)
+	_, shard := f.cluster.Namespace().HashKey(req.Prefix)
 	req.Shards = []uint32{shard.ID}
 	page, err := readShards(ctx, f.cluster, req)
 	if err != nil {

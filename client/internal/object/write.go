@@ -83,14 +83,14 @@ func (o *WriteOptions) precondition() *kvdv1.Precondition {
 
 // CheckPut fails early for a put that a node would reject because of its key or namespace.
 func (ns *Namespace) CheckPut(key []byte) error {
-	return cmp.Or(ns.checkDelete(key), ns.layers.Cluster.CheckNewName(key))
+	return cmp.Or(ns.checkDelete(key), ns.layers.Cluster.Namespace().CheckNewName(key))
 }
 
 func (ns *Namespace) checkDelete(key []byte) error {
 	cluster := ns.layers.Cluster
 	switch {
 	case ns.Writable():
-		return cluster.CheckKey(key)
+		return cluster.Namespace().CheckKey(key)
 	case ns.origin.fixed != nil:
 		return fmt.Errorf("%w: revision %s is read-only; write to the namespace without naming a revision",
 			conn.ErrInvalid, ns.origin.fixed.ID)
@@ -148,7 +148,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 		req.Manifest = true
 	}
 	if ns.WritesBack() && p.sourceKey != nil {
-		req.SourceKey = ns.layers.Cluster.StoredKey(p.sourceKey)
+		req.SourceKey = ns.layers.Cluster.Namespace().StoredKey(p.sourceKey)
 		req.Source = p.source
 	}
 	var err error
@@ -174,7 +174,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 func (ns *Namespace) putRequest(key, value []byte, o *WriteOptions) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{
 		NamespaceId:    ns.layers.Cluster.Namespace().ID,
-		Key:            ns.layers.Cluster.StoredKey(key),
+		Key:            ns.layers.Cluster.Namespace().StoredKey(key),
 		Value:          value,
 		Precondition:   o.precondition(),
 		TtlMs:          uint64((o.TTL + time.Millisecond - 1) / time.Millisecond),
@@ -210,7 +210,7 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	req := &kvdv1.DeleteRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Key: ns.layers.Cluster.StoredKey(key)}
+	req := &kvdv1.DeleteRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Key: ns.layers.Cluster.Namespace().StoredKey(key)}
 	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, opts.precondition())
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)

@@ -123,7 +123,7 @@ func (ns *Namespace) callQueue(
 	ctx context.Context, op string, rpc func(context.Context, kvdv1.WriteBackClient) error,
 ) error {
 	cluster := ns.layers.Cluster
-	_, shard := cluster.HashKey(layout.WatermarkKey(cluster.Namespace().ID))
+	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(cluster.Namespace().ID))
 	var originErr error // another node would not do better
 	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
 		err := rpc(ctx, r.WriteBack)

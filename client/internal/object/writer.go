@@ -147,7 +147,7 @@ func (w *Writer) prepare(n int64) error {
 	if err != nil {
 		return fmt.Errorf("put: %w", err)
 	}
-	w.upload, err = w.ns.layers.Uploads.Begin(w.ctx, w.ns.layers.Cluster.StoredKey(w.put.key), condition)
+	w.upload, err = w.ns.layers.Uploads.Begin(w.ctx, w.ns.layers.Cluster.Namespace().StoredKey(w.put.key), condition)
 	if errors.Is(err, write.ErrConflict) {
 		return fmt.Errorf("put: %w", err)
 	}

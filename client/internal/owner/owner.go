@@ -28,7 +28,7 @@ func Score(n *session.Node, placement layout.KeyHash) float64 {
 // AwaitAll waits until each node has been dialed once. A new client would otherwise take the node
 // that it dialed first for the owner of everything.
 func AwaitAll(ctx context.Context, cluster *session.Cluster) {
-	for _, n := range cluster.Nodes() {
+	for _, n := range cluster.Members.All() {
 		n.AwaitFirstAttempt(ctx)
 	}
 }
@@ -41,7 +41,7 @@ func Run[R failover.Request[*session.Node]](
 ) error {
 	policy := policy{cluster: cluster, op: op}
 	call := failover.Call[*session.Node, R]{
-		Nodes:    func(context.Context) []*session.Node { return cluster.Nodes() },
+		Nodes:    func(context.Context) []*session.Node { return cluster.Members.All() },
 		Score:    score,
 		Send:     send,
 		Classify: policy.classify,
@@ -91,7 +91,7 @@ func (p *policy) classify(err error) failover.Class {
 		return failover.OriginUnavailable
 	case errors.Is(err, conn.ErrOrigin):
 		return failover.OriginRefused
-	case !p.cluster.NodeFailed(err):
+	case !conn.NodeFault(err) || p.cluster.Permanent(err):
 		return failover.Final
 	case errors.Is(err, conn.ErrExhausted):
 		return failover.Busy

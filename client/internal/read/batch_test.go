@@ -114,7 +114,7 @@ func TestConfirmationIsNotReused(t *testing.T) {
 		testutil.Eventually(t, "the second get to be queued", func() bool {
 			f.c.scheduler.mu.Lock()
 			defer f.c.scheduler.mu.Unlock()
-			return len(f.c.scheduler.queueLocked(f.c.cluster.Session(1)).waiting) == 1
+			return len(f.c.scheduler.queueLocked(f.c.cluster.Members.Session(1)).waiting) == 1
 		})
 		h.Release()
 		require.Equal(t, "new", <-second)
@@ -131,9 +131,9 @@ func TestHedge(t *testing.T) {
 		f.want(t, theKey, "1")
 		h.Set(2, false)
 		// Make node 2 the nearest voter so that it is tried first.
-		f.c.cluster.Session(2).Health.Answered()
-		f.c.cluster.Session(2).RecordLatency(100 * time.Microsecond)
-		f.c.cluster.Session(3).RecordLatency(500 * time.Microsecond)
+		f.c.cluster.Members.Session(2).Health.Answered()
+		f.c.cluster.Members.Session(2).RecordLatency(100 * time.Microsecond)
+		f.c.cluster.Members.Session(3).RecordLatency(500 * time.Microsecond)
 		s := f.during(func() {
 			began := time.Now()
 			f.want(t, theKey, "1")
@@ -149,7 +149,7 @@ func TestHedge(t *testing.T) {
 		require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
 		require.EqualValues(t, 20, s.Confirmed)
 		h.Release()
-		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return f.c.cluster.Session(2).Health.State() == nodehealth.Healthy })
+		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return f.c.cluster.Members.Session(2).Health.State() == nodehealth.Healthy })
 		f.Nodes[1].Kill()
 		s = f.during(func() {
 			for range 20 {
@@ -297,7 +297,7 @@ func TestStalledConnection(t *testing.T) {
 			f.Put(theKey, "1")
 			require.NoError(t, c.read(f))
 			drop.set(1)
-			old := f.c.cluster.Session(1)
+			old := f.c.cluster.Members.Session(1)
 			require.NoError(t, c.read(f))
 			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.Health.State() == nodehealth.Failed })
 			began := time.Now()
@@ -305,7 +305,7 @@ func TestStalledConnection(t *testing.T) {
 				require.NoError(t, c.read(f))
 			}
 			require.Less(t, time.Since(began), 4*session.AttemptTimeout, "gets must avoid a stalled connection")
-			testutil.Eventually(t, "a new connection", func() bool { s := f.c.cluster.Session(1); return s != nil && s != old })
+			testutil.Eventually(t, "a new connection", func() bool { s := f.c.cluster.Members.Session(1); return s != nil && s != old })
 			drop.set()
 			testutil.Eventually(t, "the stalled batches to complete", func() bool { return old.Health.State() != nodehealth.Failed })
 			testutil.Eventually(t, "one-sided reads", func() bool {
@@ -331,7 +331,7 @@ func TestStalledVoters(t *testing.T) {
 		drop.set(2, 3)
 		f.want(t, theKey, "1")
 		testutil.Eventually(t, "both voters to be marked stalled", func() bool {
-			return f.c.cluster.Session(2).Health.State() == nodehealth.Failed && f.c.cluster.Session(3).Health.State() == nodehealth.Failed
+			return f.c.cluster.Members.Session(2).Health.State() == nodehealth.Failed && f.c.cluster.Members.Session(3).Health.State() == nodehealth.Failed
 		})
 		began := time.Now()
 		f.want(t, theKey, "1")

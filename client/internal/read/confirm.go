@@ -178,7 +178,7 @@ func (g *getState) requestVoters(rt *session.Route, expected uint8) (submitted b
 func (rd *Reader) confirmable(rt *session.Route) bool {
 	readable := rt.Self
 	for i, id := range rt.Voters {
-		if s := rd.cluster.Session(id); s == nil || s.Conn != nil {
+		if s := rd.cluster.Members.Session(id); s == nil || s.Conn != nil {
 			readable |= 1 << i
 		}
 	}
@@ -193,7 +193,7 @@ func (rd *Reader) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit u
 		if b == rt.Self || tried&b != 0 {
 			continue
 		}
-		s := rd.cluster.Session(id)
+		s := rd.cluster.Members.Session(id)
 		if s == nil || s.Health.State() == nodehealth.Failed {
 			continue
 		}

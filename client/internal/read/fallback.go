@@ -87,7 +87,7 @@ func (r *readCall) refreshStaleRoute(from *session.Node) {
 	}
 	rt := r.g.sh.Route()
 	if rt == nil || r.Consistency != Linearizable || r.why == reasonQuorumSize || from.ID != rt.Leader.NodeID {
-		r.cluster.RefreshRouteAsync(r.g.sh, rt)
+		r.cluster.Routes.RefreshAsync(r.g.sh, rt)
 	}
 }
 
@@ -120,7 +120,7 @@ func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
 // replicaNodes returns the replicas to try, in order. A read starts at the leader if the key was not
 // in memory, because only the leader loads large values. Other reads are spread by key.
 func (r *readCall) replicaNodes() []*session.Node {
-	return r.cluster.Replicas(r.g.sh, r.g.hash.Lo, r.why == reasonIncomplete)
+	return r.cluster.Routes.Replicas(r.g.sh, r.g.hash.Lo, r.why == reasonIncomplete)
 }
 
 // NoteLocation remembers where an RPC response says that a key is stored. The next read validates it.
@@ -137,9 +137,9 @@ func (rd *Reader) NoteLocation(sh *session.Shard, h layout.KeyHash, n *session.N
 	rd.locations.Put(h, s.Epoch, loccache.Location{
 		Place: at, Length: l.GetLength(), Version: version, Gen: l.GetLayoutGen(),
 	})
-	rd.cluster.PrefetchRegion(s, at)
+	s.PrefetchRegion(at)
 	if info := s.Replica(sh.ID).Info(); info == nil || info.TableGen < l.GetLayoutGen() {
-		rd.cluster.RefreshTableAsync(sh, s)
+		s.RefreshTableAsync(sh)
 	}
 }
 

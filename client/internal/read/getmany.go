@@ -36,7 +36,7 @@ func (rd *Reader) GetMany(ctx context.Context, keys [][]byte, results []Result, 
 	m := &multiGet{Reader: rd, Options: opts, ctx: ctx, keys: keys, pack: pack, results: results}
 	pending := make([]int, 0, len(keys))
 	for i, key := range keys {
-		results[i].Err = rd.cluster.CheckKey(key)
+		results[i].Err = rd.cluster.Namespace().CheckKey(key)
 		if results[i].Err == nil {
 			pending = append(pending, i)
 		}
@@ -95,7 +95,7 @@ func (m *multiGet) getIndividually(indexes []int) {
 	for _, i := range indexes {
 		g.Go(func() error {
 			result := &m.results[i]
-			_, sh := m.cluster.HashKey(m.keys[i])
+			_, sh := m.cluster.Namespace().HashKey(m.keys[i])
 			if err, ok := down.Load(sh); ok {
 				result.Err = err.(error)
 				return nil

@@ -24,7 +24,7 @@ func TestGetManyWithoutQuorum(t *testing.T) {
 		}
 		f.Nodes[0].Kill()
 		f.Nodes[1].Kill()
-		testutil.Eventually(t, "the sessions end", func() bool { return len(f.c.cluster.Sessions()) == 1 })
+		testutil.Eventually(t, "the sessions end", func() bool { return len(f.c.cluster.Members.Sessions()) == 1 })
 		began := time.Now()
 		_, err := f.read(context.Background(), keys[0])
 		require.ErrorIs(t, err, conn.ErrUnavailable)

@@ -54,7 +54,7 @@ func newGetState(rd *Reader) *getState {
 func (rd *Reader) acquire(key []byte) *getState {
 	g := rd.getStates.Get().(*getState)
 	g.key = key
-	g.hash, g.sh = rd.cluster.HashKey(key)
+	g.hash, g.sh = rd.cluster.Namespace().HashKey(key)
 	g.refs.Store(1)
 	select {
 	case <-g.wake:

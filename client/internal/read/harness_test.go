@@ -134,9 +134,9 @@ var errSessionClosed = &conn.Error{Class: conn.ErrUnavailable, Detail: &kvdv1.Er
 func (f *fixture) prefer(nodes ...uint64) {
 	var sessions []*session.Session
 	for _, id := range nodes {
-		sessions = append(sessions, f.c.cluster.Session(id))
+		sessions = append(sessions, f.c.cluster.Members.Session(id))
 	}
-	f.c.cluster.Shard(1).SetNearest(sessions, time.Now().Add(time.Hour))
+	f.c.cluster.Namespace().Shard(1).SetNearest(sessions, time.Now().Add(time.Hour))
 }
 
 // during returns the Reader's counts for the time that the given function runs.

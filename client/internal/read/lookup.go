@@ -107,7 +107,7 @@ func (r *readCall) slotBuffer(s *session.Session, slot layout.Slot) ([]byte, rea
 func (r *readCall) readable(s *session.Session, at layout.Place) uint64 {
 	if s.BytesAt(at.Region, 0) == 0 && !s.RegionUnavailable(at.Region) {
 		r.ensureDeadline()
-		r.cluster.LoadRegion(r.ctx, s, at.Region)
+		s.LoadRegion(r.ctx, at.Region)
 	}
 	return s.BytesAt(at.Region, at.Offset)
 }

@@ -137,12 +137,13 @@ func (r *readCall) prepareRetry(rt *session.Route) bool {
 	if r.why == reasonSlow && rt.Leader.Health.State() == nodehealth.Failed {
 		// The leader's connection is stalled, so retry only if the route has changed.
 		sh := r.g.sh
-		return sh.Route() != rt || !r.cluster.RefreshedRecently(sh) && r.cluster.RefreshRoute(r.ctx, sh, rt) != nil
+		routes := r.cluster.Routes
+		return sh.Route() != rt || (!routes.RefreshedRecently(sh) && routes.Refresh(r.ctx, sh, rt) != nil)
 	}
 	if r.why == reasonVoters && !r.confirmable(rt) {
 		return false // the route is correct, but too few voters allow one-sided reads
 	}
-	if r.cluster.RefreshRoute(r.ctx, r.g.sh, rt) != nil {
+	if r.cluster.Routes.Refresh(r.ctx, r.g.sh, rt) != nil {
 		return true
 	}
 	r.routeRetries++
@@ -151,7 +152,7 @@ func (r *readCall) prepareRetry(rt *session.Route) bool {
 	case r.why != reasonNoRoute:
 	case r.Consistency != Linearizable:
 		limit = maxRouteRetriesStale
-	case r.cluster.Electing(r.g.sh):
+	case r.cluster.Routes.Electing(r.g.sh):
 		limit = maxRouteRetriesElection
 	}
 	return r.routeRetries <= limit && r.pause()
@@ -172,7 +173,7 @@ func (r *readCall) retryWithTable(rt *session.Route) bool {
 		return false
 	}
 	r.ensureDeadline()
-	r.cluster.RefreshTable(r.ctx, r.g.sh, rt.Leader)
+	rt.Leader.RefreshTable(r.ctx, r.g.sh)
 	return r.spin()
 }
 
@@ -388,7 +389,7 @@ func (r *readCall) countGet(s *session.Session) { r.count.gets[r.Consistency][s.
 // object's memory region, since a server-side lookup can return a region that this session has not
 // seen.
 func (r *readCall) noteObjectLocation(s *session.Session, at layout.Place, gen uint64) {
-	r.cluster.PrefetchRegion(s, at)
+	s.PrefetchRegion(at)
 	r.locations.Put(r.g.hash, s.Epoch, loccache.Location{
 		Place: at, Length: uint32(r.object.Size()),
 		Version: r.object.Version, Gen: gen,

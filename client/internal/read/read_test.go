@@ -282,7 +282,7 @@ func scenarios() []scenario {
 			change: func(f *fixture) {
 				f.Nodes[1].Kill()
 				f.Nodes[2].Kill()
-				testutil.Eventually(f.T, "the voters' sessions to end", func() bool { return len(f.c.cluster.Sessions()) == 1 })
+				testutil.Eventually(f.T, "the voters' sessions to end", func() bool { return len(f.c.cluster.Members.Sessions()) == 1 })
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
@@ -342,7 +342,7 @@ func TestReadValidation(t *testing.T) {
 				f := start(t, clienttest.Options{Nodes: c.nodes}, net.opt, nil)
 				if c.prepare != nil {
 					c.prepare(f)
-					for _, s := range f.c.cluster.Sessions() {
+					for _, s := range f.c.cluster.Members.Sessions() {
 						require.NoError(t, s.FetchRoutes(context.Background(), nil))
 					}
 				}

@@ -114,7 +114,7 @@ func NewReader(cluster *session.Cluster, cfg Config) *Reader {
 // Get reads a key's record, or returns conn.ErrNotFound. It stores a value in dst[:cap(dst)] if it
 // fits, and allocates otherwise.
 func (rd *Reader) Get(ctx context.Context, key, dst []byte, opts Options) (Record, error) {
-	if err := rd.cluster.CheckKey(key); err != nil {
+	if err := rd.cluster.Namespace().CheckKey(key); err != nil {
 		return Record{}, err
 	}
 	// Check the context up front, because shared memory reads never consult it.

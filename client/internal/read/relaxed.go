@@ -42,7 +42,7 @@ func (r *readCall) relaxed() (ok bool, err error) {
 // layout.BulkSize bytes, the list starts at the leader, since followers do not keep such values in
 // memory.
 func (r *readCall) nearest() []*session.Session {
-	replicas := r.cluster.Nearest(r.g.sh, r.now())
+	replicas := r.cluster.Routes.Nearest(r.g.sh, r.now())
 	rt := r.g.sh.Route()
 	if rt == nil {
 		return replicas
@@ -71,12 +71,12 @@ func (r *readCall) attemptAt(s *session.Session) verdict {
 	}
 	info := p.Info()
 	if info == nil || info.Table.ID == 0 {
-		r.cluster.RefreshTableAsync(r.g.sh, s)
+		s.RefreshTableAsync(r.g.sh)
 		return r.fail(reasonNoTable)
 	}
 	if info.TableGen != gen {
 		r.ensureDeadline()
-		r.cluster.RefreshTable(r.ctx, r.g.sh, s)
+		s.RefreshTable(r.ctx, r.g.sh)
 		info = p.Info()
 		if info.Table.ID == 0 || info.TableGen != p.Gen() {
 			return r.fail(reasonLayout)

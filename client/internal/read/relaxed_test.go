@@ -137,7 +137,7 @@ func TestReadsRightAfterDial(t *testing.T) {
 			f.Nodes[1].Kill()
 			for range 10 {
 				f.c = f.dial(t, f.net, func(c *config) { c.Endpoints = []string{f.Nodes[2].Addr} })
-				require.NotNil(t, f.c.cluster.Session(3))
+				require.NotNil(t, f.c.cluster.Members.Session(3))
 				s := f.during(func() {
 					if immutable {
 						f.want(t, theKey, "1")
@@ -170,7 +170,7 @@ func TestRelaxedRetriesReplicas(t *testing.T) {
 		f.ready(t)
 		f.prefer()
 		f.want(t, theKey, "1", Stale)
-		require.NotEmpty(t, f.c.cluster.Nearest(f.c.cluster.Shard(1), time.Now()), "an empty replica order must be rebuilt")
+		require.NotEmpty(t, f.c.cluster.Routes.Nearest(f.c.cluster.Namespace().Shard(1), time.Now()), "an empty replica order must be rebuilt")
 
 		refuse.Store(true) // makes the first attempt fail
 		d := f.during(func() { f.want(t, theKey, "1", Stale) })
@@ -256,7 +256,7 @@ func TestLeaderWithoutSession(t *testing.T) {
 		f.Put(key, "value")
 		f.want(t, key, "value")
 		f.Locked(func() { f.Nodes[0].NoSessions = true })
-		f.c.cluster.Session(1).Fail(errSessionClosed)
+		f.c.cluster.Members.Session(1).Fail(errSessionClosed)
 		got := f.during(func() { f.want(t, key, "value") })
 		require.EqualValues(t, 1, got.gets(Linearizable, session.TransportGRPC))
 		require.EqualValues(t, 1, got.Fallbacks["no_route"])

@@ -162,7 +162,7 @@ func (r *round) exchange() {
 
 // add adds a key to the round, with its known location if there is one.
 func (r *round) add(index int) {
-	hash, shard := r.cluster.HashKey(r.keys[index])
+	hash, shard := r.cluster.Namespace().HashKey(r.keys[index])
 	sh := r.byID[shard.ID]
 	if sh == nil {
 		r.shards = append(r.shards, roundShard{Shard: shard})
@@ -218,7 +218,7 @@ func (r *round) useReplica(sh *roundShard, s *session.Session) bool {
 }
 
 func (r *round) useNearest(sh *roundShard) bool {
-	near := r.cluster.Nearest(sh.Shard, r.began)
+	near := r.cluster.Routes.Nearest(sh.Shard, r.began)
 	return len(near) > 0 && near[0].Health.State() == nodehealth.Healthy && r.useReplica(sh, near[0])
 }
 
@@ -420,7 +420,7 @@ func (r *round) confirm() {
 		}
 		sh.gen = rec.LayoutGen
 		if sh.gen != sh.info.TableGen {
-			r.cluster.RefreshTableAsync(sh.Shard, sh.node.Session)
+			sh.node.Session.RefreshTableAsync(sh.Shard)
 		}
 		if sh.rt == nil {
 			sh.valid = rec.Applied > 0 // a new, empty replica has applied index 0

@@ -108,7 +108,7 @@ func (rd *Reader) Stats() Stats {
 		Retries: byReason(&k.retries), Fallbacks: byReason(&k.fallbacks),
 	}
 	for l := Linearizable; l <= Stale; l++ {
-		for i, name := range rd.cluster.TransportNames() {
+		for i, name := range rd.cluster.Transports.Names() {
 			if n := k.gets[l][i].Load(); n > 0 {
 				s.Gets = append(s.Gets, GetCount{Consistency: l, Transport: name, Count: n})
 			}

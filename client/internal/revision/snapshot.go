@@ -100,7 +100,7 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 			break
 		}
 		// The time that owner.Call allows for failures includes the time for which the job ran.
-		if ctx.Err() != nil || !s.cluster.NodeFailed(err) || latest.GetHeartbeats() == heartbeats {
+		if ctx.Err() != nil || !conn.NodeFault(err) || latest.GetHeartbeats() == heartbeats {
 			return latest, err
 		}
 	}

@@ -19,7 +19,7 @@ func TestRefusalOutlivesAnAttemptAtTheDeadline(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		deadline, _ := ctx.Deadline()
-		_, shard := f.c.HashKey([]byte(theKey))
+		_, shard := f.c.Namespace().HashKey([]byte(theKey))
 		call := LeaderCall{Cluster: f.c, Shard: shard, Op: "put"}
 		refused := false
 		err := call.Run(ctx, func(context.Context, *Node, *conn.Remote) error {

@@ -174,7 +174,7 @@ func (ch *Chain) Readable(ctx context.Context, at layout.Place) uint64 {
 	s := ch.Session
 	unknown := func() bool { return s.BytesAt(at.Region, 0) == 0 && !s.RegionUnavailable(at.Region) }
 	if !ch.failed && unknown() {
-		s.c.LoadRegion(ctx, s, at.Region)
+		s.LoadRegion(ctx, at.Region)
 		ch.failed = unknown()
 	}
 	return s.BytesAt(at.Region, at.Offset)

@@ -9,9 +9,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // namespaceGrace is how long Dial retries an unknown namespace, which may have just been created.
@@ -24,18 +22,15 @@ func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Cluster{cfg: cfg, steady: clock.NewSteady(cfg.Clock), pool: pool}
-	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.nodes.Store(&map[uint64]*Node{})
-	c.mu.boots = map[uint64]*nodeBoot{}
-	if err := c.initTransports(); err != nil {
+	c := newCluster(cfg, pool)
+	if err := c.Transports.init(); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	ctx, cancel := context.WithTimeout(ctx, cfg.DialTimeout)
 	defer cancel()
 	err = c.dialFirst(ctx)
 	if err == nil && cfg.RequireRDMA {
-		err = c.awaitRDMA(ctx)
+		err = c.Members.awaitRDMA(ctx)
 	}
 	if err != nil {
 		_ = c.Close() // the dial error is more useful
@@ -61,9 +56,9 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 	backoff := c.cfg.NewBackoff(0, reopenMin, c.cfg.RetryMax)
 	var last error
 	for round := 0; ; round++ {
-		s, failures := c.dialRound(ctx, c.RPCTimeout(round))
+		s, failures := c.connector.dialRound(ctx, c.RPCTimeout(round))
 		if s != nil {
-			c.addNode(&kvdv1.Member{NodeId: s.NodeID, Address: s.remote.Addr}, s)
+			c.Members.add(&kvdv1.Member{NodeId: s.NodeID, Address: s.remote.Addr}, s)
 			return nil
 		}
 		// Keep the previous errors if ctx interrupted this attempt, because they show the real
@@ -88,7 +83,7 @@ func mayBeListening(err error) bool {
 
 // dialRound tries each endpoint once, with staggered starts. It returns the first session that
 // opens or, if none does, each endpoint's error.
-func (c *Cluster) dialRound(ctx context.Context, timeout time.Duration) (*Session, []error) {
+func (c *connector) dialRound(ctx context.Context, timeout time.Duration) (*Session, []error) {
 	if len(c.cfg.Endpoints) > 1 { // a single endpoint needs no check that the cluster IDs agree
 		if failures := c.pool.Discover(ctx); failures != nil {
 			return nil, failures
@@ -143,41 +138,3 @@ func (c *Cluster) dialRound(ctx context.Context, timeout time.Duration) (*Sessio
 		}
 	}
 }
-
-// adoptCluster records the cluster parameters reported by the first session and checks that later
-// sessions report the same ones.
-func (c *Cluster) adoptCluster(o *kvdv1.SessionOpened) error {
-	switch {
-	case o.GetLayoutVersion() != layout.Version:
-		return fmt.Errorf("%w: node uses memory layout %d but this client reads layout %d; use a client that matches the node's version",
-			conn.ErrIncompatible, o.GetLayoutVersion(), layout.Version)
-	case o.GetShards() == 0 || o.GetShards() > maxShards:
-		return fmt.Errorf("%w: shard count %d is not between 1 and %d", conn.ErrIncompatible, o.GetShards(), maxShards)
-	}
-	if err := c.pool.Bind(o.GetClusterId()); err != nil {
-		return err
-	}
-	k := &Namespace{
-		ID: o.GetNamespaceId(), Immutable: o.GetImmutable(), OneSided: o.GetOneSided(),
-		Seed: o.GetHashSeed(), Shards: o.GetShards(), Origin: o.GetOrigin(), WritesBack: o.GetWritable(),
-		maxKey: int(o.GetMaxKeyBytes()), maxName: int(o.GetMaxNameBytes()), MaxValue: int(o.GetMaxInlineBytes()),
-		ChunkGrace: time.Duration(o.GetChunkGraceMs()) * time.Millisecond,
-		OriginTTL:  time.Duration(o.GetOriginTtlMs()) * time.Millisecond,
-		shardState: make([]Shard, o.GetShards()+1),
-	}
-	for i := range k.shardState {
-		k.shardState[i].ID = uint32(i)
-	}
-	if c.info.CompareAndSwap(nil, k) {
-		return nil
-	}
-	have := c.info.Load()
-	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
-		have.Immutable != k.Immutable {
-		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again", conn.ErrIncompatible)
-	}
-	return nil
-}
-
-// maxShards is the largest shard count that the client accepts from a node.
-const maxShards = 1 << 16

@@ -68,6 +68,6 @@ func (f *fixture) ready(t testing.TB) {
 				alive++
 			}
 		}
-		return len(f.c.Sessions()) == alive
+		return len(f.c.Members.Sessions()) == alive
 	})
 }

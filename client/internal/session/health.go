@@ -86,7 +86,7 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, stop func() error)
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(lateAfter, func() {
-		for n.healthy() || !slices.ContainsFunc(n.c.Nodes(), (*Node).healthy) {
+		for n.healthy() || !slices.ContainsFunc(n.c.members.All(), (*Node).healthy) {
 			n.suspect()
 			if !syncutil.Sleep(ctx, lateAfter/2) {
 				return
@@ -125,7 +125,7 @@ func (n *Node) suspect() {
 
 // reference returns a node to compare n with, or nil. The choice varies, in case it is slow too.
 func (n *Node) reference() *Node {
-	nodes := n.c.Nodes()
+	nodes := n.c.members.All()
 	first := int(n.c.cfg.Jitter(0) * float64(len(nodes)))
 	for i := range nodes {
 		if other := nodes[(first+i)%len(nodes)]; other != n && other.healthy() {
@@ -176,33 +176,4 @@ func (n *Node) ping(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	return r.Ping(ctx)
-}
-
-// CallCache makes one attempt at a request to the node's cache, and records the node's health.
-func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) error {
-	r, err := n.Remote()
-	if err != nil {
-		return err
-	}
-	// Wait longer for a response than other RPCs do. Giving up on a node that is merely busy would
-	// make another node fetch the same chunks from the origin.
-	err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f))
-	switch {
-	case err == nil:
-		n.health.Answered()
-	case ctx.Err() != nil:
-		return n.c.AbortError(ctx, fmt.Sprint("read from node ", n.ID), n.c.Namespace().Source(), nil)
-	case n.c.NodeFailed(err) && !conn.Overloaded(err) && !conn.DeadlineReached(ctx, AttemptTimeout):
-		n.fail()
-	}
-	return err
-}
-
-// NodeFailed reports whether a cache request failed because of the node and should be retried.
-// Origin errors are not the node's failures: it still serves what it has cached.
-func (c *Cluster) NodeFailed(err error) bool {
-	if errors.Is(err, conn.ErrWrongCluster) {
-		return !c.Permanent(err)
-	}
-	return conn.Retryable(err) && !errors.Is(err, conn.ErrOrigin) && !errors.Is(err, conn.ErrReadOnly)
 }

@@ -14,7 +14,7 @@ import (
 func TestHungNodeIsAvoidedUntilItAnswers(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
-		n := f.c.Session(3).Node()
+		n := f.c.Members.Session(3).Node()
 		f.Locked(func() { f.Nodes[2].Hung = true })
 		began := time.Now()
 		ctx, stop := n.Watch(t.Context())

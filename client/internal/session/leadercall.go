@@ -39,9 +39,9 @@ func (l LeaderCall) Try(ctx context.Context, f RPC) error {
 // Node returns the node that gets the given attempt, counting from zero. It is nil if none is known.
 func (l LeaderCall) Node(attempt int) *Node {
 	if !l.AnyReplica {
-		return l.Cluster.Leader(l.Shard, attempt)
+		return l.Cluster.Routes.Leader(l.Shard, attempt)
 	}
-	replicas := l.Cluster.Replicas(l.Shard, uint64(l.Shard.ID), true)
+	replicas := l.Cluster.Routes.Replicas(l.Shard, uint64(l.Shard.ID), true)
 	if len(replicas) == 0 {
 		return nil
 	}
@@ -100,7 +100,7 @@ func (r *leaderRoute) Reroute(ctx context.Context) {
 	r.misses++
 	if !r.AnyReplica {
 		r.Shard.hint.Store(0)
-		r.Cluster.RefreshRoute(ctx, r.Shard, r.Shard.route.Load())
+		r.Cluster.Routes.Refresh(ctx, r.Shard, r.Shard.route.Load())
 	}
 }
 

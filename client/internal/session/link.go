@@ -40,22 +40,21 @@ type Link struct {
 
 // OpenLink connects to a node with the transport that reads use. The caller must close the Link.
 func (c *Cluster) OpenLink(ctx context.Context, nodeID uint64) (*Link, error) {
-	nodes := c.Nodes()
-	i := slices.IndexFunc(nodes, func(n *Node) bool { return n.ID == nodeID })
-	if i < 0 {
+	n := c.Members.Node(nodeID)
+	if n == nil {
 		return nil, fmt.Errorf("%w: node %d is not a member of the cluster", conn.ErrNotFound, nodeID)
 	}
-	nodes[i].AwaitFirstAttempt(ctx)
-	current := nodes[i].Live()
+	n.AwaitFirstAttempt(ctx)
+	current := n.Live()
 	switch {
 	case current == nil:
-		return nil, fmt.Errorf("%w: no session with node %d at %s", conn.ErrUnavailable, nodeID, nodes[i].Addr())
+		return nil, fmt.Errorf("%w: no session with node %d at %s", conn.ErrUnavailable, nodeID, n.Addr())
 	case current.Conn == nil:
 		return nil, fmt.Errorf("%w: no one-sided transport to node %d: %s", conn.ErrUnavailable, nodeID, current.note)
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
-	l := &Link{s: c.newSession(current.remote, current.stream)}
+	l := &Link{s: c.connector.newSession(current.remote, current.stream)}
 	l.s.note = current.note
 	if err := l.s.handshake(ctx, current.Via-1); err != nil {
 		return nil, fmt.Errorf("connect to node %d: %w", nodeID, err)
@@ -89,7 +88,7 @@ func (l *Link) findData(ctx context.Context) error {
 }
 
 // Transport returns the name of the Link's transport and the reason why reads use it.
-func (l *Link) Transport() (name, reason string) { return l.s.c.transportNames[l.s.Via], l.s.note }
+func (l *Link) Transport() (name, reason string) { return l.s.c.transports.names[l.s.Via], l.s.note }
 
 // Rails returns the working rails, or nil if the transport has none.
 func (l *Link) Rails() []rdma.Rail {
@@ -159,7 +158,7 @@ func (l *Link) allocBuffer() {
 		return
 	}
 	const size = linkDepth * linkReadBytes
-	initiator, _ := l.s.c.transports[l.s.Via-1].start() // it has started for the handshake
+	initiator, _ := l.s.c.transports.list[l.s.Via-1].start() // it has started for the handshake
 	if a, ok := initiator.(rdma.Allocator); ok {
 		sink, err := a.AllocSink(size)
 		if err == nil {

@@ -12,7 +12,7 @@ import (
 // ReportLoaders sends the usage of data loaders to one node. Clients spread their reports over the
 // nodes, and each stays with its node until a report fails.
 func (c *Cluster) ReportLoaders(ctx context.Context, loaders []*kvdv1.LoaderUsage) error {
-	sessions := c.Sessions()
+	sessions := c.Members.Sessions()
 	if len(sessions) == 0 {
 		return fmt.Errorf("report loader usage: no node is connected: %w", conn.ErrUnavailable)
 	}

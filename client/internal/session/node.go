@@ -17,7 +17,7 @@ import (
 
 // Node maintains the session with one cluster member.
 type Node struct {
-	c      *Cluster
+	c      *connector
 	ID     uint64
 	ctx    context.Context // canceled when the node is removed or the Cluster closes
 	cancel context.CancelFunc
@@ -48,6 +48,15 @@ const (
 	// transportLogInterval rate-limits log messages about the same transport choice.
 	transportLogInterval = 10 * time.Minute
 )
+
+func newNode(c *connector, m *kvdv1.Member) *Node {
+	n := &Node{c: c, ID: m.GetNodeId(), tried: make(chan struct{})}
+	n.member.Store(m)
+	n.ctx, n.cancel = context.WithCancel(c.ctx)
+	n.mu.addr = m.GetAddress()
+	n.mu.loggedAt = map[string]time.Time{}
+	return n
+}
 
 // Addr returns the node's gRPC address.
 func (n *Node) Addr() string {
@@ -149,10 +158,10 @@ func (n *Node) publish(s, before *Session) {
 	}
 	if before != nil {
 		before.ended.Store(true)
-		n.c.reroute(before)
+		n.c.routes.reroute(before)
 	} else {
 		n.health.Answered()
-		n.c.applyMembers(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
+		n.c.members.apply(s.stream.opened.GetMembers(), s.stream.opened.GetMembersVersion())
 		n.c.applyPendingMembers(s.stream)
 	}
 	n.logTransport(s)
@@ -171,7 +180,7 @@ func (n *Node) countFallbacks(s, before *Session) {
 		// Config.Transport requested it explicitly.
 		missed := p.why.fallback() || p.why == pathNotServed && n.c.cfg.Transport != TransportAuto
 		if missed && !known {
-			n.c.pathFallbacks[p.transport+1][p.why].Add(1)
+			n.c.transports.fallbacks[p.transport+1][p.why].Add(1)
 		}
 	}
 }
@@ -252,7 +261,7 @@ func (n *Node) replace(lifetime context.Context, s *Session, err error) (*Sessio
 	if why := classifyPath(err); why != pathLost || !s.regions.anyReleased(ctx) {
 		next.undo = []pathUndo{{s.Via - 1, s.boot.failed(s.Via-1, why, err.Error())}}
 	}
-	if next.prepare(ctx, len(n.c.transports)) != nil {
+	if next.prepare(ctx, len(n.c.transports.list)) != nil {
 		next.close()
 		return nil, err
 	}
@@ -261,7 +270,7 @@ func (n *Node) replace(lifetime context.Context, s *Session, err error) (*Sessio
 
 // upgrade returns a session on a transport preferred over the current one, or nil if none works.
 func (n *Node) upgrade(lifetime context.Context, s *Session) *Session {
-	limit := len(n.c.transports)
+	limit := len(n.c.transports.list)
 	if s.Conn != nil {
 		limit = s.Via - 1
 	}
@@ -304,13 +313,13 @@ func (n *Node) retire(s *Session) {
 // logTransport logs the session's transport. If the same choice was logged recently, it uses the
 // debug level.
 func (n *Node) logTransport(s *Session) {
-	via := n.c.transportNames[s.Via]
+	via := n.c.transports.names[s.Via]
 	choice, level := via, slog.LevelInfo
 	if s.noTransport {
 		level = slog.LevelWarn
 	}
 	for _, p := range s.skipped {
-		choice += " " + n.c.transportNames[p.transport+1] + ":" + p.why.String()
+		choice += " " + n.c.transports.names[p.transport+1] + ":" + p.why.String()
 		if p.why.fallback() {
 			level = slog.LevelWarn
 		}
@@ -338,8 +347,8 @@ func (n *Node) logTransport(s *Session) {
 // grpcOnlyLevel returns the level at which to log that a node has no one-sided transport. That is a
 // warning unless the client uses a relay, which the pool has already warned about. To learn whether
 // a relay is used, grpcOnlyLevel waits for the first attempt to reach each node.
-func (c *Cluster) grpcOnlyLevel() slog.Level {
-	for _, n := range c.Nodes() {
+func (c *connector) grpcOnlyLevel() slog.Level {
+	for _, n := range c.members.All() {
 		select {
 		case <-n.tried:
 		case <-c.ctx.Done():
@@ -361,7 +370,8 @@ func (n *Node) open(lifetime context.Context, timeout time.Duration) (*Session, 
 	}
 	n.c.pool.LogMismatch(addr, err)
 	for _, e := range n.c.cfg.Endpoints {
-		if e == addr || n.c.endpointTaken(e) {
+		taken := slices.ContainsFunc(n.c.members.All(), func(other *Node) bool { return other.connectedAt(e) })
+		if e == addr || taken {
 			continue
 		}
 		if s, err2 := n.c.openSession(lifetime, lifetime, e, n.ID, n.c.cfg.ConnectTimeout); err2 == nil {
@@ -377,61 +387,6 @@ func (n *Node) setErr(err error) {
 	n.mu.Unlock()
 }
 
-// addMembers starts connecting to any new members.
-func (c *Cluster) addMembers(members []*kvdv1.Member) {
-	for _, m := range members {
-		if m.GetNodeId() != 0 && m.GetAddress() != "" {
-			c.addNode(m, nil)
-		}
-	}
-}
-
-// addNode registers a node and starts maintaining its session. If the caller passes an open
-// session, reads can use it as soon as addNode returns.
-func (c *Cluster) addNode(m *kvdv1.Member, first *Session) {
-	n := c.newNode(m)
-	if n == nil {
-		return
-	}
-	if first != nil {
-		n.publish(first, nil)
-	}
-	if !c.tasks.Go(func() { n.run(n.ctx, first) }) && first != nil {
-		first.close() // the Cluster is closing
-		first.stream.stop()
-	}
-}
-
-// newNode registers a node. It returns nil if the node is already known or the Cluster is closed.
-func (c *Cluster) newNode(m *kvdv1.Member) *Node {
-	id := m.GetNodeId()
-	addr := m.GetAddress()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	old := *c.nodes.Load()
-	if n := old[id]; n != nil {
-		n.updateAddress(addr)
-		if n.member.Load().GetCacheWeight() == 0 {
-			n.member.Store(m)
-		}
-		return nil
-	}
-	if c.mu.closed {
-		return nil
-	}
-	n := &Node{c: c, ID: id, tried: make(chan struct{})}
-	n.member.Store(m)
-	n.ctx, n.cancel = context.WithCancel(c.ctx)
-	n.mu.addr, n.mu.loggedAt = addr, map[string]time.Time{}
-	nodes := make(map[uint64]*Node, len(old)+1)
-	for k, v := range old {
-		nodes[k] = v
-	}
-	nodes[id] = n
-	c.nodes.Store(&nodes)
-	return n
-}
-
 // updateAddress switches to the node's advertised address, unless the client has a live session at
 // the current address.
 func (n *Node) updateAddress(addr string) {
@@ -442,12 +397,8 @@ func (n *Node) updateAddress(addr string) {
 	}
 }
 
-// endpointTaken reports whether a live session uses addr.
-func (c *Cluster) endpointTaken(addr string) bool {
-	for _, n := range *c.nodes.Load() {
-		if s := n.Live(); s != nil && s.remote.Addr == addr {
-			return true
-		}
-	}
-	return false
+// connectedAt reports whether the node has a live session at addr.
+func (n *Node) connectedAt(addr string) bool {
+	s := n.Live()
+	return s != nil && s.remote.Addr == addr
 }

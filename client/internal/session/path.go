@@ -84,7 +84,7 @@ type nodeBoot struct {
 	cfg   *Config
 	mu    struct {
 		sync.Mutex
-		paths []path // indexed like Cluster.transports
+		paths []path // indexed like Transports.list
 	}
 }
 
@@ -112,14 +112,15 @@ const (
 
 // bootOf returns the state for the node's process with the given boot ID. It discards any state
 // kept for a different boot ID of that node.
-func (c *Cluster) bootOf(node, id uint64) *nodeBoot {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	b := c.mu.boots[node]
+func (ts *Transports) bootOf(node, id uint64) *nodeBoot {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	b := ts.mu.boots[node]
 	if b == nil || b.id != id {
-		b = &nodeBoot{id: id, epoch: c.epochs.Add(1), cfg: &c.cfg}
-		b.mu.paths = make([]path, len(c.transports))
-		c.mu.boots[node] = b
+		ts.mu.epoch++
+		b = &nodeBoot{id: id, epoch: ts.mu.epoch, cfg: ts.cfg}
+		b.mu.paths = make([]path, len(ts.list))
+		ts.mu.boots[node] = b
 	}
 	return b
 }

@@ -45,8 +45,8 @@ func (f *twoPaths) via(t *testing.T, transport string, nodes ...uint64) {
 	t.Helper()
 	for _, id := range nodes {
 		testutil.Eventually(t, fmt.Sprint("node ", id, " to use ", transport), func() bool {
-			s := f.c.Session(id)
-			return s != nil && f.c.transportNames[s.Via] == transport
+			s := f.c.Members.Session(id)
+			return s != nil && f.c.Transports.names[s.Via] == transport
 		})
 	}
 }
@@ -84,7 +84,7 @@ func TestRevokedConnection(t *testing.T) {
 			f.via(t, "other", 1)
 			require.EqualValues(t, i+1, f.c.Stats().fallbacks("fake", pathRevoked))
 		}
-		b := f.c.Session(1).boot
+		b := f.c.Members.Session(1).boot
 		b.mu.Lock()
 		wait := b.mu.paths[0].retryAt.Sub(lost)
 		b.mu.Unlock()
@@ -101,9 +101,9 @@ func TestReleasedRegionKeepsTransport(t *testing.T) {
 			f := startTwoPaths(t, nil, nil)
 			f.Locked(func() { f.Nodes[0].Hidden = true })
 			for _, want := range []string{"fake", "other"} {
-				f.c.Session(1).ReadFailed(err)
+				f.c.Members.Session(1).ReadFailed(err)
 				synctest.Wait()
-				require.Equal(t, want, f.c.transportNames[f.c.Session(1).Via])
+				require.Equal(t, want, f.c.Transports.names[f.c.Members.Session(1).Via])
 			}
 		})
 	}
@@ -151,7 +151,7 @@ func TestUnservedTransport(t *testing.T) {
 		f.via(t, TransportGRPC, 3)
 		require.Empty(t, f.c.Stats().TransportFallbacks)
 		for id := uint64(1); id <= 3; id++ {
-			s := f.c.Session(id)
+			s := f.c.Members.Session(id)
 			_, again := s.boot.nextTry(s)
 			require.False(t, again)
 		}

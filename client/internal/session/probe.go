@@ -56,14 +56,14 @@ const probeTwoSided = "two_sided"
 // and skips transports that Config.RequireTLS excludes.
 func (c *Cluster) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
 	var list []NodeProbe
-	for _, n := range c.Nodes() {
+	for _, n := range c.Members.All() {
 		n.AwaitFirstAttempt(ctx)
-		list = append(list, c.probeNode(ctx, n, max(reads, 1)))
+		list = append(list, c.connector.probeNode(ctx, n, max(reads, 1)))
 	}
 	return list
 }
 
-func (c *Cluster) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
+func (c *connector) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
 	e := NodeProbe{NodeID: n.ID, Address: n.Addr()}
 	s := n.sess.Load()
 	if s == nil || s.ended.Load() {
@@ -76,10 +76,10 @@ func (c *Cluster) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
 		return e
 	}
 	e.Address = s.remote.Addr
-	e.Transport = c.transportNames[s.Via]
+	e.Transport = c.transports.names[s.Via]
 	e.Reason = s.note
 	e.SameHost = sameHost(c.cfg.HostID, s.stream.opened.GetHostId())
-	for i, t := range c.transports {
+	for i, t := range c.transports.list {
 		e.Results = append(e.Results, c.probeTransport(ctx, s, i, t, reads))
 	}
 	e.Results = append(e.Results, c.probeGRPC(ctx, s, max(reads/10, 1)))
@@ -87,7 +87,7 @@ func (c *Cluster) probeNode(ctx context.Context, n *Node, reads int) NodeProbe {
 }
 
 // probeTransport measures one transport on a temporary connection that shares the session's stream.
-func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t *transport, reads int) ProbeResult {
+func (c *connector) probeTransport(ctx context.Context, current *Session, i int, t *transport, reads int) ProbeResult {
 	result := ProbeResult{Transport: t.name, Confidential: !t.plain, Bytes: layout.RecordSize}
 	opened := current.stream.opened
 	unusable := func(reason, detail string) ProbeResult {
@@ -101,7 +101,7 @@ func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t
 		return unusable(pathNotServed.String(), "not served by the node")
 	case t.name == shmName && c.cfg.Transport != shmName && !sameHost(c.cfg.HostID, opened.GetHostId()):
 		return unusable(pathOtherHost.String(), "another host")
-	case t.plain && !c.mayReadPlain():
+	case t.plain && !c.transports.mayReadPlain():
 		return unusable(pathPlain.String(), plaintextReason)
 	}
 	began := time.Now()
@@ -145,7 +145,7 @@ func (c *Cluster) probeTransport(ctx context.Context, current *Session, i int, t
 }
 
 // probeGRPC measures the latency of a small RPC.
-func (c *Cluster) probeGRPC(ctx context.Context, current *Session, calls int) ProbeResult {
+func (c *connector) probeGRPC(ctx context.Context, current *Session, calls int) ProbeResult {
 	result := ProbeResult{Transport: TransportGRPC, Confidential: c.cfg.TLS != nil}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()

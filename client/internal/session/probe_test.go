@@ -97,7 +97,7 @@ func TestProbeTransportsUnusable(t *testing.T) {
 		})
 		f.Locked(func() { f.Nodes[1].Refuse = 1 << 20 })
 		f.Nodes[2].Kill()
-		testutil.Eventually(t, "the dead node's session ends", func() bool { return len(f.c.Sessions()) == 2 && f.c.Session(3) == nil })
+		testutil.Eventually(t, "the dead node's session ends", func() bool { return len(f.c.Members.Sessions()) == 2 && f.c.Members.Session(3) == nil })
 		list := f.c.ProbeTransports(t.Context(), 1)
 		require.Equal(t, "not_served", result(list[0], "tcp").Reason)
 		require.True(t, result(list[0], "fake").Usable)
@@ -111,9 +111,10 @@ func TestProbeTransportsUnusable(t *testing.T) {
 	t.Run("TLS required", func(t *testing.T) {
 		f := startTwoTransports(t, nil)
 		// The fake cluster has no TLS, so set RequireTLS only after the sessions are open.
-		c := &Cluster{cfg: f.c.cfg, steady: f.c.steady, transports: f.c.transports}
+		c := newCluster(f.c.cfg, nil)
+		c.Transports.list = f.c.Transports.list
 		c.cfg.RequireTLS = true
-		tried := c.probeTransport(t.Context(), f.c.Sessions()[0], 1, c.transports[1], 1)
+		tried := c.connector.probeTransport(t.Context(), f.c.Members.Sessions()[0], 1, c.Transports.list[1], 1)
 		require.Equal(t, "tcp", tried.Transport)
 		require.Equal(t, "plaintext", tried.Reason)
 	})

@@ -151,7 +151,7 @@ func (s *Session) RegionUnavailable(region uint32) bool {
 }
 
 // BytesAt returns the number of bytes from offset to the end of the region, or zero if the region
-// is not loaded; see Cluster.LoadRegion.
+// is not loaded; see LoadRegion.
 func (s *Session) BytesAt(region uint32, offset uint64) uint64 {
 	if s.regions == nil {
 		return 0

@@ -116,7 +116,7 @@ func (s *Session) report(timeout time.Duration) *kvdv1.ReportReadsResponse {
 	ctx, cancel := context.WithTimeout(s.c.ctx, timeout)
 	defer cancel()
 	keys, usage := s.reads.drain()
-	usage.Transport = s.c.transportNames[s.Via]
+	usage.Transport = s.c.transports.names[s.Via]
 	usage.Fallback = s.fallback()
 	if usage.Fallback != "" {
 		usage.FallbackDetail = s.note
@@ -149,9 +149,9 @@ func (s *Session) fallback() string {
 
 // flushReports reports all remaining reads to the nodes, so that the reads of short-lived processes
 // are counted too.
-func (c *Cluster) flushReports() {
+func flushReports(sessions []*Session) {
 	var wg sync.WaitGroup
-	for _, s := range c.Sessions() {
+	for _, s := range sessions {
 		if s.Conn != nil && s.reads.reads.Load() > 0 {
 			wg.Go(func() { s.report(closeReportTimeout) })
 		}

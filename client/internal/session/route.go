@@ -3,7 +3,6 @@ package session
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"strconv"
 	"sync/atomic"
@@ -11,9 +10,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
-	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/nodehealth"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Shard holds the Cluster's state for one shard.
@@ -22,17 +19,17 @@ type Shard struct {
 	route atomic.Pointer[Route] // may be nil or stale
 	// hint is the leader named by the latest NOT_LEADER response, or zero.
 	hint        atomic.Uint64
-	refreshedAt atomic.Int64 // time of the last route refresh, from Cluster.steady
+	refreshedAt atomic.Int64 // time of the last route refresh, from Env.Nanos
 	near        atomic.Pointer[replicaOrder]
 }
 
 // Route returns the latest route, which may be nil or stale.
 func (sh *Shard) Route() *Route { return sh.route.Load() }
 
-// SetHint names the node that Cluster.Leader should try first. Zero clears the hint.
+// SetHint names the node that Routes.Leader should try first. Zero clears the hint.
 func (sh *Shard) SetHint(node uint64) { sh.hint.Store(node) }
 
-// SetNearest sets the result of Cluster.Nearest for a short period that starts at the given time.
+// SetNearest sets the result of Routes.Nearest for a short period that starts at the given time.
 func (sh *Shard) SetNearest(sessions []*Session, at time.Time) {
 	sh.near.Store(&replicaOrder{created: at, sessions: sessions})
 }
@@ -57,10 +54,26 @@ func (r *Route) same(o *Route) bool {
 	return o != nil && r.Leader == o.Leader && r.Slot == o.Slot && r.Term == o.Term && r.ConfigID == o.ConfigID
 }
 
+// Routes follows the leader and the replicas of each shard, from what the sessions have learned. It
+// is safe for concurrent use.
+type Routes struct {
+	env      *Env
+	members  sessionList
+	inflight singleflight.Group // deduplicates concurrent refreshes
+}
+
+// sessionList is what Routes needs of Members.
+type sessionList interface {
+	All() []*Node
+	Node(id uint64) *Node
+	Session(id uint64) *Session
+	Sessions() []*Session
+}
+
 // bestRoute returns the route with the highest term known to any session, or nil.
-func (c *Cluster) bestRoute(sh *Shard) *Route {
+func (rs *Routes) bestRoute(sh *Shard) *Route {
 	var best *Route
-	for _, n := range *c.nodes.Load() {
+	for _, n := range rs.members.All() {
 		s := n.Live()
 		if s == nil {
 			continue
@@ -99,12 +112,12 @@ func (info *ReplicaInfo) route(s *Session) *Route {
 
 // reroute updates the routes that still use the given session, which has been replaced. Otherwise
 // the next read on each route would have to fail once to discover the change.
-func (c *Cluster) reroute(old *Session) {
-	k := c.Namespace()
+func (rs *Routes) reroute(old *Session) {
+	k := rs.env.Namespace()
 	for i := range k.shardState {
 		sh := &k.shardState[i]
 		if r := sh.route.Load(); r != nil && r.Leader == old {
-			if next := c.bestRoute(sh); next != nil && next.Term >= r.Term {
+			if next := rs.bestRoute(sh); next != nil && next.Term >= r.Term {
 				sh.route.CompareAndSwap(r, next)
 			}
 		}
@@ -113,10 +126,10 @@ func (c *Cluster) reroute(old *Session) {
 
 // Electing reports whether the shard is likely to have a usable leader soon. That is the case if a
 // connected replica knows no leader, or names a leader that the client is connected to.
-func (c *Cluster) Electing(sh *Shard) bool {
-	for _, s := range c.Sessions() {
+func (rs *Routes) Electing(sh *Shard) bool {
+	for _, s := range rs.members.Sessions() {
 		info := s.replicas[sh.ID].info.Load()
-		if info != nil && info.local && (info.leader == 0 || c.Session(info.leader) != nil) {
+		if info != nil && info.local && (info.leader == 0 || rs.members.Session(info.leader) != nil) {
 			return true
 		}
 	}
@@ -126,18 +139,18 @@ func (c *Cluster) Electing(sh *Shard) bool {
 // refreshTimeout bounds one request for routes or regions.
 const refreshTimeout = time.Second
 
-// RefreshRoute returns a route other than the given stale one, querying the nodes if necessary. It
+// Refresh returns a route other than the given stale one, querying the nodes if necessary. It
 // returns nil if there is none.
-func (c *Cluster) RefreshRoute(ctx context.Context, sh *Shard, stale *Route) *Route {
+func (rs *Routes) Refresh(ctx context.Context, sh *Shard, stale *Route) *Route {
 	if r := sh.route.Load(); r != nil && r != stale && !r.Leader.ended.Load() {
 		return r
 	}
-	if r := c.bestRoute(sh); r != nil && !r.same(stale) {
+	if r := rs.bestRoute(sh); r != nil && !r.same(stale) {
 		sh.route.Store(r)
 		return r
 	}
-	result := c.inflight.DoChan("route "+strconv.FormatUint(uint64(sh.ID), 10), func() (any, error) {
-		return c.fetchRoute(sh, stale), nil
+	result := rs.inflight.DoChan("route "+strconv.FormatUint(uint64(sh.ID), 10), func() (any, error) {
+		return rs.fetchRoute(sh, stale), nil
 	})
 	select {
 	case <-ctx.Done():
@@ -154,29 +167,29 @@ func (c *Cluster) RefreshRoute(ctx context.Context, sh *Shard, stale *Route) *Ro
 const routeRefreshInterval = 250 * time.Millisecond
 
 // RefreshedRecently reports whether the route was refreshed within routeRefreshInterval.
-func (c *Cluster) RefreshedRecently(sh *Shard) bool {
-	return c.steady.Nanos()-sh.refreshedAt.Load() < int64(routeRefreshInterval)
+func (rs *Routes) RefreshedRecently(sh *Shard) bool {
+	return rs.env.steady.Nanos()-sh.refreshedAt.Load() < int64(routeRefreshInterval)
 }
 
-// RefreshRouteAsync starts a rate-limited route refresh in the background.
-func (c *Cluster) RefreshRouteAsync(sh *Shard, stale *Route) {
+// RefreshAsync starts a rate-limited route refresh in the background.
+func (rs *Routes) RefreshAsync(sh *Shard, stale *Route) {
 	have := sh.refreshedAt.Load()
-	now := c.steady.Nanos()
+	now := rs.env.steady.Nanos()
 	if now-have >= int64(routeRefreshInterval) && sh.refreshedAt.CompareAndSwap(have, now) {
-		c.tasks.Go(func() { c.RefreshRoute(c.ctx, sh, stale) })
+		rs.env.tasks.Go(func() { rs.Refresh(rs.env.ctx, sh, stale) })
 	}
 }
 
 // fetchRoute queries all nodes concurrently and stores the resulting route. It returns as soon as
 // it finds a route other than the given stale one.
-func (c *Cluster) fetchRoute(sh *Shard, stale *Route) *Route {
-	sh.refreshedAt.Store(c.steady.Nanos())
-	ctx, cancel := context.WithTimeout(c.ctx, refreshTimeout)
-	sessions := c.Sessions()
+func (rs *Routes) fetchRoute(sh *Shard, stale *Route) *Route {
+	sh.refreshedAt.Store(rs.env.steady.Nanos())
+	ctx, cancel := context.WithTimeout(rs.env.ctx, refreshTimeout)
+	sessions := rs.members.Sessions()
 	responses := make(chan struct{}, len(sessions))
 	started := 0
 	for _, s := range sessions {
-		if c.tasks.Go(func() {
+		if rs.env.tasks.Go(func() {
 			// On failure the session keeps its previously fetched routes.
 			_ = s.FetchRoutes(ctx, []uint32{sh.ID})
 			responses <- struct{}{}
@@ -187,7 +200,7 @@ func (c *Cluster) fetchRoute(sh *Shard, stale *Route) *Route {
 	// Let the remaining requests finish in the background.
 	rest := started
 	defer func() {
-		if !c.tasks.Go(func() {
+		if !rs.env.tasks.Go(func() {
 			for range rest {
 				<-responses
 			}
@@ -199,97 +212,14 @@ func (c *Cluster) fetchRoute(sh *Shard, stale *Route) *Route {
 	for rest > 0 {
 		<-responses
 		rest--
-		if r := c.bestRoute(sh); r != nil && !r.same(stale) {
+		if r := rs.bestRoute(sh); r != nil && !r.same(stale) {
 			sh.route.Store(r)
 			return r
 		}
 	}
-	r := c.bestRoute(sh)
+	r := rs.bestRoute(sh)
 	sh.route.Store(r)
 	return r
-}
-
-// RefreshTable fetches the address of the shard's index table from the session's node.
-func (c *Cluster) RefreshTable(ctx context.Context, sh *Shard, s *Session) {
-	select {
-	case <-ctx.Done():
-	case <-c.RefreshTableAsync(sh, s):
-	}
-}
-
-// RefreshTableAsync is like RefreshTable but does not wait.
-func (c *Cluster) RefreshTableAsync(sh *Shard, s *Session) <-chan singleflight.Result {
-	return c.once(fmt.Sprintf("table %d %d", s.serial, sh.ID), func(ctx context.Context) error {
-		return s.FetchRoutes(ctx, []uint32{sh.ID})
-	})
-}
-
-// LoadRegion makes a memory region readable in a session that has a connection.
-func (c *Cluster) LoadRegion(ctx context.Context, s *Session, region uint32) {
-	select {
-	case <-ctx.Done():
-	case <-c.loadRegionAsync(s, region):
-	}
-}
-
-// loadRegionAsync is like LoadRegion but does not wait.
-func (c *Cluster) loadRegionAsync(s *Session, region uint32) <-chan singleflight.Result {
-	return c.once(fmt.Sprintf("region %d %d", s.serial, region), func(ctx context.Context) error {
-		return s.regions.load(ctx, region)
-	})
-}
-
-// PrefetchRegion starts fetching the descriptor of the memory region that contains the given
-// address. It does nothing if the region is already known or was recently unavailable.
-func (c *Cluster) PrefetchRegion(s *Session, at layout.Place) {
-	if s.BytesAt(at.Region, at.Offset) == 0 && !s.RegionUnavailable(at.Region) {
-		c.loadRegionAsync(s, at.Region)
-	}
-}
-
-// once runs f in the background unless a call with the same key is in flight.
-func (c *Cluster) once(key string, f func(ctx context.Context) error) <-chan singleflight.Result {
-	return c.inflight.DoChan(key, func() (any, error) {
-		result := make(chan error, 1)
-		if !c.tasks.Go(func() {
-			ctx, cancel := context.WithTimeout(c.ctx, refreshTimeout)
-			defer cancel()
-			result <- f(ctx)
-		}) {
-			return nil, conn.ErrClosed
-		}
-		return nil, <-result
-	})
-}
-
-// Sessions returns the usable sessions, sorted by node ID.
-func (c *Cluster) Sessions() []*Session {
-	var list []*Session
-	for _, n := range c.Nodes() {
-		if s := n.Live(); s != nil {
-			list = append(list, s)
-		}
-	}
-	return list
-}
-
-// Nodes returns all known members, sorted by ID.
-func (c *Cluster) Nodes() []*Node {
-	var list []*Node
-	for _, n := range *c.nodes.Load() {
-		list = append(list, n)
-	}
-	slices.SortFunc(list, func(a, b *Node) int { return cmp.Compare(a.ID, b.ID) })
-	return list
-}
-
-// Session returns a node's usable session, or nil.
-func (c *Cluster) Session(id uint64) *Session {
-	n := (*c.nodes.Load())[id]
-	if n == nil {
-		return nil
-	}
-	return n.Live()
 }
 
 // SlotOn returns the slot of the shard's control record. ok is false if the slot is unknown or the
@@ -313,13 +243,13 @@ const replicaOrderTTL = time.Second
 
 // Nearest returns the sessions to the shard's replicas that can be read one-sided, nearest first,
 // for use by reads without a quorum check. The caller must not modify the result.
-func (c *Cluster) Nearest(sh *Shard, now time.Time) []*Session {
+func (rs *Routes) Nearest(sh *Shard, now time.Time) []*Session {
 	if l := sh.near.Load(); l != nil && now.Sub(l.created) < replicaOrderTTL && l.usable() {
 		return l.sessions
 	}
 	var sessions []*Session
 	leader := sh.route.Load()
-	for _, s := range c.Sessions() {
+	for _, s := range rs.members.Sessions() {
 		if _, ok := s.SlotOn(sh.ID); ok {
 			sessions = append(sessions, s)
 		}
@@ -356,4 +286,106 @@ func (s *Session) Distance() int64 {
 		return 1 << 62
 	}
 	return s.latency.Load() / int64(100*time.Microsecond)
+}
+
+// advance switches to the best known route if it is newer than the current one.
+func (rs *Routes) advance(sh *Shard) {
+	for {
+		have := sh.route.Load()
+		next := rs.bestRoute(sh)
+		if next == nil || have != nil && !next.newer(have) {
+			return
+		}
+		if sh.route.CompareAndSwap(have, next) {
+			sh.hint.Store(0)
+			rs.env.changed.Notify() // wake calls that are waiting for a leader
+			return
+		}
+	}
+}
+
+// newer reports whether r has a later term than o, or the same term and a later configuration.
+func (r *Route) newer(o *Route) bool {
+	return cmp.Or(cmp.Compare(r.Term, o.Term), cmp.Compare(r.ConfigID, o.ConfigID)) > 0
+}
+
+// Leader returns the shard's most likely leader. The tries parameter counts earlier attempts;
+// after repeated failures, the other nodes are returned in turn.
+func (rs *Routes) Leader(sh *Shard, tries int) *Node {
+	if n := rs.members.Node(sh.hint.Load()); n != nil && !n.silent() {
+		return n
+	}
+	if r := sh.route.Load(); r != nil && !r.Leader.ended.Load() && tries%3 != 2 {
+		if n := rs.members.Node(r.Leader.NodeID); n != nil && !n.silent() {
+			return n
+		}
+	}
+	sessions := rs.members.Sessions()
+	if tries%3 != 2 {
+		for _, s := range sessions {
+			info := s.replicas[sh.ID].info.Load()
+			if info == nil || info.leader == 0 || rs.members.Session(info.leader) == nil {
+				continue
+			}
+			if n := rs.members.Node(info.leader); n != nil && !n.silent() {
+				return n
+			}
+		}
+	}
+	// No known leader is usable, so try another node, which can redirect the call. Prefer
+	// responsive nodes to avoid waiting for a timeout.
+	all := rs.members.All()
+	for i := range all {
+		if n := all[(tries+i)%len(all)]; n.Live() != nil && !n.silent() {
+			return n
+		}
+	}
+	for i := range all {
+		if n := all[(tries+i)%len(all)]; n.Live() != nil {
+			return n
+		}
+	}
+	if len(all) > 0 {
+		return all[tries%len(all)]
+	}
+	return nil
+}
+
+// Replicas returns the nodes that hold the shard. If leaderFirst is set, the list starts at the
+// leader. Otherwise the spread parameter selects the first node, which balances load. Unhealthy
+// nodes come last.
+func (rs *Routes) Replicas(sh *Shard, spread uint64, leaderFirst bool) []*Node {
+	var leader uint64
+	var list []*Node
+	nodes := rs.members.All()
+	for _, n := range nodes {
+		s := n.Live()
+		if s == nil {
+			continue
+		}
+		info := s.replicas[sh.ID].info.Load()
+		if info == nil || !info.local {
+			continue
+		}
+		list = append(list, n)
+		if leader == 0 {
+			leader = info.leader
+		}
+	}
+	if rt := sh.route.Load(); rt != nil {
+		leader = rt.Leader.NodeID
+	}
+	if len(list) == 0 {
+		list = nodes // the client has no connection to any replica, so try every node
+	}
+	if len(list) == 0 {
+		return nil
+	}
+	first := int(spread % uint64(len(list)))
+	if i := slices.IndexFunc(list, func(n *Node) bool { return n.ID == leader }); i >= 0 && leaderFirst {
+		first = i
+	}
+	list = slices.Concat(list[first:], list[:first])
+	slices.SortStableFunc(list, func(a, b *Node) int { return cmp.Compare(a.health.State(), b.health.State()) })
+	return list
 }

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -25,10 +26,9 @@ import (
 // together, so state from different boots never mixes. Reconnecting creates a new session, which
 // reuses the gRPC stream if it is still open.
 type Session struct {
-	c      *Cluster
+	c      *connector
 	boot   *nodeBoot
 	Epoch  uint32 // copy of boot.epoch
-	serial uint32 // identifies the session among those of this Cluster
 	NodeID uint64
 	BootID uint64
 	id     []byte
@@ -38,7 +38,7 @@ type Session struct {
 	Conn        rdma.Conn    // nil if the node is read over gRPC
 	Query       rdma.Querier // nil if conn does not support server-side lookups
 	Sync        bool         // caches conn.Synchronous()
-	Via         int          // index into Cluster.transportNames
+	Via         int          // index into Transports.Names
 	noTransport bool         // one-sided reads are enabled, but no transport works
 	note        string       // human-readable reason for the choice of transport
 	// skipped lists the preferred transports that could not be used.
@@ -50,6 +50,8 @@ type Session struct {
 
 	reads      *readLog
 	ChunkTable atomic.Pointer[kvdv1.IndexTable] // index of cached chunks; nil if unknown
+
+	inflight singleflight.Group // deduplicates concurrent requests for routes and regions
 
 	chains  sync.Pool    // of *Chain
 	latency atomic.Int64 // moving average of batch latency, in nanoseconds
@@ -68,7 +70,7 @@ type Session struct {
 func (s *Session) Ended() bool { return s.ended.Load() }
 
 // Node returns the session's node, or nil if it has left the cluster.
-func (s *Session) Node() *Node { return (*s.c.nodes.Load())[s.NodeID] }
+func (s *Session) Node() *Node { return s.c.members.Node(s.NodeID) }
 
 // LacksReplica reports whether the node is known to have no replica of the shard.
 func (s *Session) LacksReplica(shard uint32) bool {
@@ -90,7 +92,7 @@ func (s *Session) Skipped() []string {
 		if p.text != "" {
 			why += " (" + p.text + ")"
 		}
-		list = append(list, s.c.transports[p.transport].name+": "+why)
+		list = append(list, s.c.transports.list[p.transport].name+": "+why)
 	}
 	return list
 }
@@ -99,7 +101,7 @@ func (s *Session) Skipped() []string {
 type Replica struct {
 	info atomic.Pointer[ReplicaInfo] // nil until the node reports a route
 
-	// gen is the highest layout generation observed. seenAt is the start time, from Cluster.steady,
+	// gen is the highest layout generation observed. seenAt is the start time, from Env.Nanos,
 	// of the latest request that observed gen.
 	gen    atomic.Uint64
 	seenAt atomic.Int64
@@ -111,7 +113,7 @@ func (p *Replica) Info() *ReplicaInfo { return p.info.Load() }
 // Gen returns the highest layout generation observed.
 func (p *Replica) Gen() uint64 { return p.gen.Load() }
 
-// SeenAt returns the start time, from Cluster.Nanos, of the latest request that observed Gen.
+// SeenAt returns the start time, from Env.Nanos, of the latest request that observed Gen.
 func (p *Replica) SeenAt() int64 { return p.seenAt.Load() }
 
 // ReplicaInfo is a decoded Route message. It is immutable.
@@ -163,7 +165,7 @@ type stream struct {
 
 // skippedTransport records why a session does not use a transport.
 type skippedTransport struct {
-	transport int // index in Cluster.transports
+	transport int // index in Transports.list
 	why       pathReason
 	text      string
 }
@@ -174,101 +176,11 @@ type pathUndo struct {
 	before    path
 }
 
-// openSession opens a session at addr and prepares it for reads. The call is bounded by ctx and
-// timeout; the session lasts until the lifetime context is done. The want parameter, if nonzero, is
-// the ID that the node must have.
-func (c *Cluster) openSession(
-	ctx, lifetime context.Context, addr string, want uint64, timeout time.Duration,
-) (*Session, error) {
-	r, err := c.pool.Get(addr)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	st, err := c.startStream(ctx, lifetime, r)
-	if err != nil {
-		return nil, err
-	}
-	err = c.adoptCluster(st.opened)
-	if id := st.opened.GetNodeId(); err == nil && want != 0 && id != want {
-		st.stop()
-		// A different member now has this address. Apply its member list before failing: if all
-		// known nodes have been replaced, this is the only way to find the new ones.
-		c.applyMembers(st.opened.GetMembers(), st.opened.GetMembersVersion())
-		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", conn.ErrUnavailable, addr, id, want)
-	}
-	if err != nil {
-		st.stop()
-		return nil, fmt.Errorf("open session with node at %s: %w", addr, err)
-	}
-	s := c.newSession(r, st)
-	st.listen(s)
-	if err := s.prepare(ctx, len(c.transports)); err != nil {
-		s.close()
-		st.stop()
-		return nil, err
-	}
-	return s, nil
-}
-
-// newSession returns a session that uses the given gRPC stream and has no one-sided connection yet.
-func (c *Cluster) newSession(r *conn.Remote, st *stream) *Session {
-	boot := c.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
-	s := &Session{
-		c: c, boot: boot, Epoch: boot.epoch, serial: c.serials.Add(1),
-		NodeID: st.opened.GetNodeId(), BootID: boot.id, id: st.opened.GetSessionId(),
-		remote: r, stream: st, broken: make(chan struct{}), reads: newReadLog(),
-	}
-	s.replicas = make([]Replica, c.Namespace().Shards+1)
-	s.ChunkTable.Store(st.opened.GetChunkTable())
-	return s
-}
-
-// startStream opens the session's stream and waits for its first event.
-func (c *Cluster) startStream(ctx, lifetime context.Context, r *conn.Remote) (*stream, error) {
-	streamCtx, stop := context.WithCancel(lifetime)
-	// ctx may cancel the stream only until the first event arrives.
-	unbind := context.AfterFunc(ctx, stop)
-	fail := func(err error) (*stream, error) {
-		unbind()
-		stop()
-		if ctx.Err() != nil && lifetime.Err() == nil {
-			return nil, fmt.Errorf("%w: node at %s did not respond in time; check that this is a kvd gRPC port",
-				conn.ErrUnavailable, r.Addr)
-		}
-		return nil, conn.FromRPC(r.Addr, err)
-	}
-	in, err := r.Access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
-		ClusterId: c.pool.ClusterID(), Namespace: c.cfg.Namespace,
-		LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
-		Topology: true,
-	})
-	if err != nil {
-		return fail(err)
-	}
-	first, err := in.Recv()
-	if err != nil {
-		return fail(err)
-	}
-	opened := first.GetOpened()
-	if opened == nil {
-		unbind()
-		stop()
-		return nil, fmt.Errorf("%w: node at %s did not start the session with a SessionOpened event",
-			conn.ErrIncompatible, r.Addr)
-	}
-	if !unbind() { // ctx has already canceled the stream
-		return fail(ctx.Err())
-	}
-	return &stream{opened: opened, in: in, ended: make(chan error, 1), stop: stop}, nil
-}
-
 func closedByNode(e *kvdv1.SessionClosing) error {
 	return fmt.Errorf("%w: node closed the session: %s", conn.ErrUnavailable, e.GetReason())
 }
 
-// prepare connects using one of Cluster.transports[:limit] and fetches the routes over gRPC. If that
+// prepare connects using one of Transports.list[:limit] and fetches the routes over gRPC. If that
 // fetch fails, the node itself is at fault rather than a transport, so prepare undoes the transport
 // failures that it has just recorded.
 func (s *Session) prepare(ctx context.Context, limit int) error {
@@ -298,8 +210,8 @@ func (s *Session) connect(ctx context.Context, limit int) {
 		return
 	}
 	s.noTransport = true
-	for i, t := range s.c.transports[:limit] {
-		if !s.c.enabled(t) {
+	for i, t := range s.c.transports.list[:limit] {
+		if !s.c.transports.enabled(t) {
 			continue
 		}
 		why, text := s.skip(i)
@@ -321,7 +233,7 @@ func (s *Session) connect(ctx context.Context, limit int) {
 
 // skip returns the reason not to try transport i, or pathUsable.
 func (s *Session) skip(i int) (pathReason, string) {
-	t, opened := s.c.transports[i], s.stream.opened
+	t, opened := s.c.transports.list[i], s.stream.opened
 	switch {
 	case !slices.Contains(opened.GetTransports(), t.name):
 		if len(opened.GetTransports()) == 0 {
@@ -330,7 +242,7 @@ func (s *Session) skip(i int) (pathReason, string) {
 		return pathNotServed, "not served by the node, which serves " + strings.Join(opened.GetTransports(), ", ")
 	case s.c.cfg.Transport == TransportAuto && t.name == shmName && !sameHost(s.c.cfg.HostID, opened.GetHostId()):
 		return pathOtherHost, "another host"
-	case t.plain && !s.c.mayReadPlain():
+	case t.plain && !s.c.transports.mayReadPlain():
 		return pathPlain, plaintextReason
 	}
 	return s.boot.blocked(i, time.Now())
@@ -342,7 +254,7 @@ func (s *Session) describeChoice() string {
 	case len(s.skipped) > 0:
 		var parts []string
 		for _, p := range s.skipped {
-			parts = append(parts, s.c.transports[p.transport].name+": "+p.text)
+			parts = append(parts, s.c.transports.list[p.transport].name+": "+p.text)
 		}
 		return strings.Join(parts, "; ")
 	case s.Conn != nil && configured != TransportAuto:
@@ -364,12 +276,12 @@ func (s *Session) handshake(ctx context.Context, i int) error {
 		connectCtx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
 		defer cancel()
 	}
-	c, err := s.offer(connectCtx, s.c.transports[i])
+	c, err := s.offer(connectCtx, s.c.transports.list[i])
 	if err != nil {
 		return err
 	}
 	describe := func(ctx context.Context, ids []uint32) ([]*kvdv1.Region, error) {
-		return s.describeRegions(ctx, s.c.transports[i].name, ids)
+		return s.describeRegions(ctx, s.c.transports.list[i].name, ids)
 	}
 	regions := newRegionSet(c, describe, s.c.steady.Nanos)
 	if err := regions.load(ctx, uint32(rdma.ControlRegion)); err != nil {
@@ -395,7 +307,7 @@ func (s *Session) offer(ctx context.Context, t *transport) (rdma.Conn, error) {
 		}
 		return resp.GetAnswer(), nil
 	}
-	nodes := max(len(s.stream.opened.GetMembers()), len(*s.c.nodes.Load()))
+	nodes := max(len(s.stream.opened.GetMembers()), len(s.c.members.All()))
 	return rdma.Connect(ctx, initiator, rdma.Remote{Accept: accept, Targets: nodes})
 }
 
@@ -411,20 +323,20 @@ func (s *Session) FetchRoutes(ctx context.Context, shards []uint32) error {
 		}
 		return err
 	}
-	if n := (*s.c.nodes.Load())[s.NodeID]; n != nil {
+	if n := s.c.members.Node(s.NodeID); n != nil {
 		n.health.Answered()
 	}
 	for _, r := range resp.GetRoutes() {
 		s.applyRoute(r, began)
 	}
 	if s.published.Load() {
-		s.c.applyMembers(resp.GetMembers(), resp.GetMembersVersion())
+		s.c.members.apply(resp.GetMembers(), resp.GetMembersVersion())
 	}
 	return nil
 }
 
 // applyRoute records a route and returns false if it is invalid or outdated. The began parameter is
-// the request's start time from Cluster.steady, or zero for a route pushed by the node.
+// the request's start time from Env.Nanos, or zero for a route pushed by the node.
 func (s *Session) applyRoute(r *kvdv1.Route, began int64) bool {
 	if r.GetShard() == 0 || int(r.GetShard()) >= len(s.replicas) {
 		return false

@@ -3,7 +3,7 @@ package session
 const (
 	// MaxTransports limits the number of transports, including gRPC.
 	MaxTransports = 8
-	// ViaGRPC is the index of gRPC in Cluster.TransportNames.
+	// ViaGRPC is the index of gRPC in Transports.Names.
 	ViaGRPC = 0
 )
 
@@ -32,22 +32,18 @@ type PeerStats struct {
 	Connections uint64
 }
 
-// TransportNames returns the name of each transport, indexed by Session.Via. The caller must not
-// modify the result.
-func (c *Cluster) TransportNames() []string { return c.transportNames }
-
 // Stats returns a snapshot of the counters.
 func (c *Cluster) Stats() Stats {
-	s := Stats{TopologyUpdates: c.topologyUpdates.Load()}
-	for i, name := range c.transportNames {
+	s := Stats{TopologyUpdates: c.connector.topologyUpdates.Load()}
+	for i, name := range c.Transports.names {
 		for r := range pathReasonCount {
-			if n := c.pathFallbacks[i][r].Load(); n > 0 {
+			if n := c.Transports.fallbacks[i][r].Load(); n > 0 {
 				fallback := TransportFallback{Transport: name, Reason: r.String(), Count: n}
 				s.TransportFallbacks = append(s.TransportFallbacks, fallback)
 			}
 		}
 	}
-	for _, n := range c.Nodes() {
+	for _, n := range c.Members.All() {
 		s.Peers = append(s.Peers, n.Stats())
 	}
 	return s
@@ -62,9 +58,9 @@ func (n *Node) Stats() PeerStats {
 		Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil,
 	}
 	if s := n.mu.last; s != nil {
-		p.Transport, p.Reason = n.c.transportNames[s.Via], s.note
+		p.Transport, p.Reason = n.c.transports.names[s.Via], s.note
 	} else if n.mu.err != nil {
-		p.Transport = n.c.transportNames[ViaGRPC]
+		p.Transport = n.c.transports.names[ViaGRPC]
 		p.Reason = n.mu.err.Error()
 	}
 	return p

@@ -1,7 +1,6 @@
 package session
 
 import (
-	"maps"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -17,7 +16,7 @@ func TestOutdatedPushIgnored(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		f.Put(theKey, "1")
-		f.c.RefreshRoute(t.Context(), f.c.Shard(1), nil)
+		f.c.Routes.Refresh(t.Context(), f.c.Namespace().Shard(1), nil)
 		var past, older *kvdv1.Route
 		f.Locked(func() { past = f.Nodes[0].RouteLocked(1) }) // node 1 is the leader in term 5
 		before := f.c.Stats()
@@ -31,11 +30,11 @@ func TestOutdatedPushIgnored(t *testing.T) {
 		f.Nodes[0].Push(&kvdv1.Topology{Routes: []*kvdv1.Route{past}})
 		f.awaitUpdates(t, before, 2)
 		require.Same(t, route, f.c.Namespace().shardState[1].route.Load())
-		applied := f.c.Session(2).replicas[1].info.Load().record.Applied
+		applied := f.c.Members.Session(2).replicas[1].info.Load().record.Applied
 		require.Greater(t, applied, layoutApplied(t, older))
 		f.Nodes[1].Push(&kvdv1.Topology{Routes: []*kvdv1.Route{older}})
 		f.awaitUpdates(t, before, 3)
-		require.Equal(t, applied, f.c.Session(2).replicas[1].info.Load().record.Applied)
+		require.Equal(t, applied, f.c.Members.Session(2).replicas[1].info.Load().record.Applied)
 		// Routes with another node's control record or an invalid shard are also ignored.
 		f.Locked(func() { f.Elect(1, 3, 7) })
 		var foreign *kvdv1.Route
@@ -71,33 +70,32 @@ func TestPushedMembers(t *testing.T) {
 			f.awaitUpdates(t, before, 1)
 		}
 		require.Equal(t, []uint64{1, 2, 3, 4, 5}, f.c.known())
-		left := f.c.Session(4)
+		left := f.c.Members.Session(4)
 		push(2, 20, of(1, 2, 3))
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
 		testutil.Eventually(t, "the removed node's session to end", left.ended.Load)
 		push(1, 10, of(1, 2, 3, 4, 5)) // node 1 is behind
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-		f.c.applyMembers(of(1, 2, 3, 4, 5), 0) // an unversioned list cannot restore removed nodes
+		f.c.Members.apply(of(1, 2, 3, 4, 5), 0) // an unversioned list cannot restore removed nodes
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-		f.c.applyMembers([]*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
+		f.c.Members.apply([]*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
 		require.Equal(t, []uint64{1, 2, 3, 6}, f.c.known(), "an unversioned list can add a higher node ID")
 		push(1, 21, of(1, 2, 3))
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
 		push(1, 22, nil)
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known(), "an empty member list must be ignored")
 		push(3, 23, of(1, 2, 3, 5))
-		testutil.Eventually(t, "a session with the new node", func() bool { return f.c.Session(5) != nil })
+		testutil.Eventually(t, "a session with the new node", func() bool { return f.c.Members.Session(5) != nil })
 	})
 }
 
-// Leader must not panic if the leader is concurrently added to or removed from the node map.
+// Leader must not panic if the leader is concurrently added to or removed from the members.
 func TestLeaderNodeConcurrentMembership(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := start(t, clienttest.Options{}, nil)
 		sh := &f.c.Namespace().shardState[1]
-		with := *f.c.nodes.Load()
-		without := maps.Clone(with)
-		delete(without, 1) // node 1 leads shard 1
+		with := f.c.Members.All()
+		without := with[1:] // node 1 leads shard 1
 		stop := make(chan struct{})
 		done := make(chan struct{})
 		go func() {
@@ -105,19 +103,19 @@ func TestLeaderNodeConcurrentMembership(t *testing.T) {
 			for {
 				select {
 				case <-stop:
-					f.c.nodes.Store(&with)
+					f.c.Members.nodes.Store(&with)
 					return
 				default:
 				}
-				f.c.nodes.Store(&without)
-				f.c.nodes.Store(&with)
+				f.c.Members.nodes.Store(&without)
+				f.c.Members.nodes.Store(&with)
 			}
 		}()
 		defer func() { close(stop); <-done }()
 		for range 200_000 {
 			sh.route.Store(nil)
 			sh.hint.Store(0)
-			f.c.Leader(sh, 0)
+			f.c.Routes.Leader(sh, 0)
 		}
 	})
 }
@@ -129,7 +127,7 @@ func TestPlaintextTokenNotSentToMembers(t *testing.T) {
 		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1})}
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
-		f.c.addMembers([]*kvdv1.Member{{NodeId: 9, Address: "192.0.2.1:7400"}})
+		f.c.Members.add(&kvdv1.Member{NodeId: 9, Address: "192.0.2.1:7400"}, nil)
 		testutil.Eventually(t, "the connection attempt to fail", func() bool {
 			for _, p := range f.c.Stats().Peers {
 				if p.NodeID == 9 && p.Reason != "" {
@@ -158,7 +156,7 @@ func (f *fixture) routedLeader() uint64 {
 
 // known returns the IDs of the nodes that the client knows.
 func (c *Cluster) known() (ids []uint64) {
-	for _, n := range c.Nodes() {
+	for _, n := range c.Members.All() {
 		ids = append(ids, n.ID)
 	}
 	return ids

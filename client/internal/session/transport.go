@@ -1,10 +1,11 @@
 package session
 
 import (
-	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -66,50 +67,78 @@ func (t *transport) close() error {
 	return t.mu.initiator.Close()
 }
 
-// initTransports validates the configured providers. They start lazily, except that RequireRDMA
+// Transports holds a client's one-sided transports in order of preference, and remembers which have
+// failed for each node.
+type Transports struct {
+	cfg       *Config
+	list      []*transport
+	names     []string // "grpc", followed by the name of each entry in list
+	fallbacks [MaxTransports][pathReasonCount]atomic.Uint64
+
+	mu struct {
+		sync.Mutex
+		boots map[uint64]*nodeBoot // each node's latest process incarnation, by node ID
+		epoch uint32               // the last value assigned to a nodeBoot.epoch
+	}
+}
+
+// Names returns the name of each transport, indexed by Session.Via. The caller must not modify the
+// result.
+func (ts *Transports) Names() []string { return ts.names }
+
+func (ts *Transports) close() error {
+	var errs []error
+	for _, t := range ts.list {
+		errs = append(errs, t.close())
+	}
+	return errors.Join(errs...)
+}
+
+// init validates the configured providers. They start lazily, except that RequireRDMA
 // checks for a device immediately.
-func (c *Cluster) initTransports() error {
-	providers := c.cfg.Providers
+func (ts *Transports) init() error {
+	ts.mu.boots = map[uint64]*nodeBoot{}
+	providers := ts.cfg.Providers
 	if providers == nil {
 		var err error
-		if providers, err = defaultProviders(&c.cfg); err != nil {
+		if providers, err = defaultProviders(ts.cfg); err != nil {
 			return err
 		}
 	}
-	c.transportNames = []string{TransportGRPC}
+	ts.names = []string{TransportGRPC}
 	if len(providers) >= MaxTransports {
 		return fmt.Errorf("%w: %d providers exceed the limit of %d", conn.ErrInvalid, len(providers), MaxTransports-1)
 	}
-	known := c.cfg.Transport == TransportAuto || c.cfg.Transport == TransportGRPC
+	known := ts.cfg.Transport == TransportAuto || ts.cfg.Transport == TransportGRPC
 	for _, p := range providers {
 		t := &transport{
 			name: p.Name(), provider: p, cfg: rdma.InitiatorConfig{
-				Logger: c.cfg.Logger, ConnectTimeout: c.cfg.ConnectTimeout,
+				Logger: ts.cfg.Logger, ConnectTimeout: ts.cfg.ConnectTimeout,
 			},
 			plain: !confidential(p), device: usesDevice(p),
 		}
-		c.transports = append(c.transports, t)
-		c.transportNames = append(c.transportNames, t.name)
-		known = known || c.cfg.Transport == t.name
+		ts.list = append(ts.list, t)
+		ts.names = append(ts.names, t.name)
+		known = known || ts.cfg.Transport == t.name
 	}
 	if !known {
 		return fmt.Errorf("%w: transport %q must be auto, grpc or one of %s",
-			conn.ErrInvalid, c.cfg.Transport, strings.Join(c.transportNames[1:], ", "))
+			conn.ErrInvalid, ts.cfg.Transport, strings.Join(ts.names[1:], ", "))
 	}
-	if c.cfg.RequireRDMA {
-		return c.checkDevices()
+	if ts.cfg.RequireRDMA {
+		return ts.checkDevices()
 	}
 	return nil
 }
 
 // checkDevices returns an error unless an enabled transport has a working RDMA device.
-func (c *Cluster) checkDevices() error {
+func (ts *Transports) checkDevices() error {
 	var reasons []string
-	for _, t := range c.transports {
-		if !t.device || !c.enabled(t) {
+	for _, t := range ts.list {
+		if !t.device || !ts.enabled(t) {
 			continue
 		}
-		if t.plain && !c.mayReadPlain() {
+		if t.plain && !ts.mayReadPlain() {
 			reasons = append(reasons, t.name+": "+plaintextReason)
 			continue
 		}
@@ -121,20 +150,20 @@ func (c *Cluster) checkDevices() error {
 	}
 	if len(reasons) == 0 {
 		return fmt.Errorf("%w: RDMA is required, but transport %q uses no RDMA device; use auto or verbs",
-			conn.ErrInvalid, c.cfg.Transport)
+			conn.ErrInvalid, ts.cfg.Transport)
 	}
 	return fmt.Errorf("%w: %s", conn.ErrNoRDMA, strings.Join(reasons, "; "))
 }
 
 // enabled reports whether the configuration allows the transport.
-func (c *Cluster) enabled(t *transport) bool {
-	if c.cfg.RequireRDMA && !t.device {
+func (ts *Transports) enabled(t *transport) bool {
+	if ts.cfg.RequireRDMA && !t.device {
 		return false
 	}
-	return c.cfg.Transport == TransportAuto || c.cfg.Transport == t.name
+	return ts.cfg.Transport == TransportAuto || ts.cfg.Transport == t.name
 }
 
-func (c *Cluster) mayReadPlain() bool { return !c.cfg.RequireTLS || c.cfg.AllowPlaintextReads }
+func (ts *Transports) mayReadPlain() bool { return !ts.cfg.RequireTLS || ts.cfg.AllowPlaintextReads }
 
 // confidential reports whether the provider's READs are encrypted or never leave the host.
 func confidential(p rdma.Provider) bool {
@@ -151,26 +180,6 @@ func confidential(p rdma.Provider) bool {
 
 // usesDevice reports whether the provider reads through a real or simulated RDMA device.
 func usesDevice(p rdma.Provider) bool { return p.Name() != shmName && p.Name() != tcpName }
-
-// awaitRDMA waits for the first connection attempt to each node and fails if a reachable node
-// cannot be read through RDMA. Unreachable nodes are ignored.
-func (c *Cluster) awaitRDMA(ctx context.Context) error {
-	var errs []error
-	for _, n := range c.Nodes() {
-		select {
-		case <-n.tried:
-		case <-ctx.Done():
-			return fmt.Errorf("%w: node %d did not respond in time", conn.ErrNoRDMA, n.ID)
-		}
-		if s := n.sess.Load(); s != nil && s.Conn == nil {
-			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.note))
-		}
-	}
-	if len(errs) > 0 {
-		return fmt.Errorf("%w: %w", conn.ErrNoRDMA, conn.Join(errs))
-	}
-	return nil
-}
 
 const (
 	shmName = "shm"
@@ -195,9 +204,9 @@ func sameHost(a, b string) bool {
 }
 
 // Allocator returns the first usable transport that registers memory, or nil, and its name.
-func (c *Cluster) Allocator() (a rdma.Allocator, name string) {
-	for _, t := range c.transports {
-		if !c.enabled(t) || t.plain && !c.mayReadPlain() {
+func (ts *Transports) Allocator() (a rdma.Allocator, name string) {
+	for _, t := range ts.list {
+		if !ts.enabled(t) || t.plain && !ts.mayReadPlain() {
 			continue
 		}
 		initiator, _ := t.start() // nil if the transport is unavailable

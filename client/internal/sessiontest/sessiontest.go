@@ -52,6 +52,6 @@ func AwaitSessions(t testing.TB, c *session.Cluster, fake *clienttest.Cluster) {
 				alive++
 			}
 		}
-		return len(c.Sessions()) == alive
+		return len(c.Members.Sessions()) == alive
 	})
 }

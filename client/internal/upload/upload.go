@@ -67,14 +67,14 @@ func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 		CallTimeout: cluster.Config().CallTimeout,
 		Window:      window,
 		ShardOf: func(key []byte) uint32 {
-			_, shard := cluster.HashKey(key)
+			_, shard := cluster.Namespace().HashKey(key)
 			return shard.ID
 		},
 		CallLeader: func(ctx context.Context, shard uint32, rpc RPC) error {
 			ctx, cancel := cluster.WithDeadline(ctx)
 			defer cancel()
 			// A request may have to wait behind other chunks, so its first timeout is doubled.
-			call := session.LeaderCall{Cluster: cluster, Shard: cluster.Shard(shard), Op: "upload", Timeouts: 1}
+			call := session.LeaderCall{Cluster: cluster, Shard: cluster.Namespace().Shard(shard), Op: "upload", Timeouts: 1}
 			return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error { return rpc(ctx, r) })
 		},
 	}

@@ -61,7 +61,7 @@ type Batch struct {
 // small reports whether an entry can join a writeRun with others.
 func (s *Sender) small(b *Batch, e Entry) bool {
 	limit := min(maxRunValueBytes, cmp.Or(s.cluster.Namespace().MaxValue, layout.ChunkSize))
-	return b.Request != nil && len(e.Value) <= limit && s.cluster.CheckKey(e.Key) == nil
+	return b.Request != nil && len(e.Value) <= limit && s.cluster.Namespace().CheckKey(e.Key) == nil
 }
 
 // writeRun writes the entries of r and sets their results.
@@ -91,7 +91,7 @@ func (s *Sender) planRuns(b *Batch) (runs []*writeRun) {
 	open := map[*session.Shard]*writeRun{}
 	latest := make(map[layout.KeyHash]*writeRun, len(b.Entries))
 	for i, e := range b.Entries {
-		hash, sh := s.cluster.HashKey(e.Key)
+		hash, sh := s.cluster.Namespace().HashKey(e.Key)
 		r, after := open[sh], latest[hash]
 		if alone := after != nil || !s.small(b, e); alone || r == nil || r.full() {
 			r = &writeRun{sh: sh, after: after}

@@ -124,7 +124,7 @@ type writeCall struct {
 
 func (s *Sender) newCall(op string, key []byte) *writeCall {
 	w := &writeCall{Sender: s, op: op}
-	w.hash, w.sh = s.cluster.HashKey(key)
+	w.hash, w.sh = s.cluster.Namespace().HashKey(key)
 	return w
 }
 

@@ -325,7 +325,7 @@ func (f *fixture) first(serve func(n *clienttest.Node, stream *writetest.Server)
 
 // leaderRemote returns the connection to the leader of shard 1.
 func (f *fixture) leaderRemote(t testing.TB) *conn.Remote {
-	r, err := f.c.cluster.Nodes()[0].Remote()
+	r, err := f.c.cluster.Members.All()[0].Remote()
 	require.NoError(t, err)
 	return r
 }

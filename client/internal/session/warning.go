@@ -1,33 +1,9 @@
 package session
 
 import (
-	"bytes"
-	"errors"
-	"fmt"
 	"sync"
 	"time"
-
-	"github.com/kvd-io/kvd/client/internal/conn"
-	"github.com/kvd-io/kvd/storage/layout"
 )
-
-// CheckNewName returns conn.ErrInvalidKey if the namespace writes to an origin that cannot store key.
-func (c *Cluster) CheckNewName(key []byte) error {
-	ns := c.Namespace()
-	if !ns.WritesBack {
-		return nil
-	}
-	name := string(bytes.TrimSuffix(key, []byte("/")))
-	err := layout.CheckNewName(name, ns.maxName)
-	if err == nil {
-		return nil
-	}
-	class := conn.ErrInvalidKey
-	if errors.Is(err, layout.ErrNameTooLong) {
-		class = conn.ErrKeyTooLong
-	}
-	return fmt.Errorf("%w: origin %s cannot store %.256q: %v", class, ns.Origin, key, err)
-}
 
 // warningInterval is the least time between two warnings of one kind.
 const warningInterval = time.Minute

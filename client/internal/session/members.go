@@ -1,0 +1,190 @@
+package session
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sort"
+	"sync"
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
+)
+
+// Members holds the nodes of the cluster. It is safe for concurrent use.
+type Members struct {
+	connector *connector
+	nodes     atomic.Pointer[[]*Node] // sorted by ID; replaced under mu
+
+	listMu  sync.Mutex // serializes the application of member lists; acquired before mu
+	version uint64     // meta group log index of the newest list, or zero if unknown
+	newest  uint64     // highest node ID known at that version
+
+	mu     sync.Mutex
+	closed bool
+}
+
+func newMembers(c *connector) *Members {
+	ms := &Members{connector: c}
+	ms.nodes.Store(new([]*Node))
+	return ms
+}
+
+// All returns the known members, sorted by ID. The caller must not modify the result.
+func (ms *Members) All() []*Node { return *ms.nodes.Load() }
+
+// Node returns a member, or nil.
+func (ms *Members) Node(id uint64) *Node {
+	nodes := ms.All()
+	if i, ok := search(nodes, id); ok {
+		return nodes[i]
+	}
+	return nil
+}
+
+func search(nodes []*Node, id uint64) (int, bool) {
+	i := sort.Search(len(nodes), func(i int) bool { return nodes[i].ID >= id })
+	return i, i < len(nodes) && nodes[i].ID == id
+}
+
+// Session returns a node's usable session, or nil.
+func (ms *Members) Session(id uint64) *Session {
+	if n := ms.Node(id); n != nil {
+		return n.Live()
+	}
+	return nil
+}
+
+// Sessions returns the usable sessions, sorted by node ID.
+func (ms *Members) Sessions() []*Session {
+	var list []*Session
+	for _, n := range ms.All() {
+		if s := n.Live(); s != nil {
+			list = append(list, s)
+		}
+	}
+	return list
+}
+
+// apply applies a member list unless it is outdated. A list with version zero can only add nodes
+// that have not been seen before.
+func (ms *Members) apply(members []*kvdv1.Member, version uint64) {
+	ms.listMu.Lock()
+	defer ms.listMu.Unlock()
+	switch {
+	case version != 0 && version < ms.version:
+		return
+	case version != 0 && len(members) > 0:
+		ms.version = version
+		for _, n := range ms.All() {
+			ms.newest = max(ms.newest, n.ID)
+		}
+		ms.removeOthers(members)
+		for _, m := range members {
+			ms.newest = max(ms.newest, m.GetNodeId())
+			if n := ms.Node(m.GetNodeId()); n != nil {
+				n.member.Store(m)
+			}
+		}
+	case ms.version != 0:
+		// This list may be outdated, so do not let it restore removed nodes. Node IDs only
+		// increase, so an unknown ID up to newest must belong to a removed node.
+		members = slices.DeleteFunc(slices.Clone(members), func(m *kvdv1.Member) bool {
+			return m.GetNodeId() <= ms.newest && ms.Node(m.GetNodeId()) == nil
+		})
+	}
+	for _, m := range members {
+		if m.GetNodeId() != 0 && m.GetAddress() != "" {
+			ms.add(m, nil)
+		}
+	}
+}
+
+// removeOthers disconnects from the nodes that are not in members.
+func (ms *Members) removeOthers(members []*kvdv1.Member) {
+	ms.mu.Lock()
+	var kept, removed []*Node
+	for _, n := range ms.All() {
+		if slices.ContainsFunc(members, func(m *kvdv1.Member) bool { return m.GetNodeId() == n.ID }) {
+			kept = append(kept, n)
+		} else {
+			removed = append(removed, n)
+		}
+	}
+	ms.nodes.Store(&kept)
+	ms.mu.Unlock()
+	for _, n := range removed {
+		ms.connector.cfg.Logger.Info("node removed from cluster",
+			slog.Uint64("node", n.ID), slog.String("address", n.Addr()))
+		n.cancel()
+	}
+}
+
+// add registers a node and starts maintaining its session. If the caller passes an open
+// session, reads can use it as soon as add returns.
+func (ms *Members) add(m *kvdv1.Member, first *Session) {
+	n := ms.register(m)
+	if n == nil {
+		return
+	}
+	if first != nil {
+		n.publish(first, nil)
+	}
+	if !ms.connector.tasks.Go(func() { n.run(n.ctx, first) }) && first != nil {
+		first.close() // the Cluster is closing
+		first.stream.stop()
+	}
+}
+
+// register returns a new Node for m, or nil if the node is already known or the Cluster is closed.
+func (ms *Members) register(m *kvdv1.Member) *Node {
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
+	nodes := ms.All()
+	i, known := search(nodes, m.GetNodeId())
+	if known {
+		n := nodes[i]
+		n.updateAddress(m.GetAddress())
+		if n.Member().GetCacheWeight() == 0 {
+			n.member.Store(m)
+		}
+		return nil
+	}
+	if ms.closed {
+		return nil
+	}
+	n := newNode(ms.connector, m)
+	ms.nodes.Store(new(slices.Insert(slices.Clone(nodes), i, n)))
+	return n
+}
+
+// close stops admitting nodes. It returns false if it has been called before.
+func (ms *Members) close() bool {
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
+	wasOpen := !ms.closed
+	ms.closed = true
+	return wasOpen
+}
+
+// awaitRDMA waits for the first connection attempt to each node and fails if a reachable node
+// cannot be read through RDMA. Unreachable nodes are ignored.
+func (ms *Members) awaitRDMA(ctx context.Context) error {
+	var errs []error
+	for _, n := range ms.All() {
+		select {
+		case <-n.tried:
+		case <-ctx.Done():
+			return fmt.Errorf("%w: node %d did not respond in time", conn.ErrNoRDMA, n.ID)
+		}
+		if s := n.sess.Load(); s != nil && s.Conn == nil {
+			errs = append(errs, fmt.Errorf("node at %s: %s", s.remote.Addr, s.note))
+		}
+	}
+	if len(errs) > 0 {
+		return fmt.Errorf("%w: %w", conn.ErrNoRDMA, conn.Join(errs))
+	}
+	return nil
+}

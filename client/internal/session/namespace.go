@@ -1,0 +1,91 @@
+package session
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Namespace holds the parameters that all nodes must agree on. Only the elements of the shard slice
+// are mutable.
+type Namespace struct {
+	ID         uint32
+	Origin     string // empty for a replicated namespace
+	WritesBack bool   // has an origin and is writable
+	Immutable  bool
+	OneSided   bool
+	Seed       uint64
+	Shards     uint32
+	maxKey     int
+	maxName    int // of a new object in the origin, if WritesBack
+	MaxValue   int
+	ChunkGrace time.Duration // how long a replaced large value stays readable without a hold
+	OriginTTL  time.Duration // if set, reads follow the origin and lag it by at most this long
+	shardState []Shard       // indexed by shard ID; element 0 is unused
+}
+
+// Source says where the namespace's chunks come from, for the message of a timeout.
+func (ns *Namespace) Source() string {
+	if ns.Origin == "" {
+		return "reading chunks"
+	}
+	return "cache of origin " + ns.Origin
+}
+
+// Shard returns the shard with the given ID. IDs start at 1.
+func (ns *Namespace) Shard(id uint32) *Shard { return &ns.shardState[id] }
+
+// HashKey returns the key's hash and shard.
+func (ns *Namespace) HashKey(key []byte) (layout.KeyHash, *Shard) {
+	h := layout.HashKey(ns.Seed, key)
+	return h, &ns.shardState[h.Shard(ns.Shards)]
+}
+
+// StoredKey returns the key under which a write to key is stored.
+func (ns *Namespace) StoredKey(key []byte) []byte {
+	if ns.WritesBack {
+		return layout.WrittenKey(ns.ID, key)
+	}
+	return key
+}
+
+// CheckKey returns conn.ErrInvalid if applications cannot use the key.
+func (ns *Namespace) CheckKey(key []byte) error {
+	switch limit := ns.maxKey; {
+	case len(key) == 0:
+		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", conn.ErrInvalid, ns.keyLimit())
+	case len(key) > layout.MaxKeySize || limit > 0 && len(key) > limit:
+		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", conn.ErrKeyTooLong, len(key), ns.keyLimit())
+	case layout.IsChunkKey(key):
+		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", conn.ErrInvalid, len(layout.ChunkPrefix))
+	}
+	return nil
+}
+
+func (ns *Namespace) keyLimit() int {
+	if limit := ns.maxKey; limit > 0 && limit < layout.MaxKeySize {
+		return limit
+	}
+	return layout.MaxKeySize
+}
+
+// CheckNewName returns conn.ErrInvalidKey if the namespace writes to an origin that cannot store key.
+func (ns *Namespace) CheckNewName(key []byte) error {
+	if !ns.WritesBack {
+		return nil
+	}
+	name := string(bytes.TrimSuffix(key, []byte("/")))
+	err := layout.CheckNewName(name, ns.maxName)
+	if err == nil {
+		return nil
+	}
+	class := conn.ErrInvalidKey
+	if errors.Is(err, layout.ErrNameTooLong) {
+		class = conn.ErrKeyTooLong
+	}
+	return fmt.Errorf("%w: origin %s cannot store %.256q: %v", class, ns.Origin, key, err)
+}
