@@ -91,9 +91,9 @@ func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (P
 type patienceKey struct{}
 
 // WithPatience returns a context whose requests are retried through an outage for as long as wait
-// returns true. Its argument is how long the request has been failing. It is for callers that would
-// lose work by failing, such as a long listing.
-func WithPatience(ctx context.Context, wait func(failing time.Duration) bool) context.Context {
+// returns true. Its arguments are how long the request has been failing, and why. It is for
+// callers that would lose work by failing, such as a long listing.
+func WithPatience(ctx context.Context, wait func(failing time.Duration, err error) bool) context.Context {
 	return context.WithValue(ctx, patienceKey{}, wait)
 }
 
@@ -119,8 +119,8 @@ func repeat(ctx context.Context, attempt func() error, inOutage func() bool) err
 		}
 		failing := time.Since(firstFailure)
 		if inOutage() || attempts >= minAttempts && failing >= outageAfter {
-			wait, patient := ctx.Value(patienceKey{}).(func(time.Duration) bool)
-			if !patient || !wait(failing) {
+			wait, patient := ctx.Value(patienceKey{}).(func(time.Duration, error) bool)
+			if !patient || !wait(failing, err) {
 				return err
 			}
 		}

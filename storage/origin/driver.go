@@ -33,6 +33,9 @@ var (
 	ErrUnavailable = errors.New("unavailable")
 	// ErrOverloaded is the case of ErrUnavailable in which the store asks for fewer requests.
 	ErrOverloaded = fmt.Errorf("%w: overloaded", ErrUnavailable)
+	// ErrRateLimited is the case of ErrOverloaded in which a quota of requests is used up. The store
+	// works, but may refuse every request for minutes.
+	ErrRateLimited = fmt.Errorf("%w", ErrOverloaded)
 )
 
 // IsFault reports whether err means that the origin could not answer, as opposed to an answer such
@@ -113,6 +116,8 @@ type Query struct {
 // Page is a part of a listing. It may be empty even if more follow.
 type Page struct {
 	Objects []Object
+	// Unsorted means that the store is known not to list in byte order.
+	Unsorted bool
 	// Next returns the following page, and can be repeated if it fails. It is nil on the last page.
 	// Resuming after the last key instead would lose entries in a store that lists out of order.
 	Next func(context.Context) (Page, error)

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// Most stores list in byte order, but some do not: S3 Express lists in the order of a hash. No API
-// tells which, so an Origin learns it from the first listing that has several pages. A driver may
+// Most stores list in byte order, but some do not: S3 Express lists in the order of a hash. Unless
+// its driver knows, an Origin learns which from the first listing that has several pages. A driver may
 // sort within a page, so only the boundaries between pages are evidence.
 const (
 	orderUnknown int32 = iota
@@ -91,6 +91,9 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 				yield(nil, err)
 				return
 			}
+			if page.Unsorted {
+				o.order.Store(orderArbitrary)
+			}
 			if len(page.Objects) > 0 && !yield(sortByKey(page.Objects), nil) {
 				return
 			}
@@ -102,6 +105,7 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 // sortedPages yields pages in byte order, whatever the store's order.
 func (o *Origin) sortedPages(ctx context.Context, q Query) pageSeq {
 	return func(yield func([]Object, error) bool) {
+		ctx := WithSnapshot(ctx) // sorting can take several scans
 		if o.order.Load() == orderUnknown {
 			all, complete, err := o.learnOrder(ctx, q)
 			if err != nil {

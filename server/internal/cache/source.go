@@ -128,6 +128,10 @@ func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) erro
 	switch {
 	case err == nil:
 		return nil
+	case errors.Is(err, origin.ErrRateLimited):
+		// Callers cannot wait that long, but readers do, and then learn of any mistake.
+		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
+		return nil
 	case errors.Is(err, origin.ErrDenied):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "node %d: %v", s.cfg.NodeID, err)
 	case errors.Is(err, origin.ErrFull):

@@ -81,10 +81,15 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	}
 	sorter := index.NewSorter(scratch, sortMemory)
 	// Wait out an outage for as long as it would take to list everything again. Then the client
-	// tries another node.
+	// tries another node. A rate limit gets longer, because starting again would only use it up again.
 	start := time.Now()
 	var invested atomic.Int64
-	ctx = origin.WithPatience(ctx, func(failing time.Duration) bool { return failing < min(time.Duration(invested.Load()), maxOutage) })
+	ctx = origin.WithPatience(ctx, func(failing time.Duration, err error) bool {
+		if errors.Is(err, origin.ErrRateLimited) {
+			return failing < maxOutage
+		}
+		return failing < min(time.Duration(invested.Load()), maxOutage)
+	})
 	visit := func(objects []origin.Object) error {
 		invested.Store(int64(time.Since(start)))
 		var listed index.Summary
