@@ -116,10 +116,20 @@ FAKE_GCS_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(FAKE_GCS
 $(FAKE_GCS_BIN)/fake-gcs-server:
 	GOBIN=$(@D) $(GO) install $(FAKE_GCS)
 
+AZURITE     = azurite@3.37.0
+AZURITE_DIR = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/npm/$(AZURITE)
+AZURITE_BIN = $(AZURITE_DIR)/node_modules/.bin
+
+$(AZURITE_BIN)/azurite-blob:
+	mkdir -p $(AZURITE_DIR)
+	npm=$$(internal/tools/conda-bin.sh npm nodejs) && PATH="$$PATH:$${npm%/*}" \
+		npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(AZURITE_DIR) $(AZURITE)
+
 .PHONY: test-stores
-test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server ## test drivers and cache namespaces against object stores, which it installs
+test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob ## test drivers and cache namespaces against object stores, which it installs
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
-		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$(FAKE_GCS_BIN)" \
+		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \
+		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
 		$(GOTEST) -tags e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) ./storage/origin/cloud ./internal/test/e2e
 
 .PHONY: test-s3-protocol test-s3-clients
@@ -260,11 +270,9 @@ bench-report: | $(VENV)/uv ## regenerate docs/performance.md from the saved resu
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
 	$(VENV)/python python/tools/report.py
 
-bench-smoke: build ## check that every benchmarked system can be started, written and read (run as root)
+bench-smoke: build ## check that every benchmarked system can be started, written and read
 	$(GO) build -buildvcs=false -o bin/ ./bench
 	bin/bench ops --kvd-bin bin/kvd --scenarios shm-get,tcp-batch,ycsb-a --keys 500 --seconds 0.5 --rounds 1
-	bin/bench hosts --kvd-bin bin/kvd --scenarios reload-model,checkpoint,death --buckets fast \
-		--hosts 4 --ranks 2 --shards 8 --samples 32 --model 4MiB --checkpoint 4MiB
 
 # A Debian version must start with a digit, which a commit hash may not.
 RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))

@@ -45,7 +45,7 @@ func (f largeFile) write(root string) error {
 	if err != nil {
 		return err
 	}
-	_, err = io.CopyBuffer(struct{ io.Writer }{out}, f.contents(), make([]byte, mib)) // os.File would use 32 KiB
+	_, err = io.Copy(out, f.contents())
 	return errors.Join(err, out.Sync(), out.Close())
 }
 

@@ -39,12 +39,16 @@ func locationOf(rawURL string) location {
 	if err != nil {
 		return location{Path: rawURL} // opening the store reports it
 	}
-	l := location{Path: u.Scheme + "://" + path.Join(u.Host, u.Path) + "/"}
+	// In Azure's URLs, the user is a container.
+	root := path.Join(u.Host, u.User.Username(), u.Path)
+	endpoint := cmp.Or(u.Query().Get("endpoint"), u.Query().Get("account_name"))
 	if u.Scheme == "s3" {
-		endpoint := cmp.Or(u.Query().Get("endpoint"), os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
-		l.Endpoint = strings.ToLower(strings.TrimRight(endpoint, "/"))
+		endpoint = cmp.Or(endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
 	}
-	return l
+	return location{
+		Path:     u.Scheme + "://" + root + "/",
+		Endpoint: strings.ToLower(strings.TrimRight(endpoint, "/")),
+	}
 }
 
 // overlaps reports whether the locations may share objects. One store can have many endpoints.

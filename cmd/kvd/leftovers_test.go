@@ -23,6 +23,9 @@ func TestSpellingsOfALocation(t *testing.T) {
 		}
 	}
 	require.NotEqual(t, locationOf("s3://b/runs"), locationOf("s3://b/runs?endpoint=http://other"))
+	require.NotEqual(t, locationOf("az://c?account_name=one"), locationOf("az://c?account_name=two"))
+	const account = "@account.dfs.core.windows.net"
+	require.NotEqual(t, locationOf("abfs://one"+account), locationOf("abfs://two"+account))
 }
 
 func TestWarningOfLeftovers(t *testing.T) {

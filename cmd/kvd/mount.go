@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 // mountSettings holds the settings of "kvd mount".
@@ -42,8 +43,8 @@ func newMount() *cobra.Command {
 		Long: `Mount SOURCE on DIRECTORY, so that any program can use it. SOURCE is one of:
 
   NAMESPACE[/PREFIX]  a namespace of the cluster in --endpoints
-  URL                 s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or file:///DIR, cached on this host
-                      by an embedded node
+  URL                 a bucket, repository or directory, cached on this host by an embedded node;
+                      it starts with ` + cloud.Schemes() + `
 
 A written file becomes visible and durable when it is closed or synced. Calls wait through an
 outage, and while kvd replaces the process that serves them: after a crash, or on SIGHUP for an upgrade.
@@ -57,6 +58,7 @@ in the background, and kvd exits only once all are. umount does not wait for tha
 run kvctl --mount DIRECTORY flush first.`,
 		Example: `  kvd mount s3://bucket/prefix /mnt/data
   kvd mount s3://bucket/runs /mnt/runs --writable
+  kvd mount hf://org/model /mnt/model
   kvd mount imagenet /mnt/imagenet --revision run-42
   kvd mount checkpoints/run-42 /mnt/checkpoints --background`,
 		Args: func(_ *cobra.Command, args []string) error {

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
-const storeUsage = "where the origins of cache namespaces can be, as NAME=URL with an s3://[BUCKET[/PREFIX]], " +
-	"gs://[BUCKET[/PREFIX]] or file:///DIR URL (repeatable)"
+var storeUsage = "where the origins of cache namespaces can be, as NAME=URL, such as data=s3://bucket/prefix; " +
+	"the URL starts with " + cloud.Schemes() + " (repeatable)"
 
 var storeName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 

@@ -30,6 +30,11 @@ type api interface {
 	close()
 }
 
+// An orderAPI is an api that can tell, after a listing, that its store does not keep byte order.
+type orderAPI interface {
+	unsorted() bool
+}
+
 // A download is the response to a read.
 type download struct {
 	object       origin.Object // its Size is the length of the body
@@ -216,6 +221,9 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 			origin.ErrEmpty, b.prefix)
 	}
 	page := origin.Page{Objects: listed[:0]}
+	if order, ok := b.api.(orderAPI); ok {
+		page.Unsorted = order.unsorted()
+	}
 	for _, obj := range listed {
 		if obj.Key == "" || !strings.HasPrefix(obj.Key, absolute.Prefix) {
 			return origin.Page{}, malformed("the listing has an entry without the requested prefix")

@@ -3,8 +3,8 @@
 //
 // A driver is a file with a type that implements api, and an entry in schemes. The type makes single
 // requests and converts their errors, usually with statusError and transportError. It may also implement
-// writeAPI, historyAPI and tagAPI. newBucket checks its responses, and package origin adds timeouts,
-// retries and limits. A driver is done when it passes conform, in conformance_test.go.
+// writeAPI, historyAPI, orderAPI and tagAPI. newBucket checks its responses, and package origin adds
+// timeouts, retries and limits. A driver is done when it passes conform, in conformance_test.go.
 package cloud
 
 import (
@@ -26,8 +26,17 @@ import (
 type scheme = func(name string, u *url.URL) (origin.Store, error)
 
 var schemes = map[string]scheme{
-	"gs": bucketStore(newGCS),
-	"s3": bucketStore(newS3),
+	"abfs":  newAzureStore,
+	"abfss": newAzureStore,
+	"az":    newAzureStore,
+	"gs":    bucketStore(newGCS),
+	"hf":    newHubStore,
+	"s3":    bucketStore(newS3),
+}
+
+// Schemes names the ways in which the URL of a store can start, for use in a sentence.
+func Schemes() string {
+	return strings.Join(slices.Sorted(maps.Keys(schemes)), "://, ") + ":// or file:///"
 }
 
 // NewStore returns the store at rawURL. It does not contact the store, so a node can start and serve
@@ -37,6 +46,9 @@ var schemes = map[string]scheme{
 //	s3://bucket/prefix?region=REGION&endpoint=URL&profile=NAME&anonymous=true&use_path_style=false
 //	s3://bucket/prefix?requester_pays=true&sse=ALGORITHM&sse_kms_key_id=KEY
 //	gs://bucket/prefix?anonymous=true&user_project=PROJECT
+//	az://container/prefix?account_name=ACCOUNT&endpoint=URL&anonymous=true, also as abfs:// or abfss://
+//	abfs://container@account.dfs.core.windows.net/prefix
+//	hf://datasets/org/name@revision/prefix?endpoint=URL&cdn=HOST&anonymous=true
 //
 // The bucket, the prefix and all parameters are optional. Without a bucket, the store covers all that
 // its credentials can read, and the path of an origin starts with one. Credentials come from the
@@ -64,7 +76,10 @@ func newRemoteStore(name, rawURL string) (origin.Store, error) {
 		return origin.Store{}, errCredentials
 	}
 	newStore := schemes[u.Scheme]
-	if _, err := url.ParseQuery(u.RawQuery); err != nil || newStore == nil {
+	if newStore == nil {
+		return origin.Store{}, fmt.Errorf("invalid URL; it must start with %s", Schemes())
+	}
+	if _, err := url.ParseQuery(u.RawQuery); err != nil {
 		return origin.Store{}, errURL
 	}
 	return newStore(name, u)
@@ -122,7 +137,7 @@ var endpointVariables = []string{"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS
 var validBucket = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,254}$`)
 
 var (
-	errURL         = errors.New("invalid URL; use s3://, s3://bucket/prefix, gs://bucket/prefix or file:///absolute/path")
+	errURL         = errors.New("invalid URL; use one such as s3://, s3://bucket/prefix or file:///absolute/path")
 	errCredentials = errors.New("the URL contains credentials; pass them in the node's environment instead")
 )
 
@@ -133,6 +148,18 @@ func checkParameters(query url.Values, known ...string) error {
 		}
 	}
 	return nil
+}
+
+// parseEndpoint returns the URL of a service, without a trailing slash.
+func parseEndpoint(text string) (*url.URL, error) {
+	u, err := url.Parse(strings.TrimRight(text, "/"))
+	switch {
+	case err != nil, u.Scheme != "http" && u.Scheme != "https", u.Host == "", u.RawQuery != "":
+		return nil, errors.New("the endpoint must be an http:// or https:// URL")
+	case u.User != nil:
+		return nil, errCredentials
+	}
+	return u, nil
 }
 
 func boolParameter(query url.Values, name string, fallback bool) (bool, error) {

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -35,13 +36,14 @@ var object = origin.Object{Key: "key", Size: int64(len(content)), Version: "7"}
 
 func isolate(t testing.TB) {
 	for _, v := range os.Environ() {
-		if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, "AWS_") {
+		if name, _, _ := strings.Cut(v, "="); regexp.MustCompile(`^(AWS|AZURE|HF|HUGGING)_`).MatchString(name) {
 			t.Setenv(name, "")
 		}
 	}
 	t.Setenv("AWS_CONFIG_FILE", os.DevNull)
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", os.DevNull)
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
+	t.Setenv("HF_TOKEN_PATH", os.DevNull)
 }
 
 func useEndpoint(t testing.TB, server *httptest.Server) {
@@ -189,6 +191,10 @@ func TestNewStore(t *testing.T) {
 		"s3://id:hunter2/x@b", "s3://b?secret=hunter2", "gs://b?key=hunter2", "s3://b?endpoint=http://id:hunter2@host",
 		"s3://b?endpoint=host:9000", "s3://b?profile=missing", "s3://hunter2@b", "s3://b?sse=hunter2",
 		"s3://b?sse=AES256&sse_kms_key_id=hunter2", "s3://b?requester_pays=true&anonymous=true",
+		"hf://hunter2@org/name", "hf://org/name?token=hunter2", "hf://org/../name",
+		"hf://?endpoint=http://id:hunter2@host",
+		"az://c", "az://c?account_name=hunter2.example.com", "az://c?account_name=abc&sig=hunter2", "abfs://c@hunter2",
+		"abfs://c:hunter2@abc.dfs.core.windows.net", "az://c?account_name=abc&endpoint=http://host",
 	} {
 		_, err := NewStore("test", u)
 		require.Error(t, err, u)

@@ -35,6 +35,8 @@ type subject struct {
 	// versioned says that the store keeps noncurrent versions. expire removes those of a key.
 	versioned bool
 	expire    func(key string) error
+	// commits says that a version names the commit that has it, so reading it needs no FindVersion.
+	commits bool
 	// archive makes an object unreadable until it is restored.
 	archive func(key string) error
 
@@ -337,7 +339,14 @@ func testChanges(t *testing.T, f fixture) {
 	o := f.open()
 	for _, obj := range f.changeAll(o) {
 		for _, offset := range []int64{0, obj.Size - 1} {
-			require.ErrorIs(t, o.ReadAt(t.Context(), obj, make([]byte, 1), offset), origin.ErrChanged, obj.Key)
+			got := make([]byte, 1)
+			err := o.ReadAt(t.Context(), obj, got, offset)
+			if f.commits {
+				require.NoError(t, err, obj.Key)
+				require.Equal(t, content[offset], got[0], obj.Key)
+			} else {
+				require.ErrorIs(t, err, origin.ErrChanged, obj.Key)
+			}
 		}
 		current, err := o.Stat(t.Context(), obj.Key)
 		if obj.Key == "deleted" {

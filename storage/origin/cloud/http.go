@@ -66,6 +66,11 @@ func rangeHeader(r origin.Range) string {
 	return fmt.Sprintf("bytes=%d-%d", r.Offset, r.Offset+r.Length-1)
 }
 
+// escapePath escapes all of a key but its slashes.
+func escapePath(key string) string {
+	return strings.NewReplacer("+", "%20", "%2F", "/").Replace(url.QueryEscape(key))
+}
+
 // reloadable holds a source of credentials, which reads its files only when it is created. It is
 // shared by the origins of a store.
 type reloadable[T any] struct {

@@ -48,12 +48,10 @@ func parseS3Options(query url.Values) (s3Options, error) {
 }
 
 func (o s3Options) validate() error {
-	endpoint, err := url.Parse(o.endpoint)
+	if _, err := parseEndpoint(o.endpoint); err != nil && o.endpoint != "" {
+		return err
+	}
 	switch {
-	case err != nil, o.endpoint != "" && endpoint.Scheme != "http" && endpoint.Scheme != "https":
-		return errors.New("the endpoint must be an http:// or https:// URL")
-	case endpoint.User != nil:
-		return errCredentials
 	case o.requesterPays && o.anonymous:
 		return errors.New("an anonymous requester cannot pay; remove either requester_pays or anonymous")
 	case !slices.Contains([]string{"", "AES256", "aws:kms", "aws:kms:dsse"}, o.encryption):
