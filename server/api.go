@@ -207,7 +207,7 @@ func (n *Node) openDataServices() {
 		Limiter:        n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})
 	n.revisions = revision.New(revision.Config{
-		NodeID: n.members.NodeID(), ScratchDir: n.cfg.DataDir,
+		NodeID: n.members.NodeID(), ScratchDir: n.cfg.DataDir, FollowsOrigins: n.cfg.OriginTTL > 0,
 		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Chunks: n.chunks,
 		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
 	})

@@ -466,8 +466,83 @@ func TestUnlistedKeys(t *testing.T) {
 			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
 		}
 		c.write("late", 2)
-		c.refresh("train/")
+		c.refresh("empty/")
 		c.epoch(c.sdk, late)
+	})
+}
+
+func TestUnlistedKeysStayCached(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(20)
+		c.write("other/a", 1)
+		c.epoch(c.sdk, keys...)
+		requireCached := func(requests int) {
+			t.Helper()
+			c.driver.requests.Store(0)
+			c.driver.bytesRead.Store(0)
+			require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
+			require.EqualValues(t, requests, c.driver.requests.Load())
+			require.Zero(t, c.driver.bytesRead.Load())
+		}
+		c.refresh("other/")
+		requireCached(0)
+		_, err := c.sdk.Evict(c.ctx, []byte("other/"))
+		require.NoError(t, err)
+		requireCached(len(keys)) // the origin confirms each version
+
+		c.failOrigin(origin.ErrDenied)
+		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.ErrorIs(t, err, client.ErrOriginDenied)
+		requireCached(0)
+		_, err = c.admin.UpdateNamespace(c.ctx, "data", admin.NamespaceUpdate{RefreshEvery: new(time.Minute)})
+		require.NoError(t, err)
+		time.Sleep(90 * time.Second)
+		requireCached(0)
+
+		c.restoreOrigin()
+		c.write(string(keys[0]), 1)
+		time.Sleep(time.Minute)
+		require.Equal(t, client.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))
+	})
+}
+
+func TestReaderCannotReplaceReadableVersion(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		const size = 9 << 20 // has several owners
+		key := c.write("key", size)
+		c.epoch(c.sdk, key)
+		cached, err := c.driver.Stat(c.ctx, "key")
+		require.NoError(t, err)
+		c.write("key", 1)
+		for _, conn := range c.conns {
+			req := &kvdv1.DescribeRequest{
+				NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(),
+				Keys:        []*kvdv1.DescribeRequest_Key{{Key: key, OutdatedVersion: []byte(cached.Version)}},
+			}
+			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
+		}
+		info, err := c.sdk.Stat(c.ctx, key)
+		require.NoError(t, err)
+		require.EqualValues(t, size, info.Size)
+	})
+}
+
+func TestReadersJobsDoNotPreventRefresh(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("v/a", 1)
+		for i := range 70 {
+			prefix := fmt.Sprintf("t/%d/", i)
+			c.write(prefix+"a", 1000)
+			c.write(prefix+"b", 1000)
+			ctx, cancel := context.WithTimeout(c.ctx, 100*time.Millisecond)
+			_, err := c.sdk.Warm(ctx, []byte(prefix), client.WarmOptions{BytesPerSecond: 1})
+			cancel()
+			require.Error(t, err)
+		}
+		ctx, cancel := context.WithTimeout(c.ctx, 5*time.Second)
+		defer cancel()
+		_, err := c.sdk.Refresh(ctx, []byte("v/"), client.RefreshOptions{})
+		require.NoError(t, err)
 	})
 }
 
@@ -626,15 +701,18 @@ func TestRefreshesOfAChildDoNotDelayAListing(t *testing.T) {
 func TestListContinuesWhenTheCatalogIsFull(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
-		for i := range catalog.MaxParts + 1 {
+		for i := range catalog.MaxFirstListedParts + 1 {
 			key := c.write(fmt.Sprintf("t/%d/a", i), 1)
 			require.Equal(t, string(key), c.names(fmt.Sprintf("t/%d/", i)))
 		}
-		_, err := c.sdk.Listing(c.ctx, fmt.Appendf(nil, "t/%d/", catalog.MaxParts))
+		_, err := c.sdk.Listing(c.ctx, fmt.Appendf(nil, "t/%d/", catalog.MaxFirstListedParts))
 		require.ErrorIs(t, err, client.ErrQuotaExceeded)
-		require.EqualValues(t, catalog.MaxParts+1, c.refresh("t/").Objects)
 		c.write("v/a", 1)
-		c.refresh("v/")
+		c.refresh("v/") // readers cannot take the room for that
+		require.EqualValues(t, catalog.MaxFirstListedParts+1, c.refresh("t/").Objects)
+		c.write("w/a", 1)
+		_, err = c.sdk.Listing(c.ctx, []byte("w/"))
+		require.NoError(t, err)
 	})
 }
 

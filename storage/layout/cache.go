@@ -122,10 +122,8 @@ func (s CacheScope) Manifest(key []byte, version string, size int64) Manifest {
 // zero, and fits in a JSON number.
 func (id ValueID) ObjectVersion() uint64 { return binary.LittleEndian.Uint64(id[:])>>11 | 1 }
 
-// DescriptionID names the [Description] of an unlisted key after a number of invalidations.
-func (s CacheScope) DescriptionID(key []byte, invalidations uint64) ValueID {
-	return s.name(descriptionName, invalidations, key, "")
-}
+// DescriptionID names the [Description] of an unlisted key.
+func (s CacheScope) DescriptionID(key []byte) ValueID { return s.name(descriptionName, 0, key, "") }
 
 // AttributesID names the attributes of an origin object. In S3 they can be replaced without a new version,
 // which changes the modification time. That is in Unix milliseconds, but headers have whole seconds.
@@ -155,16 +153,19 @@ type Description struct {
 	Size    int64
 	ModTime int64 // Unix milliseconds, or zero if unknown
 	Version string
+	// Invalidations is the namespace's count before the origin was asked. Under any other count, the
+	// origin must confirm the description before it is used.
+	Invalidations uint64
 }
 
 const (
 	// DescriptionSize is the length of an encoded Description.
 	DescriptionSize   = 256
-	descriptionHeader = 17
+	descriptionHeader = 25
 )
 
-// Encode returns d's size, time, version length and version, padded to DescriptionSize. It returns
-// false if the version is too long.
+// Encode returns d's size, time, count, version length and version, padded to DescriptionSize. It
+// returns false if the version is too long.
 func (d Description) Encode() ([]byte, bool) {
 	if len(d.Version) > DescriptionSize-descriptionHeader {
 		return nil, false
@@ -172,7 +173,8 @@ func (d Description) Encode() ([]byte, bool) {
 	b := make([]byte, DescriptionSize)
 	binary.LittleEndian.PutUint64(b, uint64(d.Size))
 	binary.LittleEndian.PutUint64(b[8:], uint64(d.ModTime))
-	b[16] = byte(len(d.Version))
+	binary.LittleEndian.PutUint64(b[16:], d.Invalidations)
+	b[24] = byte(len(d.Version))
 	copy(b[descriptionHeader:], d.Version)
 	return b, true
 }
@@ -181,9 +183,10 @@ func (d Description) Encode() ([]byte, bool) {
 func DecodeDescription(b *[DescriptionSize]byte) Description {
 	version := b[descriptionHeader:]
 	return Description{
-		Size:    int64(binary.LittleEndian.Uint64(b[:])),
-		ModTime: int64(binary.LittleEndian.Uint64(b[8:])),
-		Version: string(version[:min(int(b[16]), len(version))]),
+		Size:          int64(binary.LittleEndian.Uint64(b[:])),
+		ModTime:       int64(binary.LittleEndian.Uint64(b[8:])),
+		Version:       string(version[:min(int(b[24]), len(version))]),
+		Invalidations: binary.LittleEndian.Uint64(b[16:]),
 	}
 }
 

@@ -20,8 +20,8 @@ func TestCacheNamesCoverEveryInput(t *testing.T) {
 		scope.Manifest([]byte("ke"), "yv", 1).ID,
 		scope.Manifest([]byte("key"), "v", 2).ID,
 		scope.Manifest([]byte("key"), "", 1).ID,
-		scope.DescriptionID([]byte("key"), 1),
-		scope.DescriptionID([]byte("key"), 2),
+		scope.DescriptionID([]byte("key")),
+		scope.DescriptionID([]byte("other")),
 	} {
 		require.False(t, seen[id], "name %d", i)
 		seen[id] = true
@@ -33,6 +33,7 @@ func TestCacheNamesCoverEveryInput(t *testing.T) {
 
 func TestDescription(t *testing.T) {
 	d := Description{Size: 1 << 40, ModTime: -5, Version: strings.Repeat("v", DescriptionSize-descriptionHeader)}
+	d.Invalidations = 7
 	b, ok := d.Encode()
 	require.True(t, ok)
 	require.Equal(t, d, DecodeDescription((*[DescriptionSize]byte)(b)))

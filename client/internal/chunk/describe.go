@@ -24,15 +24,15 @@ type Unlisted struct {
 // Describe asks the owner of each key's first chunk, and sets the outcomes. invalidations comes from
 // the namespace's head. With willRead, a node that has to ask the origin also fetches that chunk.
 func (r *Reader) Describe(ctx context.Context, keys []Unlisted, invalidations uint64, willRead bool) {
-	r.describe(ctx, keys, invalidations, func(ctx context.Context, n *session.Node, parts []*part) {
+	r.describe(ctx, keys, func(ctx context.Context, n *session.Node, parts []*part) {
 		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Invalidations: invalidations, Read: willRead}
-		r.requestDescriptions(ctx, n, req, r.readDescriptions(ctx, n, parts, keys), keys)
+		r.requestDescriptions(ctx, n, req, r.readDescriptions(ctx, n, parts, keys, invalidations), keys)
 	})
 }
 
 // Revalidate is like Describe, but has the owners ask the origin, whatever they have cached.
 func (r *Reader) Revalidate(ctx context.Context, keys []Unlisted, invalidations uint64, willRead bool) {
-	r.describe(ctx, keys, invalidations, func(ctx context.Context, n *session.Node, parts []*part) {
+	r.describe(ctx, keys, func(ctx context.Context, n *session.Node, parts []*part) {
 		req := &kvdv1.DescribeRequest{NamespaceId: r.Scope().Namespace, Invalidations: invalidations, Read: willRead}
 		req.Revalidate = true
 		r.requestDescriptions(ctx, n, req, parts, keys)
@@ -40,13 +40,11 @@ func (r *Reader) Revalidate(ctx context.Context, keys []Unlisted, invalidations 
 }
 
 // describe passes each owner and its share of the keys to ask.
-func (r *Reader) describe(
-	ctx context.Context, keys []Unlisted, invalidations uint64, ask func(context.Context, *session.Node, []*part),
-) {
+func (r *Reader) describe(ctx context.Context, keys []Unlisted, ask func(context.Context, *session.Node, []*part)) {
 	scope := r.Scope()
 	parts := make([]part, len(keys))
 	for i := range keys {
-		span := layout.Span{ID: scope.DescriptionID(keys[i].Key, invalidations), ChunkLen: layout.DescriptionSize, Length: layout.DescriptionSize}
+		span := layout.Span{ID: scope.DescriptionID(keys[i].Key), ChunkLen: layout.DescriptionSize, Length: layout.DescriptionSize}
 		parts[i] = part{Span: span, request: i, valueKey: keys[i].Key, dst: make([]byte, layout.DescriptionSize)}
 	}
 	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
@@ -57,9 +55,11 @@ func (r *Reader) describe(
 	}
 }
 
-// readDescriptions reads the descriptions that are in the memory of n, and returns the remaining
-// parts.
-func (r *Reader) readDescriptions(ctx context.Context, n *session.Node, parts []*part, keys []Unlisted) []*part {
+// readDescriptions reads the valid descriptions that are in the memory of n, and returns the
+// remaining parts.
+func (r *Reader) readDescriptions(
+	ctx context.Context, n *session.Node, parts []*part, keys []Unlisted, invalidations uint64,
+) []*part {
 	if ctx.Err() != nil {
 		return parts
 	}
@@ -73,7 +73,7 @@ func (r *Reader) readDescriptions(ctx context.Context, n *session.Node, parts []
 			return false
 		}
 		u.Description = layout.DecodeDescription((*[layout.DescriptionSize]byte)(p.dst))
-		return true
+		return u.Invalidations == invalidations
 	})
 }
 

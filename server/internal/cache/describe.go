@@ -87,14 +87,17 @@ type describeOptions struct {
 }
 
 // describe returns the description of a key. Concurrent callers share one request to the origin.
-func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, opts describeOptions) (layout.Description, error) {
-	id := layout.MakeCacheKey(st.scope.DescriptionID(key.GetKey(), st.invalidations.Load()), 0)
+func (st *store) describe(
+	ctx context.Context, key *kvdv1.DescribeRequest_Key, opts describeOptions,
+) (layout.Description, error) {
+	invalidations := st.invalidations.Load()
+	id := st.lookupID(key.GetKey(), invalidations)
 	for {
 		f, started := st.loads.join(id)
 		if started {
 			defer f.leave()
 			defer st.loads.end(id, f)
-			d, err := st.describeExclusively(ctx, id, key, opts)
+			d, err := st.describeExclusively(ctx, key, invalidations, opts)
 			f.publish(ctx, blocks{}, err)
 			return d, err
 		}
@@ -108,46 +111,66 @@ func (st *store) describe(ctx context.Context, key *kvdv1.DescribeRequest_Key, o
 	}
 }
 
+// lookupID names the lookups of a key that can share an answer.
+func (st *store) lookupID(key []byte, invalidations uint64) layout.CacheKey {
+	return layout.MakeCacheKey(st.scope.DescriptionID(key), int64(invalidations))
+}
+
+// describeExclusively replaces a cached description only once the origin has answered.
 func (st *store) describeExclusively(
-	ctx context.Context, id layout.CacheKey, key *kvdv1.DescribeRequest_Key, opts describeOptions,
+	ctx context.Context, key *kvdv1.DescribeRequest_Key, invalidations uint64, opts describeOptions,
 ) (layout.Description, error) {
-	c := &chunk{key: id, object: origin.Object{Key: string(key.GetKey())}, size: layout.DescriptionSize, length: layout.DescriptionSize}
-	st.readCached(ctx, []*chunk{c}, &reply{})
-	if c.answered() {
-		d := layout.DecodeDescription((*[layout.DescriptionSize]byte)(*c.inline))
-		outdated := d.Version != "" && d.Version == string(key.GetOutdatedVersion())
-		if opts.revalidate {
-			// The first chunk is probably cached, so do not fetch it with this request.
-			current, err := st.source.stat(ctx, c.object.Key)
-			if err != nil && !errors.Is(err, origin.ErrNotFound) {
-				return layout.Description{}, err
-			}
-			outdated = current.Version != d.Version || ModTime(current) != d.ModTime
-			sameContent := layout.ContentVersion(current.Version) == layout.ContentVersion(d.Version)
-			opts.read = opts.read && !sameContent
-		}
-		if !outdated {
-			return d, nil
-		}
-		st.drop(c)
+	c := &chunk{
+		key:    layout.MakeCacheKey(st.scope.DescriptionID(key.GetKey()), 0),
+		object: origin.Object{Key: string(key.GetKey())},
+		size:   layout.DescriptionSize,
+		length: layout.DescriptionSize,
 	}
-	if !opts.revalidate && st.absent.contains(id) {
+	id := st.lookupID(key.GetKey(), invalidations)
+	st.readCached(ctx, []*chunk{c}, &reply{})
+	var cached layout.Description
+	if c.answered() {
+		cached = layout.DecodeDescription((*[layout.DescriptionSize]byte)(*c.inline))
+	}
+	switch {
+	case opts.revalidate:
+	case c.answered() && cached.Invalidations == invalidations && !st.isUnreadable(ctx, key, cached):
+		return cached, nil
+	case !c.answered() && st.absent.contains(id):
 		return layout.Description{}, origin.ErrNotFound
 	}
-	o, err := st.lookUp(ctx, c.object.Key, opts.read)
+
+	// An object that was described before is probably unchanged and cached, so do not read it.
+	o, err := st.lookUp(ctx, c.object.Key, opts.read && !c.answered())
 	if errors.Is(err, origin.ErrNotFound) {
+		st.drop(c)
 		st.absent.add(id)
 	}
 	if err != nil {
 		return layout.Description{}, err
 	}
 	st.noteAttributes(o)
-	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version}
+	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version, Invalidations: invalidations}
+	if d == cached {
+		return d, nil
+	}
+	st.drop(c)
 	if b, ok := d.Encode(); ok {
 		st.disk.Put(st.diskKey(c), b)
 		st.admit(c, b)
 	}
 	return d, nil
+}
+
+// isUnreadable reports whether a client has found the described version gone from the origin, and the
+// cluster cannot serve it either. The client's word is not enough, because a token that may only read
+// could otherwise change the version that all clients see.
+func (st *store) isUnreadable(ctx context.Context, key *kvdv1.DescribeRequest_Key, d layout.Description) bool {
+	if d.Version != string(key.GetOutdatedVersion()) {
+		return false
+	}
+	o := origin.Object{Key: string(key.GetKey()), Size: d.Size, Version: d.Version}
+	return d.Version != "" && !st.cluster.IsCached(ctx, st.namespace, o)
 }
 
 // lookUp makes one request to the origin. If read is set, that also fetches the object's first chunk.

@@ -15,7 +15,7 @@
 //     two byte strings, and any copy that passes its checksum is correct.
 //  3. A chunk is cached only under the size and version that the origin served it with, and only
 //     if it is complete. A request with invented ones fails and caches nothing.
-//  4. A description is cached under a count of invalidations that the catalog had reached before
+//  4. A description is valid under a count of invalidations that the catalog had reached before
 //     the origin was contacted. Otherwise a slow lookup could undo a refresh.
 //  5. Nothing here changes a catalog, and fetching a chunk does not consult one.
 //  6. A slot is never reused during disk or origin I/O. At any other time that is safe, because the
@@ -136,6 +136,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 			namespace: namespace, source: &source{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
 			scope:    layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
 			memory:   s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
+			cluster:  s.cfg.Chunks,
 			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
 		}
 		s.applyQuota(ns)

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -19,6 +20,7 @@ type store struct {
 	namespace uint32
 	scope     layout.CacheScope
 	source    *source
+	cluster   *chunks.Reader
 	disk      *diskcache.Cache
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena

@@ -26,8 +26,11 @@ import (
 
 const (
 	// MaxParts limits the parts of a revision, because every read of the head transfers them.
-	MaxParts = 256
-	maxTags  = 1000
+	MaxParts = 320
+	// MaxFirstListedParts is the limit for first listings, which any reader can cause. The rest is
+	// reserved for refreshes.
+	MaxFirstListedParts = 256
+	maxTags             = 1000
 
 	// Retention is how long a revision is kept after it was last the head's.
 	Retention = 30 * 24 * time.Hour
@@ -53,7 +56,7 @@ func (c Catalog) Next() uint64 {
 	return c.Sequence
 }
 
-// Invalidate discards what nodes have cached about keys that no listing covers.
+// Invalidate makes nodes ask the origin again about each key that no listing covers.
 func (c Catalog) Invalidate() { c.Head.Invalidations++ }
 
 // Revision returns the revision with an ID, or nil.

@@ -149,6 +149,23 @@ func (r *Reader) Maintain(ctx context.Context, namespace uint32, mode kvdv1.Fetc
 	})
 }
 
+// IsCached reports whether the owners have all chunks of an object.
+func (r *Reader) IsCached(ctx context.Context, namespace uint32, o origin.Object) bool {
+	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
+	for first := int64(0); first < count; first += layout.MaxCacheBatch {
+		batch := make([]*Chunk, min(count-first, layout.MaxCacheBatch))
+		for i := range batch {
+			batch[i] = &Chunk{Object: o, Index: first + int64(i)}
+		}
+		err := r.Maintain(ctx, namespace, kvdv1.FetchRequest_MODE_LOCATE, batch)
+		isMissing := func(c *Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
+		if err != nil || slices.ContainsFunc(batch, isMissing) {
+			return false
+		}
+	}
+	return true
+}
+
 // Drop removes a batch of chunks from all nodes, since any may have cached one. It skips nodes that
 // fail, where newer data eventually replaces them.
 func (r *Reader) Drop(ctx context.Context, namespace uint32, chunks []*Chunk) {

@@ -27,7 +27,7 @@ const sortMemory = 8 << 20
 
 // list lists the origin into a local index, and then publishes it.
 func (s *Service) list(ctx context.Context, r *run) error {
-	slots := s.listingSlots(r.ns.GetId())
+	slots := s.listingSlots(listingQueue{r.ns.GetId(), r.job.Kind})
 	if err := slots.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -50,6 +50,10 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	p.indexes.add(r.job.Attempt, index.Section(built))
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		revision, parts, err := p.prepare(ctx, c)
+		// Otherwise the revision answers for the prefix, and what nodes know of its keys is not used.
+		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (revision == nil || s.cfg.FollowsOrigins) {
+			c.Invalidate()
+		}
 		if revision == nil {
 			return err
 		}
@@ -59,15 +63,20 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	})
 }
 
-// listingSlots returns the limit on a namespace's listings. Namespaces do not share one, because a hung
-// origin would occupy it.
-func (s *Service) listingSlots(namespace uint32) *semaphore.Weighted {
+// A listingQueue names the jobs that wait for each other. Namespaces do not, because an origin may hang.
+// Refreshes do not wait for first listings, which any reader can start.
+type listingQueue struct {
+	namespace uint32
+	kind      kvdv1.Job_Kind
+}
+
+func (s *Service) listingSlots(q listingQueue) *semaphore.Weighted {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.mu.listings[namespace] == nil {
-		s.mu.listings[namespace] = semaphore.NewWeighted(maxListings)
+	if s.mu.listings[q] == nil {
+		s.mu.listings[q] = semaphore.NewWeighted(maxListings)
 	}
-	return s.mu.listings[namespace]
+	return s.mu.listings[q]
 }
 
 func scratchError(err error) error {
@@ -161,9 +170,13 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		Watermark: job.Watermark,
 	}
 	listings, parts := c.Overlay(finished, job.Attempt, job.Kind == kvdv1.Job_KIND_REFRESH)
-	if max(len(listings), len(parts)) > catalog.MaxParts {
+	limit := catalog.MaxFirstListedParts
+	if job.Kind == kvdv1.Job_KIND_REFRESH {
+		limit = catalog.MaxParts
+	}
+	if max(len(listings), len(parts)) > limit {
 		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED, "the namespace has reached its limit of %d separately "+
-			"listed prefixes; run kvctl refresh on a prefix that contains several of them", catalog.MaxParts)
+			"listed prefixes; run kvctl refresh on a prefix that contains several of them", limit)
 	}
 	if err := p.compare(ctx, current, parts); err != nil {
 		return nil, nil, err

@@ -21,7 +21,8 @@ import (
 
 const (
 	heartbeatInterval = time.Second
-	// maxRunningJobs limits the jobs that clients can have running in one namespace.
+	// maxRunningJobs limits the jobs that clients can have running in one namespace. Those that need
+	// write permission are counted separately, so that readers cannot prevent them.
 	maxRunningJobs = 64
 	// maxFinishedJobs is the number of finished jobs whose outcome a catalog keeps.
 	maxFinishedJobs = 64
@@ -82,7 +83,8 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		if j != nil {
 			return nil
 		}
-		if len(c.Running()) >= maxRunningJobs {
+		rivals := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
+		if len(rivals) >= maxRunningJobs {
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 				"namespace %s is running its limit of %d jobs; see kvctl jobs", ns.GetName(), maxRunningJobs)
 		}
@@ -131,9 +133,6 @@ func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uin
 		Order: c.Next(), Node: s.cfg.NodeID, Attempt: attempt, Watermark: watermark, StartedUnixMs: s.cfg.Clock.Now().UnixMilli(),
 	}
 	c.Jobs = append(c.Jobs, j)
-	if j.Kind == kvdv1.Job_KIND_REFRESH || j.Kind == kvdv1.Job_KIND_EVICT {
-		c.Invalidate()
-	}
 	return j
 }
 

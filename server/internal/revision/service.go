@@ -39,7 +39,7 @@ import (
 )
 
 const (
-	// maxListings limits the listing jobs of a namespace that a node works on at once, and thus their memory.
+	// maxListings limits the jobs of a listingQueue that a node works on at once, and thus their memory.
 	maxListings = 4
 	// reportInterval is how often RunJob reports to its client, which takes silence for a failure.
 	reportInterval = 250 * time.Millisecond
@@ -55,6 +55,8 @@ type Config struct {
 	NodeID uint64
 	// ScratchDir holds the unnamed files in which listings are sorted.
 	ScratchDir string
+	// FollowsOrigins means that reads ignore the current revision.
+	FollowsOrigins bool
 
 	Namespaces *meta.Namespaces
 	Directory  auth.Namespaces
@@ -77,8 +79,8 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		runs     map[uint64]*run                // by attempt
-		listings map[uint32]*semaphore.Weighted // by namespace
+		runs     map[uint64]*run // by attempt
+		listings map[listingQueue]*semaphore.Weighted
 		stopped  bool
 	}
 	running sync.WaitGroup
@@ -98,7 +100,7 @@ func New(cfg Config) *Service {
 		}, []string{"namespace"}),
 	}
 	s.mu.runs = map[uint64]*run{}
-	s.mu.listings = map[uint32]*semaphore.Weighted{}
+	s.mu.listings = map[listingQueue]*semaphore.Weighted{}
 	return s
 }
 
@@ -126,12 +128,7 @@ func (s *Service) update(ctx context.Context, want meta.Right, namespace uint32,
 func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJobServer) error {
 	ctx := stream.Context()
 	want := req.GetJob()
-	right := meta.RightWrite
-	switch want.GetKind() {
-	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
-		right = meta.RightRead
-	}
-	ns, err := s.authorize(ctx, right, req.GetNamespaceId())
+	ns, err := s.authorize(ctx, rightFor(want), req.GetNamespaceId())
 	if err != nil {
 		return err
 	}
@@ -160,6 +157,15 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished})
+}
+
+// rightFor returns the permission that starting a job requires.
+func rightFor(j *kvdv1.Job) meta.Right {
+	switch j.GetKind() {
+	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
+		return meta.RightRead
+	}
+	return meta.RightWrite
 }
 
 func checkJob(j *kvdv1.Job) error {

@@ -14,6 +14,8 @@ import (
 )
 
 const (
+	// probeTimeout is how long an origin that hangs delays the supervision of other namespaces.
+	probeTimeout      = 3 * time.Second
 	superviseInterval = time.Second
 	// takeoverAfter is how long a job may go without a heartbeat. A wrong guess only wastes work.
 	takeoverAfter = 10 * time.Second
@@ -89,6 +91,8 @@ func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked
 		return attempt
 	}
 	var watermark uint64
+	due := s.isRefreshDue(ns, peeked)
+	originAnswers := due && s.probe(ctx, ns)
 	maintain := func(c catalog.Catalog) error {
 		for _, j := range c.Running() {
 			if first, ok := seen[heartbeatOf(j)]; ok && time.Since(first) >= takeoverAfter {
@@ -96,8 +100,14 @@ func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked
 				j.Attempt = newAttempt()
 			}
 		}
-		for _, want := range s.beginPeriodicRefresh(ns, c) {
-			s.add(c, want, newAttempt(), watermark)
+		if due && s.isRefreshDue(ns, c) {
+			for _, want := range s.beginPeriodicRefresh(c) {
+				s.add(c, want, newAttempt(), watermark)
+			}
+			// During an outage, that would only make cached objects unreadable.
+			if originAnswers {
+				c.Invalidate()
+			}
 		}
 		c.Collect(s.cfg.Clock.Now())
 		return nil
@@ -123,16 +133,33 @@ func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked
 	return nil
 }
 
-// beginPeriodicRefresh records the start of a periodic refresh if one is due, and returns the jobs
-// that it needs. A prefix whose previous refresh is still running is left to finish.
-func (s *Service) beginPeriodicRefresh(ns *kvdv1.NamespaceInfo, c catalog.Catalog) []*kvdv1.Job {
+func (s *Service) isRefreshDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool {
 	period := time.Duration(ns.GetRefreshEveryMs()) * time.Millisecond
-	now := s.cfg.Clock.Now()
-	if period == 0 || now.Sub(time.UnixMilli(c.PeriodicRefreshUnixMs)).Abs() < period {
-		return nil
+	return period != 0 && s.cfg.Clock.Now().Sub(time.UnixMilli(c.PeriodicRefreshUnixMs)).Abs() >= period
+}
+
+// probe reports whether a namespace's origin answers a request.
+func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	source, err := s.cfg.Cache.Origin(ns)
+	if err != nil {
+		return false
 	}
-	c.PeriodicRefreshUnixMs = now.UnixMilli()
-	c.Invalidate()
+	for _, err := range source.Scan(ctx, "", true) {
+		if err != nil {
+			s.cfg.Logger.Warn("the origin does not answer; unlisted keys keep their versions until the next refresh",
+				"namespace", ns.GetName(), "err", err)
+		}
+		return err == nil
+	}
+	return true
+}
+
+// beginPeriodicRefresh records the start of a periodic refresh, and returns the jobs that it needs. A
+// prefix whose previous refresh is still running is left to finish.
+func (s *Service) beginPeriodicRefresh(c catalog.Catalog) []*kvdv1.Job {
+	c.PeriodicRefreshUnixMs = s.cfg.Clock.Now().UnixMilli()
 	var jobs []*kvdv1.Job
 	for _, root := range catalog.Roots(c.Listings) {
 		running := slices.ContainsFunc(c.Running(), func(j *kvdv1.Job) bool {

@@ -178,6 +178,7 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
+		c.Invalidate() // descriptions from before the listings would be used again
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
 		r.note(func(p *kvdv1.JobProgress) {
