@@ -3,5 +3,5 @@
 // hosts share loopback and network faults are unavailable.
 //
 // Close releases everything. If the harness is killed, PDEATHSIG kills its children and the next
-// run removes the leftover namespaces and cgroups.
+// run removes the leftover cgroups and data.
 package env

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/ports"
+	"github.com/kvd-io/kvd/internal/test/netns"
 	"github.com/kvd-io/kvd/internal/test/testcreds"
 )
 
@@ -48,8 +49,8 @@ type Host struct {
 	Name string
 	Addr string
 
-	port      string // bridge end of the host's veth pair
-	thread    *thread
+	namespace *netns.Host // nil on loopback
+	thread    *netns.Thread
 	probe     *net.UDPConn
 	probeDone chan struct{}
 	arrived   arrivals
@@ -62,8 +63,8 @@ type Env struct {
 	// Credentials turns on TLS and tokens on every node.
 	Credentials *testcreds.Set
 	hosts       map[string]*Host
-	net         *network // nil on loopback
-	shared      *thread  // starts all processes when there are no network namespaces
+	net         *network      // nil on loopback
+	shared      *netns.Thread // starts all processes when there are no network namespaces
 	cgroups     []*cgroup
 	// NoCgroups is the reason why memory cgroups are unavailable, or nil.
 	NoCgroups error
@@ -90,11 +91,12 @@ func CheckNamespaces() error {
 // tryNetwork creates and removes a one-host network. This is the only reliable way to detect
 // network namespace support, because root in a container may lack the required capabilities.
 func tryNetwork() error {
-	n, err := newNetwork(fmt.Sprintf("kvdj%d-try", os.Getpid()), []*Host{{Name: "n1", Addr: "10.77.0.1"}})
+	n, err := newNetwork([]*Host{{Name: "n1", Addr: "10.77.0.1"}})
 	if err != nil {
 		return fmt.Errorf("failed to create a test network: %w", err)
 	}
-	return n.remove()
+	n.remove()
+	return nil
 }
 
 // New creates the hosts. It does not start the nodes.
@@ -125,13 +127,11 @@ func New(cfg Config) (e *Env, err error) {
 	}
 	add(Control, 200)
 	if cfg.Namespaces {
-		if e.net, err = newNetwork(prefix, hosts); err != nil {
+		if e.net, err = newNetwork(hosts); err != nil {
 			return nil, err
 		}
 	} else {
-		if e.shared, err = newThread(""); err != nil {
-			return nil, err
-		}
+		e.shared = netns.NewThread()
 		for i, h := range hosts {
 			h.Addr, h.thread = "127.0.0.1", e.shared
 			if i < len(cfg.Addrs) { // node hosts come first
@@ -242,7 +242,7 @@ func (e *Env) ClientHosts() []string { return e.cfg.Clients }
 func (e *Env) CanCut() bool { return e.net != nil }
 
 // Starter returns a function that starts a process on host.
-func (e *Env) Starter(host string) func(*exec.Cmd) error { return e.hosts[host].thread.start }
+func (e *Env) Starter(host string) func(*exec.Cmd) error { return e.hosts[host].thread.Start }
 
 // Cut blocks the given links. The cause argument names the fault: the call replaces the links
 // previously blocked for that fault and leaves those of other faults blocked.
@@ -318,7 +318,7 @@ func (e *Env) Link(host string, up bool) error {
 	if e.net == nil {
 		return errors.New("env: cannot change the link state on loopback; network faults require network namespaces")
 	}
-	return e.net.link(e.hosts[host], up)
+	return e.hosts[host].namespace.SetLink(up)
 }
 
 // Reachable reports whether a datagram from one host reaches the other.
@@ -354,7 +354,7 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 		return 0, err
 	}
 	cmd := exec.Command(e.cfg.Self, "ballast", filepath.Join(n.cg.dir, "cgroup.procs"), strconv.Itoa(ballastBytes(used, headroom)))
-	if err := n.Host.thread.start(cmd); err != nil {
+	if err := n.Host.thread.Start(cmd); err != nil {
 		return 0, err
 	}
 	ended := make(chan struct{})
@@ -406,7 +406,7 @@ func (e *Env) Heal() error {
 		e.cuts = map[string]map[Cut]bool{}
 		errs = append(errs, e.net.set(nil))
 		for _, h := range e.net.hosts {
-			errs = append(errs, e.net.link(h, true))
+			errs = append(errs, h.namespace.SetLink(true))
 		}
 	}
 	for _, n := range e.Nodes {
@@ -430,10 +430,10 @@ func (e *Env) Close() error {
 		}
 	}
 	if e.net != nil {
-		errs = append(errs, e.net.remove())
+		e.net.remove()
 	}
 	if e.shared != nil {
-		e.shared.close()
+		e.shared.Close()
 	}
 	for _, c := range e.cgroups {
 		errs = append(errs, c.remove())
@@ -443,7 +443,7 @@ func (e *Env) Close() error {
 
 var resourceName = regexp.MustCompile(`^kvdj(\d+)-[\w-]+$`)
 
-// RemoveLeftovers removes the namespaces, cgroups and data directories of killed runs. Their names
+// RemoveLeftovers removes the cgroups and data directories of killed runs. Their names
 // contain the PID of the run that created them, so live runs are not affected.
 func RemoveLeftovers(dataDir string) {
 	dead := func(name string) bool {
@@ -453,13 +453,6 @@ func RemoveLeftovers(dataDir string) {
 		}
 		pid, err := strconv.Atoi(m[1])
 		return err == nil && pid != os.Getpid() && errors.Is(syscall.Kill(pid, 0), syscall.ESRCH)
-	}
-	if names, err := os.ReadDir("/run/netns"); err == nil {
-		for _, d := range names {
-			if dead(d.Name()) {
-				_, _ = tool(nil, "", "ip", "netns", "del", d.Name())
-			}
-		}
 	}
 	if names, err := os.ReadDir(dataDir); err == nil {
 		for _, d := range names {

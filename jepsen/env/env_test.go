@@ -46,9 +46,9 @@ func TestNewWithoutCapabilities(t *testing.T) {
 	fakeTools(t, "echo Operation not permitted >&2; exit 1", "exit 0")
 	cfg := Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true}
 	e, err := New(cfg)
-	require.ErrorContains(t, err, "Operation not permitted")
+	require.ErrorContains(t, err, "not permitted") // from ip, or from the kernel without root
 	require.Nil(t, e)
-	require.ErrorContains(t, tryNetwork(), "Operation not permitted")
+	require.ErrorContains(t, tryNetwork(), "not permitted")
 	if os.Geteuid() == 0 {
 		require.ErrorContains(t, CheckNamespaces(), "Operation not permitted", "the tools exist but fail")
 	}

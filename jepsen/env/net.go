@@ -1,17 +1,16 @@
 package env
 
 import (
-	"bytes"
 	"encoding/binary"
 	"fmt"
 	"net"
-	"os"
-	"os/exec"
 	"regexp"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/test/netns"
 )
 
 // Cut blocks traffic in one direction: the host named in the To field drops all packets sent by the
@@ -20,10 +19,9 @@ type Cut struct{ From, To string }
 
 // network is a bridge with its hosts and the links that are currently blocked.
 type network struct {
-	name  string // prefix of the namespaces
-	sw    *thread
-	hosts []*Host
-	nonce uint64
+	bridge *netns.Network
+	hosts  []*Host
+	nonce  uint64
 
 	mu    sync.Mutex // serializes changes
 	cuts  map[Cut]bool
@@ -35,119 +33,48 @@ const (
 	probePort = 7009
 )
 
-func (n *network) namespace(host string) string { return n.name + "-" + host }
-
-// tool runs ip or nft, in t's namespace if t is not nil.
-func tool(t *thread, stdin string, name string, args ...string) (string, error) {
-	cmd := exec.Command(name, args...)
-	cmd.Stdin = strings.NewReader(stdin)
-	var out, errOut bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &errOut
-	err := cmd.Start
-	if t != nil {
-		err = func() error { return t.do(cmd.Start) }
-	}
-	if err := err(); err != nil {
-		return "", fmt.Errorf("env: start %s: %w", name, err)
-	}
-	if err := cmd.Wait(); err != nil {
-		return "", fmt.Errorf("env: %s %s: %w: %s", name, strings.Join(args, " "), err, strings.TrimSpace(errOut.String()))
-	}
-	return out.String(), nil
-}
-
-// newNetwork creates the namespaces, the bridge and the veth pairs.
-func newNetwork(name string, hosts []*Host) (n *network, err error) {
-	n = &network{name: name, hosts: hosts, cuts: map[Cut]bool{}}
-	defer func(made *network) { // pass n now, because returning an error sets it to nil
-		if err != nil {
-			_ = made.remove()
-		}
-	}(n)
-	if _, err := tool(nil, "", "ip", "netns", "add", n.namespace("sw")); err != nil {
+// newNetwork gives each host a namespace with an empty firewall and a socket for probes.
+func newNetwork(hosts []*Host) (*network, error) {
+	bridge, err := netns.New()
+	if err != nil {
 		return nil, err
 	}
-	var batch strings.Builder
-	line := func(format string, args ...any) { fmt.Fprintf(&batch, format+"\n", args...) }
-	sw := n.namespace("sw")
-	for i, h := range hosts {
-		ns := n.namespace(h.Name)
-		if _, err := tool(nil, "", "ip", "netns", "add", ns); err != nil {
-			return nil, err
-		}
-		h.port = fmt.Sprintf("p%d", i+1)
-		line("link add %s netns %s type veth peer name eth0 netns %s", h.port, sw, ns)
-	}
-	if _, err := tool(nil, batch.String(), "ip", "-batch", "-"); err != nil {
-		return nil, err
-	}
-	if n.sw, err = newThread("/run/netns/" + sw); err != nil {
-		return nil, err
-	}
-	batch.Reset()
-	line("link add br0 type bridge")
-	line("link set br0 up")
+	n := &network{bridge: bridge, hosts: hosts, cuts: map[Cut]bool{}}
 	for _, h := range hosts {
-		line("link set %s master br0", h.port)
-		line("link set %s up", h.port)
-	}
-	if _, err := tool(n.sw, batch.String(), "ip", "-batch", "-"); err != nil {
-		return nil, err
-	}
-	for _, h := range hosts {
-		if h.thread, err = newThread("/run/netns/" + n.namespace(h.Name)); err != nil {
-			return nil, err
-		}
-		setup := fmt.Sprintf("addr add %s/24 dev eth0\nlink set eth0 up\nlink set lo up\n", h.Addr)
-		if _, err := tool(h.thread, setup, "ip", "-batch", "-"); err != nil {
-			return nil, err
-		}
-		rules := fmt.Sprintf("add table inet %s\nadd chain inet %s in { type filter hook input priority 0; policy accept; }\n", tableName, tableName)
-		if _, err := tool(h.thread, rules, "nft", "-f", "-"); err != nil {
-			return nil, err
-		}
-		if err := h.listen(); err != nil {
+		if err := n.attach(h); err != nil {
+			n.remove()
 			return nil, err
 		}
 	}
 	return n, nil
 }
 
+func (n *network) attach(h *Host) (err error) {
+	if h.namespace, err = n.bridge.Add(h.Addr); err != nil {
+		return err
+	}
+	h.thread = h.namespace.Thread
+	const rules = "add table inet " + tableName + "\n" +
+		"add chain inet " + tableName + " in { type filter hook input priority 0; policy accept; }\n"
+	if _, err := h.thread.Run(rules, "nft", "-f", "-"); err != nil {
+		return err
+	}
+	return h.listen()
+}
+
 // remove tears down the network, which may be only partially built.
-func (n *network) remove() error {
-	var first error
+func (n *network) remove() {
 	for _, h := range n.hosts {
 		if h.probe != nil {
 			_ = h.probe.Close()
 			<-h.probeDone
 			h.probe = nil
 		}
-		if h.thread != nil {
-			h.thread.close()
-			h.thread = nil
-		}
 	}
-	if n.sw != nil {
-		n.sw.close()
-		n.sw = nil
+	if n.bridge != nil {
+		n.bridge.Close()
+		n.bridge = nil
 	}
-	for _, name := range append(hostNames(n.hosts), "sw") {
-		if _, err := os.Stat("/run/netns/" + n.namespace(name)); err != nil {
-			continue
-		}
-		if _, err := tool(nil, "", "ip", "netns", "del", n.namespace(name)); err != nil && first == nil {
-			first = err
-		}
-	}
-	return first
-}
-
-func hostNames(hosts []*Host) []string {
-	var out []string
-	for _, h := range hosts {
-		out = append(out, h.Name)
-	}
-	return out
 }
 
 var counted = regexp.MustCompile(`counter packets (\d+)`)
@@ -176,7 +103,7 @@ func (n *network) set(cuts map[Cut]bool) error {
 		if err != nil {
 			return err
 		}
-		if _, err := tool(h.thread, rules.String(), "nft", "-f", "-"); err != nil {
+		if _, err := h.thread.Run(rules.String(), "nft", "-f", "-"); err != nil {
 			return err
 		}
 		n.drops += dropped
@@ -201,7 +128,7 @@ func (n *network) dropped(h *Host) (uint64, error) {
 	if !cut {
 		return 0, nil
 	}
-	text, err := tool(h.thread, "", "nft", "list", "chain", "inet", tableName, "in")
+	text, err := h.thread.Run("", "nft", "list", "chain", "inet", tableName, "in")
 	if err != nil {
 		return 0, err
 	}
@@ -231,16 +158,6 @@ func (n *network) totalDropped() (uint64, error) {
 	return sum, nil
 }
 
-// link sets h's bridge port up or down.
-func (n *network) link(h *Host, up bool) error {
-	state := "down"
-	if up {
-		state = "up"
-	}
-	_, err := tool(n.sw, "", "ip", "link", "set", h.port, state)
-	return err
-}
-
 // arrivals records the datagrams received for the current probe.
 type arrivals struct {
 	sync.Mutex
@@ -250,7 +167,7 @@ type arrivals struct {
 
 // listen opens the host's socket for probes, in its namespace.
 func (h *Host) listen() error {
-	err := h.thread.do(func() (err error) {
+	err := h.thread.Do(func() (err error) {
 		h.probe, err = net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(h.Addr), Port: probePort})
 		return err
 	})

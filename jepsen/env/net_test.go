@@ -5,9 +5,7 @@ package env
 import (
 	"fmt"
 	"net"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -27,6 +25,7 @@ func newTestEnv(t *testing.T) *Env {
 	return e
 }
 
+// A namespace lives as long as its thread, whose goroutine TestMain would report.
 func TestPartialNetworkIsRemoved(t *testing.T) {
 	if err := CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
@@ -37,22 +36,19 @@ func TestPartialNetworkIsRemoved(t *testing.T) {
 	_, err = New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true})
 	require.ErrorContains(t, err, "no rules here")
 	require.ErrorContains(t, CheckNamespaces(), "no rules here")
-	left, err := filepath.Glob(fmt.Sprintf("/run/netns/kvdj%d-*", os.Getpid()))
-	require.NoError(t, err)
-	require.Empty(t, left)
 }
 
 // connect opens a TCP connection between two hosts and returns a function that reports which
 // directions deliver data. It is independent of Env's own probes.
 func connect(t *testing.T, e *Env, from, to string) func() (there, back bool) {
 	var l net.Listener
-	require.NoError(t, e.hosts[to].thread.do(func() (err error) {
+	require.NoError(t, e.hosts[to].thread.Do(func() (err error) {
 		l, err = net.Listen("tcp4", e.hosts[to].Addr+":0")
 		return err
 	}))
 	defer func() { require.NoError(t, l.Close()) }()
 	var a net.Conn
-	require.NoError(t, e.hosts[from].thread.do(func() (err error) {
+	require.NoError(t, e.hosts[from].thread.Do(func() (err error) {
 		a, err = net.DialTimeout("tcp4", l.Addr().String(), 10*time.Second)
 		return err
 	}))
@@ -129,7 +125,7 @@ func TestCutCloses(t *testing.T) {
 func TestVerifyCutsDetectsMismatch(t *testing.T) {
 	e := newTestEnv(t)
 	nft := func(host, rules string) {
-		_, err := tool(e.hosts[host].thread, rules, "nft", "-f", "-")
+		_, err := e.hosts[host].thread.Run(rules, "nft", "-f", "-")
 		require.NoError(t, err)
 	}
 	require.NoError(t, e.Cut("a", []Cut{{"n1", "n2"}}))

@@ -70,7 +70,7 @@ func (n *Node) start(extra []string) error {
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(kv string) bool { return strings.HasPrefix(kv, "KVD_") })
 	cmd.Env = append(cmd.Env, n.environ...)
 	cmd.Stdout, cmd.Stderr = out, out
-	if err := n.Host.thread.start(cmd); err != nil {
+	if err := n.Host.thread.Start(cmd); err != nil {
 		return fmt.Errorf("env: start node %d: %w", n.ID, err)
 	}
 	if n.cg != nil {
@@ -304,10 +304,4 @@ func (n *Node) Logged(text string, from int64) bool {
 func (n *Node) AddFlags(flags ...string) { n.args = append(n.args, flags...) }
 
 // ListenLocal listens on a loopback port that the node can reach whatever the state of the network.
-func (n *Node) ListenLocal() (l net.Listener, err error) {
-	err = n.Host.thread.do(func() error {
-		l, err = net.Listen("tcp", "127.0.0.1:0")
-		return err
-	})
-	return l, err
-}
+func (n *Node) ListenLocal() (net.Listener, error) { return n.Host.thread.Listen("127.0.0.1:0") }

@@ -81,9 +81,9 @@ var allowed = map[string][]string{
 	"internal/test":         {"..."},
 
 	"cmd":    {"..."},
-	"bench":  {"api/...", "client/...", "rdma/...", "app/devcluster", "internal/ports", "internal/test/s3test", "internal/test/seaweed"},
+	"bench":  {"api/...", "client/...", "rdma/...", "app/devcluster", "internal/ports", "internal/test/netns", "internal/test/s3test", "internal/test/seaweed"},
 	"demo":   {"client/...", "app/devcluster", "internal/test/s3test"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "app/health", "internal/ports", "internal/test/corrupt", "internal/test/faults", "internal/test/s3test", "internal/test/testcreds"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "app/health", "internal/ports", "internal/test/corrupt", "internal/test/faults", "internal/test/netns", "internal/test/s3test", "internal/test/testcreds"},
 	"model":  nil,
 }
 

@@ -1,0 +1,152 @@
+// Package netns simulates several hosts on one machine. Each host is a network namespace whose link
+// leads to a private bridge, so the machine's own network is untouched. It needs root and iproute2.
+//
+// The namespaces have no names. Each belongs to a thread of this process, so the kernel removes them,
+// with their links and mounts, even if the process is killed.
+package netns
+
+import (
+	"fmt"
+	"os"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// A Network is a bridge with its hosts. Add and Close must not be called concurrently.
+type Network struct {
+	bridge *Thread
+	hosts  []*Host
+}
+
+// A Host is a simulated machine. Its thread starts processes and opens sockets there.
+type Host struct {
+	*Thread
+	Addr string
+
+	bridge *Thread
+	port   string // the bridge's end of the link; the host's end is eth0
+}
+
+func newNamespace() (*Thread, error) {
+	t, err := newThreadIn(func() error { return unix.Unshare(unix.CLONE_NEWNET) })
+	if err != nil {
+		return nil, fmt.Errorf("create a network namespace, which needs root: %w", err)
+	}
+	return t, nil
+}
+
+// ip runs commands of ip(8), one per line.
+func (t *Thread) ip(format string, args ...any) error {
+	_, err := t.Run(fmt.Sprintf(format+"\n", args...), "ip", "-batch", "-")
+	return err
+}
+
+// New creates a network without hosts.
+func New() (*Network, error) {
+	bridge, err := newNamespace()
+	if err != nil {
+		return nil, err
+	}
+	if err := bridge.ip("link add br0 up type bridge"); err != nil {
+		bridge.Close()
+		return nil, err
+	}
+	return &Network{bridge: bridge}, nil
+}
+
+// Add creates a host with the given IPv4 address. All addresses must be in the same /24.
+func (n *Network) Add(addr string) (*Host, error) {
+	thread, err := newNamespace()
+	if err != nil {
+		return nil, err
+	}
+	h := &Host{Thread: thread, Addr: addr, bridge: n.bridge, port: fmt.Sprint("p", len(n.hosts)+1)}
+	n.hosts = append(n.hosts, h)
+	if err := n.bridge.ip("link add %s up master br0 type veth peer name eth0 netns %d", h.port, h.id); err != nil {
+		return nil, err
+	}
+	if err := h.ip("addr add %s/24 dev eth0\nlink set eth0 up\nlink set lo up", addr); err != nil {
+		return nil, err
+	}
+	return h, nil
+}
+
+// Close kills the hosts' processes and removes the network.
+func (n *Network) Close() {
+	for _, h := range n.hosts {
+		h.Close()
+	}
+	n.bridge.Close()
+}
+
+// Isolate gives the host its own name and mounts, and an empty file system in memory at dir. Other
+// hosts cannot connect to the Unix sockets in that directory.
+func (h *Host) Isolate(name, dir string) error {
+	return h.Do(func() error {
+		if err := unix.Unshare(unix.CLONE_NEWNS | unix.CLONE_NEWUTS); err != nil {
+			return fmt.Errorf("create the mount namespace of %s: %w", name, err)
+		}
+		if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SLAVE, ""); err != nil {
+			return fmt.Errorf("keep the mounts of %s from propagating: %w", name, err)
+		}
+		if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "mode=0700"); err != nil {
+			return fmt.Errorf("mount %s on %s: %w", dir, name, err)
+		}
+		return unix.Sethostname([]byte(name))
+	})
+}
+
+// SetLink connects or disconnects the host.
+func (h *Host) SetLink(up bool) error {
+	if up {
+		return h.bridge.ip("link set %s up", h.port)
+	}
+	return h.bridge.ip("link set %s down", h.port)
+}
+
+// Goodput is the share of a link's rate that TCP has for data. Headers take the rest.
+const Goodput = 1448.0 / 1514
+
+// Limit sets the rate of the host's link in each direction. Each end queues up to 200 ms of packets
+// and drops the rest.
+func (h *Host) Limit(megabitsPerSecond int) error {
+	limit := func(t *Thread, device string) error {
+		const command = "qdisc replace dev %s root tbf rate %dmbit burst 256k latency 200ms"
+		_, err := t.Run("", "tc", strings.Fields(fmt.Sprintf(command, device, megabitsPerSecond))...)
+		return err
+	}
+	if err := limit(h.Thread, "eth0"); err != nil {
+		return err
+	}
+	return limit(h.bridge, h.port)
+}
+
+// Traffic holds the bytes that have crossed a host's link. Packets that the bridge drops count as sent,
+// but not as received. TCP passes up to 64 KiB as one packet, so headers add little.
+type Traffic struct {
+	Sent     int64 `json:"sent"`
+	Received int64 `json:"received"`
+}
+
+// Sub returns the traffic since earlier.
+func (t Traffic) Sub(earlier Traffic) Traffic {
+	return Traffic{Sent: t.Sent - earlier.Sent, Received: t.Received - earlier.Received}
+}
+
+// Traffic returns the totals since the host was created.
+func (h *Host) Traffic() (Traffic, error) {
+	text, err := os.ReadFile(h.procPath("net/dev"))
+	if err != nil {
+		return Traffic{}, err
+	}
+	// Eight counters of each direction follow the name, and the first is the bytes. See proc_net(5).
+	_, counters, _ := strings.Cut(string(text), "eth0:")
+	var t Traffic
+	var other int64
+	_, err = fmt.Sscan(counters, &t.Received, &other, &other, &other, &other, &other, &other, &other, &t.Sent)
+	if err != nil {
+		return Traffic{}, fmt.Errorf("parse the counters of host %s: %w", h.Addr, err)
+	}
+	return t, nil
+}
