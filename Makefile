@@ -270,9 +270,11 @@ bench-report: | $(VENV)/uv ## regenerate docs/performance.md from the saved resu
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
 	$(VENV)/python python/tools/report.py
 
-bench-smoke: build ## check that every benchmarked system can be started, written and read
+bench-smoke: build ## check that every benchmarked system can be started, written and read (run as root)
 	$(GO) build -buildvcs=false -o bin/ ./bench
 	bin/bench ops --kvd-bin bin/kvd --scenarios shm-get,tcp-batch,ycsb-a --keys 500 --seconds 0.5 --rounds 1
+	bin/bench hosts --kvd-bin bin/kvd --scenarios reload-model,checkpoint,death --buckets fast \
+		--hosts 4 --ranks 2 --shards 8 --samples 32 --model 4MiB --checkpoint 4MiB
 
 # A Debian version must start with a digit, which a commit hash may not.
 RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))

@@ -45,7 +45,7 @@ func (f largeFile) write(root string) error {
 	if err != nil {
 		return err
 	}
-	_, err = io.Copy(out, f.contents())
+	_, err = io.CopyBuffer(struct{ io.Writer }{out}, f.contents(), make([]byte, mib)) // os.File would use 32 KiB
 	return errors.Join(err, out.Sync(), out.Close())
 }
 

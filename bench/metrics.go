@@ -14,12 +14,12 @@ import (
 const leaderChanges = "kvd_leader_changes_total"
 
 // readMetrics scrapes url and returns the values by series.
-func readMetrics(ctx context.Context, c *http.Client, url string) (map[string]float64, error) {
+func readMetrics(ctx context.Context, url string) (map[string]float64, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := c.Do(req)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return nil, err
 	}

@@ -114,13 +114,15 @@ func (b *mountTestbed) mount(ctx context.Context, name string, command ...string
 	}
 	b.processes = append(b.processes, p)
 	b.mounts = append(b.mounts, s.dir)
-	return s, waitReady(ctx, name, []*process{p}, func(context.Context) error {
-		var stat unix.Statfs_t
-		if err := unix.Statfs(s.dir, &stat); err != nil || stat.Type == unix.FUSE_SUPER_MAGIC {
-			return err
-		}
-		return errors.New("not mounted")
-	})
+	return s, waitReady(ctx, name, []*process{p}, func(context.Context) error { return checkMounted(s.dir) })
+}
+
+func checkMounted(dir string) error {
+	var stat unix.Statfs_t
+	if err := unix.Statfs(dir, &stat); err != nil || stat.Type == unix.FUSE_SUPER_MAGIC {
+		return err
+	}
+	return errors.New("not mounted")
 }
 
 func (b *mountTestbed) mountKVD(ctx context.Context, name, namespace string, flags ...string) (mountedSystem, error) {

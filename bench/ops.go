@@ -36,9 +36,13 @@ func newOps() *cobra.Command {
 }
 
 func checkScenarios(selected, known []string) error {
+	return checkChoices("--scenarios", selected, known)
+}
+
+func checkChoices(flag string, selected, known []string) error {
 	for _, name := range selected {
 		if !slices.Contains(known, name) {
-			return fmt.Errorf("--scenarios %q: want any of %s", name, strings.Join(known, ", "))
+			return fmt.Errorf("%s %q: want any of %s", flag, name, strings.Join(known, ", "))
 		}
 	}
 	return nil

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -39,6 +40,11 @@ func installServer(ctx context.Context, script string, args ...string) (string, 
 
 // startProcess starts a server whose output goes to a file in dir.
 func startProcess(dir, name, path string, args ...string) (*process, error) {
+	return startProcessWith((*exec.Cmd).Start, dir, name, path, args...)
+}
+
+// startProcessWith is like startProcess, but lets start decide where the server runs.
+func startProcessWith(start func(*exec.Cmd) error, dir, name, path string, args ...string) (*process, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
@@ -50,7 +56,7 @@ func startProcess(dir, name, path string, args ...string) (*process, error) {
 	defer out.Close() // the child has its own descriptor
 	p.cmd.Dir = dir
 	p.cmd.Stdout, p.cmd.Stderr = out, out
-	if err := p.cmd.Start(); err != nil {
+	if err := start(p.cmd); err != nil {
 		return nil, fmt.Errorf("starting %s: %w", name, err)
 	}
 	go func() {
@@ -166,4 +172,44 @@ func parseStat(stat string) (ticks uint64, err error) {
 		ticks += n
 	}
 	return ticks, nil
+}
+
+// removeAtExit starts a process that removes dir when this one exits, even if it is killed. The
+// returned function removes dir at once.
+func removeAtExit(dir string) (remove func() error, err error) {
+	// Servers that are still dying can make the first attempt fail.
+	const script = `read _; rm -rf --one-file-system "$0" || { sleep 2; rm -rf --one-file-system "$0"; }`
+	cmd := exec.Command("sh", "-c", script, dir)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // escapes signals to this process group
+	lifeline, err := cmd.StdinPipe()
+	if err != nil {
+		return nil, err
+	}
+	if err := cmd.Start(); err != nil {
+		return nil, err
+	}
+	return func() error {
+		_ = lifeline.Close()
+		if err := cmd.Wait(); err != nil {
+			return fmt.Errorf("remove %s: %w", dir, err)
+		}
+		return nil
+	}, nil
+}
+
+// machineTicks holds the time of all CPUs since boot.
+type machineTicks struct{ idle, total uint64 }
+
+func readMachineTicks() (machineTicks, error) {
+	text, err := os.ReadFile("/proc/stat")
+	if err != nil {
+		return machineTicks{}, err
+	}
+	var user, nice, system, idle, iowait, irq, softirq, steal uint64
+	_, err = fmt.Sscanf(string(text), "cpu %d %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &iowait, &irq, &softirq, &steal)
+	if err != nil {
+		return machineTicks{}, fmt.Errorf("parse /proc/stat: %w", err)
+	}
+	busy := user + nice + system + irq + softirq + steal
+	return machineTicks{idle: idle + iowait, total: busy + idle + iowait}, nil
 }

@@ -125,6 +125,16 @@ func (t readFile) run(ctx context.Context, s *workerState) (any, error) {
 	return nil, nil
 }
 
+// writeFile is a task that stores a large file in the reader's source.
+type writeFile struct{ File largeFile }
+
+func (t writeFile) run(ctx context.Context, s *workerState) (any, error) {
+	if err := s.reader.source.(fileSystem).store(ctx, t.File); err != nil {
+		return nil, fmt.Errorf("write %s: %w", t.File.Key, err)
+	}
+	return nil, nil
+}
+
 // awaitNodes is a task that waits until a reader of kvd has a one-sided connection to every node.
 type awaitNodes struct{}
 

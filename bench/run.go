@@ -111,13 +111,15 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	r.logf = func(format string, args ...any) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "%7.1f s  %s\n", time.Since(began).Seconds(), fmt.Sprintf(format, args...))
 	}
-	defer func() {
-		if f.keep {
-			r.logf("data and logs kept in %s", dir)
-		} else {
-			err = errors.Join(err, os.RemoveAll(dir))
+	if f.keep {
+		defer r.logf("data and logs kept in %s", dir)
+	} else {
+		remove, startErr := removeAtExit(dir)
+		if startErr != nil {
+			return errors.Join(startErr, os.Remove(dir))
 		}
-	}()
+		defer func() { err = errors.Join(err, remove()) }()
+	}
 	r.recordFailure(cmd.Name(), body(cmd.Context(), r))
 	r.report.LoadAfter = loadAverage()
 	r.report.Seconds = time.Since(began).Seconds()
@@ -145,6 +147,7 @@ type runReport struct {
 	Rows       [][]any           `json:"rows"`
 	Failures   []string          `json:"failures"`
 	Notes      []string          `json:"notes"`
+	Links      []linkReport      `json:"links,omitempty"` // only in hosts
 }
 
 func (r *runReport) row(cells ...any) {
@@ -185,6 +188,9 @@ func (r *runReport) write(w io.Writer, output string) error {
 		t.AppendRow(cells)
 	}
 	b.WriteString(t.Render() + "\n")
+	if len(r.Links) > 0 {
+		b.WriteString(linkTable(r.Links) + "\n")
+	}
 	t = newRunTable(table.Row{"result", "value", "unit", "range of rounds"})
 	for _, x := range r.Results {
 		spread := ""

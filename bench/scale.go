@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -243,7 +242,7 @@ type scaleUsage struct {
 
 func (o *scale) usage(ctx context.Context) (u scaleUsage, err error) {
 	for _, n := range o.cluster.Nodes() {
-		metrics, err := readMetrics(ctx, http.DefaultClient, n.Metrics)
+		metrics, err := readMetrics(ctx, n.Metrics)
 		if err != nil {
 			return u, fmt.Errorf("read the metrics of node %d: %w", n.ID, err)
 		}

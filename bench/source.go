@@ -24,6 +24,7 @@ type source interface {
 type fileSystem interface {
 	// copyRange writes up to n bytes of a file to w, starting at offset off.
 	copyRange(ctx context.Context, w io.Writer, key string, off, n int64) error
+	store(ctx context.Context, f largeFile) error
 }
 
 func dialSource(ctx context.Context, cfg readerConfig) (source, error) {
@@ -31,6 +32,8 @@ func dialSource(ctx context.Context, cfg readerConfig) (source, error) {
 	switch cfg.Source {
 	case "files":
 		return directory(address), nil
+	case "concurrent files":
+		return concurrentFiles{directory(address)}, nil
 	case "python files":
 		return pythonFiles{directory(address)}, nil
 	case "s3":
@@ -104,7 +107,16 @@ func (s kvdSource) copyRange(ctx context.Context, w io.Writer, key string, off, 
 	return err
 }
 
-// s3Source reads a bucket with plain, unsigned requests.
+func (s kvdSource) store(ctx context.Context, f largeFile) error {
+	w, err := s.sdk.Create(ctx, []byte(f.Key))
+	if err != nil {
+		return err
+	}
+	_, _ = io.CopyBuffer(w, f.contents(), make([]byte, mib)) // Close returns any error
+	return w.Close()
+}
+
+// s3Source uses a bucket with plain, unsigned requests.
 type s3Source struct {
 	url  string // of the bucket, with a trailing slash
 	http *http.Client
@@ -152,6 +164,19 @@ func (s s3Source) copyRange(ctx context.Context, w io.Writer, key string, off, n
 	defer body.Close()
 	_, err = io.CopyBuffer(w, body, make([]byte, mib))
 	return err
+}
+
+func (s s3Source) store(ctx context.Context, f largeFile) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPut, s.url+f.Key, f.contents())
+	if err != nil {
+		return err
+	}
+	req.ContentLength = f.Size
+	body, err := s.do(req)
+	if err != nil {
+		return err
+	}
+	return body.Close()
 }
 
 type valkeySource struct{ client *redis.Client }
@@ -202,6 +227,15 @@ func (d directory) copyRange(_ context.Context, w io.Writer, key string, off, n 
 	defer f.Close()
 	_, err = io.CopyBuffer(w, io.NewSectionReader(f, off, n), make([]byte, mib))
 	return err
+}
+
+func (d directory) store(_ context.Context, f largeFile) error { return f.write(string(d)) }
+
+// concurrentFiles is a directory whose samples are read all at once, to hide the latency of a mount.
+type concurrentFiles struct{ directory }
+
+func (d concurrentFiles) readBatch(_ context.Context, keys, values [][]byte) error {
+	return readConcurrently(keys, values, d.readSample)
 }
 
 // pythonFiles is a directory whose samples are read with the system calls that Python makes.

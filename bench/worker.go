@@ -30,7 +30,7 @@ type task interface {
 }
 
 func init() {
-	tasks := []any{readerConfig{}, readSamples{}, readFile{}, awaitNodes{}, prepareLoad{}, round{}}
+	tasks := []any{readerConfig{}, readSamples{}, readFile{}, writeFile{}, awaitNodes{}, prepareLoad{}, round{}}
 	for _, v := range append(tasks, readCounts{}, sample{}) {
 		gob.Register(v)
 	}

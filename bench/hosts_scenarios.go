@@ -1,0 +1,291 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+)
+
+// samplesPerStep is the number of samples that the ranks of a host request at once.
+const samplesPerStep = 256
+
+// A hostsScenario is a sequence of measurements on the same hosts.
+type hostsScenario struct {
+	name, summary string
+	bucket        func(*hostsBench) (s3test.Bucket, error) // returns the initial contents
+	// sameAs names, by system, a scenario that is the same work for it, because it lacks the cache that
+	// makes the difference.
+	sameAs map[string]string
+	phases []hostsPhase
+}
+
+// A hostsPhase is one measurement.
+type hostsPhase struct {
+	name    string
+	prepare []step // not measured; the links have no limit before the first measurement
+	run     []step
+	// continues adds the phase to the previous measurement instead of starting a new one.
+	continues bool
+	minimum   func(workSizes) minimum
+}
+
+type step func(*trial, context.Context) error
+
+var hostsScenarios = []hostsScenario{
+	{
+		name:    "first-epoch",
+		summary: "the ranks read a shuffled dataset that no cache has",
+		bucket:  datasetBucket,
+		phases: []hostsPhase{{
+			name:    "first epoch",
+			prepare: []step{(*trial).startAll},
+			run:     []step{(*trial).readEpoch},
+			minimum: workSizes.firstEpoch,
+		}},
+	},
+	{
+		name:    "later-epoch",
+		summary: "they read it a second time, in another order",
+		bucket:  datasetBucket,
+		sameAs:  map[string]string{systemS3: "first-epoch"},
+		phases: []hostsPhase{{
+			name:    "later epoch",
+			prepare: []step{(*trial).startAll, (*trial).readEpoch},
+			run:     []step{(*trial).readEpoch},
+			minimum: workSizes.laterEpoch,
+		}},
+	},
+	{
+		name:    "cold-model",
+		summary: "every rank reads the same file, which no cache has",
+		bucket:  modelBucket,
+		phases: []hostsPhase{{
+			name:    "cold model",
+			prepare: []step{(*trial).startAll},
+			run:     []step{(*trial).loadModel},
+			minimum: workSizes.coldModel,
+		}},
+	},
+	{
+		name:    "cached-model",
+		summary: "the same after kvctl warm; no host has read the file yet",
+		bucket:  modelBucket,
+		sameAs:  map[string]string{systemS3: "cold-model", systemRclone: "cold-model"},
+		phases: []hostsPhase{{
+			name:    "cached model",
+			prepare: []step{(*trial).startAll, (*trial).warm},
+			run:     []step{(*trial).loadModel},
+			minimum: workSizes.cachedModel,
+		}},
+	},
+	{
+		name:    "reload-model",
+		summary: "the same in a new job, after every host has read the file",
+		bucket:  modelBucket,
+		sameAs:  map[string]string{systemS3: "cold-model"},
+		phases: []hostsPhase{{
+			name:    "model again",
+			prepare: []step{(*trial).startAll, (*trial).loadModel, (*trial).restartRanks},
+			run:     []step{(*trial).loadModel},
+			minimum: workSizes.local,
+		}},
+	},
+	{
+		name:    "checkpoint",
+		summary: "each rank saves a file, the bucket gets it, and a new job reads it on the same host",
+		bucket:  func(*hostsBench) (s3test.Bucket, error) { return new(s3test.Memory), nil },
+		phases: []hostsPhase{
+			{
+				name:    "save",
+				prepare: []step{(*trial).startAll},
+				run:     []step{(*trial).save},
+				minimum: workSizes.save,
+			},
+			{
+				name:      "save and flush",
+				run:       []step{(*trial).flush},
+				continues: true,
+				minimum:   workSizes.upload,
+			},
+			{
+				name:    "restore",
+				prepare: []step{(*trial).verifyBucket, (*trial).restartRanks},
+				run:     []step{(*trial).restore},
+				minimum: workSizes.local,
+			},
+		},
+	},
+	{
+		name:    "join",
+		summary: "a later epoch after the last host has joined with an empty cache",
+		bucket:  datasetBucket,
+		sameAs:  map[string]string{systemS3: "first-epoch"},
+		phases: []hostsPhase{{
+			name:    "epoch after a host joins",
+			prepare: []step{(*trial).startAllButLast, (*trial).readEpoch, (*trial).joinLast},
+			run:     []step{(*trial).readEpoch},
+			minimum: workSizes.afterJoin,
+		}},
+	},
+	{
+		name:    "death",
+		summary: "a later epoch that begins as the last host loses power",
+		bucket:  datasetBucket,
+		phases: []hostsPhase{{
+			name:    "epoch as a host dies",
+			prepare: []step{(*trial).startAll, (*trial).readEpoch},
+			run:     []step{(*trial).killLast, (*trial).readEpoch},
+			minimum: workSizes.afterDeath,
+		}},
+	},
+}
+
+func datasetBucket(o *hostsBench) (s3test.Bucket, error) {
+	root := filepath.Join(o.benchRun.dir, "dataset")
+	return s3test.Dir(root), o.dataset.write(root)
+}
+
+func modelBucket(o *hostsBench) (s3test.Bucket, error) {
+	root := filepath.Join(o.benchRun.dir, "model")
+	if err := os.MkdirAll(root, 0o700); err != nil {
+		return nil, err
+	}
+	return s3test.Dir(root), o.model.write(root)
+}
+
+// readEpoch deals a shuffled dataset to the ranks, regardless of where the samples are.
+func (t *trial) readEpoch(context.Context) error {
+	ranks := t.ranks()
+	shares := split(t.rng.Perm(t.bench.dataset.Files), len(ranks))
+	return ranks.doEach(func(i int) task { return readSamples{shares[i]} })
+}
+
+func (t *trial) warm(ctx context.Context) error { return t.system.warm(ctx) }
+
+func (t *trial) loadModel(context.Context) error {
+	ranks := t.ranks()
+	return ranks.doAll(readFile{File: t.bench.model, Length: t.bench.model.Size})
+}
+
+// checkpoint returns the file of each rank.
+func (t *trial) checkpoint() []largeFile {
+	files := make([]largeFile, t.bench.hosts*t.bench.ranks)
+	for rank := range files {
+		files[rank].Key = fmt.Sprintf("rank-%d.pt", rank)
+		files[rank].Size = int64(t.bench.checkpointSize) / int64(t.bench.ranks)
+	}
+	return files
+}
+
+// save returns when the checkpoint would survive the loss of a host.
+func (t *trial) save(ctx context.Context) error {
+	files := t.checkpoint()
+	ranks := t.ranks()
+	if err := ranks.doEach(func(rank int) task { return writeFile{files[rank]} }); err != nil {
+		return err
+	}
+	if t.system.replicates() {
+		return nil
+	}
+	return t.flush(ctx)
+}
+
+// flush returns when the bucket has the checkpoint.
+func (t *trial) flush(ctx context.Context) error {
+	if err := t.system.flush(ctx); err != nil {
+		return err
+	}
+	missing := func(f largeFile) bool {
+		obj, ok := t.contents.Get(f.Key)
+		return !ok || obj.Size != f.Size
+	}
+	for files := t.checkpoint(); slices.ContainsFunc(files, missing); {
+		if !syncutil.Sleep(ctx, 5*time.Millisecond) {
+			return fmt.Errorf("wait until the bucket has the checkpoint: %w", ctx.Err())
+		}
+	}
+	return nil
+}
+
+func (t *trial) verifyBucket(context.Context) error {
+	for _, f := range t.checkpoint() {
+		obj, _ := t.contents.Get(f.Key) // flush has seen it
+		if err := obj.WriteRange(&fileVerifier{file: f}, 0, f.Size); err != nil {
+			return fmt.Errorf("verify %s in the bucket: %w", f.Key, err)
+		}
+	}
+	return nil
+}
+
+func (t *trial) restore(context.Context) error {
+	files := t.checkpoint()
+	ranks := t.ranks()
+	return ranks.doEach(func(rank int) task { return readFile{File: files[rank], Length: files[rank].Size} })
+}
+
+// A minimum holds the bytes that an ideal cache, spread evenly over the hosts, must move if the bucket
+// is to send as little as possible.
+type minimum struct {
+	betweenHosts float64
+	bucket       float64
+	busiestHost  float64 // in one direction
+}
+
+// workSizes holds the number of hosts and the total bytes of each kind of data.
+type workSizes struct{ hosts, dataset, model, checkpoint float64 }
+
+func (o *hostsBench) sizes() workSizes {
+	s := workSizes{hosts: float64(o.hosts), model: float64(o.modelSize)}
+	s.checkpoint = s.hosts * float64(o.checkpointSize)
+	for i := range o.dataset.Files {
+		s.dataset += float64(o.dataset.size(i))
+	}
+	return s
+}
+
+// remote returns the part of some bytes that a host does not have if they are spread over n hosts.
+func remote(bytes, n float64) float64 { return bytes * (n - 1) / n }
+
+func (workSizes) local() minimum { return minimum{} }
+
+func (s workSizes) firstEpoch() minimum {
+	return minimum{bucket: s.dataset, busiestHost: s.dataset / s.hosts}
+}
+
+func (s workSizes) laterEpoch() minimum {
+	moved := remote(s.dataset, s.hosts)
+	return minimum{betweenHosts: moved, busiestHost: moved / s.hosts}
+}
+
+func (s workSizes) afterJoin() minimum {
+	return minimum{betweenHosts: remote(s.dataset, s.hosts), busiestHost: s.dataset / s.hosts}
+}
+
+func (s workSizes) afterDeath() minimum {
+	survivors := s.hosts - 1
+	lost := s.dataset / s.hosts
+	moved := remote(s.dataset-lost, survivors)
+	return minimum{betweenHosts: moved, bucket: lost, busiestHost: (moved + lost) / survivors}
+}
+
+func (s workSizes) coldModel() minimum {
+	return minimum{betweenHosts: (s.hosts - 1) * s.model, bucket: s.model, busiestHost: s.model}
+}
+
+func (s workSizes) cachedModel() minimum {
+	return minimum{betweenHosts: (s.hosts - 1) * s.model, busiestHost: remote(s.model, s.hosts)}
+}
+
+func (s workSizes) save() minimum {
+	return minimum{betweenHosts: s.checkpoint, busiestHost: s.checkpoint / s.hosts}
+}
+
+func (s workSizes) upload() minimum {
+	return minimum{bucket: s.checkpoint, busiestHost: s.checkpoint / s.hosts}
+}
