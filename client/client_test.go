@@ -89,7 +89,7 @@ func TestErrors(t *testing.T) {
 // CallTimeout bounds a call whose context has no deadline.
 func TestCallTimeout(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &clienttest.Holder{}
+		h := &clienttest.Gate{}
 		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *Config) {
 			c.CallTimeout, c.ConnectTimeout = 400*time.Millisecond, 200*time.Millisecond
 		})

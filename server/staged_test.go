@@ -205,7 +205,7 @@ func TestStagedReadsExceedSlots(t *testing.T) {
 func (c *stagedFixture) readLate(key []byte, meanwhile func()) (client.Stats, error) {
 	items := c.list(string(key)) // a listed item needs no lookup
 	before := c.sdk.Stats()
-	release := c.fabric.Hold("node")
+	release := c.fabric.Suspend("node")
 	defer release()
 	var result client.Result
 	var wg sync.WaitGroup

@@ -16,11 +16,11 @@ import (
 func held(t *testing.T, f Factory) (l *fixture, release func(), ok bool) {
 	t.Helper()
 	l = newFixture(t, f, 64<<10)
-	if l.rig.Hold == nil {
-		t.Log("skipping: this provider cannot delay READs (Rig.Hold is nil)")
+	if l.rig.Suspend == nil {
+		t.Log("skipping: this provider cannot delay READs (Rig.Suspend is nil)")
 		return nil, nil, false
 	}
-	return l, sync.OnceFunc(l.rig.Hold()), true
+	return l, sync.OnceFunc(l.rig.Suspend()), true
 }
 
 func (l *link) post(n int) []*rdma.Batch {

@@ -53,10 +53,10 @@ type Rig struct {
 	Target    rdma.Target
 	Initiator rdma.Initiator
 
-	// Hold delays the completion of subsequent READs until the returned function is called. The
-	// suite calls that function exactly once. If Hold is nil, tests that need an outstanding READ
+	// Suspend delays the completion of subsequent READs until the returned function is called. The
+	// suite calls that function exactly once. If Suspend is nil, tests that need an outstanding READ
 	// do nothing.
-	Hold func() (release func())
+	Suspend func() (release func())
 }
 
 // QueryExample is a query and its expected response.

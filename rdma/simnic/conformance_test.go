@@ -25,7 +25,7 @@ func factory(cfg Config) rdmatest.Factory {
 			require.NoError(tb, err)
 			initiator, err := f.Host("client").NewInitiator(rdma.InitiatorConfig{})
 			require.NoError(tb, err)
-			return rdmatest.Rig{Target: target, Initiator: initiator, Hold: func() func() { return f.Hold("server") }}
+			return rdmatest.Rig{Target: target, Initiator: initiator, Suspend: func() func() { return f.Suspend("server") }}
 		},
 		ForgeAnswers: func(good []byte) [][]byte {
 			var forged [][]byte

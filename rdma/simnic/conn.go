@@ -27,7 +27,7 @@ type conn struct {
 	reads    int // number of READs in the queued batches
 	at       progress
 	order    []int // execution order of the current batch, as indexes into Batch.Reads
-	held     bool  // paused by Fabric.Hold
+	held     bool  // paused by Fabric.Suspend
 	stalled  bool  // waiting for an unreachable target
 
 	execute, deliver, timeout event

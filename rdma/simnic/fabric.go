@@ -147,10 +147,10 @@ func (f *Fabric) Lose(initiator, target string) {
 	}
 }
 
-// Hold pauses READs at a host's target, without timeouts, until the returned function is called.
-// That function is idempotent, and calls to Hold can be nested. Hold does nothing if the host has
+// Suspend pauses READs at a host's target, without timeouts, until the returned function is called.
+// That function is idempotent, and calls to Suspend can be nested. Suspend does nothing if the host has
 // no target.
-func (f *Fabric) Hold(name string) (release func()) {
+func (f *Fabric) Suspend(name string) (release func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	t := f.mu.targets[name]

@@ -107,7 +107,7 @@ func (s *script) do(d *datadriven.TestData) string {
 	case "lose":
 		s.f.Lose("c", "s")
 	case "hold":
-		s.release = s.f.Hold("s")
+		s.release = s.f.Suspend("s")
 	case "release":
 		s.release()
 	case "deregister":

@@ -31,7 +31,7 @@ func conformanceFactory(tb testing.TB, settings Provider) rdmatest.Factory {
 			require.NoError(tb, err)
 			in, err := settings.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
 			require.NoError(tb, err)
-			return rdmatest.Rig{Target: t, Initiator: in, Hold: func() func() { return hold(in.(*initiator)) }}
+			return rdmatest.Rig{Target: t, Initiator: in, Suspend: func() func() { return hold(in.(*initiator)) }}
 		},
 		Query: &rdmatest.QueryExample{
 			Regions: map[rdma.RegionID][]byte{exampleRegion: table},

@@ -164,7 +164,7 @@ func newRig(tb testing.TB, server, client Provider) rdmatest.Rig {
 	require.NoError(tb, err)
 	in, err := client.NewInitiator(rdma.InitiatorConfig{Logger: testLog(tb), ConnectTimeout: waitTimeout})
 	require.NoError(tb, err)
-	return rdmatest.Rig{Target: target, Initiator: in, Hold: func() func() { return hold(in.(*initiator)) }}
+	return rdmatest.Rig{Target: target, Initiator: in, Suspend: func() func() { return hold(in.(*initiator)) }}
 }
 
 // hold keeps READs from being posted to the device until the returned function is called.

@@ -6,7 +6,7 @@
 // level, and [Diff] skips the ranges that two listings share.
 //
 // A [Writer] builds an index from sorted entries, and a [Sorter] from entries in any order. A
-// [Reader] reads one through a [Source]. A [View] combines the indexes of several prefixes.
+// [Reader] reads one through a [File]. A [View] combines the indexes of several prefixes.
 //
 // # Format
 //

@@ -53,24 +53,24 @@ func summarize(entries []Entry) (total Summary) {
 	return total
 }
 
-type countingSource struct {
-	Source
+type countingFile struct {
+	File
 	calls, bytes int
 }
 
-func (s *countingSource) Read(ctx context.Context, reads []Read) error {
+func (s *countingFile) Read(ctx context.Context, reads []Read) error {
 	s.calls++
 	for _, r := range reads {
 		s.bytes += len(r.Dst)
 	}
-	return s.Source.Read(ctx, reads)
+	return s.File.Read(ctx, reads)
 }
 
-func sourceOf(data []byte) *countingSource {
-	return &countingSource{Source: Section(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))}
+func fileOf(data []byte) *countingFile {
+	return &countingFile{File: Section(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))}
 }
 
-func viewOf(source Source) View { return NewView(Part{"", NewReader(source, NewCache(1<<20))}) }
+func viewOf(file File) View { return NewView(Part{"", NewReader(file, NewCache(1<<20))}) }
 
 // checkView compares every way of reading v with the entries that it should have.
 func checkView(t *testing.T, v View, want []Entry) {
@@ -105,7 +105,7 @@ func TestRoundTrip(t *testing.T) {
 	var long []Entry // two records fill a block, so the tree is deep
 	for i := range 70 {
 		long = append(long, Entry{Key: fmt.Sprintf("%02d", i) + strings.Repeat("k", 3000)})
-		checkView(t, viewOf(sourceOf(encode(t, long))), long)
+		checkView(t, viewOf(fileOf(encode(t, long))), long)
 	}
 	var versions []Entry
 	for i, version := range []string{"", "a", "ab", "abc", "AB", "0123-17", "17000000000000001", "\xff\x00"} {
@@ -116,7 +116,7 @@ func TestRoundTrip(t *testing.T) {
 		tiny = append(tiny, Entry{Key: string(rune('0' + i))})
 	}
 	for _, entries := range [][]Entry{nil, versions, tiny, samples(20_000)} {
-		checkView(t, viewOf(sourceOf(encode(t, entries))), entries)
+		checkView(t, viewOf(fileOf(encode(t, entries))), entries)
 	}
 }
 
@@ -132,7 +132,7 @@ func TestMarkersHaveNoPositions(t *testing.T) {
 	}
 	all = append(all, Entry{Key: "empty/"})
 	slices.SortFunc(all, func(a, b Entry) int { return strings.Compare(a.Key, b.Key) })
-	v := viewOf(sourceOf(encode(t, all)))
+	v := viewOf(fileOf(encode(t, all)))
 
 	array, err := v.Array(t.Context())
 	require.NoError(t, err)
@@ -152,7 +152,7 @@ func TestMarkersHaveNoPositions(t *testing.T) {
 	listed, err = collect(v.WithMarkers().After("a").All(t.Context()))
 	require.NoError(t, err)
 	require.Equal(t, all, listed)
-	for change, err := range Diff(t.Context(), viewOf(sourceOf(encode(t, objects))), v) {
+	for change, err := range Diff(t.Context(), viewOf(fileOf(encode(t, objects))), v) {
 		t.Fatal(change, err)
 	}
 }
@@ -174,23 +174,23 @@ func TestBytesPerKey(t *testing.T) {
 
 func TestReadsAreFew(t *testing.T) {
 	entries := samples(40_000)
-	source := sourceOf(encode(t, entries))
-	v := viewOf(source)
+	file := fileOf(encode(t, entries))
+	v := viewOf(file)
 	array, err := v.Prefix("train/").Array(t.Context())
 	require.NoError(t, err)
-	require.Less(t, source.bytes, 6*blockSize, "a summary reads only the edges of the tree")
+	require.Less(t, file.bytes, 6*blockSize, "a summary reads only the edges of the tree")
 
-	source.calls = 0
+	file.calls = 0
 	_, err = array.At(t.Context(), []int64{39_000, 5, 20_000, 11_000, 30_000})
 	require.NoError(t, err)
-	require.LessOrEqual(t, source.calls, 2, "a batch reads once per level")
+	require.LessOrEqual(t, file.calls, 2, "a batch reads once per level")
 
-	source.bytes = 0
+	file.bytes = 0
 	directories, err := collect(v.Directory(t.Context(), "train/", "/"))
 	require.NoError(t, err)
 	require.Len(t, directories, 31)
 	require.Equal(t, entries[1300], directories[1])
-	require.Less(t, source.bytes, 2*len(directories)*blockSize)
+	require.Less(t, file.bytes, 2*len(directories)*blockSize)
 }
 
 func TestLongestPrefixAnswers(t *testing.T) {
@@ -199,7 +199,7 @@ func TestLongestPrefixAnswers(t *testing.T) {
 		for _, key := range keys {
 			entries = append(entries, Entry{Key: key, Version: prefix})
 		}
-		return Part{prefix, NewReader(sourceOf(encode(t, entries)), nil)}
+		return Part{prefix, NewReader(fileOf(encode(t, entries)), nil)}
 	}
 	v := NewView(
 		part("a/b/", "a/a", "a/b/2", "a/z"), part("c"), part("a/", "a/a", "a/b/1", "a/b0", "a/c/1"),
@@ -226,15 +226,15 @@ func TestDiff(t *testing.T) {
 	after[20_000].Version = "new"
 	added := Entry{Key: "val/1"}
 	after = append(after[1:], added)
-	source := sourceOf(encode(t, after))
+	file := fileOf(encode(t, after))
 	require.Equal(t, summarize(before[1:100]), summarize(after[:99]))
 	var got []Change
-	for c, err := range Diff(t.Context(), viewOf(sourceOf(encode(t, before))), viewOf(source)) {
+	for c, err := range Diff(t.Context(), viewOf(fileOf(encode(t, before))), viewOf(file)) {
 		require.NoError(t, err)
 		got = append(got, c)
 	}
 	require.Equal(t, []Change{{Old: before[0]}, {before[20_000], after[19_999]}, {New: added}}, got)
-	require.Less(t, source.bytes, 8*len(after), "equal ranges are skipped")
+	require.Less(t, file.bytes, 8*len(after), "equal ranges are skipped")
 }
 
 func TestSorter(t *testing.T) {
@@ -280,18 +280,18 @@ func TestCacheGrowsOnlyWhereThatHelps(t *testing.T) {
 	leafBytes := func(c *Cache) int { return c.used[passingLeaf] + c.used[residentLeaf] }
 
 	large := NewCache(2 * len(data))
-	source := sourceOf(data)
-	v := NewView(Part{"", NewReader(source, large)})
+	file := fileOf(data)
+	v := NewView(Part{"", NewReader(file, large)})
 	_, err := collect(v.All(t.Context()))
 	require.NoError(t, err)
 	require.Less(t, leafBytes(large), len(data)/10, "after a scan")
 	findAll(v)
-	calls := source.calls
+	calls := file.calls
 	findAll(v)
-	require.Equal(t, calls, source.calls, "an index that fits is read once")
+	require.Equal(t, calls, file.calls, "an index that fits is read once")
 
 	small := NewCache(len(data) / 2)
-	findAll(NewView(Part{"", NewReader(sourceOf(data), small)}))
+	findAll(NewView(Part{"", NewReader(fileOf(data), small)}))
 	require.Less(t, leafBytes(small), len(data)/10, "after lookups in an index that does not fit")
 }
 
@@ -301,7 +301,7 @@ func TestDamageIsDetected(t *testing.T) {
 		flipped := bytes.Clone(data)
 		flipped[i] ^= 0x10
 		for _, damaged := range [][]byte{flipped, data[:i], data[i+1:]} {
-			_, err := collect(viewOf(sourceOf(damaged)).All(t.Context()))
+			_, err := collect(viewOf(fileOf(damaged)).All(t.Context()))
 			require.ErrorIs(t, err, ErrDamaged, "offset %d", i)
 		}
 	}
@@ -330,7 +330,7 @@ func FuzzReader(f *testing.F) {
 				require.ErrorIs(t, err, ErrDamaged)
 			}
 		}
-		v := viewOf(sourceOf(data))
+		v := viewOf(fileOf(data))
 		check(collect(v.All(t.Context())))
 		check(collect(v.Directory(t.Context(), key, "/")))
 		check(v.Find(t.Context(), []string{key}))
@@ -347,7 +347,7 @@ func BenchmarkFind(b *testing.B) {
 	for _, n := range []int{20_000, 2_000_000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
 			entries := samples(n)
-			v := NewView(Part{"", NewReader(sourceOf(encode(b, entries)), NewCache(128<<20))})
+			v := NewView(Part{"", NewReader(fileOf(encode(b, entries)), NewCache(128<<20))})
 			keys := make([]string, 1<<18)
 			for i := range keys {
 				keys[i] = strings.Clone(entries[rand.N(n)].Key)

@@ -25,16 +25,16 @@ type Read struct {
 	Dst    []byte
 }
 
-// A Source holds the bytes of an index. Its methods may be called concurrently.
-type Source interface {
+// A File holds the bytes of an index. Its methods may be called concurrently.
+type File interface {
 	// Size returns the length of the index in bytes.
 	Size(ctx context.Context) (int64, error)
 	// Read performs reads that lie within that length, in parallel if it can.
 	Read(ctx context.Context, reads []Read) error
 }
 
-// Section returns a Source for the index in r.
-func Section(r *io.SectionReader) Source { return section{r} }
+// Section returns a File for the index in r.
+func Section(r *io.SectionReader) File { return section{r} }
 
 type section struct{ r *io.SectionReader }
 
@@ -49,10 +49,10 @@ func (s section) Read(ctx context.Context, reads []Read) error {
 	return ctx.Err()
 }
 
-// Reader reads one index. Its errors either wrap [ErrDamaged] or come from the Source. It is safe
+// Reader reads one index. Its errors either wrap [ErrDamaged] or come from the File. It is safe
 // for concurrent use.
 type Reader struct {
-	source    Source
+	file      File
 	cache     *Cache
 	id        uint64 // distinguishes the Reader's blocks in the cache
 	readAhead int
@@ -63,15 +63,15 @@ var readerIDs atomic.Uint64
 
 // NewReader returns a Reader that keeps blocks in cache, which may be nil. It reads nothing until
 // it is used.
-func NewReader(source Source, cache *Cache) *Reader {
-	return &Reader{source: source, cache: cache, id: readerIDs.Add(1), readAhead: maxReadAhead}
+func NewReader(file File, cache *Cache) *Reader {
+	return &Reader{file: file, cache: cache, id: readerIDs.Add(1), readAhead: maxReadAhead}
 }
 
 func (r *Reader) loadRoot(ctx context.Context) (*block, error) {
 	if root := r.root.Load(); root != nil {
 		return root, nil
 	}
-	size, err := r.source.Size(ctx)
+	size, err := r.file.Size(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -79,7 +79,7 @@ func (r *Reader) loadRoot(ctx context.Context) (*block, error) {
 		return nil, fmt.Errorf("%w: it has only %d bytes", ErrDamaged, size)
 	}
 	read := Read{size - footerSize, make([]byte, footerSize)}
-	if err := r.source.Read(ctx, []Read{read}); err != nil {
+	if err := r.file.Read(ctx, []Read{read}); err != nil {
 		return nil, err
 	}
 	footer, err := unseal(read.Dst, read.Offset)
@@ -106,7 +106,7 @@ func (e extent) precedes(offset int64) bool {
 	return e.offset >= 0 && e.length > 0 && e.length <= maxBlockSize && e.offset <= offset-int64(e.length)
 }
 
-// fetch reads blocks with one call to the source. It merges the reads of adjacent blocks.
+// fetch reads blocks with one call to the file. It merges the reads of adjacent blocks.
 func (r *Reader) fetch(ctx context.Context, extents []extent) ([]*block, error) {
 	total := 0
 	for _, e := range extents {
@@ -124,7 +124,7 @@ func (r *Reader) fetch(ctx context.Context, extents []extent) ([]*block, error) 
 		}
 		rest = rest[e.length:]
 	}
-	if err := r.source.Read(ctx, reads); err != nil {
+	if err := r.file.Read(ctx, reads); err != nil {
 		return nil, err
 	}
 	blocks := make([]*block, len(extents))
@@ -196,7 +196,7 @@ type search struct {
 	before Summary // of the entries that precede block
 }
 
-// descend takes all searches to their leaves, with at most one call to the source per level.
+// descend takes all searches to their leaves, with at most one call to the file per level.
 func (r *Reader) descend(ctx context.Context, searches []search) error {
 	root, err := r.loadRoot(ctx)
 	if err != nil {

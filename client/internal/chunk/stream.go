@@ -28,8 +28,8 @@ const (
 	warmShare = 4
 )
 
-// Source reads ranges of values. *Reader implements it.
-type Source interface {
+// RangeReader reads ranges of values. *Reader implements it.
+type RangeReader interface {
 	Read(ctx context.Context, ranges []Range)
 	Parallelism() int
 }
@@ -40,14 +40,14 @@ type Source interface {
 // Bytes that have not been read ahead go straight into the caller's buffer, so a stream works
 // without any memory of its own. The first read after a seek fetches only what it asks for. From
 // the second on, the window, which is how far the stream reads ahead, is twice the number of bytes
-// read since. It is limited by the stream's share of the Budget and by Source.Parallelism prefetches.
+// read since. It is limited by the stream's share of the Budget and by RangeReader.Parallelism prefetches.
 // Each is at most a chunk or, for an origin object, a run of chunks, so the window reaches all nodes.
 //
 // While the data comes from the origin, the window opens faster, and the number of prefetches grows
 // whenever the reader has to wait, until it covers the origin's latency.
 type Stream struct {
 	ctx      context.Context
-	source   Source
+	reader   RangeReader
 	budget   *Budget
 	key      []byte
 	manifest *layout.Manifest
@@ -61,7 +61,7 @@ type Stream struct {
 	resident   bool        // the latest bytes were in a node's memory
 	local      bool        // the latest bytes were in shared memory
 	coldUntil  int64       // the bytes before this offset are expected to come from the origin
-	extra      int         // prefetches allowed in addition to Source.Parallelism while cold
+	extra      int         // prefetches allowed in addition to RangeReader.Parallelism while cold
 	ahead      []*prefetch // consecutive; the first may start before next
 	idle       *time.Timer // drops the read-ahead
 }
@@ -80,8 +80,8 @@ type prefetch struct {
 
 // NewStream returns a Stream for the value with the given key and manifest, which must not be
 // modified. Canceling ctx ends all read-ahead. The caller must close the Stream.
-func NewStream(ctx context.Context, source Source, budget *Budget, key []byte, m *layout.Manifest) *Stream {
-	s := &Stream{ctx: ctx, source: source, budget: budget, key: key, manifest: m, next: -1}
+func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []byte, m *layout.Manifest) *Stream {
+	s := &Stream{ctx: ctx, reader: reader, budget: budget, key: key, manifest: m, next: -1}
 	s.member.yield = s.yield
 	return s
 }
@@ -144,7 +144,7 @@ func (s *Stream) observeLocked(rg *Range, waited bool) {
 	s.local = rg.Local
 	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
 	if rg.Cold {
-		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.source.Parallelism())*layout.MaxFetchBytes
+		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.reader.Parallelism())*layout.MaxFetchBytes
 	}
 	if rg.Cold && waited {
 		s.extra += 2
@@ -153,7 +153,7 @@ func (s *Stream) observeLocked(rg *Range, waited bool) {
 
 func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
 	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p}}
-	s.source.Read(ctx, request)
+	s.reader.Read(ctx, request)
 	return request[0]
 }
 
@@ -264,7 +264,7 @@ func (s *Stream) extendLocked(pos int64) {
 		unit *= layout.RunChunks
 	}
 	growth := int64(warmGrowth)
-	limit := s.source.Parallelism()
+	limit := s.reader.Parallelism()
 	divisor := warmShare
 	if pos < s.coldUntil {
 		growth = coldGrowth
@@ -328,7 +328,7 @@ func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, 
 	f.request[0] = Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: *f.buf, ReadAhead: budget != nil}
 	f.users.Store(2)
 	return f, func() {
-		s.source.Read(ctx, f.request[:])
+		s.reader.Read(ctx, f.request[:])
 		f.release()
 		close(f.done)
 	}

@@ -23,8 +23,8 @@ const mib = 1 << 20
 
 var streamValue = sync.OnceValue(func() []byte { return randomBytes(3, 24*mib) })
 
-// fakeSource serves streamValue after a delay and records the requests.
-type fakeSource struct {
+// fakeReader serves streamValue after a delay and records the requests.
+type fakeReader struct {
 	t           *testing.T
 	budget      *Budget
 	manifest    layout.Manifest
@@ -40,10 +40,10 @@ type fakeSource struct {
 }
 
 // withSource runs a test with a budget of which the given number of bytes is for cached data.
-func withSource(t *testing.T, budget int, test func(*testing.T, *fakeSource)) {
+func withSource(t *testing.T, budget int, test func(*testing.T, *fakeReader)) {
 	testutil.Bubble(t, func(t *testing.T) {
 		m := layout.Manifest{Size: int64(len(streamValue())), ChunkSize: layout.ChunkSize}
-		src := &fakeSource{t: t, budget: NewBudget(warmShare * budget), manifest: m, delay: time.Microsecond}
+		src := &fakeReader{t: t, budget: NewBudget(warmShare * budget), manifest: m, delay: time.Microsecond}
 		t.Cleanup(func() {
 			require.Zero(t, src.budget.Used())
 			require.Zero(t, src.budget.members.Len())
@@ -52,9 +52,9 @@ func withSource(t *testing.T, budget int, test func(*testing.T, *fakeSource)) {
 	})
 }
 
-func (f *fakeSource) Parallelism() int { return cmp.Or(f.parallelism, minRequests) }
+func (f *fakeReader) Parallelism() int { return cmp.Or(f.parallelism, minRequests) }
 
-func (f *fakeSource) Read(ctx context.Context, ranges []Range) {
+func (f *fakeReader) Read(ctx context.Context, ranges []Range) {
 	rg := &ranges[0]
 	f.mu.Lock()
 	f.requests = append(f.requests, *rg)
@@ -73,15 +73,15 @@ func (f *fakeSource) Read(ctx context.Context, ranges []Range) {
 	}
 }
 
-// set changes the source's behavior.
-func (f *fakeSource) set(change func()) {
+// set changes the reader's behavior.
+func (f *fakeReader) set(change func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	change()
 }
 
 // fetched returns the number of bytes requested so far.
-func (f *fakeSource) fetched() (n int) {
+func (f *fakeReader) fetched() (n int) {
 	synctest.Wait()
 	for _, rg := range f.requests {
 		n += len(rg.Dst)
@@ -89,14 +89,14 @@ func (f *fakeSource) fetched() (n int) {
 	return n
 }
 
-func (f *fakeSource) open() *Stream {
+func (f *fakeReader) open() *Stream {
 	s := NewStream(f.t.Context(), f, f.budget, nil, &f.manifest)
 	f.t.Cleanup(s.Close)
 	return s
 }
 
 // scan reads [from, to) in steps of the given size and checks the data.
-func (f *fakeSource) scan(s *Stream, from, to, step int) {
+func (f *fakeReader) scan(s *Stream, from, to, step int) {
 	p := make([]byte, step)
 	for off := from; off < to; off += step {
 		p = p[:min(step, to-off)]
@@ -107,7 +107,7 @@ func (f *fakeSource) scan(s *Stream, from, to, step int) {
 }
 
 func TestRandomReadsAreExact(t *testing.T) {
-	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		s := src.open()
 		for _, off := range []int{0, 5 * mib, mib, mib + 4096} {
 			src.scan(s, off, off+2048, 2048)
@@ -118,7 +118,7 @@ func TestRandomReadsAreExact(t *testing.T) {
 }
 
 func TestWindowGrows(t *testing.T) {
-	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		s := src.open()
 		pos := 0
 		for end := 16 << 10; end <= 2*mib; end *= 2 {
@@ -140,9 +140,9 @@ func TestWindowGrows(t *testing.T) {
 
 func TestColdReadsCoverLatency(t *testing.T) {
 	const latency, run = 100 * time.Millisecond, layout.RunChunks * layout.ChunkSize
-	reads := map[string]func(*fakeSource, *Stream){
-		"ReadAt": func(src *fakeSource, s *Stream) { src.scan(s, 0, len(streamValue()), 256<<10) },
-		"WriteTo": func(src *fakeSource, s *Stream) {
+	reads := map[string]func(*fakeReader, *Stream){
+		"ReadAt": func(src *fakeReader, s *Stream) { src.scan(s, 0, len(streamValue()), 256<<10) },
+		"WriteTo": func(src *fakeReader, s *Stream) {
 			var out bytes.Buffer
 			_, err := s.WriteRange(&out, 0, src.manifest.Size)
 			require.NoError(src.t, err)
@@ -150,7 +150,7 @@ func TestColdReadsCoverLatency(t *testing.T) {
 		},
 	}
 	for name, read := range reads {
-		withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 			src.cold = true
 			src.manifest.InOrigin = true
 			src.delay = latency
@@ -172,7 +172,7 @@ func TestColdReadsCoverLatency(t *testing.T) {
 
 // Readers that keep pace with each other would otherwise all wait for the same node or two.
 func TestWindowSpansSeveralOwners(t *testing.T) {
-	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		src.manifest.InOrigin = true
 		src.parallelism = 4
 		_, err := src.open().WriteRange(writerFunc(func([]byte) (int, error) {
@@ -185,7 +185,7 @@ func TestWindowSpansSeveralOwners(t *testing.T) {
 
 func TestLargeReadsBypassWindowIfResident(t *testing.T) {
 	for _, resident := range []bool{false, true} {
-		withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 			src.oneSided = resident
 			src.scan(src.open(), 0, 3*largeRead, largeRead)
 			require.Equal(t, resident, src.fetched() == 3*largeRead)
@@ -195,7 +195,7 @@ func TestLargeReadsBypassWindowIfResident(t *testing.T) {
 }
 
 func TestStreamsShareBudget(t *testing.T) {
-	withSource(t, 4*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 4*mib, func(t *testing.T, src *fakeReader) {
 		var streams []*Stream
 		for range 8 {
 			streams = append(streams, src.open())
@@ -221,7 +221,7 @@ func prefetches(s *Stream) int {
 }
 
 func TestIdleStreamsReturnMemory(t *testing.T) {
-	withSource(t, 2*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 2*mib, func(t *testing.T, src *fakeReader) {
 		first, second := src.open(), src.open()
 		src.scan(first, 0, 4*mib, 64<<10)
 		time.Sleep(releaseAfter / 2)
@@ -242,7 +242,7 @@ func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
 
 func TestWriteRange(t *testing.T) {
 	for _, budget := range []int{1, 32 * mib} {
-		withSource(t, budget, func(t *testing.T, src *fakeSource) {
+		withSource(t, budget, func(t *testing.T, src *fakeReader) {
 			var out bytes.Buffer
 			n, err := src.open().WriteRange(writerFunc(func(p []byte) (int, error) {
 				if out.Len() == 0 {
@@ -263,7 +263,7 @@ func TestWriteRange(t *testing.T) {
 }
 
 func TestWriteRangeReadsAheadOnceDataIsRemote(t *testing.T) {
-	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		const first, localEnd = 4096, 3 * layout.ChunkSize
 		src.local = true
 		s := src.open()
@@ -286,7 +286,7 @@ func TestWriteRangeReadsAheadOnceDataIsRemote(t *testing.T) {
 
 func TestWriteRangeStopsAtEnd(t *testing.T) {
 	for _, end := range []int{8, layout.ChunkSize, 5*mib + 3} {
-		withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 			var out bytes.Buffer
 			s := src.open()
 			_, err := s.WriteRange(&out, 7, int64(end))
@@ -304,7 +304,7 @@ func TestWriteRangeStopsAtEnd(t *testing.T) {
 }
 
 func TestStreamSurvivesFailures(t *testing.T) {
-	withSource(t, 32*mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		s, p := src.open(), make([]byte, 8*mib)
 		src.scan(s, 0, mib, 4096)
 		synctest.Wait()
@@ -331,7 +331,7 @@ func TestStreamSurvivesFailures(t *testing.T) {
 
 func TestConcurrentStreams(t *testing.T) {
 	seed := testutil.Seed(t)
-	withSource(t, mib, func(t *testing.T, src *fakeSource) {
+	withSource(t, mib, func(t *testing.T, src *fakeReader) {
 		streams := []*Stream{src.open(), src.open(), src.open()}
 		var wg sync.WaitGroup
 		for worker := range uint64(6) {

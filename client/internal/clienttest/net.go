@@ -308,15 +308,15 @@ func ReadBytes(reads []rdma.Read) (n int) {
 	return n
 }
 
-// Holder lets a test decide when batches of one node are executed and completed.
-type Holder struct {
+// Gate lets a test decide when batches of one node are executed and completed.
+type Gate struct {
 	mu      sync.Mutex
 	hold    uint64 // node whose batches are held, or zero
 	execute bool   // execute batches immediately and delay only their completion
 	held    []func()
 }
 
-func (h *Holder) Run(n *Node, _ *rdma.Batch, exec func() error, done func(error)) {
+func (h *Gate) Run(n *Node, _ *rdma.Batch, exec func() error, done func(error)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if n.ID != h.hold {
@@ -331,19 +331,19 @@ func (h *Holder) Run(n *Node, _ *rdma.Batch, exec func() error, done func(error)
 	h.held = append(h.held, func() { done(exec()) })
 }
 
-func (h *Holder) Set(node uint64, execute bool) {
+func (h *Gate) Set(node uint64, execute bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.hold, h.execute = node, execute
 }
 
-func (h *Holder) Count() int {
+func (h *Gate) Count() int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return len(h.held)
 }
 
-func (h *Holder) Release() {
+func (h *Gate) Release() {
 	h.mu.Lock()
 	held := h.held
 	h.held, h.hold = nil, 0

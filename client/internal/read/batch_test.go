@@ -90,7 +90,7 @@ func TestSharedConfirmations(t *testing.T) {
 // A get that starts afterward must not reuse that batch's check of the Raft term.
 func TestConfirmationIsNotReused(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &clienttest.Holder{}
+		h := &clienttest.Gate{}
 		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.HedgeMin = 10 * time.Second })
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
@@ -125,7 +125,7 @@ func TestConfirmationIsNotReused(t *testing.T) {
 // A hung or dead voter delays one get briefly and later gets not at all.
 func TestHedge(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &clienttest.Holder{}
+		h := &clienttest.Gate{}
 		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.HedgeMin = 50 * time.Millisecond })
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")
@@ -163,7 +163,7 @@ func TestHedge(t *testing.T) {
 // A get whose READs to the leader hang completes once another node is elected.
 func TestHangingLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &clienttest.Holder{}
+		h := &clienttest.Gate{}
 		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.ConnectTimeout = 300 * time.Millisecond })
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
@@ -208,7 +208,7 @@ func TestLeaderDies(t *testing.T) {
 // A canceled get returns immediately, and its late READs do not corrupt later gets.
 func TestCanceledGet(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		h := &clienttest.Holder{}
+		h := &clienttest.Gate{}
 		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, nil)
 		f.Put(theKey, "1")
 		f.want(t, theKey, "1")

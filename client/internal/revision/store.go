@@ -199,7 +199,7 @@ func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
 	var opened []index.Part
 	for _, p := range parts {
 		if s.indexes[p.GetIndex()] == nil {
-			s.indexes[p.GetIndex()] = index.NewReader(&source{store: s, key: layout.IndexKey(p.GetIndex())}, s.blocks)
+			s.indexes[p.GetIndex()] = index.NewReader(&indexFile{store: s, key: layout.IndexKey(p.GetIndex())}, s.blocks)
 		}
 		opened = append(opened, index.Part{Prefix: string(p.GetPrefix()), Reader: s.indexes[p.GetIndex()]})
 	}
@@ -210,15 +210,15 @@ func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
 	return s.snapshots[id]
 }
 
-// source reads one index.
-type source struct {
+// indexFile reads one index.
+type indexFile struct {
 	store    *Store
 	key      []byte
 	manifest atomic.Pointer[layout.Manifest] // set by Size
 }
 
 // Size reads the index's manifest from any replica. Only the leader can confirm that it is missing.
-func (s *source) Size(ctx context.Context) (int64, error) {
+func (s *indexFile) Size(ctx context.Context) (int64, error) {
 	record, err := s.store.records.Get(ctx, s.key, nil, read.Options{Consistency: read.Stale})
 	if errors.Is(err, conn.ErrNotFound) {
 		record, err = s.store.records.Get(ctx, s.key, nil, read.Options{Consistency: read.Linearizable})
@@ -233,7 +233,7 @@ func (s *source) Size(ctx context.Context) (int64, error) {
 	return record.Manifest.Size, nil
 }
 
-func (s *source) Read(ctx context.Context, reads []index.Read) error {
+func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
 	ranges := make([]chunk.Range, len(reads))
 	for i, r := range reads {
 		ranges[i] = chunk.Range{Key: s.key, Manifest: s.manifest.Load(), Offset: r.Offset, Dst: r.Dst}

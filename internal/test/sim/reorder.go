@@ -40,7 +40,7 @@ func (s *sim) slowSuccessor(n *node) {
 
 	get(key)
 	s.stepNIC(a, 3+s.rnd.IntN(3)) // the bucket, and probably one READ of the next batch
-	release := a.fabric.Hold(n.host())
+	release := a.fabric.Suspend(n.host())
 	defer release()
 	s.stepNIC(a, 12) // the other voters confirm the term
 

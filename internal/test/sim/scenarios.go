@@ -121,7 +121,7 @@ func (s *sim) evictOne(a *actor) bool {
 	s.call(a, &history.Op{Kind: history.Get, Key: key})
 	s.settle()
 	s.stepNIC(a, 1+s.rnd.IntN(4))
-	release := a.fabric.Hold(n.host())
+	release := a.fabric.Suspend(n.host())
 	defer release()
 	for i := range 4 + s.rnd.IntN(4) {
 		if !s.write(n, others[(i+s.fresh)%len(others)], size) {
@@ -244,7 +244,7 @@ func (s *sim) recoverLaggard() {
 		case b.shard == 0:
 			s.catchUp(b)
 		case s.chance(2):
-			s.hold(b)
+			s.suspend(b)
 		case s.chance(2):
 			s.truncatePeerLogs(b.n)
 		}
@@ -272,8 +272,8 @@ func (s *sim) endScenario() {
 	s.laggard = nil
 }
 
-// hold starts a get and suspends the client's READs from the lagging node at a random point.
-func (s *sim) hold(b *laggard) {
+// suspend starts a get and suspends the client's READs from the lagging node at a random point.
+func (s *sim) suspend(b *laggard) {
 	a, ok := pick(s, s.idle())
 	if !ok {
 		return
@@ -290,7 +290,7 @@ func (s *sim) hold(b *laggard) {
 			s.settle()
 		}
 	}
-	b.release = a.fabric.Hold(b.n.host())
+	b.release = a.fabric.Suspend(b.n.host())
 }
 
 // truncatePeerLogs runs the other nodes until they have truncated the entries that n is missing.
@@ -381,7 +381,7 @@ func (s *sim) fastElection(n *node) {
 		s.settle()
 	}
 	if !late && s.chance(2) {
-		s.holdAll(s.laggard)
+		s.suspendAll(s.laggard)
 		s.healNetwork()
 		s.transferLeadership(to, shard, n)
 		s.settle()
@@ -434,7 +434,7 @@ func (s *sim) hiddenElection() {
 		s.settle()
 	}
 	b := &laggard{n: n}
-	s.holdAll(b)
+	s.suspendAll(b)
 	defer b.release()
 	s.healNetwork()
 	s.transferLeadership(to, shard, n)
@@ -467,8 +467,8 @@ func (n *node) serves(shard raft.GroupID) bool {
 	return st.Leading && st.Applied == st.LastIndex
 }
 
-// holdAll suspends every client's READs from the lagging node at a random point.
-func (s *sim) holdAll(b *laggard) {
+// suspendAll suspends every client's READs from the lagging node at a random point.
+func (s *sim) suspendAll(b *laggard) {
 	var releases []func()
 	for _, a := range s.clients {
 		for moves, tries := s.rnd.IntN(4), 0; moves > 0 && tries < 12; tries++ {
@@ -480,7 +480,7 @@ func (s *sim) holdAll(b *laggard) {
 				s.settle()
 			}
 		}
-		releases = append(releases, a.fabric.Hold(b.n.host()))
+		releases = append(releases, a.fabric.Suspend(b.n.host()))
 	}
 	b.release = func() {
 		for _, r := range releases {

@@ -23,7 +23,7 @@ import (
 const (
 	// uploadWindow is the number of an index's chunks that are written at once.
 	uploadWindow = 4
-	// recentChunks is the number of an index's chunks that a source keeps.
+	// recentChunks is the number of an index's chunks that an indexFile keeps.
 	recentChunks = 4
 )
 
@@ -88,14 +88,14 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 	return err
 }
 
-// OpenIndex returns the source of a stored index. If the index or one of its chunks is missing or
-// corrupt, the source's errors wrap index.ErrDamaged.
-func (s *Store) OpenIndex(namespace uint32, id uint64) index.Source {
-	return &source{chunks: s.Chunks, namespace: namespace, id: id}
+// OpenIndex returns a stored index. If the index or one of its chunks is missing or
+// corrupt, the file's errors wrap index.ErrDamaged.
+func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
+	return &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
 }
 
-// source reads whole chunks, since a node mostly scans indexes.
-type source struct {
+// indexFile reads whole chunks, since a node mostly scans indexes.
+type indexFile struct {
 	chunks    *chunks.Reader
 	namespace uint32
 	id        uint64
@@ -110,7 +110,7 @@ type storedChunk struct {
 	data []byte
 }
 
-func (s *source) Size(ctx context.Context) (int64, error) {
+func (s *indexFile) Size(ctx context.Context) (int64, error) {
 	resp, err := s.get(ctx, layout.IndexKey(s.id))
 	if err != nil {
 		return 0, err
@@ -125,7 +125,7 @@ func (s *source) Size(ctx context.Context) (int64, error) {
 	return m.Size, nil
 }
 
-func (s *source) Read(ctx context.Context, reads []index.Read) error {
+func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, read := range reads {
@@ -144,7 +144,7 @@ func (s *source) Read(ctx context.Context, reads []index.Read) error {
 	return nil
 }
 
-func (s *source) chunk(ctx context.Context, key []byte) ([]byte, error) {
+func (s *indexFile) chunk(ctx context.Context, key []byte) ([]byte, error) {
 	c := storedChunk{key: string(key)}
 	if i := slices.IndexFunc(s.recent, func(other storedChunk) bool { return other.key == c.key }); i >= 0 {
 		c = s.recent[i]
@@ -163,7 +163,7 @@ func (s *source) chunk(ctx context.Context, key []byte) ([]byte, error) {
 	return c.data, nil
 }
 
-func (s *source) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {
+func (s *indexFile) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {
 	resp, err := s.chunks.ReadImmutable(ctx, s.namespace, key)
 	switch {
 	case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CORRUPT:

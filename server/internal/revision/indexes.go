@@ -19,20 +19,20 @@ type indexes struct {
 	store     *catalog.Store
 	namespace uint32
 	cache     *index.Cache
-	sources   map[uint64]index.Source
+	files     map[uint64]index.File
 	readers   map[uint64]*index.Reader
 }
 
 func newIndexes(store *catalog.Store, ns *kvdv1.NamespaceInfo) *indexes {
 	return &indexes{
 		store: store, namespace: ns.GetId(), cache: index.NewCache(blockCacheBytes),
-		sources: map[uint64]index.Source{}, readers: map[uint64]*index.Reader{},
+		files: map[uint64]index.File{}, readers: map[uint64]*index.Reader{},
 	}
 }
 
-func (x *indexes) add(id uint64, source index.Source) {
-	x.sources[id] = source
-	x.readers[id] = index.NewReader(source, x.cache)
+func (x *indexes) add(id uint64, file index.File) {
+	x.files[id] = file
+	x.readers[id] = index.NewReader(file, x.cache)
 }
 
 func (x *indexes) view(parts []*kvdv1.IndexPart) index.View {
@@ -61,7 +61,7 @@ func (x *indexes) complete(ctx context.Context, parts []*kvdv1.IndexPart) error 
 		if err != nil {
 			return err
 		}
-		if p.IndexBytes, err = x.sources[p.Index].Size(ctx); err != nil {
+		if p.IndexBytes, err = x.files[p.Index].Size(ctx); err != nil {
 			return err
 		}
 		p.Objects = summary.Objects
