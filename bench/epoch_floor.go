@@ -69,7 +69,7 @@ type floorClient struct {
 	in   *bufio.Reader
 }
 
-func dialFloorSource(address string) (source, error) {
+func dialFloorSource(address string) (sampleSource, error) {
 	c, err := net.Dial("tcp", address)
 	return floorClient{c, bufio.NewReaderSize(c, 32<<10)}, err // large values bypass the buffer
 }

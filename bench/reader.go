@@ -14,7 +14,7 @@ import (
 // A reader simulates a data loader's worker. Whatever the source, it reads a batch into memory that
 // it reuses and then verifies every byte.
 type reader struct {
-	source source
+	source sampleSource
 	data   *dataset
 	batch  int
 

@@ -14,20 +14,20 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// A source is a system from which a reader gets samples.
-type source interface {
+// A sampleSource is a system from which a reader gets samples.
+type sampleSource interface {
 	// readBatch fills or replaces values, which have the expected lengths and are consecutive in memory.
 	readBatch(ctx context.Context, keys, values [][]byte) error
 }
 
-// A fileSystem is a source that can also stream large files.
+// A fileSystem is a sampleSource that can also stream large files.
 type fileSystem interface {
 	// copyRange writes up to n bytes of a file to w, starting at offset off.
 	copyRange(ctx context.Context, w io.Writer, key string, off, n int64) error
 	store(ctx context.Context, f largeFile) error
 }
 
-func dialSource(ctx context.Context, cfg readerConfig) (source, error) {
+func dialSource(ctx context.Context, cfg readerConfig) (sampleSource, error) {
 	address := cfg.Addresses[0]
 	switch cfg.Source {
 	case "files":
@@ -61,7 +61,7 @@ type kvdSource struct {
 	listed map[string]client.Item // nil unless the method is "listed"
 }
 
-func dialKVDSource(ctx context.Context, cfg readerConfig) (source, error) {
+func dialKVDSource(ctx context.Context, cfg readerConfig) (sampleSource, error) {
 	sdk, err := client.Dial(ctx, client.Config{Endpoints: cfg.Addresses, Namespace: cfg.Namespace, Transport: cfg.Source})
 	if err != nil {
 		return nil, err

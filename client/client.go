@@ -13,7 +13,7 @@ import (
 // Client reads and writes one namespace. It is safe for concurrent use. It does not retain keys or
 // values after a call returns.
 type Client struct {
-	layerHolder
+	hiddenLayers
 	cfg     Config
 	cluster *session.Cluster
 	records *read.Reader
@@ -25,8 +25,8 @@ type Client struct {
 	revision string // set in a view from At
 }
 
-// layerHolder lets package diag reach the layers.
-type layerHolder = stack.Holder
+// hiddenLayers lets package diag reach the layers.
+type hiddenLayers = stack.Hidden
 
 // Close closes all sessions and connections. In-flight calls fail with [ErrClosed],
 // [ErrUnavailable] or, for writes already sent, [ErrOutcomeUnknown].

@@ -51,6 +51,6 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Uploads:   upload.NewUploader(cluster, window),
 		Locks:     c.locks,
 	})
-	c.layerHolder = stack.Hold(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
+	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
 	return c, nil
 }

@@ -16,13 +16,13 @@ type Layers struct {
 	Objects *object.Namespace
 }
 
-// A Holder is embedded in a client. It has no exported members, so it adds nothing to the API.
-type Holder struct{ held *Layers }
+// Hidden is embedded in a client. It has no exported members, so it adds nothing to the API.
+type Hidden struct{ layers *Layers }
 
-// Hold returns a Holder of l.
-func Hold(l Layers) Holder { return Holder{held: &l} }
+// Hide returns l as a Hidden.
+func Hide(l Layers) Hidden { return Hidden{layers: &l} }
 
-func (h Holder) stackLayers() *Layers { return h.held }
+func (h Hidden) stackLayers() *Layers { return h.layers }
 
-// Of returns the layers of a value that embeds a Holder.
+// Of returns the layers of a value that embeds Hidden.
 func Of(c interface{ stackLayers() *Layers }) *Layers { return c.stackLayers() }

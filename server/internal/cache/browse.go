@@ -62,7 +62,7 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 
 // browse sends a listing in byte order, on which clients rely to resume it and to merge it with
 // written keys.
-func browse(ctx context.Context, source *source, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error) error {
+func browse(ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error) error {
 	prefix := string(req.GetPrefix())
 	delimiter := string(req.GetDelimiter())
 	last := string(req.GetStartAfter())

@@ -38,7 +38,7 @@ func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 		o, err := origin.Open(stores, "s", origin.NewMemory(8*layout.ChunkSize))
 		require.NoError(t, err)
 		defer o.Close()
-		st := &store{source: &source{origin: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}
+		st := &store{source: &meteredOrigin{origin: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
 		defer cancel()
 		var lookups sync.WaitGroup

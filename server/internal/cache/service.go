@@ -133,7 +133,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 		}
 		counts := s.metrics.forNamespace(ns.GetName())
 		st = &store{
-			namespace: namespace, source: &source{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
+			namespace: namespace, source: &meteredOrigin{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
 			scope:    layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
 			memory:   s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
 			cluster:  s.cfg.Chunks,

@@ -30,27 +30,27 @@ func checkTime(ctx context.Context, ns *kvdv1.NamespaceInfo) time.Duration {
 	return max(checkTimeout, time.Until(deadline)-time.Second)
 }
 
-// source is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
+// meteredOrigin is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
 // its own limits and outages.
-type source struct {
+type meteredOrigin struct {
 	origin *origin.Origin
 	counts *namespaceMetrics
 	log    *slog.Logger
 }
 
 // reserve waits until the origin may have n more bytes in flight.
-func (s *source) reserve(ctx context.Context, n int) (release func(), err error) {
+func (s *meteredOrigin) reserve(ctx context.Context, n int) (release func(), err error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	return s.origin.Reserve(ctx, n)
 }
 
-func (s *source) stat(ctx context.Context, key string) (origin.Object, error) {
+func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	obj, err := s.origin.Stat(ctx, key)
 	return obj, s.noteFailure(ctx, err)
 }
 
-func (s *source) readRange(ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte) error {
+func (s *meteredOrigin) readRange(ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte) error {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
 	if err := s.origin.ReadRange(ctx, obj, off, n, alloc); err != nil {
@@ -60,7 +60,7 @@ func (s *source) readRange(ctx context.Context, obj origin.Object, off int64, n 
 	return nil
 }
 
-func (s *source) readFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (origin.Object, []byte, error) {
+func (s *meteredOrigin) readFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (origin.Object, []byte, error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
 	obj, data, err := s.origin.ReadFirst(ctx, key, n, alloc)
@@ -72,32 +72,32 @@ func (s *source) readFirst(ctx context.Context, key string, n int, alloc func(si
 }
 
 // Scan implements Scanner.
-func (s *source) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
+func (s *meteredOrigin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
 	return s.observe(ctx, s.origin.Scan(ctx, prefix, shallow))
 }
 
-func (s *source) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+func (s *meteredOrigin) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
 	return s.observe(ctx, s.origin.List(ctx, prefix, after))
 }
 
-func (s *source) listDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+func (s *meteredOrigin) listDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
 	return s.observe(ctx, s.origin.ListDir(ctx, prefix, after))
 }
 
-func (s *source) observe(ctx context.Context, objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
+func (s *meteredOrigin) observe(ctx context.Context, objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
 	return func(yield func(origin.Object, error) bool) {
 		watched := s.counts.pending.watch(s.counts.name, objects)
 		watched(func(o origin.Object, err error) bool { return yield(o, s.noteFailure(ctx, err)) })
 	}
 }
 
-func (s *source) countRead(start time.Time, bytes int) {
+func (s *meteredOrigin) countRead(start time.Time, bytes int) {
 	s.counts.originLatency.Observe(time.Since(start).Seconds())
 	s.counts.originBytes.Add(float64(bytes))
 }
 
 // noteFailure counts and logs err if the origin caused it. It always returns err.
-func (s *source) noteFailure(ctx context.Context, err error) error {
+func (s *meteredOrigin) noteFailure(ctx context.Context, err error) error {
 	if err == nil || ctx.Err() != nil || !origin.IsFault(err) {
 		return err
 	}

@@ -19,7 +19,7 @@ import (
 type store struct {
 	namespace uint32
 	scope     layout.CacheScope
-	source    *source
+	source    *meteredOrigin
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
 	memory    *arena.Shard
