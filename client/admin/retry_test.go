@@ -107,3 +107,17 @@ func TestCallLeaderDiskFull(t *testing.T) {
 		}))
 	})
 }
+
+// A node enforces the caller's deadline too, so its answer can arrive just as that expires.
+func TestUnknownOutcomeAtTheDeadline(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		n := &fakeNode{hanging: &gauge{}, status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1}}
+		a := startNodes(t, time.Minute, n)
+		err := a.callMeta(ctxFor(t, time.Second), "drop namespace", func(ctx context.Context, r *conn.Remote) error {
+			<-ctx.Done()
+			return conn.FromDetail(r.Addr, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN}, "")
+		})
+		require.ErrorIs(t, err, client.ErrOutcomeUnknown)
+		require.False(t, client.Retryable(err))
+	})
+}

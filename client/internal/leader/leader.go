@@ -67,7 +67,8 @@ func (c Call) Run(ctx context.Context, route Route) error {
 		if !cutShort || !refused {
 			last = err
 		}
-		if ctx.Err() != nil {
+		// Abandon may report that the request had no effect.
+		if ctx.Err() != nil && !errors.Is(err, conn.ErrOutcomeUnknown) {
 			break
 		}
 		requested := conn.RetryAfter(err)
