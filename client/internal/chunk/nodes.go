@@ -7,6 +7,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -162,6 +163,11 @@ func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 			if errors.Is(p.Err, context.Canceled) {
 				p.Err = fmt.Errorf("read from node %d: %w", b.node.ID, err)
 			}
+		}
+	}
+	for _, p := range b.parts {
+		if !p.cached() && errors.Is(p.Err, conn.ErrExhausted) {
+			p.Err = fmt.Errorf("%w: %w", owner.ErrBusyReplica, p.Err)
 		}
 	}
 }

@@ -218,6 +218,18 @@ func TestReadFailures(t *testing.T) {
 		require.NoError(t, f.read(0, chunkSize).Err)
 		require.Less(t, time.Since(began), time.Second)
 	})
+	withFixture(t, "replicas are busy", func(t *testing.T, f *fixture) {
+		f.net.Run = func(*clienttest.Node, *rdma.Batch, func() error, func(error)) {}
+		f.Locked(func() {
+			for _, n := range f.Nodes {
+				n.Busy = true
+			}
+		})
+		time.AfterFunc(time.Minute, func() { f.Locked(func() { f.Nodes[2].Busy = false }) })
+		leaderFreed := time.AfterFunc(2*time.Minute, func() { f.Locked(func() { f.Nodes[0].Busy = false }) })
+		require.NoError(t, f.read(0, 10).Err, "backpressure does not count against CallTimeout")
+		require.True(t, leaderFreed.Stop(), "the read must not wait for the leader")
+	})
 	withFixture(t, "all nodes are down", func(t *testing.T, f *fixture) {
 		for _, n := range f.Nodes {
 			n.Kill()

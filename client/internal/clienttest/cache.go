@@ -3,6 +3,7 @@ package clienttest
 import (
 	"context"
 
+	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -19,6 +20,12 @@ func (s cacheServer) Fetch(stream kvdv1.Cache_FetchServer) error {
 		req, err := stream.Recv()
 		if err != nil {
 			return err
+		}
+		var busy bool
+		s.node.Cluster.Locked(func() { busy = s.node.Busy })
+		if busy {
+			detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED, RetryAfterMs: 20}
+			return FailWith(codes.ResourceExhausted, detail)
 		}
 		resp := &kvdv1.FetchResponse{Done: true}
 		var inline []byte

@@ -84,6 +84,7 @@ type Node struct {
 	Tables      map[uint32]*Table
 	Partitioned bool             // writes and elections do not reach the node
 	Hung        bool             // Get, Fetch, Routes and health checks block
+	Busy        bool             // Fetch applies backpressure
 	Refuse      int              // number of handshakes to reject
 	Refusal     map[string]error // handshake errors by transport
 	GRPCOnly    bool             // serves no one-sided transport

@@ -18,6 +18,9 @@ import (
 // State is embedded in a request. It holds the node to ask and the outcome.
 type State = failover.State[*session.Node]
 
+// ErrBusyReplica marks backpressure from a node whose data others have too, so that they are asked.
+var ErrBusyReplica = errors.New("the replica is busy")
+
 // Score ranks a node as the owner of the cached data with the given placement. If clients disagree
 // about the nodes, a chunk may be fetched from the origin twice, but results remain correct.
 func Score(n *session.Node, placement layout.KeyHash) float64 {
@@ -93,7 +96,7 @@ func (p *policy) classify(err error) failover.Class {
 		return failover.OriginRefused
 	case !conn.NodeFault(err) || p.cluster.Permanent(err):
 		return failover.Final
-	case errors.Is(err, conn.ErrExhausted):
+	case errors.Is(err, conn.ErrExhausted) && !errors.Is(err, ErrBusyReplica):
 		return failover.Busy
 	}
 	return failover.NodeFailed
