@@ -33,3 +33,23 @@ func TestRefusalOutlivesAnAttemptAtTheDeadline(t *testing.T) {
 		require.ErrorIs(t, err, conn.ErrReadOnly)
 	})
 }
+
+func TestAnyReplicaFindsTheOnlyOneThatAnswers(t *testing.T) {
+	runVirtual(t, "one dead, one hung", func(t *testing.T) {
+		f := start(t, clienttest.Options{}, nil)
+		f.Nodes[2].Kill()
+		f.Locked(func() { f.Nodes[0].Hung = true })
+		time.Sleep(time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		var asked []uint64
+		call := LeaderCall{Cluster: f.c, Shard: f.c.Namespace().Shard(1), Op: "list", AnyReplica: true}
+		err := call.Run(ctx, func(ctx context.Context, n *Node, r *conn.Remote) error {
+			asked = append(asked, n.ID)
+			_, err := r.KV.Get(ctx, &kvdv1.GetRequest{Key: []byte(theKey), Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+			return conn.FromRPC(r.Addr, err)
+		})
+		require.NoError(t, err)
+		require.Equal(t, []uint64{1, 2}, asked)
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -44,6 +45,10 @@ func (l LeaderCall) Node(attempt int) *Node {
 	replicas := l.Cluster.Routes.Replicas(l.Shard, uint64(l.Shard.ID), true)
 	if len(replicas) == 0 {
 		return nil
+	}
+	// A node that times out moves to the end, where the count could arrive at it again.
+	if answering := slices.IndexFunc(replicas, (*Node).silent); answering > 0 {
+		replicas = replicas[:answering]
 	}
 	return replicas[attempt%len(replicas)]
 }
