@@ -449,7 +449,7 @@ func TestDrainOnlyMetaVoter(t *testing.T) {
 	})
 }
 
-// An empty replica must not serve stale or session reads: it would report existing keys as missing.
+// An empty replica must not serve stale reads: it would report existing keys as missing.
 func TestEmptyReplicaServesNoReads(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startMovingOnlyReplica(t)
