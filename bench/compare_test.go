@@ -69,6 +69,9 @@ func TestFlagsAreChecked(t *testing.T) {
 		args []string
 		want string
 	}{
+		{[]string{"hosts", "--hosts", "2"}, "--hosts 2"},
+		{[]string{"hosts", "--systems", "kvd,nfs"}, `--systems "nfs"`},
+		{[]string{"hosts", "--buckets", "400"}, `--buckets "400"`},
 		{[]string{"ops", "--size", "4"}, "--size 4"},
 		{[]string{"ops", "--seconds", "0"}, "--seconds"},
 		{[]string{"ops", "-o", "xml"}, "--output"},

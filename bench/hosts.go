@@ -82,7 +82,7 @@ Needs root, ip and tc. rclone needs FUSE, and is taken from PATH or installed fr
 	fs.IntVar(&o.hosts, "hosts", 8, "number of hosts")
 	fs.IntVar(&o.ranks, "ranks", 4, "number of client processes per host")
 	fs.IntVar(&o.rate, "rate", 200, "rate of each host's link in Mbit/s, in each direction")
-	fs.IntVar(&o.samples, "samples", 2*samplesPerStep, "number of samples per host, of 55-165 KiB each")
+	fs.IntVar(&o.samples, "samples", samplesPerStep, "number of samples per host, of 55-165 KiB each")
 	fs.Var(&o.modelSize, "model", "size of the model")
 	fs.Var(&o.checkpointSize, "checkpoint", "size of each host's part of the checkpoint")
 	fs.IntVar(&o.shards, "shards", 32, "number of shards")
@@ -116,6 +116,9 @@ func (o *hostsBench) settings() map[string]string {
 		"model":               o.modelSize.String(),
 		"checkpoint per host": o.checkpointSize.String(),
 		"shards":              fmt.Sprint(o.shards),
+	}
+	if name, err := os.ReadFile("/proc/sys/net/ipv4/tcp_congestion_control"); err == nil {
+		settings["congestion control"] = strings.TrimSpace(string(name))
 	}
 	for _, link := range o.buckets {
 		settings[link+" bucket"] = fmt.Sprint(o.bucketRate(link), " Mbit/s")

@@ -42,6 +42,13 @@ func (h *host) start(cmd *exec.Cmd) error {
 	return h.Start(cmd)
 }
 
+// startRank gives a rank one thread for Go code. Dozens of ranks share a few cores here, and waking a
+// second thread for each response would use much of them.
+func (h *host) startRank(cmd *exec.Cmd) error {
+	cmd.Env = append(cmd.Env, "GOMAXPROCS=1")
+	return h.start(cmd)
+}
+
 func (h *host) startCache(name, path string, args ...string) (err error) {
 	h.cache, err = startProcessWith(h.start, h.dir, name, path, args...)
 	return err
@@ -245,7 +252,7 @@ func (t *trial) startRanks(ctx context.Context, hosts []*host) error {
 		cfg.Batch = max(samplesPerStep/t.bench.ranks, 1)
 		g.Go(func() error {
 			h.ranks.stop()
-			if err := h.ranks.spawn(ctx, t.bench.ranks, h.start); err != nil {
+			if err := h.ranks.spawn(ctx, t.bench.ranks, h.startRank); err != nil {
 				return err
 			}
 			return h.ranks.doAll(cfg)

@@ -48,6 +48,7 @@ func (cfg readerConfig) run(ctx context.Context, s *workerState) (any, error) {
 		keys:   make([][]byte, cfg.Batch),
 		values: make([][]byte, cfg.Batch),
 	}
+	clear(s.reader.region) // in a virtual machine, the first touch of a page costs more than reading into it
 	return nil, nil
 }
 

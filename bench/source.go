@@ -47,9 +47,10 @@ func dialSource(ctx context.Context, cfg readerConfig) (sampleSource, error) {
 	}
 }
 
-// readConcurrently calls read for all samples of a batch at once.
-func readConcurrently(keys, values [][]byte, read func(key string, value []byte) error) error {
+// readConcurrently calls read for each sample of a batch, up to limit at once.
+func readConcurrently(limit int, keys, values [][]byte, read func(key string, value []byte) error) error {
 	var g errgroup.Group
+	g.SetLimit(limit)
 	for n := range keys {
 		g.Go(func() error { return read(string(keys[n]), values[n]) })
 	}
@@ -145,7 +146,7 @@ func (s s3Source) get(ctx context.Context, key string, header http.Header) (io.R
 }
 
 func (s s3Source) readBatch(ctx context.Context, keys, values [][]byte) error {
-	return readConcurrently(keys, values, func(key string, value []byte) error {
+	return readConcurrently(len(keys), keys, values, func(key string, value []byte) error {
 		body, err := s.get(ctx, key, http.Header{})
 		if err != nil {
 			return err
@@ -231,11 +232,12 @@ func (d directory) copyRange(_ context.Context, w io.Writer, key string, off, n 
 
 func (d directory) store(_ context.Context, f largeFile) error { return f.write(string(d)) }
 
-// concurrentFiles is a directory whose samples are read all at once, to hide the latency of a mount.
+// concurrentFiles is a directory whose samples are read concurrently, to hide the latency of a mount.
 type concurrentFiles struct{ directory }
 
 func (d concurrentFiles) readBatch(_ context.Context, keys, values [][]byte) error {
-	return readConcurrently(keys, values, d.readSample)
+	const threads = 8 // enough for the bucket's latency; thousands on one machine would overload it
+	return readConcurrently(threads, keys, values, d.readSample)
 }
 
 // pythonFiles is a directory whose samples are read with the system calls that Python makes.
