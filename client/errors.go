@@ -56,7 +56,7 @@ var (
 	// ErrPartTooLarge means that a part exceeds MaxPartSize. It wraps ErrInvalid.
 	ErrPartTooLarge = upload.ErrPartTooLarge
 	// ErrOrigin means that a node could not use a cache namespace's origin. Unless the error also
-	// matches one of the next four, the origin is misconfigured.
+	// matches one of the next five, the origin is misconfigured.
 	ErrOrigin = conn.ErrOrigin
 	// ErrOriginDenied means that the origin rejected the node's credentials. It wraps ErrOrigin.
 	ErrOriginDenied = conn.ErrOriginDenied
@@ -66,6 +66,9 @@ var (
 	// ErrOriginConflict means that someone else has changed a key in the origin while the cluster had
 	// a conditional change of it. See [Client.Resolve]. It wraps ErrOrigin.
 	ErrOriginConflict = conn.ErrOriginConflict
+	// ErrOriginArchived means that an object must be restored in the origin before it can be read. It
+	// wraps ErrOrigin.
+	ErrOriginArchived = conn.ErrOriginArchived
 	// ErrOriginFull means that the origin has no space for a write. It wraps ErrOrigin.
 	ErrOriginFull = conn.ErrOriginFull
 	// ErrDirtyLimit means that a write timed out waiting for earlier ones to reach the origin. It had no

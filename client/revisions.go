@@ -20,7 +20,8 @@ import (
 // returns [ErrUnknownRevision] if there is no such revision.
 //
 // Gets, listings and readers of the view see the revision's keys and versions, whatever happens to
-// the origin. An object that is neither cached nor in the origin at that version is [ErrChanged].
+// the origin. An object that was replaced or deleted, and is not cached, is [ErrChanged], unless the
+// revision has a tag and the origin has kept that version; see [Client.Versioning].
 // A key outside the listed prefixes is [ErrNotListed], and so is a prefix of which the revision lists
 // only a part.
 //
@@ -267,6 +268,36 @@ func (c *Client) Tag(ctx context.Context, name, revision string) (string, error)
 		return err
 	})
 	return resp.GetRevision(), err
+}
+
+// Versioning says whether tagged revisions stay readable after their objects are replaced or deleted.
+type Versioning struct {
+	// Enabled means that the origin keeps such versions until its own rules expire them, and that the
+	// node can read them.
+	Enabled bool `json:"enabled"`
+	// Doubt, if not empty, says why the node cannot confirm or rule that out, and gives a remedy.
+	Doubt string `json:"doubt,omitempty"`
+}
+
+// Warning returns what the creator of a tag should be told, or "" if versioning is enabled.
+func (v Versioning) Warning() string {
+	switch {
+	case v.Enabled:
+		return ""
+	case v.Doubt != "":
+		return "the tag may not keep its bytes if objects are replaced or deleted: " + v.Doubt
+	}
+	return "the origin has no versioning, so the tag does not keep the bytes of objects that are replaced or deleted"
+}
+
+// Versioning has a node ask the origin of a cache namespace. It requires write permission.
+func (c *Client) Versioning(ctx context.Context) (Versioning, error) {
+	origin, err := c.objects.Origin("get versioning")
+	if err != nil {
+		return Versioning{}, err
+	}
+	resp, err := origin.Versioning(ctx)
+	return Versioning{Enabled: resp.GetEnabled(), Doubt: resp.GetDoubt()}, err
 }
 
 // DeleteTag removes a tag, or returns [ErrUnknownRevision]. It requires write permission.

@@ -179,10 +179,11 @@ var allowedCallers = map[string][]string{
 	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
 	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
 
-	kvdv1.Cache_Describe_FullMethodName: readers,
-	kvdv1.Cache_Fetch_FullMethodName:    readers,
-	kvdv1.Cache_Browse_FullMethodName:   readers,
-	kvdv1.Cache_Maintain_FullMethodName: {whoNode},
+	kvdv1.Cache_Describe_FullMethodName:      readers,
+	kvdv1.Cache_Fetch_FullMethodName:         readers,
+	kvdv1.Cache_Browse_FullMethodName:        readers,
+	kvdv1.Cache_GetVersioning_FullMethodName: writers,
+	kvdv1.Cache_Maintain_FullMethodName:      {whoNode},
 
 	kvdv1.Revisions_RunJob_FullMethodName:    writers,
 	kvdv1.Revisions_CancelJob_FullMethodName: writers,
@@ -409,6 +410,7 @@ func callMethod(
 	case kvdv1.Uploads_FindReleased_FullMethodName:
 		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
 	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
+		kvdv1.Cache_GetVersioning_FullMethodName,
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,

@@ -194,6 +194,7 @@ var exceptions = []struct {
 	{client.ErrDirtyLimit, "DirtyLimitError"},
 	{client.ErrPossibleLoss, "PossibleLossError"},
 	{client.ErrOriginConflict, "OriginConflictError"},
+	{client.ErrOriginArchived, "OriginArchivedError"},
 	{client.ErrOriginFull, "OriginFullError"},
 	{client.ErrOriginDenied, "OriginDeniedError"},
 	{client.ErrOriginUnavailable, "OriginUnavailableError"},

@@ -36,11 +36,18 @@ func (c *conn) revisions(ctx context.Context) error {
 }
 
 // tag gives the name in the request's first field to the revision in the second, and responds with
-// the revision's ID.
+// the revision's ID and a warning, which may be empty.
 func (c *conn) tag(ctx context.Context) error {
 	id, err := c.client.Tag(ctx, string(c.req.field(0)), string(c.req.field(1)))
-	c.resp.Result = id
-	return err
+	if err != nil {
+		return err
+	}
+	versioning, err := c.client.Versioning(ctx)
+	if err != nil { // the tag exists all the same
+		versioning.Doubt = err.Error()
+	}
+	c.resp.Result = map[string]any{"revision": id, "warning": versioning.Warning()}
+	return nil
 }
 
 func (c *conn) deleteTag(ctx context.Context) error {

@@ -35,6 +35,7 @@ var s3Errors = []struct {
 	{client.ErrConflict, s3err.GetAPIError(s3err.ErrPreconditionFailed)},
 	{client.ErrDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
 	{client.ErrOriginDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
+	{client.ErrOriginArchived, apiError(http.StatusForbidden, "InvalidObjectState", "")},
 	{client.ErrQuotaExceeded, apiError(http.StatusForbidden, "QuotaExceeded", "")},
 	{client.ErrOutcomeUnknown, apiError(http.StatusInternalServerError, "InternalError", "")},
 	{client.ErrExhausted, apiError(http.StatusServiceUnavailable, "SlowDown", "")},

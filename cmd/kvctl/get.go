@@ -43,9 +43,9 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 				err := readCurrent(open, func(r *client.Reader) error { return s.writeValue(cmd, args[0], r, file) })
 				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
 					err = fmt.Errorf("%w in origin %s; %s", err, c.Origin(), refreshHint)
-				} else if errors.Is(err, client.ErrChanged) && c.Origin() != "" {
+				} else if errors.Is(err, client.ErrChanged) && c.Origin() != "" && revision == "" {
 					err = fmt.Errorf("%w; %s", err, refreshHint)
-				} else if errors.Is(err, client.ErrChanged) {
+				} else if errors.Is(err, client.ErrChanged) && c.Origin() == "" {
 					err = fmt.Errorf("%w; run the command again to read the new version", err)
 				}
 				if err != nil {

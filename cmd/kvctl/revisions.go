@@ -138,7 +138,8 @@ func newTag(s *settings) *cobra.Command {
 		Use:   "tag NAME [REVISION]",
 		Short: "Name a revision of a cache namespace",
 		Long: `Give a name to a revision, by default the current one, and keep the revision until the name is
-deleted. A tag preserves the listing, not the objects' contents. Requires write permission.`,
+deleted. In a bucket with versioning, a tagged revision stays readable after its objects are
+replaced or deleted. The output says whether that holds. Requires write permission.`,
 		Example: `  kvctl -n imagenet tag run-42
   kvctl -n imagenet tag --delete run-42`,
 		Args: oneOrTwoArgs("NAME", "REVISION"),
@@ -158,12 +159,33 @@ deleted. A tag preserves the listing, not the objects' contents. Requires write 
 				if err != nil {
 					return err
 				}
-				return s.printResult(cmd, map[string]any{"tag": name, "revision": id}, "tagged revision %s as %s", id, name)
+				if c.WritesBack() && len(args) == 1 {
+					fmt.Fprintln(cmd.ErrOrStderr(), "warning: the revision lacks what was written after its last refresh; "+
+						"to include that, run kvctl flush and kvctl refresh before you tag")
+				}
+				versioning, err := c.Versioning(ctx)
+				if err != nil { // the tag exists all the same
+					versioning.Doubt = err.Error()
+				}
+				return s.printTag(cmd, name, id, versioning)
 			})
 		},
 	}
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the tag")
 	return cmd
+}
+
+func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning client.Versioning) error {
+	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
+	text := fmt.Sprintf("tagged revision %s as %s", id, name)
+	if versioning.Enabled {
+		text += "\nthe bucket has versioning, so the tag keeps its bytes unless a lifecycle rule expires them"
+	}
+	err := s.printResult(cmd, result, "%s", text)
+	if warning := versioning.Warning(); warning != "" {
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
+	}
+	return err
 }
 
 func newDiff(s *settings) *cobra.Command {

@@ -43,10 +43,11 @@ def test_read_at_a_revision(cache, key, versions):
     assert cache.get(f"{key}/same") == b"same"
 
 
-def test_tags(cache, key, versions):
+def test_tags(cache, key, versions, caplog):
     old, new = versions
     tag = f"run-{key}"
     assert cache.at(old).tag(tag) == cache.tag(tag, old) == cache.at(tag).revision == old
+    assert "no versioning" in caplog.text
     with pytest.raises(kvd.AlreadyExistsError):
         cache.tag(tag)
     with pytest.raises(kvd.InvalidTagError):

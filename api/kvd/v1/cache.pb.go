@@ -406,7 +406,10 @@ type FetchRequest struct {
 	// The client can use one-sided READs, so the node may return addresses instead of data.
 	OneSided bool `protobuf:"varint,5,opt,name=one_sided,json=oneSided,proto3" json:"one_sided,omitempty"`
 	// No caller is waiting for these chunks yet, so other requests to the origin may go first.
-	ReadAhead     bool `protobuf:"varint,6,opt,name=read_ahead,json=readAhead,proto3" json:"read_ahead,omitempty"`
+	ReadAhead bool `protobuf:"varint,6,opt,name=read_ahead,json=readAhead,proto3" json:"read_ahead,omitempty"`
+	// The ID of the revision that the client has opened, if any. If that has a tag, the node also reads
+	// versions that are no longer current in the origin.
+	Revision      string `protobuf:"bytes,20,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -474,6 +477,13 @@ func (x *FetchRequest) GetReadAhead() bool {
 		return x.ReadAhead
 	}
 	return false
+}
+
+func (x *FetchRequest) GetRevision() string {
+	if x != nil {
+		return x.Revision
+	}
+	return ""
 }
 
 type FetchResponse struct {
@@ -546,6 +556,110 @@ func (x *FetchResponse) GetData() []byte {
 	return nil
 }
 
+type GetVersioningRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetVersioningRequest) Reset() {
+	*x = GetVersioningRequest{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetVersioningRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetVersioningRequest) ProtoMessage() {}
+
+func (x *GetVersioningRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetVersioningRequest.ProtoReflect.Descriptor instead.
+func (*GetVersioningRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *GetVersioningRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+type GetVersioningResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
+	Enabled       bool                   `protobuf:"varint,2,opt,name=enabled,proto3" json:"enabled,omitempty"` // The origin keeps such versions, and the node can read them.
+	Doubt         string                 `protobuf:"bytes,3,opt,name=doubt,proto3" json:"doubt,omitempty"`      // Why the node cannot confirm or rule that out, with a remedy. Usually empty.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetVersioningResponse) Reset() {
+	*x = GetVersioningResponse{}
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetVersioningResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetVersioningResponse) ProtoMessage() {}
+
+func (x *GetVersioningResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetVersioningResponse.ProtoReflect.Descriptor instead.
+func (*GetVersioningResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *GetVersioningResponse) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+func (x *GetVersioningResponse) GetEnabled() bool {
+	if x != nil {
+		return x.Enabled
+	}
+	return false
+}
+
+func (x *GetVersioningResponse) GetDoubt() string {
+	if x != nil {
+		return x.Doubt
+	}
+	return ""
+}
+
 type BrowseResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
@@ -557,7 +671,7 @@ type BrowseResponse struct {
 
 func (x *BrowseResponse) Reset() {
 	*x = BrowseResponse{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -569,7 +683,7 @@ func (x *BrowseResponse) String() string {
 func (*BrowseResponse) ProtoMessage() {}
 
 func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[5]
+	mi := &file_kvd_v1_cache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -582,7 +696,7 @@ func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
 func (*BrowseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BrowseResponse) GetDone() bool {
@@ -619,7 +733,7 @@ type DescribeRequest_Key struct {
 
 func (x *DescribeRequest_Key) Reset() {
 	*x = DescribeRequest_Key{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -631,7 +745,7 @@ func (x *DescribeRequest_Key) String() string {
 func (*DescribeRequest_Key) ProtoMessage() {}
 
 func (x *DescribeRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[6]
+	mi := &file_kvd_v1_cache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +797,7 @@ type DescribeResponse_Result struct {
 
 func (x *DescribeResponse_Result) Reset() {
 	*x = DescribeResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -695,7 +809,7 @@ func (x *DescribeResponse_Result) String() string {
 func (*DescribeResponse_Result) ProtoMessage() {}
 
 func (x *DescribeResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[7]
+	mi := &file_kvd_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -773,7 +887,7 @@ type FetchRequest_Chunk struct {
 
 func (x *FetchRequest_Chunk) Reset() {
 	*x = FetchRequest_Chunk{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -785,7 +899,7 @@ func (x *FetchRequest_Chunk) String() string {
 func (*FetchRequest_Chunk) ProtoMessage() {}
 
 func (x *FetchRequest_Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[8]
+	mi := &file_kvd_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -855,7 +969,7 @@ type FetchResponse_Result struct {
 
 func (x *FetchResponse_Result) Reset() {
 	*x = FetchResponse_Result{}
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
+	mi := &file_kvd_v1_cache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -867,7 +981,7 @@ func (x *FetchResponse_Result) String() string {
 func (*FetchResponse_Result) ProtoMessage() {}
 
 func (x *FetchResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cache_proto_msgTypes[9]
+	mi := &file_kvd_v1_cache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -983,14 +1097,15 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\xfd\x03\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\x99\x04\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
 	"\x06chunks\x18\x03 \x03(\v2\x1a.kvd.v1.FetchRequest.ChunkR\x06chunks\x12\x1b\n" +
 	"\tone_sided\x18\x05 \x01(\bR\boneSided\x12\x1d\n" +
 	"\n" +
-	"read_ahead\x18\x06 \x01(\bR\treadAhead\x1a\x86\x01\n" +
+	"read_ahead\x18\x06 \x01(\bR\treadAhead\x12\x1a\n" +
+	"\brevision\x18\x14 \x01(\tR\brevision\x1a\x86\x01\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
@@ -1026,7 +1141,13 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x14DELIVERY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fDELIVERY_INLINE\x10\x01\x12\x13\n" +
 	"\x0fDELIVERY_OBJECT\x10\x02\x12\x11\n" +
-	"\rDELIVERY_SLOT\x10\x03\"o\n" +
+	"\rDELIVERY_SLOT\x10\x03\"9\n" +
+	"\x14GetVersioningRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"[\n" +
+	"\x15GetVersioningResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\x12\x18\n" +
+	"\aenabled\x18\x02 \x01(\bR\aenabled\x12\x14\n" +
+	"\x05doubt\x18\x03 \x01(\tR\x05doubt\"o\n" +
 	"\x0eBrowseResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
@@ -1036,11 +1157,12 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +
 	"\tTIER_DISK\x10\x02\x12\x0f\n" +
 	"\vTIER_ORIGIN\x10\x03\x12\r\n" +
-	"\tTIER_PEER\x10\x042\xf6\x01\n" +
+	"\tTIER_PEER\x10\x042\xc6\x02\n" +
 	"\x05Cache\x12?\n" +
 	"\bDescribe\x12\x17.kvd.v1.DescribeRequest\x1a\x18.kvd.v1.DescribeResponse0\x01\x128\n" +
 	"\x05Fetch\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse(\x010\x01\x127\n" +
-	"\x06Browse\x12\x13.kvd.v1.ListRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x129\n" +
+	"\x06Browse\x12\x13.kvd.v1.ListRequest\x1a\x16.kvd.v1.BrowseResponse0\x01\x12N\n" +
+	"\rGetVersioning\x12\x1c.kvd.v1.GetVersioningRequest\x1a\x1d.kvd.v1.GetVersioningResponse0\x01\x129\n" +
 	"\bMaintain\x12\x14.kvd.v1.FetchRequest\x1a\x15.kvd.v1.FetchResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
@@ -1056,7 +1178,7 @@ func file_kvd_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_kvd_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_kvd_v1_cache_proto_goTypes = []any{
 	(Tier)(0),                       // 0: kvd.v1.Tier
 	(FetchRequest_Mode)(0),          // 1: kvd.v1.FetchRequest.Mode
@@ -1066,41 +1188,45 @@ var file_kvd_v1_cache_proto_goTypes = []any{
 	(*DescribeResponse)(nil),        // 5: kvd.v1.DescribeResponse
 	(*FetchRequest)(nil),            // 6: kvd.v1.FetchRequest
 	(*FetchResponse)(nil),           // 7: kvd.v1.FetchResponse
-	(*BrowseResponse)(nil),          // 8: kvd.v1.BrowseResponse
-	(*DescribeRequest_Key)(nil),     // 9: kvd.v1.DescribeRequest.Key
-	(*DescribeResponse_Result)(nil), // 10: kvd.v1.DescribeResponse.Result
-	(*FetchRequest_Chunk)(nil),      // 11: kvd.v1.FetchRequest.Chunk
-	(*FetchResponse_Result)(nil),    // 12: kvd.v1.FetchResponse.Result
-	(*IndexTable)(nil),              // 13: kvd.v1.IndexTable
-	(*ListResponse_Item)(nil),       // 14: kvd.v1.ListResponse.Item
-	(*ItemError)(nil),               // 15: kvd.v1.ItemError
-	(*ByteRange)(nil),               // 16: kvd.v1.ByteRange
-	(*ListRequest)(nil),             // 17: kvd.v1.ListRequest
+	(*GetVersioningRequest)(nil),    // 8: kvd.v1.GetVersioningRequest
+	(*GetVersioningResponse)(nil),   // 9: kvd.v1.GetVersioningResponse
+	(*BrowseResponse)(nil),          // 10: kvd.v1.BrowseResponse
+	(*DescribeRequest_Key)(nil),     // 11: kvd.v1.DescribeRequest.Key
+	(*DescribeResponse_Result)(nil), // 12: kvd.v1.DescribeResponse.Result
+	(*FetchRequest_Chunk)(nil),      // 13: kvd.v1.FetchRequest.Chunk
+	(*FetchResponse_Result)(nil),    // 14: kvd.v1.FetchResponse.Result
+	(*IndexTable)(nil),              // 15: kvd.v1.IndexTable
+	(*ListResponse_Item)(nil),       // 16: kvd.v1.ListResponse.Item
+	(*ItemError)(nil),               // 17: kvd.v1.ItemError
+	(*ByteRange)(nil),               // 18: kvd.v1.ByteRange
+	(*ListRequest)(nil),             // 19: kvd.v1.ListRequest
 }
 var file_kvd_v1_cache_proto_depIdxs = []int32{
-	9,  // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
-	10, // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
+	11, // 0: kvd.v1.DescribeRequest.keys:type_name -> kvd.v1.DescribeRequest.Key
+	12, // 1: kvd.v1.DescribeResponse.results:type_name -> kvd.v1.DescribeResponse.Result
 	1,  // 2: kvd.v1.FetchRequest.mode:type_name -> kvd.v1.FetchRequest.Mode
-	11, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
-	13, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
-	12, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
-	14, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
+	13, // 3: kvd.v1.FetchRequest.chunks:type_name -> kvd.v1.FetchRequest.Chunk
+	15, // 4: kvd.v1.FetchResponse.table:type_name -> kvd.v1.IndexTable
+	14, // 5: kvd.v1.FetchResponse.results:type_name -> kvd.v1.FetchResponse.Result
+	16, // 6: kvd.v1.BrowseResponse.items:type_name -> kvd.v1.ListResponse.Item
 	4,  // 7: kvd.v1.DescribeRequest.Key.attributes:type_name -> kvd.v1.AttributesQuery
-	15, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
-	16, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
+	17, // 8: kvd.v1.DescribeResponse.Result.error:type_name -> kvd.v1.ItemError
+	18, // 9: kvd.v1.FetchRequest.Chunk.range:type_name -> kvd.v1.ByteRange
 	0,  // 10: kvd.v1.FetchResponse.Result.tier:type_name -> kvd.v1.Tier
-	15, // 11: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
+	17, // 11: kvd.v1.FetchResponse.Result.error:type_name -> kvd.v1.ItemError
 	2,  // 12: kvd.v1.FetchResponse.Result.delivery:type_name -> kvd.v1.FetchResponse.Delivery
 	3,  // 13: kvd.v1.Cache.Describe:input_type -> kvd.v1.DescribeRequest
 	6,  // 14: kvd.v1.Cache.Fetch:input_type -> kvd.v1.FetchRequest
-	17, // 15: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
-	6,  // 16: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
-	5,  // 17: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
-	7,  // 18: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
-	8,  // 19: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
-	7,  // 20: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
-	17, // [17:21] is the sub-list for method output_type
-	13, // [13:17] is the sub-list for method input_type
+	19, // 15: kvd.v1.Cache.Browse:input_type -> kvd.v1.ListRequest
+	8,  // 16: kvd.v1.Cache.GetVersioning:input_type -> kvd.v1.GetVersioningRequest
+	6,  // 17: kvd.v1.Cache.Maintain:input_type -> kvd.v1.FetchRequest
+	5,  // 18: kvd.v1.Cache.Describe:output_type -> kvd.v1.DescribeResponse
+	7,  // 19: kvd.v1.Cache.Fetch:output_type -> kvd.v1.FetchResponse
+	10, // 20: kvd.v1.Cache.Browse:output_type -> kvd.v1.BrowseResponse
+	9,  // 21: kvd.v1.Cache.GetVersioning:output_type -> kvd.v1.GetVersioningResponse
+	7,  // 22: kvd.v1.Cache.Maintain:output_type -> kvd.v1.FetchResponse
+	18, // [18:23] is the sub-list for method output_type
+	13, // [13:18] is the sub-list for method input_type
 	13, // [13:13] is the sub-list for extension type_name
 	13, // [13:13] is the sub-list for extension extendee
 	0,  // [0:13] is the sub-list for field type_name
@@ -1113,14 +1239,14 @@ func file_kvd_v1_cache_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_cache_proto_msgTypes[9].OneofWrappers = []any{}
+	file_kvd_v1_cache_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cache_proto_rawDesc), len(file_kvd_v1_cache_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   10,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,10 +19,11 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Cache_Describe_FullMethodName = "/kvd.v1.Cache/Describe"
-	Cache_Fetch_FullMethodName    = "/kvd.v1.Cache/Fetch"
-	Cache_Browse_FullMethodName   = "/kvd.v1.Cache/Browse"
-	Cache_Maintain_FullMethodName = "/kvd.v1.Cache/Maintain"
+	Cache_Describe_FullMethodName      = "/kvd.v1.Cache/Describe"
+	Cache_Fetch_FullMethodName         = "/kvd.v1.Cache/Fetch"
+	Cache_Browse_FullMethodName        = "/kvd.v1.Cache/Browse"
+	Cache_GetVersioning_FullMethodName = "/kvd.v1.Cache/GetVersioning"
+	Cache_Maintain_FullMethodName      = "/kvd.v1.Cache/Maintain"
 )
 
 // CacheClient is the client API for Cache service.
@@ -44,6 +45,8 @@ type CacheClient interface {
 	Fetch(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FetchRequest, FetchResponse], error)
 	// Browse streams the origin's listing without recording it. It ignores the shards.
 	Browse(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BrowseResponse], error)
+	// GetVersioning asks the origin whether it keeps the versions that are replaced or deleted.
+	GetVersioning(ctx context.Context, in *GetVersioningRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[GetVersioningResponse], error)
 	// Maintain is like Fetch, for the modes that return no data. It sends all results in its last
 	// response. Only nodes may call it.
 	Maintain(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
@@ -108,9 +111,28 @@ func (c *cacheClient) Browse(ctx context.Context, in *ListRequest, opts ...grpc.
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_BrowseClient = grpc.ServerStreamingClient[BrowseResponse]
 
+func (c *cacheClient) GetVersioning(ctx context.Context, in *GetVersioningRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[GetVersioningResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[3], Cache_GetVersioning_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[GetVersioningRequest, GetVersioningResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cache_GetVersioningClient = grpc.ServerStreamingClient[GetVersioningResponse]
+
 func (c *cacheClient) Maintain(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[3], Cache_Maintain_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Cache_ServiceDesc.Streams[4], Cache_Maintain_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -146,6 +168,8 @@ type CacheServer interface {
 	Fetch(grpc.BidiStreamingServer[FetchRequest, FetchResponse]) error
 	// Browse streams the origin's listing without recording it. It ignores the shards.
 	Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error
+	// GetVersioning asks the origin whether it keeps the versions that are replaced or deleted.
+	GetVersioning(*GetVersioningRequest, grpc.ServerStreamingServer[GetVersioningResponse]) error
 	// Maintain is like Fetch, for the modes that return no data. It sends all results in its last
 	// response. Only nodes may call it.
 	Maintain(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
@@ -167,6 +191,9 @@ func (UnimplementedCacheServer) Fetch(grpc.BidiStreamingServer[FetchRequest, Fet
 }
 func (UnimplementedCacheServer) Browse(*ListRequest, grpc.ServerStreamingServer[BrowseResponse]) error {
 	return status.Error(codes.Unimplemented, "method Browse not implemented")
+}
+func (UnimplementedCacheServer) GetVersioning(*GetVersioningRequest, grpc.ServerStreamingServer[GetVersioningResponse]) error {
+	return status.Error(codes.Unimplemented, "method GetVersioning not implemented")
 }
 func (UnimplementedCacheServer) Maintain(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Maintain not implemented")
@@ -221,6 +248,17 @@ func _Cache_Browse_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Cache_BrowseServer = grpc.ServerStreamingServer[BrowseResponse]
 
+func _Cache_GetVersioning_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(GetVersioningRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(CacheServer).GetVersioning(m, &grpc.GenericServerStream[GetVersioningRequest, GetVersioningResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cache_GetVersioningServer = grpc.ServerStreamingServer[GetVersioningResponse]
+
 func _Cache_Maintain_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(FetchRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -254,6 +292,11 @@ var Cache_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Browse",
 			Handler:       _Cache_Browse_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "GetVersioning",
+			Handler:       _Cache_GetVersioning_Handler,
 			ServerStreams: true,
 		},
 		{

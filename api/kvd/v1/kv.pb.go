@@ -165,6 +165,7 @@ const (
 	ErrorDetail_REASON_ORIGIN_DENIED        ErrorDetail_Reason = 51 // The origin rejected the node's credentials.
 	ErrorDetail_REASON_ORIGIN_MISCONFIGURED ErrorDetail_Reason = 52
 	ErrorDetail_REASON_ORIGIN_CHANGED       ErrorDetail_Reason = 53 // The origin no longer has the requested version.
+	ErrorDetail_REASON_ORIGIN_ARCHIVED      ErrorDetail_Reason = 54 // The object must be restored before it can be read.
 	ErrorDetail_REASON_UNKNOWN_REVISION     ErrorDetail_Reason = 60 // No revision has the requested ID or tag.
 	ErrorDetail_REASON_INVALID_TAG          ErrorDetail_Reason = 61
 	ErrorDetail_REASON_DAMAGED_INDEX        ErrorDetail_Reason = 62
@@ -206,6 +207,7 @@ var (
 		51: "REASON_ORIGIN_DENIED",
 		52: "REASON_ORIGIN_MISCONFIGURED",
 		53: "REASON_ORIGIN_CHANGED",
+		54: "REASON_ORIGIN_ARCHIVED",
 		60: "REASON_UNKNOWN_REVISION",
 		61: "REASON_INVALID_TAG",
 		62: "REASON_DAMAGED_INDEX",
@@ -244,6 +246,7 @@ var (
 		"REASON_ORIGIN_DENIED":        51,
 		"REASON_ORIGIN_MISCONFIGURED": 52,
 		"REASON_ORIGIN_CHANGED":       53,
+		"REASON_ORIGIN_ARCHIVED":      54,
 		"REASON_UNKNOWN_REVISION":     60,
 		"REASON_INVALID_TAG":          61,
 		"REASON_DAMAGED_INDEX":        62,
@@ -2037,12 +2040,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
 	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xa7\b\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xc3\b\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x9c\a\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xb8\a\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2070,7 +2073,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x19REASON_ORIGIN_UNAVAILABLE\x102\x12\x18\n" +
 	"\x14REASON_ORIGIN_DENIED\x103\x12\x1f\n" +
 	"\x1bREASON_ORIGIN_MISCONFIGURED\x104\x12\x19\n" +
-	"\x15REASON_ORIGIN_CHANGED\x105\x12\x1b\n" +
+	"\x15REASON_ORIGIN_CHANGED\x105\x12\x1a\n" +
+	"\x16REASON_ORIGIN_ARCHIVED\x106\x12\x1b\n" +
 	"\x17REASON_UNKNOWN_REVISION\x10<\x12\x16\n" +
 	"\x12REASON_INVALID_TAG\x10=\x12\x18\n" +
 	"\x14REASON_DAMAGED_INDEX\x10>\x12\x17\n" +

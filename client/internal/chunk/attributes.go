@@ -31,7 +31,7 @@ func (r *Reader) Attributes(ctx context.Context, q AttributesQuery) (attributes 
 	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
 		p := parts[0]
 		if s := n.Live(); !q.Verify && readable(s) && ctx.Err() == nil {
-			uncounted := Reader{cluster: r.cluster} // attributes are not data
+			uncounted := NewReader(r.cluster) // attributes are not data
 			uncounted.readResident(ctx, s, parts)
 		}
 		if start, length := layout.DecodeAttributesHead(p.dst); p.succeeded() && len(start) == length {

@@ -64,7 +64,7 @@ func (r *Reader) readDescriptions(
 		return parts
 	}
 	if s := n.Live(); readable(s) {
-		uncounted := Reader{cluster: r.cluster} // descriptions are not data
+		uncounted := NewReader(r.cluster) // descriptions are not data
 		uncounted.readResident(ctx, s, parts)
 	}
 	return slices.DeleteFunc(parts, func(p *part) bool {

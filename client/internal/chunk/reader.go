@@ -48,14 +48,24 @@ type Range struct {
 
 // Reader reads the chunks of one namespace. It is safe for concurrent use.
 type Reader struct {
-	cluster *session.Cluster
-	count   counters
+	cluster  *session.Cluster
+	revision string // see At
+	count    *counters
 
-	futileLookups atomic.Int64 // see maxFutileLookups
+	futileLookups *atomic.Int64 // see maxFutileLookups
 }
 
 // NewReader returns a Reader for the cluster's namespace.
-func NewReader(cluster *session.Cluster) *Reader { return &Reader{cluster: cluster} }
+func NewReader(cluster *session.Cluster) *Reader {
+	return &Reader{cluster: cluster, count: &counters{}, futileLookups: &atomic.Int64{}}
+}
+
+// At returns a Reader that shares r's state, and tells nodes that it reads the revision with an ID.
+func (r *Reader) At(revision string) *Reader {
+	view := *r
+	view.revision = revision
+	return &view
+}
 
 // Read fills the ranges in parallel and sets their outcomes. It transfers only the blocks that they
 // overlap, and writes nothing to their destinations after it returns.

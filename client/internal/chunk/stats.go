@@ -48,7 +48,7 @@ func (c *counters) addTier(tier kvdv1.Tier) {
 
 // Stats returns a snapshot of the counters.
 func (r *Reader) Stats() Stats {
-	c := &r.count
+	c := r.count
 	return Stats{
 		OneSided:        c.oneSided.Load(),
 		Memory:          c.memory.Load(),

@@ -93,6 +93,15 @@ func (c *CacheCall) Browse(req *kvdv1.ListRequest, yield func(*kvdv1.BrowseRespo
 	}
 }
 
+// GetVersioning returns the node's answer.
+func (c *CacheCall) GetVersioning(req *kvdv1.GetVersioningRequest) (*kvdv1.GetVersioningResponse, error) {
+	stream, err := c.client.GetVersioning(c.ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return receive(c, stream.Recv)
+}
+
 // RunJob passes each state of a job, including the final one, to progress.
 func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) error {
 	stream, err := c.revisions.RunJob(c.ctx, req)

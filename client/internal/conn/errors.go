@@ -35,6 +35,7 @@ var (
 	ErrOriginDenied      = fmt.Errorf("%w: access denied", ErrOrigin)
 	ErrOriginUnavailable = fmt.Errorf("%w: %w", ErrOrigin, ErrUnavailable)
 	ErrOriginConflict    = fmt.Errorf("%w: changed by someone else", ErrOrigin)
+	ErrOriginArchived    = fmt.Errorf("%w: object archived", ErrOrigin)
 	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
 	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
 	ErrDirty             = errors.New("the origin lacks some writes")

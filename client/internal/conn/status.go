@@ -20,6 +20,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        ErrOriginDenied,
 	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: ErrOrigin,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       ErrChanged,
+	kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED:      ErrOriginArchived,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:      ErrOriginConflict,
 	kvdv1.ErrorDetail_REASON_ORIGIN_FULL:          ErrOriginFull,
 	kvdv1.ErrorDetail_REASON_DIRTY_LIMIT:          ErrDirtyLimit,

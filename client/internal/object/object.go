@@ -160,6 +160,8 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 			return o.Record, nil
 		case !errors.Is(err, conn.ErrChanged):
 			return read.Record{}, err
+		case ns.origin != nil && ns.origin.fixed != nil: // a revision has no other version
+			return read.Record{}, err
 		}
 		o, err = ns.successor(ctx, o, dst)
 		if err != nil {

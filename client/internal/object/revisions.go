@@ -32,7 +32,10 @@ func (o Origin) At(snapshot *revision.Snapshot) *Namespace {
 	f := *o.finder
 	f.fixed = snapshot
 	f.follower = nil
-	return o.ns.withOrigin(&f)
+	view := o.ns.withOrigin(&f)
+	view.layers.Chunks = view.layers.Chunks.At(snapshot.ID)
+	view.chunks = view.layers.Chunks
+	return view
 }
 
 // Listed returns the revision that a listing of the prefix would read, listing the origin first if

@@ -74,6 +74,16 @@ func (s *Store) Call(ctx context.Context, op string, rpc func(context.Context, k
 	return owner.Call(ctx, s.cluster, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
 }
 
+// Versioning has a node ask the origin whether it keeps noncurrent versions.
+func (s *Store) Versioning(ctx context.Context) (resp *kvdv1.GetVersioningResponse, err error) {
+	req := &kvdv1.GetVersioningRequest{NamespaceId: s.cluster.Namespace().ID}
+	err = owner.Call(ctx, s.cluster, "get versioning", nil, func(call *conn.CacheCall) (err error) {
+		resp, err = call.GetVersioning(req)
+		return err
+	})
+	return resp, err
+}
+
 // RunJob starts a job and waits for it to finish. It passes the job's states to progress, which may
 // be nil, and returns the last one that it has seen. The job's own failure is returned as an error.
 func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress func(*kvdv1.Job)) (*kvdv1.Job, error) {

@@ -54,7 +54,9 @@ func TestRevisionCommands(t *testing.T) {
 		return r.stdout
 	}
 	require.Contains(t, run("refresh"), "60 added")
-	run("tag", "run-42")
+	tagged := c.kvctl(t, "-n", "data", "tag", "run-42")
+	require.Zero(t, tagged.code, tagged.stderr)
+	require.Contains(t, tagged.stderr, "no versioning")
 	require.NoError(t, os.Rename(filepath.Join(c.origin, "01"), filepath.Join(c.origin, "new")))
 	require.Contains(t, run("refresh"), "1 added, 0 changed, 1 removed")
 	require.Equal(t, "removed  01\nadded    new\n", run("diff", "run-42"))

@@ -393,3 +393,22 @@ func dialAs(t *testing.T, user uintptr, address control.Address) net.Conn {
 	t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
+
+func TestURLOfDemandingBucket(t *testing.T) {
+	b := newBucket(t)
+	b.Put("old", []byte("old"))
+	b.server.SetFaults(s3test.Faults{RequesterPays: true, Encryption: "aws:kms", RejectConditions: true})
+	t.Setenv("AWS_ACCESS_KEY_ID", "id")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
+	url := "s3://bucket?endpoint=" + b.server.URL
+	for _, missing := range []string{"requester_pays=true", "sse=aws:kms"} {
+		out, err := exec.Command(kvdBin, "mount", url, tempDir(t), "--memory=512MiB", "--writable").CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), missing)
+		url += "&" + missing
+	}
+	m := start(t, tempDir(t), nil, url, "--memory=512MiB", "--writable")
+	shell(t, m.dir, "mv old renamed; echo -n 1 > new; echo -n 2 >> new")
+	require.Equal(t, map[string]string{"renamed": "old", "new": "12"}, b.objects())
+	m.awaitLog("rejects conditional writes")
+}

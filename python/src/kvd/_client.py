@@ -527,8 +527,9 @@ class Client:
         """Return a client that reads one revision, given by its ID or tag, or the current one.
 
         It sees that revision's keys and versions whatever happens to the origin. An object that
-        is neither cached nor in the origin at that version raises `ChangedError`. A key outside
-        the listed prefixes, or a prefix that is listed only in part, raises `NotListedError`.
+        was replaced or deleted, and is not cached, raises `ChangedError`, unless the revision has
+        a tag and the bucket has kept that version. A key outside the listed prefixes, or a prefix
+        that is listed only in part, raises `NotListedError`.
 
         The result shares this client's connections, so closing it does nothing.
 
@@ -544,13 +545,25 @@ class Client:
     def tag(self, name: str, revision: str | None = None) -> str:
         """Name a revision, which keeps it from being collected, and return its ID.
 
-        The default is the revision that this client reads.
+        The default is the revision that this client reads. In a bucket with versioning, a tagged
+        revision stays readable after its objects are replaced or deleted. If that is not so, or
+        the cluster cannot tell, the logger "kvd" gets a warning.
 
         Raises:
             AlreadyExistsError: The tag names another revision. Tags do not move.
             InvalidTagError: `name` is not a valid tag.
         """
-        return str(self._call(Op.TAG, name, revision or self._scope.revision))
+        result = self._call(Op.TAG, name, revision or self._scope.revision)
+        log = logging.getLogger("kvd")
+        if self._pool.writes_back and not (revision or self.revision):
+            log.warning(
+                "tag %r: the revision lacks what was written after its last refresh; "
+                "to include that, call flush and refresh before you tag",
+                name,
+            )
+        if result["warning"]:
+            log.warning("tag %r: %s", name, result["warning"])
+        return str(result["revision"])
 
     def delete_tag(self, name: str) -> None:
         """Remove a tag, or raise `UnknownRevisionError`."""

@@ -116,6 +116,10 @@ class OriginDeniedError(OriginError):
     """The origin rejected the node's credentials."""
 
 
+class OriginArchivedError(OriginError):
+    """The object is in an archival storage class. Restore it in the origin first."""
+
+
 class OriginConflictError(OriginError):
     """Another program changed a key that is waiting to be uploaded. See `kvctl resolve`."""
 

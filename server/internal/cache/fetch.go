@@ -28,6 +28,7 @@ const (
 type chunk struct {
 	key          layout.CacheKey
 	object       origin.Object
+	revision     string // see kvdv1.FetchRequest
 	index        int64
 	size         int
 	skip, length int // the requested range
@@ -192,6 +193,7 @@ func parseChunks(
 	for i, wanted := range req.GetChunks() {
 		c := &all[i]
 		c.result.Position = uint32(i)
+		c.revision = req.GetRevision()
 		if !identify(c, wanted) {
 			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index", wanted.GetKey())
 		}

@@ -2,6 +2,7 @@ package cache
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -152,7 +153,8 @@ func (st *store) loadRun(ctx context.Context, run []*chunk, d demand, done func(
 	}
 	for _, c := range shared {
 		b, err := flights[c].wait(ctx)
-		if b.buf == nil && err == nil {
+		// The other caller may not have looked for a noncurrent version.
+		if (b.buf == nil && err == nil) || (c.revision != "" && errors.Is(err, origin.ErrChanged)) {
 			again = append(again, c)
 			continue
 		}

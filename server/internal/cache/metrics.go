@@ -15,6 +15,7 @@ var tierLabels = [...]string{
 
 type metrics struct {
 	reads, readBytes, inlineBytes, originBytes, originErrors *prometheus.CounterVec
+	noncurrentReads                                          *prometheus.CounterVec
 	originLatency                                            prometheus.Histogram
 	pending                                                  *pendingRequests
 }
@@ -34,6 +35,8 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		inlineBytes:  counter("kvd_cache_grpc_bytes_total", "The part of kvd_cache_read_bytes_total that gRPC carried instead of one-sided READs."),
 		originBytes:  counter("kvd_origin_read_bytes_total", "Bytes read from the origin, including by warm-ups."),
 		originErrors: counter("kvd_origin_errors_total", "Origin requests that failed after all retries."),
+		noncurrentReads: counter("kvd_origin_noncurrent_reads_total",
+			"Reads of tagged revisions that the origin served from a replaced or deleted version."),
 		originLatency: f.NewHistogram(prometheus.HistogramOpts{
 			Name: "kvd_origin_read_seconds", Help: "Latency of reading one chunk from an origin.",
 			Buckets: prometheus.ExponentialBuckets(100e-6, 2, 20),
@@ -48,6 +51,7 @@ type namespaceMetrics struct {
 	reads, readBytes          [len(tierLabels)]prometheus.Counter
 	inlineBytes               prometheus.Counter
 	originBytes, originErrors prometheus.Counter
+	noncurrentReads           prometheus.Counter
 	originLatency             prometheus.Histogram
 	// served counts the same bytes as the readBytes metric. Unlike the metric, it restarts from
 	// zero if the namespace is dropped and created again.
@@ -58,7 +62,8 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 	n := &namespaceMetrics{
 		name: name, pending: m.pending, inlineBytes: m.inlineBytes.WithLabelValues(name),
 		originBytes: m.originBytes.WithLabelValues(name), originErrors: m.originErrors.WithLabelValues(name),
-		originLatency: m.originLatency,
+		originLatency:   m.originLatency,
+		noncurrentReads: m.noncurrentReads.WithLabelValues(name),
 	}
 	for tier, label := range tierLabels {
 		if label != "" {

@@ -17,7 +17,8 @@
 //     if it is complete. A request with invented ones fails and caches nothing.
 //  4. A description is valid under a count of invalidations that the catalog had reached before
 //     the origin was contacted. Otherwise a slow lookup could undo a refresh.
-//  5. Nothing here changes a catalog, and fetching a chunk does not consult one.
+//  5. Nothing here changes a catalog, and fetching a chunk consults one only if its version is no
+//     longer current (history.go).
 //  6. A slot is never reused during disk or origin I/O. At any other time that is safe, because the
 //     client takes the checksum from the response and not from the slot.
 //  7. Bytes from the disk tier are verified before they enter the arena or a response.
@@ -139,6 +140,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 			cluster:  s.cfg.Chunks,
 			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
 		}
+		st.tagged.catalogs = s.cfg.Catalogs
 		s.applyQuota(ns)
 		s.mu.stores[namespace] = st
 	}
@@ -247,6 +249,7 @@ func ModTime(o origin.Object) int64 {
 var originReasons = map[error]kvdv1.ErrorDetail_Reason{
 	origin.ErrInvalidKey:    kvdv1.ErrorDetail_REASON_INVALID_KEY,
 	origin.ErrChanged:       kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
+	origin.ErrArchived:      kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED,
 	origin.ErrDenied:        kvdv1.ErrorDetail_REASON_ORIGIN_DENIED,
 	origin.ErrFull:          kvdv1.ErrorDetail_REASON_ORIGIN_FULL,
 	origin.ErrMisconfigured: kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,

@@ -35,6 +35,8 @@ type store struct {
 	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
 	absent        absentKeys
 	noted         notedAttributes
+	tagged        taggedRevisions
+	versionIDs    versionIDs
 }
 
 // identify derives a chunk's key from a request, so that a client cannot make the node cache one
@@ -163,12 +165,17 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 	defer release()
 	// Slots are scarce, so an origin that is slow to answer must not hold any.
 	var buf *buffer
-	err = st.source.readRange(ctx, first.object, first.index*layout.ChunkSize, size, func(o origin.Object) []byte {
+	alloc := func(o origin.Object) []byte {
 		if first.index == 0 {
 			st.noteAttributes(o)
 		}
-		buf = d.newBuffer(size)
+		if buf == nil { // an attempt at the current version may have begun
+			buf = d.newBuffer(size)
+		}
 		return buf.data
+	}
+	err = st.readVersion(ctx, first.object, first.revision, func(o origin.Object) error {
+		return st.source.readRange(ctx, o, first.index*layout.ChunkSize, size, alloc)
 	})
 	if buf != nil {
 		defer buf.release()

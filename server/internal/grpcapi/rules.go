@@ -62,10 +62,11 @@ var rules = map[string]rule{
 	kvdv1.Uploads_Hold_FullMethodName:           {audience: operators},
 	kvdv1.Uploads_FindReleased_FullMethodName:   {audience: peers},
 
-	kvdv1.Cache_Describe_FullMethodName: {audience: clients, unaryLike: true},
-	kvdv1.Cache_Fetch_FullMethodName:    {audience: clients, unaryLike: true},
-	kvdv1.Cache_Browse_FullMethodName:   {audience: clients},
-	kvdv1.Cache_Maintain_FullMethodName: {audience: peers},
+	kvdv1.Cache_Describe_FullMethodName:      {audience: clients, unaryLike: true},
+	kvdv1.Cache_Fetch_FullMethodName:         {audience: clients, unaryLike: true},
+	kvdv1.Cache_Browse_FullMethodName:        {audience: clients},
+	kvdv1.Cache_GetVersioning_FullMethodName: {audience: clients},
+	kvdv1.Cache_Maintain_FullMethodName:      {audience: peers},
 
 	kvdv1.Revisions_RunJob_FullMethodName:    {audience: clients, audited: true},
 	kvdv1.Revisions_CancelJob_FullMethodName: {audience: clients, audited: true},

@@ -116,7 +116,9 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 		}
 		return
 	}
-	if rpcerr.ReasonOf(c.Err) != kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED {
+	switch rpcerr.ReasonOf(c.Err) {
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED: // only this object
+	default:
 		w.failureRun++
 	}
 	if w.firstFailure == nil {

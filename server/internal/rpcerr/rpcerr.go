@@ -23,6 +23,7 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:        codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED: codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:       codes.Aborted,
+	kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED:      codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:      codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_FULL:          codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS:        codes.DataLoss,

@@ -224,7 +224,8 @@ func blockedReason(e *kvdv1.ItemError) string {
 		return "denied"
 	case kvdv1.ErrorDetail_REASON_ORIGIN_FULL:
 		return "full"
-	case kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, kvdv1.ErrorDetail_REASON_CORRUPT, kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:
+	case kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED,
+		kvdv1.ErrorDetail_REASON_CORRUPT, kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:
 		return "other"
 	}
 	return "unavailable"

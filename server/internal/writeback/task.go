@@ -152,6 +152,8 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	case errors.Is(err, errSourceLost):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
 			"restore that object, or run "+resolve+" --discard, which gives up the copy and keeps later writes of the key")
+	case errors.Is(err, origin.ErrArchived): // the source of a copy
+		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED, err.Error(), "or run "+resolve+" --discard")
 	case errors.Is(err, origin.ErrFull) && t.writeThrough:
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v", err)
 	case errors.Is(err, origin.ErrFull):

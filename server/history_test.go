@@ -1,0 +1,163 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// versionedDir is a store that keeps one noncurrent version of each file, in a second directory.
+type versionedDir struct {
+	origin.Driver
+	noncurrent  origin.Driver
+	dir, oldDir string
+
+	hidden   atomic.Bool // the node may not ask whether the store keeps versions
+	searches atomic.Int64
+}
+
+func (d *versionedDir) KeepsVersions(context.Context) (bool, error) {
+	if d.hidden.Load() {
+		return false, origin.ErrDenied
+	}
+	return true, nil
+}
+
+func (d *versionedDir) FindVersion(context.Context, origin.Object) (string, error) {
+	d.searches.Add(1)
+	return "old", nil
+}
+
+func (d *versionedDir) StatVersion(ctx context.Context, key, _ string) (origin.Object, error) {
+	obj, err := d.noncurrent.Stat(ctx, key)
+	obj.Attributes = string(layout.Attributes{ContentType: "text/old"}.Encode())
+	return obj, err
+}
+
+// Read is slow, so that concurrent readers of a chunk meet.
+func (d *versionedDir) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	time.Sleep(20 * time.Millisecond)
+	if r.Key == "archived" {
+		return origin.Object{}, nil, origin.ErrArchived
+	}
+	if r.VersionID != "" {
+		return d.noncurrent.Read(ctx, r)
+	}
+	return d.Driver.Read(ctx, r)
+}
+
+func (d *versionedDir) write(t *testing.T, key string, size int) {
+	require.NoError(t, os.WriteFile(filepath.Join(d.dir, key), randomValue(size), 0o600))
+}
+
+// retire deletes a file. A link keeps its size and time, and thus its version.
+func (d *versionedDir) retire(t *testing.T, key string) {
+	require.NoError(t, os.Link(filepath.Join(d.dir, key), filepath.Join(d.oldDir, key)))
+	require.NoError(t, os.Remove(filepath.Join(d.dir, key)))
+}
+
+func newVersionedDir(t *testing.T) *versionedDir {
+	d := &versionedDir{dir: t.TempDir(), oldDir: t.TempDir()}
+	var err error
+	d.Driver, err = origin.DirStore("", d.dir).Open("")
+	require.NoError(t, err)
+	d.noncurrent, err = origin.DirStore("", d.oldDir).Open("")
+	require.NoError(t, err)
+	return d
+}
+
+func TestTagKeepsItsBytes(t *testing.T) {
+	const large = 3*layout.ChunkSize + 1
+	virtual(t, func(t *testing.T) {
+		d := newVersionedDir(t)
+		store := origin.Store{Name: "versioned", Open: func(string) (origin.Driver, error) { return d, nil }}
+		c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
+		sizes := map[string]int{"replaced": large, "deleted": 10, "expired": 11, "shared": 12, "written": 13}
+		for key, size := range sizes {
+			d.write(t, key, size)
+		}
+		d.write(t, "archived", 1)
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "versioned", Writable: true})
+		require.NoError(t, err)
+		sdk := c.dial("v")
+		_, err = sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		view, err := sdk.At(c.ctx, "")
+		require.NoError(t, err)
+		for _, key := range []string{"replaced", "deleted", "expired", "shared"} {
+			d.retire(t, key)
+		}
+		d.write(t, "replaced", 1)
+		require.NoError(t, os.Remove(filepath.Join(d.oldDir, "expired")))
+		require.NoError(t, os.Link(filepath.Join(d.dir, "written"), filepath.Join(d.oldDir, "written")))
+		_, err = sdk.Put(c.ctx, []byte("written"), []byte("new"))
+		require.NoError(t, err)
+		require.NoError(t, sdk.Flush(c.ctx, nil, nil))
+		get := func(from *client.Client, key string) error {
+			v, err := from.Get(c.ctx, []byte(key))
+			if err == nil {
+				assert.Equal(t, randomValue(sizes[key]), v.Data, key)
+			}
+			return err
+		}
+
+		require.ErrorIs(t, get(view, "deleted"), client.ErrChanged, "the revision has no tag")
+		_, err = sdk.Tag(c.ctx, "v1", "")
+		require.NoError(t, err)
+		require.ErrorIs(t, get(sdk, "deleted"), client.ErrChanged, "the client has not opened a revision")
+		require.Zero(t, d.searches.Load())
+
+		r, err := view.Open(c.ctx, []byte("replaced"))
+		require.NoError(t, err)
+		defer r.Close()
+		for offset := int64(0); offset < large; offset += layout.ChunkSize {
+			var b [1]byte
+			_, err := r.ReadAt(b[:], offset)
+			require.NoError(t, err)
+			require.Equal(t, randomValue(large)[offset], b[0])
+		}
+		require.EqualValues(t, 1, d.searches.Load(), "the chunks of a version share a search")
+		require.NoError(t, get(view, "replaced"))
+		require.NoError(t, get(view, "written"))
+
+		info, err := view.Stat(c.ctx, []byte("deleted"), client.WithAttributes())
+		require.NoError(t, err)
+		require.Equal(t, "text/old", info.ContentType)
+		require.NoError(t, get(view, "deleted"))
+
+		var follower sync.WaitGroup
+		follower.Go(func() { _ = get(sdk, "shared") })
+		time.Sleep(10 * time.Millisecond)
+		require.NoError(t, get(view, "shared"), "another reader's failure is not this one's")
+		follower.Wait()
+
+		err = get(view, "expired")
+		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorContains(t, err, fmt.Sprint("tagged revision ", view.Revision()))
+		require.ErrorIs(t, get(view, "archived"), client.ErrOriginArchived)
+
+		versioning := func(of *client.Client) client.Versioning {
+			v, err := of.Versioning(c.ctx)
+			require.NoError(t, err)
+			return v
+		}
+		require.Equal(t, client.Versioning{}, versioning(c.sdk))
+		d.hidden.Store(true)
+		require.False(t, versioning(sdk).Enabled)
+		require.Contains(t, versioning(sdk).Doubt, "access denied")
+	})
+}
