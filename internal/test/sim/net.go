@@ -205,8 +205,7 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 		return nil, status.FromContextError(err).Err()
 	}
 	if d.ClientStreams && d.ServerStreams {
-		// The only supported bidirectional stream is KV.Write, which clientWire handles without
-		// calling this method.
+		// clientWire handles the supported bidirectional streams without calling this method.
 		return nil, status.Errorf(codes.Unimplemented, "sim: method %s is not simulated", method)
 	}
 	c := w.newCall(ctx, method)
@@ -342,7 +341,13 @@ func (v *service) RegisterService(d *grpc.ServiceDesc, impl any) {
 		}
 	}
 	for _, m := range d.Streams {
-		v.stream["/"+d.ServiceName+"/"+m.StreamName] = func(s grpc.ServerStream) error { return m.Handler(impl, s) }
+		method := "/" + d.ServiceName + "/" + m.StreamName
+		handler := func(s grpc.ServerStream) error { return m.Handler(impl, s) }
+		if method == kvdv1.Cache_Fetch_FullMethodName {
+			v.unary[method] = unaryFetch(handler)
+		} else {
+			v.stream[method] = handler
+		}
 	}
 }
 
@@ -402,7 +407,7 @@ func (s *sim) serve(c *call) {
 // isRead reports whether the RPC reads values. A node serves one read at a time: reads can load
 // evicted values into the arena, so concurrent ones would make its layout nondeterministic.
 func isRead(method string) bool {
-	return strings.HasSuffix(method, "/Get") || strings.HasSuffix(method, "/List")
+	return strings.HasSuffix(method, "/Get") || strings.HasSuffix(method, "/List") || strings.HasSuffix(method, "/Fetch")
 }
 
 // wireError converts a handler's error to the status error that a real gRPC client would receive.

@@ -13,7 +13,7 @@ import (
 )
 
 // clientWire is a client's connection to a node. It extends the wire type with support for the
-// KV.Write stream.
+// streams KV.Write and Cache.Fetch.
 type clientWire struct {
 	wire
 	actor *actor
@@ -21,10 +21,13 @@ type clientWire struct {
 
 // NewStream implements grpc.ClientConnInterface.
 func (w clientWire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
-	if method != kvdv1.KV_Write_FullMethodName {
-		return w.wire.NewStream(ctx, d, method)
+	switch method {
+	case kvdv1.KV_Write_FullMethodName:
+		return &writeStream{conn: w, ctx: ctx, results: make(chan *kvdv1.WriteResult)}, nil
+	case kvdv1.Cache_Fetch_FullMethodName:
+		return &fetchStream{conn: w.wire, ctx: ctx}, nil
 	}
-	return &writeStream{conn: w, ctx: ctx, results: make(chan *kvdv1.WriteResult)}, nil
+	return w.wire.NewStream(ctx, d, method)
 }
 
 // writeStream emulates KV.Write by sending each frame as a unary RPC, so that writes are delayed,
