@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -79,7 +80,7 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 	left := cmp.Or(o.limit, math.MaxInt)
 	query := object.Query{Prefix: prefix, StartAfter: o.startAfter, Delimiter: o.delimiter, Limit: o.limit, Stale: o.consistency == Stale}
 	query.Skipped = o.skipped
-	for listed, err := range c.objects.List(ctx, query) {
+	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
 			return err
 		}
@@ -102,6 +103,30 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		}
 	}
 	return nil
+}
+
+// listPastLimit continues a listing that has ended at its limit if the caller wants more, as it does
+// after omitting keys whose values were not found.
+func (c *Client) listPastLimit(ctx context.Context, q object.Query) object.Pages {
+	return func(yield func([]object.Item, error) bool) {
+		for {
+			listed := 0
+			var last []byte
+			for page, err := range c.objects.List(ctx, q) {
+				if len(page) > 0 {
+					last = bytes.Clone(page[len(page)-1].Key)
+				}
+				listed += len(page)
+				if !yield(page, err) || err != nil {
+					return
+				}
+			}
+			if q.Limit == 0 || listed < q.Limit {
+				return
+			}
+			q.StartAfter = last
+		}
+	}
 }
 
 // nextBatch returns the leading items whose values are read together.

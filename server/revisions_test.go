@@ -471,6 +471,20 @@ func TestUnlistedKeys(t *testing.T) {
 	})
 }
 
+func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound) // which the node remembers for a while
+		c.write("a", 1)
+		c.write("b", 1)
+		var names []string
+		for it, err := range c.sdk.List(c.ctx, nil, client.Limit(1)) {
+			require.NoError(t, err)
+			names = append(names, string(it.Key))
+		}
+		require.Equal(t, []string{"b"}, names)
+	})
+}
+
 func TestUnlistedKeysStayCached(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(20)
