@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -471,11 +472,39 @@ func TestUnlistedKeys(t *testing.T) {
 	})
 }
 
+func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(30)
+		owners, err := c.sdk.Owners(c.ctx)
+		require.NoError(t, err)
+		require.Len(t, owners, 3)
+		want := make([]float64, len(owners)) // the owners are in the order of the nodes
+		for _, key := range keys {
+			c.epoch(c.sdk, key)
+			want[c.sdk.OwnerOf(key, owners)] += float64(c.sizes[string(key)])
+		}
+		for i, n := range c.nodes {
+			require.Equal(t, i == 1, owners[i].Local)
+			require.EqualValues(t, want[i], counted(t, n, "kvd_origin_read_bytes_total", "data"))
+		}
+
+		c.stopNode(2)
+		eventually(t, "the stopped node owns nothing", func() bool {
+			owners, err := c.sdk.Owners(c.ctx)
+			return err == nil && len(owners) == 2
+		})
+	}, func(cfg *Config) {
+		if founderID(cfg) == 2 {
+			cfg.HostID = shm.HostID()
+		}
+	})
+}
+
 func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
 	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("b", 1)
 		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound) // which the node remembers for a while
 		c.write("a", 1)
-		c.write("b", 1)
 		var names []string
 		for it, err := range c.sdk.List(c.ctx, nil, client.Limit(1)) {
 			require.NoError(t, err)

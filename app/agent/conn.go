@@ -58,6 +58,8 @@ var handlers = [...]handler{
 	opRevisions: bounded((*conn).revisions),
 	opTag:       bounded((*conn).tag),
 	opDeleteTag: bounded((*conn).deleteTag),
+	opOwners:    bounded((*conn).owners),
+	opOwnerOf:   bounded((*conn).ownerOf),
 	opList:      (*conn).list,
 	opListing:   (*conn).listing,
 	opDiff:      (*conn).diff,

@@ -46,6 +46,8 @@ const (
 	opDiff
 	opJob
 	opFlush
+	opOwners
+	opOwnerOf
 )
 
 const (

@@ -24,9 +24,11 @@ var ErrBusyReplica = errors.New("the replica is busy")
 // Score ranks a node as the owner of the cached data with the given placement. If clients disagree
 // about the nodes, a chunk may be fetched from the origin twice, but results remain correct.
 func Score(n *session.Node, placement layout.KeyHash) float64 {
-	m := n.Member()
-	return placement.Score(cmp.Or(m.GetCacheId(), n.ID), m.GetCacheWeight())
+	return placement.Score(CacheID(n), n.Member().GetCacheWeight())
 }
+
+// CacheID returns the ID under which a node owns cached data.
+func CacheID(n *session.Node) uint64 { return cmp.Or(n.Member().GetCacheId(), n.ID) }
 
 // AwaitAll waits until each node has been dialed once. A new client would otherwise take the node
 // that it dialed first for the owner of everything.

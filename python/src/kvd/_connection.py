@@ -71,7 +71,7 @@ class Op:
     HELLO, MAP, GET, GET_LISTED, PUT, DELETE, LIST, STAT = range(8)
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
     COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
-    DIFF, JOB, FLUSH = range(24, 27)
+    DIFF, JOB, FLUSH, OWNERS, OWNER_OF = range(24, 29)
 
 
 class Scope(NamedTuple):

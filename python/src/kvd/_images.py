@@ -6,9 +6,12 @@ import array
 import bisect
 import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+import numpy as np
+
+from ._locality import Indices, Numbers, Owner
 from ._sources import Listing, Source
 
 # For each directory below the root, the starts and ends of the ranges of positions that are images.
@@ -62,6 +65,12 @@ class Images(Source):
     def at(self, revision: str) -> Source:
         """Return all files in `revision`, from which the images have to be selected again."""
         return self._source.at(revision)
+
+    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        bounds = np.array(self._bounds)
+        shifts = np.repeat(np.array(self._starts) - bounds[:-1], np.diff(bounds))
+        positions: Indices = np.arange(len(self)) + shifts
+        return self._source.owners_of(owners)[positions]
 
     def _position(self, index: int) -> int:
         i = bisect.bisect_right(self._bounds, index) - 1

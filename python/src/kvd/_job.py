@@ -1,17 +1,23 @@
-"""How the ranks of a job agree on a revision. See docs/adr/0018-training-data.md."""
+"""How the ranks of a job agree on a revision and on owners. See docs/adr/0018-training-data.md."""
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import weakref
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ._errors import NotListedError, RevisionMismatchError
+from ._client import Client
+from ._connection import Connection, Op
+from ._errors import InvalidError, NotListedError, RevisionMismatchError
+from ._locality import Owner, OwnerMap
 from ._sources import Listing
 from ._types import decode_key
+
+_log = logging.getLogger("kvd")
 
 
 class Decision(NamedTuple):
@@ -83,6 +89,60 @@ def _is_in(listing: Listing, revision: str) -> bool:
         return listing.revision == revision or listing.at(revision).digest == listing.digest
     except NotListedError:
         return False
+
+
+class Roster:
+    """The ranks that share a sampler's epochs, as seen by one of them.
+
+    Each rank announces the nodes on its host. The first to begin an epoch combines the latest
+    announcements, and decides for all, as with a `Claim`.
+    """
+
+    def __init__(self, client: Client, rank: int, ranks: int) -> None:
+        self._client = client
+        self._rank = rank
+        self._ranks = ranks
+        self._key = f"kvd/owners/{client._pool.cluster}/{ranks}"
+
+    def announce(self) -> None:
+        """Tell the other ranks where this one is, if there is a process group."""
+        if _has_store():
+            local_ids = [owner["id"] for owner in self._owners() if owner["local"]]
+            store = dist.distributed_c10d._get_default_store()
+            store.set(f"{self._key}/rank/{self._rank}", json.dumps(local_ids))
+
+    def decide(self, epoch: int) -> OwnerMap:
+        """Return the map for an epoch. It waits until every rank has announced itself once."""
+        if not _has_store():
+            raise InvalidError(
+                "with local=True, the ranks must agree on where the samples are; "
+                "call torch.distributed.init_process_group first, with a backend other than MPI"
+            )
+        self.announce()
+        store = dist.distributed_c10d._get_default_store()
+        key = f"{self._key}/epoch/{epoch}"
+        decided = store.get(key) if store.check([key]) else None
+        decided = decided or store.compare_set(key, "", json.dumps(self._propose(store)))
+        owners, owner_hosts, rank_hosts = json.loads(decided)
+        return OwnerMap([Owner(*owner) for owner in owners], owner_hosts, rank_hosts)
+
+    def _propose(self, store: Any) -> OwnerMap:
+        keys = [f"{self._key}/rank/{rank}" for rank in range(self._ranks)]
+        try:
+            local_ids = [json.loads(value) for value in store.multi_get(keys)]
+        except RuntimeError as error:
+            raise InvalidError(
+                f"failed to learn the hosts of all {self._ranks} ranks: {error}; "
+                "every rank must create a sampler with local=True, and call set_epoch"
+            ) from error
+        if not any(local_ids):
+            _log.warning("local=True has no effect, because no rank has a kvd node on its host")
+        owners = [Owner(owner["id"], owner["weight"]) for owner in self._owners()]
+        return OwnerMap.of(owners, local_ids)
+
+    def _owners(self) -> list[dict[str, Any]]:
+        pool, scope = self._client._pool, self._client._scope
+        return list(pool.run(Connection.call, Op.OWNERS, (), None, scope)[1]["result"])
 
 
 _claims: weakref.WeakSet[Claim] = weakref.WeakSet()

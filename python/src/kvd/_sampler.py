@@ -6,16 +6,22 @@ import abc
 import hashlib
 import os
 import traceback
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils.data import ConcatDataset, DistributedSampler, Subset
 
+from ._client import Client
 from ._errors import InvalidError
+from ._job import Roster
+from ._locality import Indices, Numbers, Owner
 from ._order import Index, Order, Version
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -23,7 +29,8 @@ class Shard:
     """One rank's share of the rest of an epoch.
 
     An epoch is a permutation of the dataset that does not depend on the number of ranks. A position
-    counts samples from its beginning. The ranks take turns, starting at position `start`.
+    counts samples from its beginning. The ranks take turns, starting at position `start`. Within
+    a step, which is `batch_size` turns, they may exchange samples.
     """
 
     size: int
@@ -32,22 +39,34 @@ class Shard:
     rank: int
     ranks: int
     drop_last: bool
+    batch_size: int = 1
 
     def __len__(self) -> int:
         padding = 0 if self.drop_last else self.ranks - 1
         return (self.size - self.start + padding) // self.ranks
 
-    def indices(self) -> torch.Tensor:
-        turns = torch.arange(len(self), device="cpu")
-        positions = (self.start + self.rank + turns * self.ranks) % max(self.size, 1)
+    def all_indices(self) -> Indices:
+        """Return the indices of all ranks, in the order of their turns."""
         if self.seed is None:
-            return positions
-        generator = torch.Generator().manual_seed(self.seed)
-        return torch.randperm(self.size, generator=generator, device="cpu")[positions]
+            epoch = np.arange(self.size, dtype=np.int64)
+        else:
+            generator = torch.Generator().manual_seed(self.seed)
+            epoch = torch.randperm(self.size, generator=generator, device="cpu").numpy()
+        end = self.start + len(self) * self.ranks
+        if end <= self.size:
+            return epoch[self.start : end]
+        missing = end - self.size
+        return np.concatenate([epoch[self.start :], np.resize(epoch[:missing], missing)])
+
+    def indices(self) -> Indices:
+        return np.ascontiguousarray(self.all_indices()[self.rank :: self.ranks])
 
     def position_after(self, samples: int) -> int:
         """Return the position once every rank has consumed `samples` samples of its shard."""
-        return self.size if samples >= len(self) else self.start + samples * self.ranks
+        if samples >= len(self):
+            return self.size
+        # The samples of an unfinished step are not the first in the permutation, so it is repeated.
+        return self.start + (samples - samples % self.batch_size) * self.ranks
 
 
 class Revisioned(abc.ABC):
@@ -64,6 +83,14 @@ class Revisioned(abc.ABC):
     @abc.abstractmethod
     def _return_to(self, revision: str | None, digest: str) -> None:
         """Switch to `revision`, if that is allowed and gives the dataset this digest."""
+
+    @abc.abstractmethod
+    def _with_client(self, call: Callable[[Client], T]) -> T:
+        """Pass the dataset's client to `call`, and repeat that during an outage."""
+
+    @abc.abstractmethod
+    def _owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        """Return, for each sample, the position of its owner in `owners`."""
 
 
 class Sampler(DistributedSampler[int]):
@@ -85,6 +112,15 @@ class Sampler(DistributedSampler[int]):
         shuffle: Use a different random order in each epoch.
         seed: Determines the order. It must be the same on all ranks.
         drop_last: Equalize the ranks by dropping samples instead of repeating some.
+        local: Give each sample to a rank on the host that caches it, as far as possible. The ranks
+            together still get the same samples in each step, but each gets other ones than from
+            `DistributedSampler`. It needs a process group, and kvd datasets of a cache namespace,
+            which may be inside a `Subset` or `ConcatDataset`.
+        batch_size: With `local`, the number of samples per rank in one step of the optimizer.
+
+    Raises:
+        InvalidError: `local` cannot be used with the dataset or, when an epoch starts, with the
+            loader, because that has another batch size or would shard the sampler again.
     """
 
     # Lightning and others do not shard a DistributedSampler again, which is why this is one. The
@@ -97,9 +133,16 @@ class Sampler(DistributedSampler[int]):
         shuffle: bool = True,
         seed: int = 0,
         drop_last: bool = False,
+        *,
+        local: bool = False,
+        batch_size: int | None = None,
     ) -> None:
         if not isinstance(dataset, Sized):
             raise TypeError(f"dataset must have a length, but {type(dataset).__name__} has none")
+        if local != (batch_size is not None) or (batch_size is not None and batch_size < 1):
+            raise InvalidError("pass both local=True and a positive batch_size, or neither")
+        if local:
+            _check_has_owners(dataset)
         self.dataset: Any = dataset
         self.shuffle = shuffle
         self.seed = seed
@@ -107,12 +150,15 @@ class Sampler(DistributedSampler[int]):
         self.epoch = 0
         self._rank = rank
         self._ranks = num_replicas
+        self._local = local
+        self._batch_size = batch_size or 1
         # A pass changes neither epoch nor _restored, so ranks agree even if one makes an extra one.
         self._restored: dict[int, int] = {}  # position by epoch
         self._caller_sets_epoch = False
         self._needs_set_epoch = False
         self._latest: _Pass | None = None  # of this epoch
         self._size_at_len: int | None = None  # the dataset's, when __len__ was last called
+        self._announce()
 
     @property
     def rank(self) -> int:  # type: ignore[override]
@@ -139,13 +185,15 @@ class Sampler(DistributedSampler[int]):
         if epoch != self.epoch:
             self.epoch = epoch
             self._latest = None
+        self._announce()
 
     def state_after(self, samples: int) -> dict[str, Any]:
         """Return the state from which `resume` continues. It is the same on all ranks.
 
         Args:
             samples: How many samples this rank has trained on since its loop over the loader began.
-                The sampler cannot count them, because the loader's workers run ahead.
+                The sampler cannot count them, because the loader's workers run ahead. With `local`,
+                the number is rounded down to whole steps.
         """
         if samples < 0:
             raise InvalidError(f"samples must not be negative, got {samples}")
@@ -222,6 +270,11 @@ class Sampler(DistributedSampler[int]):
     def _shard(self, start: int) -> Shard:
         rank, ranks = placement() or (0, 1)
         if _called_by_accelerate():
+            if self._local:
+                raise InvalidError(
+                    "accelerate would shard the samples again, and so move them to other hosts; "
+                    "do not prepare the loader, or omit local=True"
+                )
             if self._ranks not in (None, 1):
                 raise InvalidError(
                     "accelerate would shard this sampler's shard again; "
@@ -235,9 +288,48 @@ class Sampler(DistributedSampler[int]):
         if not 0 <= rank < ranks:
             raise InvalidError(f"expected 0 <= rank < num_replicas, got {rank} and {ranks}")
         seed = self.seed + self.epoch if self.shuffle else None
-        return Shard(len(self.dataset), seed, start, rank, ranks, self.drop_last)
+        return Shard(len(self.dataset), seed, start, rank, ranks, self.drop_last, self._batch_size)
+
+    def _announce(self) -> None:
+        """Announce this rank early, so that another can begin a pass without waiting for it."""
+        if self._local and dist.is_available() and dist.is_initialized():
+            self._with_roster(self._shard(0), Roster.announce)
+
+    def _with_roster(self, shard: Shard, call: Callable[[Roster], T]) -> T:
+        dataset: Revisioned = _parts(self.dataset)[0]
+        return dataset._with_client(lambda client: call(Roster(client, shard.rank, shard.ranks)))
+
+    def _indices(self, shard: Shard) -> Indices:
+        if not self._local or shard.ranks == 1:
+            return shard.indices()
+        where = self._with_roster(shard, lambda roster: roster.decide(self.epoch))
+        sample_owners = _owners_of(self.dataset, where.owners)
+        return where.deal(shard.all_indices(), sample_owners, shard.batch_size, shard.rank)
+
+    def _check_callers(self) -> None:
+        """Raise `InvalidError` unless this rank's batches will add up to the sampler's steps."""
+        for frame, _ in traceback.walk_stack(None):
+            if frame.f_code.co_name not in ("__iter__", "__next__"):
+                continue
+            caller = frame.f_locals.get("self")
+            if isinstance(caller, DistributedSampler) and caller is not self:
+                raise InvalidError(
+                    f"{type(caller).__name__} would shard the samples again; "
+                    "give the sampler to the loader directly"
+                )
+            # torchdata's batch sampler has an iterator of its own.
+            if "BatchSampler" not in type(caller).__name__:
+                continue
+            loaded = getattr(caller, "batch_size", None)
+            if loaded and self._batch_size % loaded:
+                raise InvalidError(
+                    f"the sampler has batch_size={self._batch_size}, but the loader has {loaded}; "
+                    "give the sampler the loader's, times the steps of gradient accumulation"
+                )
 
     def _begin_pass(self) -> _Pass:
+        if self._local:
+            self._check_callers()
         start = self._start()
         if self._needs_set_epoch:
             raise InvalidError(
@@ -278,11 +370,12 @@ class _Iterator(Iterator[int]):
 
     def __next__(self) -> int:
         if self._pass is None:
-            self._pass = self._sampler._begin_pass()
+            began = self._sampler._begin_pass()
             dataset = self._sampler.dataset
             version = dataset._version() if isinstance(dataset, Revisioned) else None
-            indices = self._pass.shard.indices().numpy().data
+            indices = self._sampler._indices(began.shard).data
             self._indices = iter(Order(indices, len(dataset), version))
+            self._pass = began
         index = next(self._indices)
         self._offset += 1
         return index
@@ -311,13 +404,46 @@ def _digest(dataset: Any) -> str | None:
     return hashlib.sha256(contents).hexdigest()[:16]
 
 
-def _revisions(dataset: Any) -> list[str | None]:
-    """Return the revision of each dataset inside PyTorch's wrappers."""
+def _parts(dataset: Any) -> list[Any]:
+    """Return the datasets inside PyTorch's wrappers."""
     if isinstance(dataset, Subset):
-        return _revisions(dataset.dataset)
+        return _parts(dataset.dataset)
     if isinstance(dataset, ConcatDataset):
-        return [revision for part in dataset.datasets for revision in _revisions(part)]
-    return [dataset.revision if isinstance(dataset, Revisioned) else None]
+        return [part for wrapped in dataset.datasets for part in _parts(wrapped)]
+    return [dataset]
+
+
+def _revisions(dataset: Any) -> list[str | None]:
+    return [part.revision if isinstance(part, Revisioned) else None for part in _parts(dataset)]
+
+
+def _check_has_owners(dataset: Any) -> None:
+    clusters = set()
+    for part in _parts(dataset):
+        if not isinstance(part, Revisioned) or not part._with_client(lambda client: client.origin):
+            raise InvalidError(
+                f"local=True cannot tell where the samples of this {type(part).__name__} are; "
+                "use a kvd.torch.Dataset of a namespace that caches an origin"
+            )
+        clusters.add(part._with_client(lambda client: client._pool.cluster))
+    if len(clusters) > 1:
+        raise InvalidError("local=True needs all parts of the dataset in one cluster")
+
+
+def _owners_of(dataset: Any, owners: Sequence[Owner]) -> Numbers:
+    """Return, for each sample, the position of its owner in `owners`."""
+    if isinstance(dataset, Subset):
+        found = _owners_of(dataset.dataset, owners)[np.asarray(dataset.indices, np.int64)]
+    elif isinstance(dataset, ConcatDataset):
+        found = np.concatenate([_owners_of(part, owners) for part in dataset.datasets])
+    else:
+        found = dataset._owners_of(owners)
+    if len(found) != len(dataset):
+        raise InvalidError(
+            f"local=True cannot tell where the samples of this {type(dataset).__name__} are, "
+            f"because it has {len(dataset)} samples for {len(found)} keys; select with a Subset"
+        )
+    return found
 
 
 def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:

@@ -8,16 +8,21 @@ import bisect
 import copy
 import hashlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
+
+import numpy as np
 
 from ._batch import Fetcher, batched
 from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
 from ._errors import InvalidError, NotListedError
+from ._locality import Numbers, Owner
 from ._types import Info, Key, decode_key, encode_key
 
 Sample = tuple[bytes, memoryview]  # key and value
+
+_OWNERS_PER_REQUEST = 1 << 18
 
 
 class Source(abc.ABC):
@@ -46,6 +51,15 @@ class Source(abc.ABC):
     @abc.abstractmethod
     def at(self, revision: str) -> Source:
         """Return the same prefix or keys in another revision."""
+
+    @abc.abstractmethod
+    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        """Return, for each key, the position of its owner in `owners`."""
+
+    def _ask_owners(self, owners: Sequence[Owner], fields: list[bytes], **args: int) -> bytes:
+        request = {"owners": [owner._asdict() for owner in owners], **args}
+        pool, scope = self.client._pool, self.client._scope
+        return pool.run(Connection.call, Op.OWNER_OF, fields, request, scope)[0]
 
     def _checked(self, indices: Iterable[int]) -> Iterator[int]:
         return map(range(len(self)).__getitem__, indices)  # also resolves negative indices
@@ -80,6 +94,13 @@ class Listing(Source):
 
     def at(self, revision: str) -> Listing:
         return Listing(self.client.at(revision), self.prefix)
+
+    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        packed = bytearray()
+        for start in range(0, len(self), _OWNERS_PER_REQUEST):
+            count = min(_OWNERS_PER_REQUEST, len(self) - start)
+            packed += self._ask_owners(owners, [self.prefix], start=start, count=count)
+        return np.frombuffer(packed, np.uint16)
 
     def positions(self, keys: Iterable[Key]) -> list[int]:
         """Return, for each key, the number of keys in the listing that are less."""
@@ -161,6 +182,11 @@ class KeyList(Source):
                 versions = str(other.revision)
             other.digest += "-" + versions
         return other
+
+    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        batches = batched(self._encoded_keys(), MAX_KEYS)
+        packed = b"".join(self._ask_owners(owners, keys) for keys in batches)
+        return np.frombuffer(packed, np.uint16)
 
     def listings(self) -> list[Listing]:
         """Return the listings that hold the keys, in their revision or else the current one.

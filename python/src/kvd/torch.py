@@ -1,7 +1,7 @@
 """PyTorch datasets whose samples are the values of kvd keys.
 
 The datasets are map-style, so PyTorch and the frameworks built on it shuffle and shard them like
-any other. `Sampler` adds read-ahead and resuming in mid-epoch.
+any other. `Sampler` adds read-ahead, resuming in mid-epoch, and keeping samples on their hosts.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from ._client import Client
 from ._errors import ChangedError, InvalidError, NotFoundError, TransformError
 from ._images import Images
 from ._job import Claim, common_revision
+from ._locality import Numbers, Owner
 from ._meter import TRANSFORM, WAIT, Meter
 from ._order import Index, Version
 from ._outage import OutagePolicy
@@ -37,6 +38,7 @@ from ._types import Duration, Info, Key, decode_key, encode_key
 __all__ = ["Dataset", "ImageFolder", "Sampler"]
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 # Convert views in samples to bytes. PyTorch would otherwise collate a view as a sequence of
 # integers, and wait forever for a batch that a worker failed to pickle.
@@ -159,6 +161,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
     def _use(self, source: Source) -> None:
         self._source = source
         self._read_ahead = ReadAhead(source)
+        self._owners: tuple[Sequence[Owner], Numbers] | None = None  # the latest of `_owners_of`
 
     @property
     def revision(self) -> str | None:
@@ -172,7 +175,7 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker that is not forked has no process group, so it cannot look up its rank.
-        return {**vars(self), "_parent_rank": self._rank()}
+        return {**vars(self), "_parent_rank": self._rank(), "_owners": None}
 
     def __len__(self) -> int:
         self._check_claims()
@@ -224,6 +227,14 @@ class Dataset(torch.utils.data.Dataset[T], Revisioned):
         if source.digest == digest:
             self._claims = []  # all ranks resume from one state
             self._use(source)
+
+    def _with_client(self, call: Callable[[Client], R]) -> R:
+        return self._outages.run(call, self._source.client)
+
+    def _owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        if self._owners is None or self._owners[0] != owners:
+            self._owners = owners, self._outages.run(self._source.owners_of, owners)
+        return self._owners[1]
 
     def _follow(self, version: Version | None) -> None:
         """Make a worker read the sampler's revision. Loaders start workers before they resume."""

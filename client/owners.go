@@ -1,0 +1,63 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/client/internal/owner"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+)
+
+// An Owner is a node that caches a share of the origin's objects.
+type Owner struct {
+	// ID and Weight determine the share. A node that replaces another inherits its ID.
+	ID     uint64 `json:"id"`
+	Weight uint64 `json:"weight"`
+	// Local means that the node is on this Client's host.
+	Local bool `json:"local"`
+}
+
+// Owners returns the nodes that this Client can reach in a cache namespace, in order of their IDs. Other
+// clients may see other nodes, so a job that divides its work by owner must share one result.
+func (c *Client) Owners(ctx context.Context) ([]Owner, error) {
+	if _, err := c.objects.Origin("get owners"); err != nil {
+		return nil, err
+	}
+	ctx, cancel := c.cluster.WithDeadline(ctx)
+	defer cancel()
+	owner.AwaitAll(ctx, c.cluster)
+	local := c.cluster.Members.Local()
+	var owners []Owner
+	for _, n := range c.cluster.Members.All() {
+		if n.Health() != nodehealth.Failed {
+			owners = append(owners, describeOwner(n, slices.Contains(local, n)))
+		}
+	}
+	if len(owners) == 0 {
+		return nil, fmt.Errorf("get owners: %w: no node is reachable", ErrUnavailable)
+	}
+	slices.SortFunc(owners, func(a, b Owner) int { return cmp.Compare(a.ID, b.ID) })
+	return owners, nil
+}
+
+func describeOwner(n *session.Node, local bool) Owner {
+	return Owner{ID: owner.CacheID(n), Weight: n.Member().GetCacheWeight(), Local: local}
+}
+
+// OwnerOf returns the index in owners of the node that caches the first 4 MiB of an origin object, or -1
+// if there are no owners. It sends no request, and gives the same result in every Client of the namespace.
+func (c *Client) OwnerOf(key []byte, owners []Owner) int {
+	placement := c.chunks.Scope().Placement(key, 0)
+	best := -1
+	bestScore := 0.0
+	for i, o := range owners {
+		if score := placement.Score(o.ID, o.Weight); score > bestScore {
+			best = i
+			bestScore = score
+		}
+	}
+	return best
+}
