@@ -32,6 +32,7 @@ type hostsBench struct {
 	hosts, ranks, rate, shards  int
 	samples                     int // per host
 	modelSize, checkpointSize   byteSize
+	python                      string
 
 	*benchRun
 	rclone  string // path of the program
@@ -86,6 +87,8 @@ Needs root, ip and tc. rclone needs FUSE, and is taken from PATH or installed fr
 	fs.Var(&o.modelSize, "model", "size of the model")
 	fs.Var(&o.checkpointSize, "checkpoint", "size of each host's part of the checkpoint")
 	fs.IntVar(&o.shards, "shards", 32, "number of shards")
+	fs.StringVar(&o.python, "python", "python/.venv/bin/python",
+		"interpreter with the packages kvd and torch, for the local-epoch scenario")
 	o.define(cmd)
 	return cmd
 }
@@ -106,6 +109,9 @@ func (o *hostsBench) validate(scenarios []string) error {
 
 // bucketRate returns the rate of one of bucketLinks in Mbit/s.
 func (o *hostsBench) bucketRate(link string) int { return o.hosts * o.rate / bucketDivisor[link] }
+
+// batchSize returns the number of samples that a rank requests at once.
+func (o *hostsBench) batchSize() int { return max(samplesPerStep/o.ranks, 1) }
 
 func (o *hostsBench) settings() map[string]string {
 	settings := map[string]string{
@@ -155,6 +161,11 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 }
 
 func (o *hostsBench) findPrograms(ctx context.Context) (err error) {
+	if strings.Contains(o.python, "/") { // the hosts have other working directories
+		if o.python, err = filepath.Abs(o.python); err != nil {
+			return err
+		}
+	}
 	if slices.Contains(o.systems, systemKVD) {
 		if o.binary, err = kvdBinary(ctx, o.binary, o.benchRun.dir); err != nil {
 			return err

@@ -62,6 +62,18 @@ var hostsScenarios = []hostsScenario{
 		}},
 	},
 	{
+		name:    "local-epoch",
+		summary: "the same with kvd.torch.Sampler(local=True), which only kvd can use",
+		bucket:  datasetBucket,
+		sameAs:  map[string]string{systemS3: "first-epoch", systemRclone: "later-epoch"},
+		phases: []hostsPhase{{
+			name:    "later epoch with the local sampler",
+			prepare: []step{(*trial).startAll, (*trial).readEpoch, (*trial).planLocalEpoch},
+			run:     []step{(*trial).readPlannedEpoch},
+			minimum: workSizes.localEpoch,
+		}},
+	},
+	{
 		name:    "cold-model",
 		summary: "every rank reads the same file, which no cache has",
 		bucket:  modelBucket,
@@ -159,10 +171,13 @@ func modelBucket(o *hostsBench) (s3test.Bucket, error) {
 	return s3test.Dir(root), o.model.write(root)
 }
 
-// readEpoch deals a shuffled dataset to the ranks, regardless of where the samples are.
-func (t *trial) readEpoch(context.Context) error {
+func (t *trial) readEpoch(context.Context) error { return t.readShares(t.shuffle()) }
+
+// shuffle deals the dataset to the ranks, regardless of where the samples are.
+func (t *trial) shuffle() [][]int { return split(t.rng.Perm(t.bench.dataset.Files), len(t.ranks())) }
+
+func (t *trial) readShares(shares [][]int) error {
 	ranks := t.ranks()
-	shares := split(t.rng.Perm(t.bench.dataset.Files), len(ranks))
 	return ranks.doEach(func(i int) task { return readSamples{shares[i]} })
 }
 

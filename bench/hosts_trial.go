@@ -86,6 +86,7 @@ type trial struct {
 	contents   s3test.Bucket
 	bucket     *s3test.Server
 	system     hostsSystem
+	plan       [][]int // the samples of each rank, from planLocalEpoch
 }
 
 // runTrial returns the usage of each phase of a scenario.
@@ -249,7 +250,7 @@ func (t *trial) startRanks(ctx context.Context, hosts []*host) error {
 	for _, h := range hosts {
 		cfg := t.system.readers(h)
 		cfg.Data = t.bench.dataset
-		cfg.Batch = max(samplesPerStep/t.bench.ranks, 1)
+		cfg.Batch = t.bench.batchSize()
 		g.Go(func() error {
 			h.ranks.stop()
 			if err := h.ranks.spawn(ctx, t.bench.ranks, h.startRank); err != nil {
