@@ -53,11 +53,12 @@ type ChunkStats struct {
 	OneSided uint64 // from a node's memory with one-sided READs
 	Memory   uint64 // from a node's memory over gRPC
 	Disk     uint64 // from a node's disk, by either means; see Stats.ChunkRPCBytes
+	Peer     uint64 // from a node that got it from the memory or disk of another
 	Origin   uint64 // from the origin, including reads that shared another client's fetch
 }
 
 func (s *Stats) addChunks(c chunk.Stats) {
-	s.Chunks = ChunkStats{OneSided: c.OneSided, Memory: c.Memory, Disk: c.Disk, Origin: c.Origin}
+	s.Chunks = ChunkStats{OneSided: c.OneSided, Memory: c.Memory, Disk: c.Disk, Peer: c.Peer, Origin: c.Origin}
 	s.ChunkBytes = c.Bytes
 	s.ChunkRPCBytes = c.RPCBytes
 	s.StagingFailures = c.StagingFailures
@@ -130,6 +131,7 @@ func (s Stats) Sub(earlier Stats) Stats {
 	d.Chunks.OneSided -= earlier.Chunks.OneSided
 	d.Chunks.Memory -= earlier.Chunks.Memory
 	d.Chunks.Disk -= earlier.Chunks.Disk
+	d.Chunks.Peer -= earlier.Chunks.Peer
 	d.Chunks.Origin -= earlier.Chunks.Origin
 	d.ChunkBytes -= earlier.ChunkBytes
 	d.ChunkRPCBytes -= earlier.ChunkRPCBytes

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
@@ -191,6 +192,11 @@ func (n *Node) openDataServices() {
 		Dial:          n.peers.ConnTo,
 		SinceLastSeen: n.members.SinceLastSeen,
 		Health:        &n.health,
+		Record:        n.members.Node,
+		Providers:     n.peerProviders(),
+		ReadBytes:     int64(n.cfg.Memory.PeerReads()),
+		Logger:        logutil.RateLimited(n.log),
+		Metrics:       n.metrics.registry,
 	})
 	catalogs := &catalog.Store{
 		ClusterID: n.members.Spec().GetClusterId(),
@@ -203,6 +209,7 @@ func (n *Node) openDataServices() {
 		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
 		Namespaces: n.metaClient, Catalogs: catalogs, Replicas: n.kv, Arena: n.arena, Disk: n.diskCache,
 		Members: n.topology.Members, Chunks: n.chunks,
+		ReserveBytes:   n.cfg.Memory.CopyReserve(),
 		FollowsOrigins: n.cfg.OriginTTL > 0,
 		Limiter:        n.limiter, Logger: n.log, Metrics: n.metrics.registry,
 	})

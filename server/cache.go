@@ -13,6 +13,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -86,6 +88,25 @@ func (n *Node) ownedChunks() func(layout.KeyHash) bool {
 		score := h.Score(self.ID, self.Weight)
 		return !slices.ContainsFunc(rivals, func(s meta.CacheShare) bool { return h.Score(s.ID, s.Weight) > score })
 	}
+}
+
+// peerProviders returns the transports over which this node reads the memory of others: those that it
+// serves itself, except shared memory.
+func (n *Node) peerProviders() []rdma.Provider {
+	var providers []rdma.Provider
+	for _, p := range n.cfg.Providers {
+		if byPointer, ok := p.(*tcp.Provider); ok {
+			p = *byPointer
+		}
+		if overTCP, ok := p.(tcp.Provider); ok && overTCP.ServerTLS != nil && n.creds.TLS != nil {
+			overTCP.ClientTLS = n.creds.TLS.PeerReadConfig(n.members.Hosts)
+			p = overTCP
+		}
+		if p.Name() != "shm" {
+			providers = append(providers, p)
+		}
+	}
+	return providers
 }
 
 // driveCapacity returns the limit on the disk tier in a directory on a volume of the given size.

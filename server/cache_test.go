@@ -478,10 +478,10 @@ func TestCacheMembershipChanges(t *testing.T) {
 		require.NoError(t, c.start(added))
 		time.Sleep(2 * time.Second)
 		c.failOrigin(origin.ErrUnavailable)
-		require.Zero(t, c.epoch(c.sdk, keys...).Origin, "the previous owners serve the new node's share")
-		c.restoreOrigin()
-		fetched := c.epoch(c.sdk, keys...).Origin
-		time.Sleep(time.Second) // for the writes to finish
+		first := c.epoch(c.sdk, keys...)
+		require.Zero(t, first.Origin, "the previous owners serve the new node's share")
+		fetched := first.Peer
+		c.restoreOrigin() // and the writes finish
 		require.EqualValues(t, share(added), fetched)
 		require.InDelta(t, 30, fetched, 29)
 

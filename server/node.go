@@ -363,6 +363,7 @@ func (n *Node) release() error {
 	if n.cache != nil {
 		n.writeBack.Close()
 		n.cache.Close()
+		errs = append(errs, n.chunks.Close())
 	}
 	if n.diskCache != nil {
 		n.diskCache.Close()

@@ -226,7 +226,10 @@ func (c *conn) stats(context.Context) error {
 		"gets": gets, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
-			"memory": s.Chunks.OneSided + s.Chunks.Memory, "disk": s.Chunks.Disk, "origin": s.Chunks.Origin,
+			"memory": s.Chunks.OneSided + s.Chunks.Memory,
+			"disk":   s.Chunks.Disk,
+			"peer":   s.Chunks.Peer,
+			"origin": s.Chunks.Origin,
 		},
 	}
 	return nil

@@ -30,13 +30,14 @@ const (
 	flowOneSided flow = "oneSided" // read from memory without an RPC
 	flowRPC      flow = "rpc"      // read over gRPC, except for misses in a cache namespace
 	flowDisk     flow = "disk"     // read from the disk tier
+	flowPeer     flow = "peer"     // read from the cache of another node
 	flowOrigin   flow = "origin"   // read from the origin while a client waited
 	flowFetched  flow = "fetched"  // read from the origin for any reason, including warm-up
 	flowWritten  flow = "written"
 )
 
 // readFlows lists the flows that together make up all bytes read by clients.
-var readFlows = []flow{flowOneSided, flowRPC, flowDisk, flowOrigin}
+var readFlows = []flow{flowOneSided, flowRPC, flowDisk, flowPeer, flowOrigin}
 
 // flowOf returns the kind of traffic that series s measures, or "" if s is not a traffic counter.
 func flowOf(s *kvdv1.Series) flow {

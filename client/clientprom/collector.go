@@ -12,7 +12,7 @@ var (
 	gets = desc("gets_total",
 		"Completed gets, including those that found no key, by transport and consistency.", "transport", "consistency")
 	chunks = desc("chunk_reads_total",
-		"Chunks read in a cache namespace, by source: one_sided, memory (over gRPC), disk or origin.", "source")
+		"Chunks read in a cache namespace, by source: one_sided, memory (over gRPC), disk, peer or origin.", "source")
 	fallbacks     = desc("fallbacks_total", "Gets served over gRPC instead of one-sided reads, by reason.", "reason")
 	pathFallbacks = desc("transport_fallbacks_total",
 		"Times a preferred transport could not be used for a node, by transport and reason.", "transport", "reason")
@@ -56,6 +56,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	count(chunks, s.Chunks.OneSided, "one_sided")
 	count(chunks, s.Chunks.Memory, "memory")
 	count(chunks, s.Chunks.Disk, "disk")
+	count(chunks, s.Chunks.Peer, "peer")
 	count(chunks, s.Chunks.Origin, "origin")
 	for reason, n := range s.Fallbacks {
 		count(fallbacks, n, reason)

@@ -23,7 +23,7 @@ func TestCollector(t *testing.T) {
 				Fallbacks:          map[string]uint64{"no_transport": 15},
 				TransportFallbacks: []client.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
 				Writes:             16, WriteRetries: 17, UnknownOutcomes: 18,
-				Chunks: client.ChunkStats{OneSided: 24, Memory: 25, Disk: 26, Origin: 27},
+				Chunks: client.ChunkStats{OneSided: 24, Memory: 25, Disk: 26, Peer: 40, Origin: 27},
 				Peers: []client.PeerStats{
 					{NodeID: 1, Address: "a:1", Transport: "shm", Reason: "any text", Connected: true},
 					{NodeID: 2, Address: "b:2", Transport: "grpc"},
@@ -48,7 +48,7 @@ func TestCollector(t *testing.T) {
 			"gets_total linearizable shm": 1, "gets_total stale shm": 2, "gets_total stale grpc": 3,
 			"fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,
 			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18,
-			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26, "chunk_reads_total origin": 27,
+			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26, "chunk_reads_total peer": 40, "chunk_reads_total origin": 27,
 			"peer_connected 1": 1, "peer_connected 2": 0, "peer_connected 3": 0,
 			"peer_transport a:1 1 shm": 1, "peer_transport b:2 2 grpc": 1,
 		}, got)

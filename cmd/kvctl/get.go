@@ -145,7 +145,8 @@ func explainRead(w io.Writer, st client.Stats) {
 		subject = "lookup "
 		fmt.Fprintf(w, "data: %s by one-sided READs, %s over gRPC\n",
 			humanize.IBytes(st.ChunkBytes-st.ChunkRPCBytes), humanize.IBytes(st.ChunkRPCBytes))
-		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from the origin\n", n.OneSided+n.Memory, n.Disk, n.Origin)
+		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from other nodes, %d from the origin\n",
+			n.OneSided+n.Memory, n.Disk, n.Peer, n.Origin)
 	}
 	for _, g := range st.Gets {
 		fmt.Fprintf(w, "%sserved via %s (%s), using %s, %s, %s, %s, %s\n", subject,

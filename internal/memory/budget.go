@@ -52,6 +52,12 @@ func (b Budget) Requests() uint64 { return b.buffers() / 8 }
 // OriginReads limits the total bytes in flight from origins. One origin can use half of it.
 func (b Budget) OriginReads() uint64 { return b.Heap / 4 }
 
+// PeerReads limits the total bytes of the chunks that are being read from other nodes.
+func (b Budget) PeerReads() uint64 { return b.buffers() / 8 }
+
+// CopyReserve limits the total size of the latest such chunks, which stay on the heap.
+func (b Budget) CopyReserve() uint64 { return b.buffers() / 8 }
+
 // PeerQueues returns the limit on the total bytes of messages queued for all peers.
 func (b Budget) PeerQueues() uint64 { return b.buffers() / 4 }
 

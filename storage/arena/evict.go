@@ -24,6 +24,7 @@ type request struct {
 	class layout.Class
 	key   uint32 // high 32 bits of KeyHash.Hi
 	miss  bool   // the object was read rather than written, so the admission policy applies
+	copy  bool   // see Shard.AdmitCopy
 }
 
 func pagesFor(c layout.Class) int { return (layout.ClassSize(c) + pageSize - 1) >> pageShift }
@@ -32,6 +33,9 @@ func pagesFor(c layout.Class) int { return (layout.ClassSize(c) + pageSize - 1) 
 // region, then eviction. It may temporarily release the lock.
 func (n *Namespace) allocLocked(req request) (block, bool) {
 	c := req.class
+	if req.copy && n.mu.history != nil { // any free memory has been made for other objects
+		return n.replaceCopyLocked(c)
+	}
 	for {
 		if b, ok := n.allocBlockLocked(c); ok {
 			return b, true
@@ -39,6 +43,9 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 		if n.mu.tablesWaiting || !n.growLocked(pagesFor(c), objectsPerRegion) {
 			break
 		}
+	}
+	if req.copy {
+		return n.replaceCopyLocked(c)
 	}
 	if layout.ClassSize(c) <= smallObject && n.splitLocked(1) {
 		return n.allocBlockLocked(c)
@@ -52,6 +59,13 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 	for _, p := range pools {
 		if p != nil && len(p.partial) > 0 {
 			return n.allocBlockLocked(p.class)
+		}
+	}
+	for _, p := range pools {
+		if p != nil && p.copies.Len() > 0 { // memory is not short yet
+			if b, ok := n.replaceCopyLocked(p.class); ok {
+				return b, true
+			}
 		}
 	}
 	n.recordShortageLocked(req)
@@ -161,8 +175,10 @@ func (n *Namespace) evictLocked(b block) bool {
 }
 
 func (s *Shard) evictSlotLocked(r slotRef) {
-	s.stats.Evictions++
-	s.n.mu.stats.Evictions++
+	if !s.n.isCopyLocked(s.n.blockLocked(s.table.slot(r).Place())) { // that is no sign of a shortage
+		s.stats.Evictions++
+		s.n.mu.stats.Evictions++
+	}
 	s.unlinkLocked(s.table, r, layout.StateEvicted, true, successor{})
 }
 

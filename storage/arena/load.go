@@ -23,7 +23,7 @@ func (l *Load) Put(it Item) (resident bool) {
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
 	l.check()
-	if _, ok := s.insertLocked(&l.table, h, it, false); ok {
+	if _, ok := s.insertLocked(&l.table, h, it, request{}); ok {
 		return true
 	}
 	s.countRejectedLocked()

@@ -47,6 +47,28 @@ func (s *Shard) ReadAt(key []byte, size int, dst []byte, off int) bool {
 	}
 }
 
+// LocateValue returns the address and the layout.ValueSum of a value of exactly size bytes that is in
+// memory, and records the read for the eviction policy. The value may be overwritten at any time.
+func (s *Shard) LocateValue(key []byte, size int) (at layout.Place, checksum uint64, ok bool) {
+	h := s.hash(key)
+	s.n.mu.Lock()
+	defer s.n.mu.Unlock()
+	b, ok := s.findLocked(h, key)
+	if !ok || b.header().ValueLen != size {
+		return at, 0, false
+	}
+	start := layout.HeaderSize + len(key)
+	if sums := b.bytes()[start+size:][:layout.BlockSumsSize(size)]; len(sums) > 0 {
+		checksum = layout.SumOfBlockSums(sums)
+	} else {
+		checksum = layout.ValueSum(b.bytes()[start:][:size])
+	}
+	s.n.touchLocked(b)
+	at = b.place()
+	at.Offset += uint64(start)
+	return at, checksum, true
+}
+
 // copyUnlocked copies src, which lies in block b, while the caller's lock is released. It returns
 // false if b may have been freed meanwhile, in which case dst holds garbage.
 func (n *Namespace) copyUnlocked(b block, dst, src []byte) bool {

@@ -1,6 +1,7 @@
 package arena
 
 import (
+	"container/list"
 	"errors"
 	"maps"
 	"slices"
@@ -33,7 +34,8 @@ type Namespace struct {
 		added   uint64    // number of regions ever added
 		shards  map[uint32]*Shard
 		pools   [layout.MaxClass + 1]*pool
-		retired []retiredRun // pages waiting for the reuse delay, oldest first
+		copies  map[block]*list.Element // in pool.copies
+		retired []retiredRun            // pages waiting for the reuse delay, oldest first
 		reclaim reclaim
 
 		history       *history // nil unless memory has run out recently
@@ -146,6 +148,7 @@ func (n *Namespace) allocBlockLocked(c layout.Class) (block, bool) {
 // freeBlockLocked frees a block. Its object must be neither live nor indexed.
 func (n *Namespace) freeBlockLocked(b block) {
 	n.traceBlock(opFree, b)
+	n.forgetCopyLocked(b)
 	n.mu.pools[b.slab.class].free(b)
 	if b.slab.used == 0 {
 		n.mu.emptyPages += b.slab.pages

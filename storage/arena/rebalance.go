@@ -184,7 +184,7 @@ func (n *Namespace) sampleWarmLocked(s *slab, cold uint32) bool {
 		return false
 	}
 	b := block{s, n.randomLocked(s.blocks)}
-	return s.holds(b.i) && n.idleLocked(b) <= cold
+	return s.holds(b.i) && n.idleLocked(b) <= cold && !n.isCopyLocked(b)
 }
 
 // release starts releasing the region and returns its size. It returns 0 instead if the region's

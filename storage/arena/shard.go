@@ -71,7 +71,7 @@ func (s *Shard) ShouldLoad(key []byte, size, length int) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.mu.pools[req.class]
-	if n.mu.history == nil || p == nil || len(p.partial) > 0 {
+	if n.mu.history == nil || p == nil || len(p.partial) > 0 || p.copies.Len() > 0 {
 		return true
 	}
 	victim, ok := n.victimLocked(p)
@@ -98,7 +98,7 @@ func (s *Shard) put(it Item, miss bool) (loc Location, resident bool) {
 			return s.locationLocked(b), true // a concurrent read has already admitted the item
 		}
 	}
-	b, ok := s.insertLocked(&s.table, h, it, miss)
+	b, ok := s.insertLocked(&s.table, h, it, request{miss: miss})
 	if !ok {
 		s.countRejectedLocked()
 		s.nonResidentLocked(s.table, h, it.Key)
@@ -142,14 +142,15 @@ func (s *Shard) hash(key []byte) layout.KeyHash {
 }
 
 // insertLocked writes the item's object and links it into *t, the table of the shard or of a Load.
-// It may temporarily release the lock before linking.
-func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, miss bool) (block, bool) {
+// It completes req, and may temporarily release the lock before linking.
+func (s *Shard) insertLocked(t **table, h layout.KeyHash, it Item, req request) (block, bool) {
 	n := s.n
 	c := layout.ClassFor(it.size())
 	if c == 0 || len(it.Key) == 0 || len(it.Key) > layout.MaxKeySize {
 		return block{}, false
 	}
-	req := request{class: c, key: uint32(h.Hi >> 32), miss: miss}
+	req.class = c
+	req.key = uint32(h.Hi >> 32)
 	now := n.accessLocked()
 	// Allocate the table first, so that objects cannot use up the memory it needs.
 	if *t == nil && !s.makeTableLocked(t) {

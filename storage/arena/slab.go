@@ -1,6 +1,7 @@
 package arena
 
 import (
+	"container/list"
 	"math/bits"
 
 	"github.com/kvd-io/kvd/storage/layout"
@@ -73,6 +74,7 @@ type pool struct {
 	partial []*slab // slabs that have a free block and are not draining
 	blocks  int
 	pages   int
+	copies  list.List // of block, oldest first; see Shard.AdmitCopy
 
 	next int // cached result of slabPages, or 0
 }

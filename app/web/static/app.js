@@ -11,6 +11,7 @@ const READ_FLOWS = [
   { key: "oneSided", label: "Memory, one-sided", color: "#2bb3a3" },
   { key: "rpc", label: "gRPC", color: "#9b7be0" },
   { key: "disk", label: "Disk tier", color: "#4a86e0" },
+  { key: "peer", label: "Other nodes", color: "#d86fa8" },
   { key: "origin", label: "Origin", color: "#f0a63a" },
 ];
 const INCOMING_FLOWS = [

@@ -41,6 +41,9 @@ func (r *Reader) place(p *part) {
 // score ranks the nodes to ask for a part. Any node can fetch a cached chunk. A replicated one is on
 // the replicas of its shard, of which only the leader keeps it in memory.
 func (r *Reader) score(p *part, n *session.Node) float64 {
+	if n == p.through {
+		return math.MaxFloat64
+	}
 	if p.cached() {
 		return owner.Score(n, p.placement)
 	}
@@ -101,8 +104,10 @@ func (r *Reader) callNodes(ctx context.Context, parts []part, maxBytes int, call
 		r.place(pending[i])
 	}
 	r.awaitNodes(ctx, pending)
+	through := r.chooseThrough(pending)
 	_ = owner.Run(ctx, r.cluster, "get", pending, r.score, func(ctx context.Context, parts []*part) {
-		inParallel(r, makeBatches(parts, maxBytes), func(b *batch, waiting func()) { b.send(ctx, call, waiting) })
+		send := func(b *batch, waiting func()) { b.send(ctx, call, waiting) }
+		inParallel(r, makeBatches(parts, maxBytes), through, send)
 	})
 }
 
@@ -117,15 +122,16 @@ type batch struct {
 // there is only one or they form a run, which is never divided.
 func makeBatches(parts []*part, maxBytes int) []*batch {
 	type group struct {
-		node   *session.Node
-		cached bool
+		node    *session.Node
+		cached  bool
+		through bool
 	}
 	var batches []*batch
 	open := map[group]*batch{}
 	for len(parts) > 0 {
 		run, bytes := firstRun(parts)
 		parts = parts[len(run):]
-		g := group{run[0].Node, run[0].cached()}
+		g := group{run[0].Node, run[0].cached(), run[0].readsThrough()}
 		b := open[g]
 		if b == nil || len(b.parts)+len(run) > layout.MaxCacheBatch || bytes > maxBytes-b.bytes {
 			b = &batch{node: g.node}
@@ -146,6 +152,7 @@ func firstRun(parts []*part) (run []*part, bytes int) {
 	for ; n < len(parts); n++ {
 		p := parts[n]
 		follows := p.ID == parts[0].ID && p.Index == parts[n-1].Index+1 && p.Node == parts[0].Node
+		follows = follows && p.through == parts[0].through
 		if !p.cached() || !follows || p.Index%layout.RunChunks == 0 {
 			break
 		}

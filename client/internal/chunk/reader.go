@@ -53,11 +53,17 @@ type Reader struct {
 	count    *counters
 
 	futileLookups *atomic.Int64 // see maxFutileLookups
+	coldThrough   *atomic.Bool  // the latest miss of the host's node went to the origin
 }
 
 // NewReader returns a Reader for the cluster's namespace.
 func NewReader(cluster *session.Cluster) *Reader {
-	return &Reader{cluster: cluster, count: &counters{}, futileLookups: &atomic.Int64{}}
+	return &Reader{
+		cluster:       cluster,
+		count:         &counters{},
+		futileLookups: &atomic.Int64{},
+		coldThrough:   &atomic.Bool{},
+	}
 }
 
 // At returns a Reader that shares r's state, and tells nodes that it reads the revision with an ID.
@@ -77,7 +83,15 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg := &ranges[i]
 		dst := rg.Dst
 		for span := range rg.Manifest.Spans(rg.Offset, int64(len(dst))) {
-			parts = append(parts, part{Span: span, request: i, valueKey: rg.Key, manifest: rg.Manifest, dst: dst[:span.Length], ahead: rg.ReadAhead})
+			parts = append(parts, part{
+				Span:      span,
+				request:   i,
+				valueKey:  rg.Key,
+				manifest:  rg.Manifest,
+				dst:       dst[:span.Length],
+				ahead:     rg.ReadAhead,
+				shareable: rg.shareable(),
+			})
 			dst = dst[span.Length:]
 		}
 		rg.Err = nil
@@ -107,6 +121,14 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 	if parts[0].cached() {
 		mode = kvdv1.FetchRequest_MODE_READ
 		futile = r.futileLookups.Load() >= maxFutileLookups
+	}
+	if parts[0].readsThrough() {
+		mode = kvdv1.FetchRequest_MODE_READ_THROUGH
+		if !r.coldThrough.Load() { // the node waits for the host's link, which more requests would not speed up
+			waiting = func() {}
+		}
+		last := parts[len(parts)-1]
+		defer func() { r.noteThrough(last.tier) }()
 	}
 	s := n.Live()
 	if readable(s) && ctx.Err() == nil && (s.Sync || !futile) {
@@ -138,17 +160,19 @@ var partPool syncutil.SlicePool[part]
 // A part is the share of a request that lies in one chunk.
 type part struct {
 	layout.Span
-	request  int // position in the caller's slice
-	valueKey []byte
-	manifest *layout.Manifest
-	dst      []byte // nil if the request moves no data
-	ahead    bool   // see Range.ReadAhead
+	request   int // position in the caller's slice
+	valueKey  []byte
+	manifest  *layout.Manifest
+	dst       []byte // nil if the request moves no data
+	ahead     bool   // see Range.ReadAhead
+	shareable bool   // see Range.shareable
 
 	key       []byte // of the chunk
 	cacheKey  layout.CacheKey
 	hash      layout.KeyHash
 	placement layout.KeyHash // ranks the nodes
 	shard     uint32         // whose index holds the key; layout.LocalShard if the chunk is cached
+	through   *session.Node  // the host's node, if that is asked before the owners
 	lookup
 
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
@@ -165,9 +189,10 @@ func (p *part) cached() bool { return p.shard == layout.LocalShard }
 // for the origin lets another start, so the number in flight grows with the origin's latency. It must
 // do so on its own goroutine.
 //
-// If the items do not all start at once, it begins at a random one. Otherwise the ranks of a job
-// that load the same checkpoint would all ask the same few nodes at any moment.
-func inParallel[T any](r *Reader, items []T, f func(item T, waiting func())) {
+// If the items do not all start at once, it begins at a random one, or where the other clients of
+// the node through, if that is not nil, begin. Otherwise the ranks of a job that load the same checkpoint
+// would all ask the same few nodes at any moment.
+func inParallel[T any](r *Reader, items []T, through *session.Node, f func(item T, waiting func())) {
 	if len(items) == 1 {
 		f(items[0], func() {})
 		return
@@ -175,7 +200,11 @@ func inParallel[T any](r *Reader, items []T, f func(item T, waiting func())) {
 	workers := min(r.Parallelism(), len(items))
 	first := 0
 	if workers < len(items) {
-		first = int(r.cluster.Config().Jitter(0) * float64(len(items)))
+		start := r.cluster.Config().Jitter(0)
+		if through != nil {
+			start = startOf(through)
+		}
+		first = int(start * float64(len(items)))
 	}
 	var started, spare atomic.Int64
 	spare.Store(int64(workers * (waitingFactor - 1)))

@@ -248,7 +248,7 @@ func (a attempt) accept(p *part) {
 		}
 	}
 	p.Err = nil
-	if tier := p.answer.GetTier(); tier == kvdv1.Tier_TIER_DISK || tier == kvdv1.Tier_TIER_ORIGIN {
+	if tier := p.answer.GetTier(); tier != kvdv1.Tier_TIER_UNSPECIFIED && tier != kvdv1.Tier_TIER_MEMORY {
 		p.tier = tier
 		a.reader.count.addTier(tier)
 		return

@@ -10,7 +10,7 @@ import (
 type Stats struct {
 	// Successful reads of a chunk or of part of one, by source. OneSided and Memory are both
 	// memory hits, of which the latter used gRPC.
-	OneSided, Memory, Disk, Origin uint64
+	OneSided, Memory, Disk, Peer, Origin uint64
 	// Bytes counts what the nodes sent: data, checksums, headers, index buckets and control
 	// records, but not the framing of the transport.
 	Bytes uint64
@@ -23,7 +23,7 @@ type Stats struct {
 }
 
 type counters struct {
-	oneSided, memory, disk, origin        atomic.Uint64
+	oneSided, memory, disk, peer, origin  atomic.Uint64
 	bytes, rpcBytes, stagingFailures      atomic.Uint64
 	objectReads, bucketReads, recordReads atomic.Uint64
 }
@@ -41,6 +41,8 @@ func (c *counters) addTier(tier kvdv1.Tier) {
 		c.memory.Add(1)
 	case kvdv1.Tier_TIER_DISK:
 		c.disk.Add(1)
+	case kvdv1.Tier_TIER_PEER:
+		c.peer.Add(1)
 	default:
 		c.origin.Add(1)
 	}
@@ -53,6 +55,7 @@ func (r *Reader) Stats() Stats {
 		OneSided:        c.oneSided.Load(),
 		Memory:          c.memory.Load(),
 		Disk:            c.disk.Load(),
+		Peer:            c.peer.Load(),
 		Origin:          c.origin.Load(),
 		Bytes:           c.bytes.Load(),
 		RPCBytes:        c.rpcBytes.Load(),

@@ -26,7 +26,7 @@ func TestCacheDirectory(t *testing.T) {
 	require.Regexp(t, `"memory": ?1\b`, run("explain", "01", "-o", "json"))
 	require.NoError(t, os.WriteFile(filepath.Join(c.origin, "cold"), make([]byte, 3_000_000), 0o600))
 	cold := c.kvctl(t, "-n", "data", "get", "cold", "-v")
-	require.Contains(t, cold.stderr, "chunks: 0 from memory, 0 from disk, 3 from the origin")
+	require.Contains(t, cold.stderr, "chunks: 0 from memory, 0 from disk, 0 from other nodes, 3 from the origin")
 	t.Log(cold.stderr)
 	require.Contains(t, c.kvctl(t, "-n", "data", "evict", "cold").stderr, `run kvctl refresh "cold"`)
 	run("refresh", "cold")

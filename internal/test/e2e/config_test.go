@@ -138,7 +138,7 @@ func TestConfigPrecedence(t *testing.T) {
 	require.Equal(t, 1, strings.Count(log, "effective configuration"))
 	for _, want := range []string{
 		"memory-reuse-delay=13s", // flag overrides environment and file
-		"lock-ttl=12m0s",       // environment overrides file
+		"lock-ttl=12m0s",         // environment overrides file
 		"stop-timeout=12s",       // environment overrides default
 		"block-cache-size=11MiB", // set only in the file
 		"shm-uids=[11,12]",

@@ -165,7 +165,10 @@ class Stats:
     gets: dict[str, int]
     """Completed gets by transport. In a cache namespace, these are only the metadata lookups."""
     chunks: dict[str, int]
-    """Reads of up to 1 MiB in a cache namespace, by source: "memory", "disk" or "origin"."""
+    """Reads of up to 1 MiB in a cache namespace, by source: "memory", "disk", "peer" or "origin".
+
+    "peer" means that the node that was asked got the data from another node's cache.
+    """
     fallbacks: dict[str, int]
     """Gets served over gRPC instead of by one-sided reads, by reason."""
     retries: dict[str, int]

@@ -125,11 +125,16 @@ func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
 // ClientOrPeer is like Client, but also accepts a node. A caller counts as a node only if it claims
 // to be one, so that a client that was given a node's certificate still needs a token.
 func (a *Authenticator) ClientOrPeer(ctx context.Context) (Principal, error) {
-	claimsPeer := len(metadata.ValueFromIncomingContext(ctx, PeerProofKey)) > 0
-	if a.Config.Mode == ModeTokens && header(ctx, AuthorizationKey) == "" && claimsPeer {
+	if a.Config.Mode == ModeTokens && header(ctx, AuthorizationKey) == "" && ClaimsPeer(ctx) {
 		return a.Peer(ctx)
 	}
 	return a.Client(ctx)
+}
+
+// ClaimsPeer reports whether the caller says that it is a node, as nodes do even if authentication is
+// disabled. The claim grants nothing.
+func ClaimsPeer(ctx context.Context) bool {
+	return len(metadata.ValueFromIncomingContext(ctx, PeerProofKey)) > 0
 }
 
 func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {

@@ -247,6 +247,20 @@ func (t *TLS) peerConfig() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{m.cert}, RootCAs: pool}
 }
 
+// PeerReadConfig returns the configuration for reading the memory of other nodes, whose hosts are listed
+// by the given function. It uses the current files for each connection.
+func (t *TLS) PeerReadConfig(hosts func() []string) *tls.Config {
+	return &tls.Config{
+		MinVersion: tls.VersionTLS12,
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return &t.material().cert, nil
+		},
+		// RootCAs cannot change, so VerifyConnection replaces the usual verification.
+		InsecureSkipVerify: true,
+		VerifyConnection:   func(state tls.ConnectionState) error { return t.verifyPeer(state, hosts()) },
+	}
+}
+
 // verifyPeer checks that a connection's certificate belongs to a node of this cluster. The peer CA
 // may sign other certificates too, so the certificate must also be valid for one of the given
 // hosts.

@@ -3,6 +3,7 @@ package cache
 import (
 	"sync/atomic"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -42,8 +43,10 @@ func newSlotBuffer(memory *arena.Namespace, size int) *buffer {
 	return b
 }
 
-func newHeapBuffer(size int) *buffer {
-	pooled := protoalias.Buffers.Get(size)
+func newHeapBuffer(size int) *buffer { return newPooledBuffer(protoalias.Buffers.Get(size)) }
+
+// newPooledBuffer takes over memory from protoalias.Buffers.
+func newPooledBuffer(pooled *[]byte) *buffer {
 	b := newBuffer(*pooled)
 	b.pooled = pooled
 	return b
@@ -68,8 +71,9 @@ type blocks struct {
 	start  int // position in the chunk
 	length int
 
-	checksum  uint64 // the chunk's layout.ValueSum
-	blockSums []byte // the chunk's block checksums
+	checksum  uint64     // the chunk's layout.ValueSum
+	blockSums []byte     // the chunk's block checksums
+	tier      kvdv1.Tier // where a loaded chunk came from, unless that is the origin
 }
 
 // hashChunk returns the blocks of the whole chunk at the given position in buf.

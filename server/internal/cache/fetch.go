@@ -31,7 +31,8 @@ type chunk struct {
 	revision     string // see kvdv1.FetchRequest
 	index        int64
 	size         int
-	skip, length int // the requested range
+	skip, length int  // the requested range
+	readAhead    bool // see kvdv1.FetchRequest
 
 	result  kvdv1.FetchResponse_Result
 	inline  *[]byte // the range, from protoalias.Buffers, if the delivery is inline
@@ -48,6 +49,7 @@ func (c *chunk) answered() bool {
 // Fetch implements kvdv1.CacheServer.
 func (s *Service) Fetch(stream kvdv1.Cache_FetchServer) error {
 	held := &heldSlots{shares: s.shares, token: auth.FromContext(stream.Context()).Account().TokenID}
+	held.peer = auth.ClaimsPeer(stream.Context()) && held.token == ""
 	defer held.release()
 	for {
 		req, err := stream.Recv()
@@ -71,6 +73,7 @@ func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest,
 		return err
 	}
 	r := &reply{memory: s.cfg.Arena.OpenNamespace(ns.GetId()), oneSided: req.GetOneSided() && ns.GetOneSided(), held: held}
+	r.peer = held.peer
 	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_REPLICATED {
 		return s.fetchReplicated(stream, ns, req, r)
 	}
@@ -79,7 +82,7 @@ func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest,
 		return err
 	}
 	switch req.GetMode() {
-	case kvdv1.FetchRequest_MODE_READ:
+	case kvdv1.FetchRequest_MODE_READ, kvdv1.FetchRequest_MODE_READ_THROUGH, kvdv1.FetchRequest_MODE_READ_CACHED:
 		return s.fetchCached(stream, st, req, r)
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		resp, err := s.inspect(ctx, st, req)
@@ -91,7 +94,7 @@ func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest,
 	return rpcerr.Invalid("only a job can warm or evict chunks")
 }
 
-// fetchCached serves a request with MODE_READ. Admission control covers it only until the hits have
+// fetchCached serves a request for cached chunks. Admission control covers it only until the hits have
 // been sent, so that an origin that hangs cannot hold the node's resources.
 func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kvdv1.FetchRequest, r *reply) error {
 	ctx := stream.Context()
@@ -109,7 +112,9 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	respond := func(chunks []*chunk, done bool) error {
 		defer release() // the stream makes its own reservation for queued data
 		for _, c := range chunks {
-			st.counts.countRead(c)
+			if !r.peer { // which counts the read of its own client
+				st.counts.countRead(c)
+			}
 			if c.release != nil {
 				defer c.release()
 			}
@@ -117,8 +122,15 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 		return send(stream, &kvdv1.FetchResponse{Done: done, Table: st.table()}, chunks)
 	}
 	misses := slices.DeleteFunc(slices.Clone(chunks), (*chunk).answered)
-	if len(misses) == 0 {
+	if len(misses) == 0 || req.GetMode() == kvdv1.FetchRequest_MODE_READ_CACHED {
+		for _, c := range misses {
+			c.result.Tier = kvdv1.Tier_TIER_ORIGIN
+		}
 		return respond(chunks, true)
+	}
+	load := st.load
+	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_THROUGH {
+		load = st.loadThrough
 	}
 	hits := slices.DeleteFunc(chunks, func(c *chunk) bool { return !c.answered() })
 
@@ -134,7 +146,7 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	go func() {
 		defer close(loaded)
 		panicked = syncutil.Catch(func() error {
-			st.load(ctx, misses, readDemand{st, r}, func(c *chunk) {
+			load(ctx, misses, readDemand{st, r}, func(c *chunk) {
 				admitInline(s.cfg.Limiter, account, c)
 				arrivals <- c
 			})
@@ -194,6 +206,7 @@ func parseChunks(
 		c := &all[i]
 		c.result.Position = uint32(i)
 		c.revision = req.GetRevision()
+		c.readAhead = req.GetReadAhead()
 		if !identify(c, wanted) {
 			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index", wanted.GetKey())
 		}

@@ -1,12 +1,14 @@
 package cache
 
 import (
+	"cmp"
 	"context"
-	"errors"
+	"slices"
 	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -81,13 +83,41 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	st.load(origin.WithPriority(ctx, origin.Warm), misses, d, func(*chunk) {})
 }
 
-// load answers for chunks that were not in the cache, and calls done for each, concurrently.
-// Neighbors share one request to the origin, and so do concurrent callers.
+// load answers for chunks that were not in the cache, as their owner, and calls done for each,
+// concurrently. Neighbors share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk)) {
+	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
+		for _, neighbors := range splitRuns(st.askPredecessors(ctx, chunks, finish)) {
+			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })
+			if err == nil {
+				continue
+			}
+			for _, c := range neighbors {
+				finish(c, blocks{}, err)
+			}
+		}
+	}
+	keep := func(ctx context.Context, c *chunk, b blocks) { d.keep(ctx, c, b.bytes()) }
+	loader{&st.loads, fill, keep}.load(ctx, st, chunks, d, done)
+}
+
+// A finishFunc takes the outcome of reading a chunk. It does not take over the reference to the buffer.
+type finishFunc func(*chunk, blocks, error)
+
+// A loader lets concurrent requests share the reads of their misses.
+type loader struct {
+	flights *flights
+	// fill reads chunks that no other caller is reading. It must finish or answer for each of them.
+	fill func(ctx context.Context, chunks []*chunk, finish finishFunc)
+	// keep caches a chunk that has been read.
+	keep func(context.Context, *chunk, blocks)
+}
+
+func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d demand, done func(*chunk)) {
 	runs := splitRuns(chunks)
 	parallel(runs, len(runs), func(run []*chunk) {
 		for len(run) > 0 {
-			run = st.loadRun(ctx, run, d, done)
+			run = l.loadRun(ctx, st, run, d, done)
 		}
 	})
 }
@@ -106,27 +136,27 @@ func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 
 // loadRun reads the chunks that no other caller is reading, and then waits for the rest. It returns
 // those that the other caller gave up on.
-func (st *store) loadRun(ctx context.Context, run []*chunk, d demand, done func(*chunk)) (again []*chunk) {
+func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, done func(*chunk)) (again []*chunk) {
 	flights := make(map[*chunk]*flight, len(run))
 	var own, shared []*chunk
 	for _, c := range run {
-		f, started := st.loads.join(c.key)
+		f, started := l.flights.join(c.key)
 		defer f.leave()
 		flights[c] = f
 		if !started {
 			shared = append(shared, c)
 			continue
 		}
-		defer st.loads.end(c.key, f)
+		defer l.flights.end(c.key, f)
 		if d.cached(ctx, c) { // a flight has ended since the caller looked
-			st.loads.end(c.key, f)
+			l.flights.end(c.key, f)
 			done(c)
 		} else {
 			own = append(own, c)
 		}
 	}
 	answer := func(c *chunk, b blocks, err error) {
-		c.result.Tier = kvdv1.Tier_TIER_ORIGIN
+		c.result.Tier = cmp.Or(b.tier, kvdv1.Tier_TIER_ORIGIN)
 		if err != nil {
 			c.fail(err)
 		} else {
@@ -135,26 +165,22 @@ func (st *store) loadRun(ctx context.Context, run []*chunk, d demand, done func(
 		}
 		done(c)
 	}
-	for _, neighbors := range splitRuns(own) {
-		err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) {
-			flights[c].publish(ctx, b, nil)
-			d.keep(ctx, c, b.bytes())
-			st.loads.end(c.key, flights[c])
-			answer(c, b, nil)
-		})
+	l.fill(ctx, slices.Clone(own), func(c *chunk, b blocks, err error) {
+		flights[c].publish(ctx, b, err)
 		if err == nil {
-			continue
+			l.keep(ctx, c, b)
 		}
-		for _, c := range neighbors {
-			flights[c].publish(ctx, blocks{}, err)
-			st.loads.end(c.key, flights[c])
-			answer(c, blocks{}, err)
-		}
+		l.flights.end(c.key, flights[c])
+		answer(c, b, err)
+	})
+	for _, c := range own { // before this caller waits for others
+		l.flights.end(c.key, flights[c])
 	}
 	for _, c := range shared {
 		b, err := flights[c].wait(ctx)
 		// The other caller may not have looked for a noncurrent version.
-		if (b.buf == nil && err == nil) || (c.revision != "" && errors.Is(err, origin.ErrChanged)) {
+		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
+		if (b.buf == nil && err == nil) || (changed && c.revision != "") {
 			again = append(again, c)
 			continue
 		}

@@ -10,7 +10,10 @@ import (
 )
 
 var tierLabels = [...]string{
-	kvdv1.Tier_TIER_MEMORY: "memory", kvdv1.Tier_TIER_DISK: "disk", kvdv1.Tier_TIER_ORIGIN: "origin",
+	kvdv1.Tier_TIER_MEMORY: "memory",
+	kvdv1.Tier_TIER_DISK:   "disk",
+	kvdv1.Tier_TIER_PEER:   "peer",
+	kvdv1.Tier_TIER_ORIGIN: "origin",
 }
 
 type metrics struct {
@@ -30,7 +33,8 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	return &metrics{
 		pending: pending,
 		reads: counter("kvd_cache_reads_total",
-			"Chunks sent to clients, by tier: memory, disk or origin. Chunks that clients find in memory by themselves are not included.", "tier"),
+			"Chunks sent to clients, by tier: memory, disk, peer (another node's cache) or origin. "+
+				"Chunks that clients find in memory by themselves are not included.", "tier"),
 		readBytes:    counter("kvd_cache_read_bytes_total", "Total size of the chunks counted by kvd_cache_reads_total.", "tier"),
 		inlineBytes:  counter("kvd_cache_grpc_bytes_total", "The part of kvd_cache_read_bytes_total that gRPC carried instead of one-sided READs."),
 		originBytes:  counter("kvd_origin_read_bytes_total", "Bytes read from the origin, including by warm-ups."),
@@ -75,7 +79,7 @@ func (m *metrics) forNamespace(name string) *namespaceMetrics {
 }
 
 func (n *namespaceMetrics) countRead(c *chunk) {
-	if c.result.GetError() != nil {
+	if c.result.GetDelivery() == kvdv1.FetchResponse_DELIVERY_UNSPECIFIED {
 		return
 	}
 	tier := c.result.GetTier()

@@ -19,6 +19,8 @@ const (
 	// holdTime is how long a request's slots are kept after the latest was filled, if the client does
 	// not release them. A client that reads one later finds a wrong checksum and asks again.
 	holdTime = time.Second
+	// peerHoldTime replaces it for nodes, which close their streams when they give up.
+	peerHoldTime = 30 * time.Second
 )
 
 // slotShares limits the slots that are kept for each token, as admission control does for other
@@ -55,6 +57,7 @@ func (s *slotShares) add(token string, bytes int) {
 type heldSlots struct {
 	shares *slotShares
 	token  string
+	peer   bool // the stream is that of a node
 
 	mu      sync.Mutex
 	buffers []*buffer
@@ -66,10 +69,14 @@ type heldSlots struct {
 func (h *heldSlots) add(b blocks) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	hold := holdTime
+	if h.peer {
+		hold = peerHoldTime
+	}
 	if h.expiry == nil {
-		h.expiry = time.AfterFunc(holdTime, h.release)
+		h.expiry = time.AfterFunc(hold, h.release)
 	} else {
-		h.expiry.Reset(holdTime)
+		h.expiry.Reset(hold)
 	}
 	h.buffers = append(h.buffers, b.buf)
 	h.bytes += b.length
@@ -97,6 +104,7 @@ func (h *heldSlots) release() {
 type reply struct {
 	memory   *arena.Namespace
 	oneSided bool // the client can and may use one-sided READs
+	peer     bool // the client is a node, which reads whole chunks and needs a checksum for each
 	held     *heldSlots
 }
 
@@ -117,15 +125,21 @@ func (*reply) deliverObject(c *chunk, at layout.Place) {
 	c.result.Offset = at.Offset
 }
 
+// deliverAddress answers with the address of the chunk's bytes. The caller must add their checksum.
+func (*reply) deliverAddress(c *chunk, at layout.Place) {
+	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_SLOT
+	c.result.Region = at.Region
+	c.result.Offset = at.Offset
+}
+
 // deliverSlot answers with the address of blocks in a slot, which need not be verified. It takes over
 // the caller's reference.
 func (r *reply) deliverSlot(c *chunk, b blocks) {
 	held := b // the slot also keeps the blocks that the client has not asked for
 	b = b.narrow(c)
 	place := b.buf.slot.Place()
-	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_SLOT
-	c.result.Region = place.Region
-	c.result.Offset = place.Offset + uint64(b.at)
+	place.Offset += uint64(b.at)
+	r.deliverAddress(c, place)
 	c.result.Checksum = b.checksum
 	if c.length < c.size {
 		c.result.BlockChecksums = b.blockSums
@@ -134,7 +148,7 @@ func (r *reply) deliverSlot(c *chunk, b blocks) {
 }
 
 // deliverInline answers with the bytes that fill stores, unless it returns false.
-func (*reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
+func (r *reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
 	data := protoalias.Buffers.Get(c.length)
 	if !fill(*data) {
 		protoalias.Buffers.Put(data)
@@ -142,6 +156,9 @@ func (*reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
 	}
 	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_INLINE
 	c.inline = data
+	if r.peer {
+		c.result.Checksum = layout.ValueSum(*data)
+	}
 	return true
 }
 

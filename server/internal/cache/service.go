@@ -8,6 +8,10 @@
 // A chunk that is not in the arena reaches the client through a slot of registered memory, which the
 // client reads with a one-sided READ (reply.go). That includes replicated chunks (replicated.go).
 //
+// A node also fills misses from other nodes (peers.go). If it has joined recently, it asks a chunk's
+// previous owner before the origin. For the clients on its own host, it reads the chunks of large objects
+// from their owners and keeps local copies.
+//
 // # Invariants
 //
 //  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
@@ -24,6 +28,7 @@
 //  7. Bytes from the disk tier are verified before they enter the arena or a response.
 //  8. A request holds nothing of the node's admission limits but its stream while it waits for an
 //     origin.
+//  9. A local copy never goes to the disk tier, and takes no memory from a chunk that the node owns.
 package cache
 
 import (
@@ -54,8 +59,11 @@ import (
 // maxOriginRequests limits the goroutines of one request.
 const maxOriginRequests = 128
 
-// defaultOriginBytes is Config.OriginBytes for a node without a memory budget.
-const defaultOriginBytes = 256 << 20
+// The defaults of Config, for a node without a memory budget.
+const (
+	defaultOriginBytes  = 256 << 20
+	defaultReserveBytes = 32 << 20
+)
 
 // Config configures a Service.
 type Config struct {
@@ -72,6 +80,8 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
+	// ReserveBytes limits the local copies that are kept outside the arena.
+	ReserveBytes uint64
 	// FollowsOrigins lets clients have descriptions revalidated.
 	FollowsOrigins bool
 	Logger         *slog.Logger
@@ -86,6 +96,7 @@ type Service struct {
 	metrics      *metrics
 	shares       *slotShares
 	backfill     backfill
+	reserve      reserve
 
 	mu struct {
 		sync.Mutex
@@ -99,6 +110,7 @@ func New(cfg Config) *Service {
 	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
 	s := &Service{cfg: cfg, originMemory: origin.NewMemory(int64(cfg.OriginBytes)), metrics: newMetrics(cfg.Metrics)}
 	s.shares = &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}}
+	s.reserve.limit = int(cmp.Or(cfg.ReserveBytes, defaultReserveBytes))
 	s.backfill.load = func(key diskcache.Key) {
 		if st := s.openStore(key.Namespace); st != nil {
 			st.fillSpareMemory(key)
@@ -141,6 +153,9 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
 		}
 		st.tagged.catalogs = s.cfg.Catalogs
+		st.info = ns
+		st.hasPredecessors = s.cfg.Chunks.HasPredecessors(ns)
+		st.reserve = &s.reserve
 		s.applyQuota(ns)
 		s.mu.stores[namespace] = st
 	}
@@ -188,6 +203,7 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 // Reconcile applies the namespaces' storage quotas and frees the chunks of dropped namespaces. Call
 // it periodically.
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
+	s.reserve.expire()
 	if s.cfg.Disk == nil {
 		return
 	}

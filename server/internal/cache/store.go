@@ -28,7 +28,12 @@ type store struct {
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
-	loads       flights
+	info            *kvdv1.NamespaceInfo // only its immutable fields are current
+	hasPredecessors bool                 // see chunks.Reader.HasPredecessors
+	reserve         *reserve             // shared by the node's stores
+
+	loads       flights // as the owner
+	copies      flights // from the owners
 	unclaimed   unclaimedChunks
 	firstChunks sizeEstimator
 
@@ -92,6 +97,9 @@ func (st *store) readCached(ctx context.Context, chunks []*chunk, r *reply) {
 }
 
 func (st *store) readMemory(c *chunk, r *reply) bool {
+	if r.peer {
+		return st.readMemoryForPeer(c, r)
+	}
 	at, ok := st.memory.Lookup(c.key[:])
 	if !ok {
 		return false
@@ -101,6 +109,31 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 		return true
 	}
 	return r.deliverInline(c, func(dst []byte) bool { return st.memory.ReadAt(c.key[:], c.size, dst, c.skip) })
+}
+
+// readMemoryForPeer answers with the checksum from the time at which a whole chunk was stored. The
+// other node thus need not understand objects, and caches no damage.
+func (st *store) readMemoryForPeer(c *chunk, r *reply) bool {
+	at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
+	if !ok {
+		return false
+	}
+	if r.oneSided {
+		r.deliverAddress(c, at)
+		c.result.Checksum = checksum
+		return true
+	}
+	return r.deliverInline(c, func(dst []byte) bool {
+		if !st.memory.ReadAt(c.key[:], c.size, dst, c.skip) {
+			return false
+		}
+		if c.length == c.size && layout.ValueSum(dst) != checksum {
+			st.log.Error("a cached chunk is damaged in memory; check this host's RAM", "key", c.object.Key)
+			st.dropFromMemory(c)
+			return false
+		}
+		return true
+	})
 }
 
 // A stagedRead is a chunk that is to be read from the disk tier into a slot.
@@ -145,7 +178,7 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 		return
 	}
 	c.result.Tier = kvdv1.Tier_TIER_DISK
-	if at, ok := st.admit(c, buf.data); ok && r.oneSided {
+	if at, ok := st.admit(c, buf.data); ok && r.oneSided && !r.peer {
 		buf.release()
 		r.deliverObject(c, at)
 	} else {
@@ -225,6 +258,10 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 // drop removes a chunk from both tiers.
 func (st *store) drop(c *chunk) {
 	st.disk.Delete(st.diskKey(c))
+	st.dropFromMemory(c)
+}
+
+func (st *store) dropFromMemory(c *chunk) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
 	st.memory.Delete(c.key[:], layout.StateDeleted)

@@ -104,6 +104,34 @@ func (r *Reader) hangs(node uint64) bool {
 	return len(others) == 0 || silence >= hungAfter+hungFactor*slices.Min(others)
 }
 
+// A node is slow if its first response to lateCalls calls in a row takes longer than lateAfter. A full
+// link delays some responses that much, when packets are lost, but not all.
+const (
+	lateAfter = 2 * time.Second
+	lateCalls = 3
+)
+
+// lateness counts each node's late responses in a row.
+type lateness struct {
+	mu   sync.Mutex
+	runs map[uint64]int
+}
+
+// observe records the time until a first response, and reports whether the node is slow.
+func (l *lateness) observe(node uint64, latency time.Duration) (slow bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if latency < lateAfter {
+		delete(l.runs, node)
+		return false
+	}
+	if l.runs == nil {
+		l.runs = map[uint64]int{}
+	}
+	l.runs[node]++
+	return l.runs[node] >= lateCalls
+}
+
 // lastResponse skips a stream's heartbeats and returns the response that ends it.
 func lastResponse[R interface{ GetDone() bool }](receive func() (R, error), progress func()) (R, error) {
 	for {

@@ -1,22 +1,36 @@
 // Package chunks is how a node reaches chunks that may be on other nodes: replicated chunks at their
 // replicas (replicated.go), and cached chunks at their owners (owners.go). It ranks nodes and fails
-// over between them as clients do, so both ask the same node for a chunk. It performs no
+// over between them as clients do, so both ask the same node for a chunk. The data of cached chunks
+// (fetch.go) travels in one-sided READs (link.go) where possible. The package performs no
 // authorization.
+//
+// # Invariants
+//
+//  1. A chunk's data is passed on only if it matches the checksum in the other node's response.
+//  2. Requests form no cycle. A node that reads through asks an owner, and an owner asks its
+//     predecessors only for what they have.
+//  3. No READ writes to a buffer after the call that posted it has returned.
 package chunks
 
 import (
+	"cmp"
 	"context"
+	"log/slog"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/router"
 )
 
-// Config configures a Reader. All fields are required.
+// Config configures a Reader. All fields except Providers, ReadBytes and Metrics are required.
 type Config struct {
 	NodeID   uint64
 	HashSeed uint64
@@ -31,12 +45,38 @@ type Config struct {
 	// SinceLastSeen returns the time since a node's last heartbeat, or false if there was none.
 	SinceLastSeen func(node uint64) (time.Duration, bool)
 	Health        *nodehealth.Table
+	// Record returns a node's entry in the registry, or nil.
+	Record func(node uint64) *kvdv1.NodeRecord
+
+	// Providers lists the transports for one-sided READs, in order of preference.
+	Providers []rdma.Provider
+	// ReadBytes limits the data of the READs in flight. The default is 64 MiB.
+	ReadBytes int64
+
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
 }
 
 // Reader reads the chunks of all namespaces. It is safe for concurrent use.
 type Reader struct {
-	cfg Config
+	cfg      Config
+	links    *links
+	reading  *semaphore.Weighted // in bytes
+	lateness lateness
+	bytes    *prometheus.CounterVec
 }
 
-// NewReader returns a Reader.
-func NewReader(cfg Config) *Reader { return &Reader{cfg: cfg} }
+// NewReader returns a Reader, which the caller must close.
+func NewReader(cfg Config) *Reader {
+	cfg.ReadBytes = cmp.Or(cfg.ReadBytes, 64<<20)
+	r := &Reader{cfg: cfg, reading: semaphore.NewWeighted(cfg.ReadBytes)}
+	r.links = newLinks(&r.cfg)
+	r.bytes = promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
+		Name: "kvd_cache_peer_bytes_total",
+		Help: "Bytes of cached chunks that this node has read from other nodes, by transport.",
+	}, []string{"namespace", "transport"})
+	return r
+}
+
+// Close ends the sessions with other nodes. No call may be running.
+func (r *Reader) Close() error { return r.links.close() }

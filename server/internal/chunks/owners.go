@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -59,6 +60,13 @@ type Chunk struct {
 	Index  int64
 	// Tier is where the chunk was found.
 	Tier kvdv1.Tier
+	// Used reports whether its data has been passed to Read.Use.
+	Used bool
+}
+
+func (c *Chunk) size() int {
+	m := layout.Manifest{Size: c.Object.Size, ChunkSize: layout.ChunkSize}
+	return m.ChunkLen(c.Index)
 }
 
 func (r *Reader) placement(namespace uint32, key string, index int64) layout.KeyHash {
@@ -71,11 +79,11 @@ func (r *Reader) Owner(nodes []Node, namespace uint32, key string, index int64) 
 	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
 }
 
-// callOwners sets the outcomes of some chunks, by passing them to attempt together with their owners
-// or, if those fail, the next best nodes. It does not wait out an outage of the origin. It returns an
+// callOwners passes some chunks to attempt, which sets their outcomes, together with their owners or,
+// if those fail, the next best nodes. It does not wait out an outage of the origin. It returns an
 // error only if ctx is done.
 func (r *Reader) callOwners(
-	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk) error,
+	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
 ) error {
 	placements := make(map[*Chunk]layout.KeyHash, len(chunks))
 	for _, c := range chunks {
@@ -97,24 +105,25 @@ func (r *Reader) callOwners(
 	return call.Run(ctx, slices.Clone(chunks))
 }
 
-// byNode calls attempt for the chunks of each Node, concurrently. Its error is that of all those
-// chunks.
-func byNode(chunks []*Chunk, attempt func(node uint64, owned []*Chunk) error) {
+// byNode calls attempt for the chunks of each Node, concurrently. If attempt panics, byNode does so on
+// the caller's goroutine, where that fails only one request.
+func byNode(chunks []*Chunk, attempt func(node uint64, batch []*Chunk)) {
 	batches := map[uint64][]*Chunk{}
 	for _, c := range chunks {
 		batches[c.Node.ID] = append(batches[c.Node.ID], c)
 	}
-	var wg sync.WaitGroup
+	var group errgroup.Group
 	for node, batch := range batches {
-		wg.Go(func() {
-			if err := attempt(node, batch); err != nil {
-				for _, c := range batch {
-					c.Err = err
-				}
-			}
+		group.Go(func() error {
+			return syncutil.Catch(func() error {
+				attempt(node, batch)
+				return nil
+			})
 		})
 	}
-	wg.Wait()
+	if panicked := group.Wait(); panicked != nil {
+		panic(panicked)
+	}
 }
 
 func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
@@ -133,19 +142,19 @@ func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 // Maintain has the owners warm or locate a batch of chunks, and sets their outcomes. It returns an
 // error only if ctx is done.
 func (r *Reader) Maintain(ctx context.Context, namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) error {
-	return r.callOwners(ctx, namespace, chunks, func(node uint64, owned []*Chunk) error {
+	return r.callOwners(ctx, namespace, chunks, func(node uint64, owned []*Chunk) {
 		resp, err := r.maintainAt(ctx, node, newRequest(namespace, mode, owned))
-		if err != nil {
-			return err
+		results := resp.GetResults()
+		if err == nil && len(results) != len(owned) {
+			err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
 		}
-		if len(resp.GetResults()) != len(owned) {
-			return fmt.Errorf("node %d answered for %d of %d chunks", node, len(resp.GetResults()), len(owned))
+		for i, c := range owned {
+			c.Err = err
+			if err == nil {
+				c.Tier = results[i].GetTier()
+				c.Err = rpcerr.FromItem(results[i].GetError())
+			}
 		}
-		for i, result := range resp.GetResults() {
-			owned[i].Tier = result.GetTier()
-			owned[i].Err = rpcerr.FromItem(result.GetError())
-		}
-		return nil
 	})
 }
 

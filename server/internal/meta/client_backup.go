@@ -102,11 +102,12 @@ func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 func hasLimits(ns *kvdv1.NamespaceInfo) bool { return !proto.Equal(ns, withoutLimits(ns)) }
 
 // sameNamespace reports whether two namespaces have the same name and immutable settings. It
-// ignores their IDs, which an import reassigns.
+// ignores their IDs and creation times, which an import reassigns.
 func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
 	a = withoutLimits(a)
 	b = withoutLimits(b)
 	a.Id, b.Id = 0, 0
+	a.CreatedUnixMs, b.CreatedUnixMs = 0, 0
 	return proto.Equal(a, b)
 }
 

@@ -150,6 +150,9 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has reached its limit of %d namespaces", maxNamespaces)
 	}
+	if ns.GetOrigin() != "" {
+		ns.CreatedUnixMs = c.Clock.Now().UnixMilli()
+	}
 	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	if err != nil {
 		return nil, err

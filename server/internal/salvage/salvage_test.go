@@ -57,7 +57,7 @@ func TestChoose(t *testing.T) {
 		chosen uint64
 		want   Report
 	}{
-		"no replicaLog":         {want: Report{Lost: []uint32{1}}},
+		"no replicaLog":       {want: Report{Lost: []uint32{1}}},
 		"longer log":          {[]uint64{1, 2}, []replicaLog{short, long}, 2, complete},
 		"later term":          {[]uint64{1, 2}, []replicaLog{long, {terms: []uint64{2}}}, 2, complete},
 		"minority":            {[]uint64{1}, []replicaLog{long}, 1, uncertain},

@@ -1,0 +1,68 @@
+package chunk
+
+import (
+	"math"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/owner"
+	"github.com/kvd-io/kvd/client/internal/session"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// The ranks of a job load the same large files. A client therefore reads those through the node on its
+// own host, which gets each chunk from its owner once for all of them.
+
+// minSharedReadAhead is the size from which a read-ahead shows that the rest of its chunk will be read.
+const minSharedReadAhead = layout.ChunkSize / 4
+
+// shareable reports whether a range is worth reading through the host's node. That node transfers whole
+// chunks, so the ranges of samples, which a host reads only once, are not.
+func (rg *Range) shareable() bool {
+	if !rg.Manifest.Cached() || rg.Manifest.Chunks() <= 1 {
+		return false
+	}
+	return len(rg.Dst) >= layout.ChunkSize || (rg.ReadAhead && len(rg.Dst) >= minSharedReadAhead)
+}
+
+// readsThrough reports whether the next attempt at a part goes through the host's node.
+func (p *part) readsThrough() bool { return p.through != nil && p.Node == p.through }
+
+// chooseThrough sets the node through which each shareable part is read, if its owner is on another host
+// and would be read over TCP. Over RDMA, each rank has a NIC of its own. It returns one such node, or nil.
+func (r *Reader) chooseThrough(parts []*part) (through *session.Node) {
+	if !slices.ContainsFunc(parts, func(p *part) bool { return p.shareable }) {
+		return nil
+	}
+	nodes := r.cluster.Members.All()
+	local := r.cluster.Members.Local()
+	for _, p := range parts {
+		if !p.shareable {
+			continue
+		}
+		score := func(n *session.Node) float64 { return owner.Score(n, p.placement) }
+		if best := failover.Best(nodes, score); best == nil || !best.OverSocket() || slices.Contains(local, best) {
+			continue
+		}
+		p.through = failover.Best(local, score)
+		if p.through != nil && (through == nil || p.through.ID < through.ID) {
+			through = p.through
+		}
+	}
+	return through
+}
+
+// noteThrough records where the host's node has found a chunk.
+func (r *Reader) noteThrough(tier kvdv1.Tier) {
+	if tier == kvdv1.Tier_TIER_ORIGIN || tier == kvdv1.Tier_TIER_PEER {
+		r.coldThrough.Store(tier == kvdv1.Tier_TIER_ORIGIN)
+	}
+}
+
+// startOf returns the position, in [0, 1), at which the clients of a node's host begin a long read. They
+// then need the same chunks at about the same time, and other hosts need others.
+func startOf(through *session.Node) float64 {
+	_, fraction := math.Modf(float64(through.ID) * math.Phi)
+	return fraction
+}
