@@ -28,6 +28,7 @@ type Batch struct {
 	// the state.
 	ready chan struct{}
 	wait  WaitFunc                   // set by SetWaiter during Post; may be nil
+	link  Metered                    // set by SetLink during Post; may be nil
 	timer atomic.Pointer[time.Timer] // reused across calls to Wait
 }
 
@@ -62,12 +63,16 @@ func (b *Batch) Reset() {
 	}
 	b.err = nil
 	b.wait = nil
+	b.link = nil
 	b.state.Store(open)
 }
 
 // SetWaiter makes Wait call f. A provider must call it during Post, before the batch can complete.
 // To avoid an allocation, create f once per connection.
 func (b *Batch) SetWaiter(f WaitFunc) { b.wait = f }
+
+// SetLink makes Wait extend its limit while the connection is moving. It is called like SetWaiter.
+func (b *Batch) SetLink(link Metered) { b.link = link }
 
 // Complete records the result and wakes all waiters. The provider calls it once per post, after its
 // last access to the batch and its buffers.
@@ -123,14 +128,31 @@ func (b *Batch) Ready() <-chan struct{} {
 
 // Wait blocks until the batch completes, ctx is done or a positive limit expires, and reports
 // whether the batch is complete. If it returns false, the provider still owns the buffers.
+//
+// On a Metered connection, the limit applies to silence: it does not expire while data is arriving.
 func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 	if b.Completed() {
 		return true
 	}
-	var deadline time.Time
-	if limit > 0 {
-		deadline = time.Now().Add(limit)
+	if limit <= 0 {
+		return b.waitUntil(ctx, time.Time{}, 0)
 	}
+	start := time.Now()
+	deadline := start.Add(limit)
+	for left := limit; left > 0; left = time.Until(deadline) {
+		if b.waitUntil(ctx, deadline, left) {
+			return true
+		}
+		if b.link == nil || ctx.Err() != nil {
+			break
+		}
+		deadline = b.link.LinkInfo().Deadline(start, limit)
+	}
+	return false
+}
+
+// waitUntil is Wait with a fixed deadline, which is limit from now. There is none if limit is zero.
+func (b *Batch) waitUntil(ctx context.Context, deadline time.Time, limit time.Duration) bool {
 	if b.wait != nil {
 		b.wait(ctx, b, limit)
 		if b.Completed() {

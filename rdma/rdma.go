@@ -4,6 +4,8 @@ import (
 	"context"
 	"log/slog"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/tcpinfo"
 )
 
 // RegionID identifies a region within a Domain. Region 0 is ControlRegion; the others hold the
@@ -141,6 +143,18 @@ type Querier interface {
 	// b.Reads[0].Dst and its length in b.Reads[0].N; Region and Offset are ignored. If the response
 	// does not fit, the batch fails with ErrExhausted.
 	PostQuery(b *Batch, query []byte)
+}
+
+// Metered is implemented by connections that can tell a congested link from a target that hangs.
+type Metered interface {
+	LinkInfo() tcpinfo.Info
+}
+
+// Canceler is implemented by connections that hold back a part of a large batch.
+type Canceler interface {
+	// Cancel drops the READs of b that have not started. If there are any, b fails with
+	// context.Canceled as soon as the others have ended. The connection remains usable.
+	Cancel(b *Batch)
 }
 
 // Allocator is implemented by initiators that need registered destination memory for zero-copy

@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -51,6 +52,10 @@ type work struct {
 	c   *conn
 	b   *rdma.Batch
 	err error // first error in any frame; owned by the goroutine reading the socket
+
+	// These fields are guarded by sender.mu.
+	flags  uint8       // of the batch's frames
+	unsent []rdma.Read // the READs that have no frame yet
 
 	// claimed is set while a goroutine is in conn.wait for this batch. Additional waiters block on
 	// the batch's own channel.
@@ -96,6 +101,16 @@ func (c *conn) HasRegion(id rdma.RegionID) bool { return c.regions.Get(id) != ni
 
 // Synchronous implements rdma.Conn.
 func (c *conn) Synchronous() bool { return false }
+
+// LinkInfo implements rdma.Metered.
+func (c *conn) LinkInfo() tcpinfo.Info { return tcpinfo.Of(c.sock) }
+
+// Cancel implements rdma.Canceler.
+func (c *conn) Cancel(b *rdma.Batch) {
+	if c.send.cancel(b) {
+		c.send.flush()
+	}
+}
 
 // Done implements rdma.Conn.
 func (c *conn) Done() <-chan struct{} { return c.done }
@@ -218,6 +233,7 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 		return
 	}
 	b.SetWaiter(c.waitFunc)
+	b.SetLink(c)
 	flusher, err := c.send.queue(w, query)
 	if err != nil {
 		c.outstanding.Add(-1)

@@ -257,6 +257,7 @@ func TestSlowClient(t *testing.T) { inBothModes(t, testSlowClient) }
 func testSlowClient(t *testing.T, p Provider) {
 	r := newRig(t, p, 1<<20)
 	slow, slowEP := r.connect()
+	slow.send.mu.window.limit = maxWindow // enough to fill the socket
 	release := holdRole(slow)
 	batches := make([]*rdma.Batch, 200)
 	for i := range batches {
@@ -409,6 +410,7 @@ func TestFenceOrdersLargeReads(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, r.conn.AddRegion(2, size, attr))
 
+	r.conn.send.mu.window.limit = maxWindow // both READs must be sent before any response is read
 	release := holdRole(r.conn)
 	b := newBatch(rdma.Read{Region: 2, Dst: make([]byte, size)}, rdma.Read{Region: 1, Dst: make([]byte, 8), Fence: true})
 	before := r.target.Stats().Reads

@@ -1,6 +1,7 @@
 package tcp
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -85,7 +86,7 @@ func (r *receiver) expectsLarge() bool {
 	if e == nil || e.query {
 		return false
 	}
-	reads := e.w.b.Reads[e.from+r.index : e.from+e.count]
+	reads := e.reads[r.index:]
 	return len(reads[0].Dst) >= minDirect || len(reads) > 1 && len(reads[1].Dst) >= minDirect
 }
 
@@ -181,7 +182,7 @@ func (r *receiver) begin(h response) error {
 	case h.seq != e.seq || int(h.index) != r.index:
 		return fmt.Errorf("%w: response for READ %d of request %d, want READ %d of request %d", errProtocol, h.index, h.seq, r.index, e.seq)
 	}
-	read := &e.w.b.Reads[e.from+r.index]
+	read := &e.reads[r.index]
 	missing := uint64(len(read.Dst) - r.off)
 	length := uint64(h.length)
 	switch {
@@ -218,10 +219,10 @@ func (r *receiver) begin(h response) error {
 // a request frame, it finishes that frame.
 func (r *receiver) readDone() {
 	e := &r.queue[r.head]
-	e.w.b.Reads[e.from+r.index].N = r.off
+	e.reads[r.index].N = r.off
 	r.index++
 	r.off, r.final = 0, false
-	if r.index == e.count {
+	if r.index == len(e.reads) {
 		r.frameDone(e)
 	}
 }
@@ -229,11 +230,11 @@ func (r *receiver) readDone() {
 // failFrame completes the current request frame with the target's error.
 func (r *receiver) failFrame(e *entry, code uint8) error {
 	var err error
-	read := &e.w.b.Reads[e.from+r.index]
+	read := &e.reads[r.index]
 	switch {
 	case code == codeAccess && !e.query:
-		err = fmt.Errorf("%w: tcp: server rejected READ %d (%d bytes at offset %d in region %d): unknown region or out of bounds",
-			rdma.ErrAccess, e.from+r.index, len(read.Dst), read.Offset, read.Region)
+		err = fmt.Errorf("%w: tcp: server rejected a READ of %d bytes at offset %d in region %d: unknown region or out of bounds",
+			rdma.ErrAccess, len(read.Dst), read.Offset, read.Region)
 	case code == codeExhausted && e.query:
 		err = fmt.Errorf("%w: tcp: query response exceeds the %d-byte buffer", rdma.ErrExhausted, len(read.Dst))
 	case code == codeExhausted:
@@ -249,6 +250,12 @@ func (r *receiver) failFrame(e *entry, code uint8) error {
 }
 
 func (r *receiver) frameDone(e *entry) {
+	if e.ticket.bytes > 0 {
+		r.c.send.received(e.ticket)
+	}
+	if e.canceled && e.w.err == nil {
+		e.w.err = fmt.Errorf("tcp: %w", context.Canceled)
+	}
 	if e.last {
 		r.finished = append(r.finished, e.w)
 	}

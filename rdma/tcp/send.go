@@ -21,12 +21,13 @@ const (
 
 // entry is a request frame that awaits its response.
 type entry struct {
-	w     *work
-	seq   uint32
-	from  int // index in w.b.Reads of the first READ in this frame
-	count int // number of READs
-	query bool
-	last  bool // the last frame of the batch
+	w        *work
+	seq      uint32
+	reads    []rdma.Read
+	ticket   ticket
+	query    bool
+	last     bool // the last frame of the batch
+	canceled bool // the frame stands in for the rest of the batch
 }
 
 // sender coalesces requests. One caller at a time, the flusher, writes to the socket. The others
@@ -43,6 +44,9 @@ type sender struct {
 		buf      []byte  // encoded requests not yet written to the socket
 		entries  []entry // requests not yet handed to the receiver, in send order
 		flushing bool    // a goroutine is responsible for writing buf
+
+		window window
+		held   []*work // bulk batches with unsent READs, oldest first
 	}
 
 	// expected counts callers that were woken by the last socket read and have not yet posted
@@ -67,6 +71,7 @@ func (s *sender) init(c *conn, raw syscall.RawConn) {
 	s.tls, _ = c.nc.(*tlsConn)
 	s.kick = make(chan struct{}, 1)
 	s.tryFunc = s.tryWrite
+	s.mu.window.limit = initialWindow
 }
 
 // queue encodes a request: a server-side lookup if the query argument is not nil, and a batch of
@@ -82,23 +87,109 @@ func (s *sender) queue(w *work, query []byte) (flusher bool, err error) {
 	if query != nil {
 		limit := uint32(min(uint64(len(reads[0].Dst)), 1<<32-1))
 		s.mu.buf = appendQuery(s.mu.buf, s.mu.seq, limit, query)
-		s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, count: 1, query: true, last: true})
+		s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, reads: reads[:1], query: true, last: true})
 		s.mu.seq++
-	} else {
-		var flags uint8
-		if !slices.ContainsFunc(reads, func(r rdma.Read) bool { return r.Fence }) {
-			flags = flagUnordered
-		}
-		for from := 0; from < len(reads); from += maxFrameReads {
-			n := min(len(reads)-from, maxFrameReads)
-			s.mu.buf = appendReads(s.mu.buf, s.mu.seq, flags, reads[from:from+n])
-			s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, from: from, count: n, last: from+n == len(reads)})
-			s.mu.seq++
+		return s.claimFlushLocked(), nil
+	}
+	w.flags = flagUnordered
+	w.unsent = reads
+	size := 0
+	for i := range reads {
+		size += len(reads[i].Dst)
+		if reads[i].Fence {
+			w.flags = 0
 		}
 	}
-	flusher = !s.mu.flushing
+	if size <= bulkBytes {
+		for len(w.unsent) > 0 {
+			s.frameLocked(w, min(len(w.unsent), maxFrameReads), ticket{})
+		}
+		return s.claimFlushLocked(), nil
+	}
+	if win := &s.mu.window; len(s.mu.held) > 0 || win.inFlight+size > win.limit {
+		for i := range reads {
+			reads[i].N = len(reads[i].Dst)
+		}
+		w.unsent = appendPieces(nil, reads, win.step())
+	}
+	s.mu.held = append(s.mu.held, w)
+	s.releaseLocked()
+	return s.claimFlushLocked(), nil
+}
+
+// frameLocked encodes the next n READs of a batch as one frame.
+func (s *sender) frameLocked(w *work, n int, t ticket) {
+	reads := w.unsent[:n]
+	w.unsent = w.unsent[n:]
+	last := len(w.unsent) == 0
+	if last {
+		w.unsent = nil
+	}
+	s.mu.buf = appendReads(s.mu.buf, s.mu.seq, w.flags, reads)
+	s.mu.entries = append(s.mu.entries, entry{w: w, seq: s.mu.seq, reads: reads, ticket: t, last: last})
+	s.mu.seq++
+}
+
+// releaseLocked encodes the frames of held batches that the window has room for.
+func (s *sender) releaseLocked() {
+	win := &s.mu.window
+	for len(s.mu.held) > 0 && win.inFlight < win.limit {
+		w := s.mu.held[0]
+		n := 0
+		size := 0
+		for ; n < min(len(w.unsent), maxFrameReads) && size < win.step(); n++ {
+			size += len(w.unsent[n].Dst)
+		}
+		s.frameLocked(w, n, win.send(size, time.Now()))
+		if len(w.unsent) == 0 {
+			s.mu.held = slices.Delete(s.mu.held, 0, 1)
+		}
+	}
+}
+
+// claimFlushLocked reports whether the caller has become responsible for writing to the socket.
+func (s *sender) claimFlushLocked() bool {
+	if s.mu.flushing || len(s.mu.buf) == 0 {
+		return false
+	}
 	s.mu.flushing = true
-	return flusher, nil
+	return true
+}
+
+// received returns a frame's bytes to the window, and sends what then fits.
+func (s *sender) received(t ticket) {
+	took := time.Since(t.sent)
+	allowed := targetDelay
+	if took > allowed {
+		allowed += 2 * s.c.LinkInfo().MinRTT
+	}
+	s.mu.Lock()
+	s.mu.window.receive(t, took, allowed, len(s.mu.held) > 0)
+	s.releaseLocked()
+	flusher := s.claimFlushLocked()
+	s.mu.Unlock()
+	if flusher {
+		s.flush()
+	}
+}
+
+// cancel replaces the unsent READs of a batch by one of a single byte, whose response completes the
+// batch in the usual way. It returns true if the caller must call flush.
+func (s *sender) cancel(b *rdma.Batch) (flusher bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	i := slices.IndexFunc(s.mu.held, func(w *work) bool { return w.b == b })
+	if i < 0 {
+		return false
+	}
+	w := s.mu.held[i]
+	s.mu.held = slices.Delete(s.mu.held, i, i+1)
+	next := w.unsent[0]
+	next.Dst = next.Dst[:1]
+	w.unsent = []rdma.Read{next}
+	s.frameLocked(w, 1, ticket{})
+	s.mu.entries[len(s.mu.entries)-1].canceled = true
+	return s.claimFlushLocked()
 }
 
 // morePostsExpected reports whether other recently woken callers are likely to post. This heuristic
@@ -124,7 +215,13 @@ func (s *sender) stop(err error) []entry {
 	defer s.mu.Unlock()
 	s.mu.stopped = err
 	rest := s.mu.entries
-	s.mu.entries, s.mu.buf = nil, nil
+	for _, w := range s.mu.held {
+		w.unsent = nil
+		rest = append(rest, entry{w: w, last: true})
+	}
+	s.mu.held = nil
+	s.mu.entries = nil
+	s.mu.buf = nil
 	return rest
 }
 
@@ -248,4 +345,7 @@ func (c *conn) writeInBackground() {
 	}
 }
 
-var _ rdma.Querier = (*conn)(nil)
+var (
+	_ rdma.Querier  = (*conn)(nil)
+	_ rdma.Canceler = (*conn)(nil)
+)
