@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc/mem"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -23,11 +24,48 @@ const (
 	maxBatchBytes = 128 << 10
 )
 
-// link is the send queue for one node.
+// A link holds the messages for one node, in two lanes with a connection each. Entries may wait for
+// seconds on a congested network, in buffers where nothing can overtake them. Heartbeats behind them
+// would cause elections.
 type link struct {
-	to    raft.NodeID
-	wake  chan struct{} // signaled when there is something to send
-	retry chan struct{} // signaled to cut the reconnection backoff short
+	to      raft.NodeID
+	entries *lane
+	control *lane
+	retry   chan struct{} // signaled to cut the reconnection backoff short
+}
+
+func newLink(to raft.NodeID) *link {
+	return &link{to: to, entries: newLane(), control: newLane(), retry: make(chan struct{}, 1)}
+}
+
+// laneOf returns the lane for a message. Acknowledgments of entries stay with the entries, because
+// they can then share a write.
+func (l *link) laneOf(m raft.GroupMessage) *lane {
+	switch m.Message.GetType() {
+	case raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp,
+		raftpb.MsgPreVote, raftpb.MsgPreVoteResp, raftpb.MsgVote, raftpb.MsgVoteResp:
+		return l.control
+	}
+	return l.entries
+}
+
+// enqueue is lane.enqueue for messages of any kind.
+func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
+	for len(msgs) > 0 {
+		lane := l.laneOf(msgs[0])
+		n := 1
+		for n < len(msgs) && l.laneOf(msgs[n]) == lane {
+			n++
+		}
+		dropped += lane.enqueue(msgs[:n], limit)
+		msgs = msgs[n:]
+	}
+	return dropped
+}
+
+// A lane is the send queue of one stream.
+type lane struct {
+	wake chan struct{} // signaled when there is something to send
 
 	mu struct {
 		sync.Mutex
@@ -37,9 +75,7 @@ type link struct {
 	}
 }
 
-func newLink(to raft.NodeID) *link {
-	return &link{to: to, wake: make(chan struct{}, 1), retry: make(chan struct{}, 1)}
-}
+func newLane() *lane { return &lane{wake: make(chan struct{}, 1)} }
 
 func notify(c chan<- struct{}) {
 	select {
@@ -48,7 +84,7 @@ func notify(c chan<- struct{}) {
 	}
 }
 
-func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
+func (l *lane) setHeartbeat(hb raft.NodeHeartbeat) {
 	l.mu.Lock()
 	l.mu.heartbeat = &kvdv1.NodeHeartbeat{Boot: hb.Boot}
 	l.mu.Unlock()
@@ -57,8 +93,8 @@ func (l *link) setHeartbeat(hb raft.NodeHeartbeat) {
 
 // enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
 // are dropped once the queue reaches the given limit in bytes. Other messages may fill it to twice
-// the limit, so that bulk data cannot displace heartbeats, votes and acknowledgments.
-func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
+// the limit, so that bulk data cannot displace acknowledgments.
+func (l *lane) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	l.mu.Lock()
 	queued := l.mu.bytes
 	l.mu.Unlock()
@@ -84,7 +120,7 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 
 // take dequeues pending messages and returns them as an encoded RaftBatch. It returns nil if there
 // is nothing to send.
-func (l *link) take() mem.BufferSlice {
+func (l *lane) take() mem.BufferSlice {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	size, n := 0, 0
@@ -109,7 +145,7 @@ func (l *link) take() mem.BufferSlice {
 	return batch
 }
 
-func (l *link) clear() {
+func (l *lane) clear() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.mu.queue = nil

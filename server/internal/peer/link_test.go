@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-func takeBatch(t *testing.T, l *link) *kvdv1.RaftBatch {
+func takeBatch(t *testing.T, l *lane) *kvdv1.RaftBatch {
 	batch := &kvdv1.RaftBatch{}
 	require.NoError(t, proto.Unmarshal(l.take().Materialize(), batch))
 	return batch
@@ -19,7 +19,7 @@ func takeBatch(t *testing.T, l *link) *kvdv1.RaftBatch {
 
 // The queue is bounded, preserves order and is drained in batches.
 func TestLinkQueue(t *testing.T) {
-	l := newLink(2)
+	l := newLane()
 	message := func(group uint64, size int) raft.GroupMessage {
 		return raft.GroupMessage{Group: raft.GroupID(group), Message: &raftpb.Message{Context: make([]byte, size)}}
 	}
@@ -52,8 +52,8 @@ func TestLinkQueue(t *testing.T) {
 // A heartbeat overtakes queued messages and is discarded when the stream breaks.
 func TestLinkHeartbeat(t *testing.T) {
 	p := &Transport{}
-	l := newLink(2)
-	p.mu.links = map[raft.NodeID]*link{2: l}
+	l := newLane()
+	p.mu.links = map[raft.NodeID]*link{2: {control: l}}
 	for i := range 3 {
 		require.Zero(t, l.enqueue([]raft.GroupMessage{{
 			Group: 1, Message: &raftpb.Message{Context: make([]byte, maxBatchBytes)}, Quiesce: uint64(i),

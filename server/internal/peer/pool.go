@@ -22,6 +22,8 @@ const (
 	// writeBufferBytes is the size of gRPC's write buffer. It is large so that a big message takes
 	// few system calls.
 	writeBufferBytes = 256 << 10
+	// targetScheme makes gRPC pass an address to the dialer as it is.
+	targetScheme = "passthrough:///"
 )
 
 // NoRetryBuffer disables gRPC's transparent retry of a stream. A peer responds only when a stream
@@ -75,7 +77,7 @@ func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.Client
 	if t.cfg.Dial != nil {
 		opts = append(opts, grpc.WithContextDialer(t.cfg.Dial))
 	}
-	c, err := grpc.NewClient("passthrough:///"+addr, append(opts, extra...)...)
+	c, err := grpc.NewClient(targetScheme+addr, append(opts, extra...)...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to peer at %q: %w", addr, err)
 	}

@@ -1,10 +1,13 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"strings"
+	"sync"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -25,9 +28,11 @@ const (
 	maxBackoff = time.Second
 	// stableAfter is how long a stream must last to reset the reconnection delay to minBackoff.
 	stableAfter = 5 * time.Second
+	// controlBufferBytes is the size of the write buffer of a control lane's connection.
+	controlBufferBytes = 16 << 10
 )
 
-// run keeps a stream to the peer open until ctx is canceled or the peer leaves the cluster.
+// run keeps the streams to the peer open until ctx is canceled or the peer leaves the cluster.
 func (t *Transport) run(ctx context.Context, l *link) {
 	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff}
 	var lastLogged string
@@ -37,7 +42,8 @@ func (t *Transport) run(ctx context.Context, l *link) {
 		if ctx.Err() != nil {
 			return
 		}
-		l.clear()
+		l.entries.clear()
+		l.control.clear()
 		t.cfg.OnUnreachable(l.to)
 		t.cfg.OnStreamEnd(ctx, l.to, opened, err)
 		if msg := fmt.Sprint(err); msg != lastLogged {
@@ -54,44 +60,80 @@ func (t *Transport) run(ctx context.Context, l *link) {
 	}
 }
 
-// stream opens one stream and sends queued messages until it fails.
+// stream opens a stream for each lane, and sends queued messages until either fails.
 func (t *Transport) stream(ctx context.Context, l *link) error {
-	conn, err := t.uncheckedConn(l.to) // the peer checks its incarnation in the first batch
+	shared, err := t.uncheckedConn(l.to) // the peer checks its incarnation in the first batch
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	s, err := kvdv1.NewPeerClient(conn).Raft(ctx, NoRetryBuffer, grpc.ForceCodecV2(protoalias.Codec))
+	var control sync.WaitGroup
+	defer control.Wait()
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	entries, err := t.open(ctx, shared, l.to)
 	if err != nil {
 		return err
 	}
-	// A failed Send only reports io.EOF. RecvMsg returns the cause.
-	ended := make(chan error, 1)
-	t.wg.Go(func() { ended <- s.RecvMsg(&kvdv1.RaftAck{}) })
-	hello := &kvdv1.RaftBatch{From: t.cfg.Self(), ToIncarnation: t.cfg.Record(uint64(l.to)).GetIncarnation()}
+	control.Go(func() { fail(t.streamControl(ctx, l, shared)) })
+	fail(t.pump(ctx, l.entries, entries))
+	return context.Cause(ctx)
+}
+
+// streamControl sends the control lane over a connection of its own.
+func (t *Transport) streamControl(ctx context.Context, l *link, shared grpc.ClientConnInterface) error {
+	conn := shared // the simulator has no connections to queue in
+	if c, ok := shared.(*grpc.ClientConn); ok {
+		own, err := t.NewConn(strings.TrimPrefix(c.Target(), targetScheme), grpc.WithWriteBufferSize(controlBufferBytes))
+		if err != nil {
+			return err
+		}
+		defer func() { _ = own.Close() }()
+		conn = own
+	}
+	s, err := t.open(ctx, conn, l.to)
+	if err != nil {
+		return err
+	}
+	return t.pump(ctx, l.control, s)
+}
+
+// An outStream is an open Raft stream.
+type outStream struct {
+	kvdv1.Peer_RaftClient
+	ended chan error // receives the cause, which a failed Send reports only as io.EOF
+}
+
+// open opens a stream and sends its handshake.
+func (t *Transport) open(ctx context.Context, conn grpc.ClientConnInterface, to raft.NodeID) (outStream, error) {
+	rpc, err := kvdv1.NewPeerClient(conn).Raft(ctx, NoRetryBuffer, grpc.ForceCodecV2(protoalias.Codec))
+	if err != nil {
+		return outStream{}, err
+	}
+	s := outStream{rpc, make(chan error, 1)}
+	t.wg.Go(func() { s.ended <- s.RecvMsg(&kvdv1.RaftAck{}) })
+	hello := &kvdv1.RaftBatch{From: t.cfg.Self(), ToIncarnation: t.cfg.Record(uint64(to)).GetIncarnation()}
 	if err := s.Send(hello); err != nil {
-		return <-ended
+		return outStream{}, cmp.Or(<-s.ended, err)
 	}
-	return t.pump(ctx, l, s, ended)
+	return s, nil
 }
 
 // pump sends the messages that are queued on l until the stream ends.
-func (t *Transport) pump(ctx context.Context, l *link, s grpc.ClientStream, ended <-chan error) error {
+func (t *Transport) pump(ctx context.Context, l *lane, s outStream) error {
 	ticker := time.NewTicker(clockInterval)
 	defer ticker.Stop()
 	stamps := stamper{cfg: &t.cfg, clockDue: true}
 	for {
 		for batch := stamps.add(l.take()); batch != nil; batch = stamps.add(l.take()) {
 			if err := s.SendMsg(batch); err != nil {
-				return <-ended
+				return <-s.ended
 			}
 		}
 		select {
 		case <-l.wake:
 		case <-ticker.C:
 			stamps.clockDue = true
-		case err := <-ended:
+		case err := <-s.ended:
 			return err
 		case <-ctx.Done():
 			return ctx.Err()

@@ -1,6 +1,6 @@
 // Package peer manages a node's connections to other nodes and carries Raft messages over them.
 //
-// All Raft groups share one outgoing stream per peer. Sending never blocks: messages wait in a
+// All Raft groups share two outgoing streams per peer. Sending never blocks: messages wait in a
 // bounded queue and are dropped when it is full or the stream breaks, because Raft retransmits.
 //
 // An address does not identify a node: while a member is down, another node, possibly of another
@@ -118,7 +118,7 @@ func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
 // SendHeartbeat sends a heartbeat ahead of queued messages, replacing any unsent heartbeat.
 func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
 	if l := t.link(to); l != nil {
-		l.setHeartbeat(hb)
+		l.control.setHeartbeat(hb)
 	}
 }
 

@@ -89,6 +89,40 @@ func TestReportUpResetsBackoff(t *testing.T) {
 	})
 }
 
+// stuckConn blocks from its first large write on, like a connection with a long queue.
+type stuckConn struct {
+	net.Conn
+	ctx context.Context
+}
+
+func (c stuckConn) Write(p []byte) (int, error) {
+	if len(p) > 8<<10 {
+		<-c.ctx.Done()
+	}
+	return c.Conn.Write(p)
+}
+
+func TestHeartbeatsDoNotWaitForEntries(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		network := &memnet.Network{}
+		r := startReceiver(t, network)
+		tr := newTransport(t, network)
+		tr.cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			c, err := network.Dial(ctx, addr)
+			return stuckConn{c, t.Context()}, err
+		}
+		message := func(kind raftpb.MessageType, entries ...*raftpb.Entry) raft.GroupMessage {
+			m := &raftpb.Message{Type: &kind, From: new(uint64(1)), To: new(uint64(2)), Entries: entries}
+			return raft.GroupMessage{Group: 7, Message: m}
+		}
+		large := message(raftpb.MsgApp, &raftpb.Entry{Data: make([]byte, 1<<20)})
+		tr.Send(2, []raft.GroupMessage{large, message(raftpb.MsgHeartbeat)})
+		synctest.Wait()
+		require.Len(t, r.messages, 1)
+		require.Equal(t, raftpb.MsgHeartbeat, (<-r.messages)[0].Message.GetType())
+	})
+}
+
 func TestConnTo(t *testing.T) {
 	network := &memnet.Network{}
 	startReceiver(t, network)
