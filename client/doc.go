@@ -26,7 +26,8 @@
 // determined before the deadline, it fails with [ErrOutcomeUnknown].
 //
 // Every call is bounded by its context's deadline or, if there is none, by Config.CallTimeout. For
-// large values, which [Client.Create] and [Client.Open] stream, timeouts apply to each chunk.
+// large values, which [Client.Create] and [Client.Open] stream, timeouts apply to each chunk. On a
+// congested link, a large transfer may outlast CallTimeout while its node shows signs of life.
 //
 // # Errors
 //

@@ -246,12 +246,48 @@ func (c *stagedFixture) skipLookups(onDisk [][]byte) {
 	}
 }
 
-func TestStagedSlotIsOverwritten(t *testing.T) {
+// A mutedConn sends nothing while muted is set.
+type mutedConn struct {
+	net.Conn
+	muted *atomic.Bool
+}
+
+func (c mutedConn) Write(p []byte) (int, error) {
+	for c.muted.Load() {
+		time.Sleep(10 * time.Millisecond)
+	}
+	return c.Conn.Write(p)
+}
+
+func TestStagedSlotIsKeptWhileItIsRead(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
 		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
 		c.skipLookups(onDisk)
 		s, err := c.readLate(onDisk[10], func() {
+			time.Sleep(slotExpiry)
+			require.Equal(t, kvdv1.FetchResponse_DELIVERY_SLOT, c.stage("data", others[0]).GetDelivery())
+			require.Equal(t, kvdv1.FetchResponse_DELIVERY_INLINE, c.stage("data", others[1]).GetDelivery())
+		})
+		require.NoError(t, err)
+		require.Zero(t, s.StagingFailures)
+	})
+}
+
+func TestStagedSlotIsOverwritten(t *testing.T) {
+	withStaging(t, func(t *testing.T, c *stagedFixture) {
+		var muted atomic.Bool
+		c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := testDial(ctx, addr)
+			return mutedConn{conn, &muted}, err
+		}
+		c.sdk = c.dial("data")
+		onDisk := c.overflow()
+		others := []client.Item{c.list(string(onDisk[11]))[0], c.list(string(onDisk[12]))[0]}
+		c.skipLookups(onDisk)
+		s, err := c.readLate(onDisk[10], func() {
+			muted.Store(true) // so that the client cannot renew its slot
+			defer muted.Store(false)
 			time.Sleep(slotExpiry)
 			for _, item := range others {
 				require.Equal(t, kvdv1.FetchResponse_DELIVERY_SLOT, c.stage("data", item).GetDelivery())

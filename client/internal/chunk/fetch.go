@@ -32,6 +32,7 @@ func (r *Reader) fetch(
 		req.Chunks[i] = p.wanted()
 		dsts[i] = p.dst
 		p.Err = nil
+		p.late = nil
 	}
 	live := n.Live()
 	sent := r.cluster.Nanos()

@@ -18,15 +18,22 @@ type index struct {
 	record []byte // receives the shard's control record
 }
 
-// readResident reads the parts that are in a node's memory. It returns those whose index table has
-// turned out to be outdated; another attempt will fetch the current one.
+// maxLookups is how often a part is looked up in a node's memory before the node is asked.
+const maxLookups = 4
+
+// readResident reads the parts that are in a node's memory.
+func (r *Reader) readResident(ctx context.Context, s *session.Session, parts []*part) {
+	for i := 0; i < maxLookups && len(parts) > 0; i++ {
+		parts = r.lookUpAndRead(ctx, s, parts)
+	}
+}
+
+// lookUpAndRead makes one attempt at the parts. It returns those that need another: the late ones,
+// and those whose index table has turned out to be outdated.
 //
 // Each shard's control record is read together with the buckets. If its layout generation is still
 // that of the table, the node does not reuse any address found there within session.AddressTTL.
-func (r *Reader) readResident(ctx context.Context, s *session.Session, parts []*part) (outdated []*part) {
-	if len(parts) == 0 {
-		return nil
-	}
+func (r *Reader) lookUpAndRead(ctx context.Context, s *session.Session, parts []*part) (again []*part) {
 	a := r.newAttempt(s)
 	defer a.Release()
 	indexes := make([]index, 0, 1)
@@ -49,12 +56,21 @@ func (r *Reader) readResident(ctx context.Context, s *session.Session, parts []*
 		found = slices.DeleteFunc(found, func(p *part) bool { return p.shard == x.shard })
 		for _, p := range parts {
 			if p.shard == x.shard {
-				outdated = append(outdated, p)
+				again = append(again, p)
 			}
 		}
 	}
 	a.read(ctx, found)
-	return outdated
+	return appendLate(again, found)
+}
+
+func appendLate(list, parts []*part) []*part {
+	for _, p := range parts {
+		if p.late != nil {
+			list = append(list, p)
+		}
+	}
+	return list
 }
 
 // openIndex returns the index that lists the chunks of a shard, and adds the READ of its control

@@ -132,13 +132,14 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 	}
 	s := n.Live()
 	if readable(s) && ctx.Err() == nil && (s.Sync || !futile) {
-		outdated := r.readResident(ctx, s, parts)
-		r.readResident(ctx, s, outdated)
+		r.readResident(ctx, s, parts)
 		parts = slices.DeleteFunc(parts, (*part).succeeded)
 	}
 	unread := parts
 	if worthStaging(s, parts) {
 		unread = r.fetch(ctx, n, s, mode, parts, waiting)
+		r.readResident(ctx, s, appendLate(nil, unread))
+		unread = slices.DeleteFunc(unread, (*part).succeeded)
 		r.count.stagingFailures.Add(uint64(len(unread)))
 	}
 	r.fetchInline(ctx, n, mode, unread, waiting)

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/tcpinfo"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -252,5 +253,28 @@ func TestReadFailures(t *testing.T) {
 	withFixture(t, "wrong length", func(t *testing.T, f *fixture) {
 		f.Put(f.key(0), string(f.value[:chunkSize+1]))
 		require.ErrorIs(t, f.read(0, 10).Err, conn.ErrCorrupt)
+	})
+}
+
+// movingLink is a connection over which data keeps arriving.
+type movingLink struct{}
+
+func (movingLink) LinkInfo() tcpinfo.Info { return tcpinfo.Info{Active: time.Now()} }
+
+// A transfer may outlast every timeout, and the validity of its address.
+func TestSlowTransferIsNotRepeated(t *testing.T) {
+	withFixture(t, "congested", func(t *testing.T, f *fixture) {
+		const bytesPerSecond = 20 << 10
+		f.net.Run = func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
+			b.SetLink(movingLink{})
+			took := time.Duration(clienttest.ReadBytes(b.Reads)) * time.Second / bytesPerSecond
+			time.AfterFunc(took, func() { done(exec()) })
+		}
+		size := len(f.value) - 10
+		rg := f.read(5, size)
+		require.NoError(t, rg.Err)
+		require.True(t, rg.Resident)
+		require.InEpsilon(t, size, f.transferred(), 0.01)
+		require.Zero(t, f.reader.Stats().RPCBytes)
 	})
 }

@@ -1,6 +1,7 @@
 package chunk
 
 import (
+	"bytes"
 	"context"
 	"slices"
 
@@ -32,6 +33,16 @@ type lookup struct {
 	head   []byte // the object's header and key
 	sums   []byte // its block checksums; nil if pieces[0] is the whole chunk
 	pieces [3]piece
+
+	// late is set if the part's destination holds bytes that match their checksums, but that arrived
+	// too long after the lookup to trust the address. Reading the same header after another lookup
+	// proves them right, without a second transfer.
+	late *lateRead
+}
+
+type lateRead struct {
+	head []byte
+	tier kvdv1.Tier
 }
 
 func (l *lookup) inSlot() bool { return l.answer.GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT }
@@ -134,15 +145,37 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 		if !a.run(ctx) {
 			return
 		}
-		// If this process was paused since the lookup, an object's address may now lie inside a value,
-		// whose writer could have imitated the whole object. A slot's checksum comes from the node.
+		// Long after the lookup, an object's address may lie inside a value, whose writer could have
+		// imitated the whole object. A slot's checksum comes from the node.
 		fresh := a.reader.cluster.Nanos()-a.began < int64(session.AddressTTL)
 		for _, p := range parts[:n] {
-			if p.inSlot() && p.verifySlot() || !p.inSlot() && fresh && p.verifyObject(a.reader.cluster.Namespace().Seed) {
-				a.accept(p)
-			}
+			a.verify(p, fresh)
 		}
 		parts = parts[n:]
+	}
+}
+
+// verify completes a part if its READs have returned the right bytes.
+func (a attempt) verify(p *part, fresh bool) {
+	switch late := p.late; {
+	case late != nil && !bytes.Equal(p.head, late.head):
+		p.late = nil
+	case late != nil:
+		if fresh {
+			a.accept(p, late.tier)
+		}
+	case p.inSlot():
+		if p.verifySlot() {
+			p.copyEdges()
+			a.accept(p, p.answer.GetTier())
+		}
+	case p.verifyObject(a.reader.cluster.Namespace().Seed):
+		p.copyEdges()
+		if fresh {
+			a.accept(p, p.answer.GetTier())
+		} else {
+			p.late = &lateRead{head: bytes.Clone(p.head), tier: p.answer.GetTier()}
+		}
 	}
 }
 
@@ -157,6 +190,10 @@ func (a attempt) addReads(p *part) {
 		return
 	}
 	headSize := layout.ObjectSize(len(p.key), 0)
+	if p.late != nil {
+		p.head = a.Add(p.place, headSize)
+		return
+	}
 	if innerStart, innerEnd := p.innerBlocks(); innerEnd == innerStart && end-start == p.ChunkLen {
 		object := a.Add(p.place, headSize+p.ChunkLen)
 		p.head = object[:headSize]
@@ -239,16 +276,21 @@ func (p *part) verifyPieces() bool {
 	return true
 }
 
-// accept completes a verified part.
-func (a attempt) accept(p *part) {
+// copyEdges copies the pieces that were read into scratch memory to the part's destination.
+func (p *part) copyEdges() {
 	for _, pc := range p.pieces {
 		if !pc.direct && len(pc.data) > 0 {
 			from := max(pc.offset, p.Offset)
 			copy(p.dst[from-p.Offset:], pc.data[from-pc.offset:])
 		}
 	}
+}
+
+// accept completes a verified part. tier is where the node has found it, if the node was asked.
+func (a attempt) accept(p *part, tier kvdv1.Tier) {
 	p.Err = nil
-	if tier := p.answer.GetTier(); tier != kvdv1.Tier_TIER_UNSPECIFIED && tier != kvdv1.Tier_TIER_MEMORY {
+	p.late = nil
+	if tier != kvdv1.Tier_TIER_UNSPECIFIED && tier != kvdv1.Tier_TIER_MEMORY {
 		p.tier = tier
 		a.reader.count.addTier(tier)
 		return

@@ -53,6 +53,7 @@ type Stream struct {
 	manifest *layout.Manifest
 	member   member
 	running  sync.WaitGroup // counts the prefetches in flight
+	waiters  atomic.Int32   // calls of WriteRange that wait for a prefetch without holding mu
 
 	mu         sync.Mutex  // held during a read
 	next       int64       // offset at which the last read ended, or -1
@@ -142,6 +143,9 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 func (s *Stream) observeLocked(rg *Range, waited bool) {
 	s.resident = rg.Resident
 	s.local = rg.Local
+	if waited && s.idle != nil {
+		s.idle.Reset(releaseAfter)
+	}
 	// Others who read the same value make a part of it cached, so one hit does not end a cold read.
 	if rg.Cold {
 		s.coldUntil = rg.Offset + int64(len(rg.Dst)) + int64(s.reader.Parallelism())*layout.MaxFetchBytes
@@ -168,7 +172,7 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 			f = s.take(pos, end)
 		}
 		waited := !f.ready()
-		<-f.done
+		s.await(f)
 		err := f.request[0].Err
 		if err == nil {
 			s.mu.Lock()
@@ -191,6 +195,13 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 		}
 	}
 	return pos - off, nil
+}
+
+// await waits for a prefetch that has left the stream. However long that takes, the stream is not idle.
+func (s *Stream) await(f *prefetch) {
+	s.waiters.Add(1)
+	defer s.waiters.Add(-1)
+	<-f.done
 }
 
 // readLocal reads from pos to the end of its chunk on the caller's goroutine, if the previous read
@@ -255,7 +266,7 @@ func (s *Stream) extendLocked(pos int64) {
 		return
 	}
 	if s.idle == nil {
-		s.idle = time.AfterFunc(releaseAfter, s.expire)
+		s.idle = s.newIdleTimer()
 	}
 	s.idle.Reset(releaseAfter)
 
@@ -397,7 +408,7 @@ func (s *Stream) resetLocked() {
 
 // yield implements member.yield.
 func (s *Stream) yield() bool {
-	if !s.mu.TryLock() {
+	if s.waiters.Load() > 0 || !s.mu.TryLock() {
 		return false
 	}
 	defer s.mu.Unlock()
@@ -405,11 +416,14 @@ func (s *Stream) yield() bool {
 	return true
 }
 
-// expire runs when the window has not moved for releaseAfter.
-func (s *Stream) expire() {
-	if !s.yield() {
-		time.AfterFunc(releaseAfter, s.expire)
-	}
+// newIdleTimer returns a timer that drops the read-ahead once the window has not moved for
+// releaseAfter, unless the stream is waiting for data.
+func (s *Stream) newIdleTimer() (t *time.Timer) {
+	return time.AfterFunc(releaseAfter, func() {
+		if !s.yield() {
+			t.Reset(releaseAfter)
+		}
+	})
 }
 
 // Close releases the stream's memory. The caller should first cancel the contexts of any reads in

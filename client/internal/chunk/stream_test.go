@@ -236,6 +236,15 @@ func TestIdleStreamsReturnMemory(t *testing.T) {
 	})
 }
 
+func TestWaitingStreamIsNotIdle(t *testing.T) {
+	withSource(t, 8*mib, func(t *testing.T, src *fakeReader) {
+		src.delay = 3 * releaseAfter
+		n, err := src.open().WriteRange(io.Discard, 0, src.manifest.Size)
+		require.NoError(t, err)
+		require.EqualValues(t, n, src.fetched())
+	})
+}
+
 type writerFunc func([]byte) (int, error)
 
 func (f writerFunc) Write(p []byte) (int, error) { return f(p) }

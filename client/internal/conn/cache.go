@@ -29,7 +29,7 @@ type CacheCall struct {
 	revisions kvdv1.RevisionsClient
 	fetches   *fetchStreams
 	silence   time.Duration
-	watchdog  *time.Timer
+	watchdog  *watchdog
 }
 
 // CallCache runs f and classifies its error. The call fails if the node sends nothing for the given
@@ -37,7 +37,7 @@ type CacheCall struct {
 func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*CacheCall) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	call := &CacheCall{ctx, r.Cache, r.Revisions, &r.fetches, silence, time.AfterFunc(silence, cancel)}
+	call := &CacheCall{ctx, r.Cache, r.Revisions, &r.fetches, silence, newWatchdog(r, silence, cancel)}
 	defer call.watchdog.Stop()
 	err := f(call)
 	if err != nil && ctx.Err() != nil {

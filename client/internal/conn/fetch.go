@@ -17,6 +17,9 @@ const (
 	fetchIdleTime = 20 * time.Millisecond
 	// fetchLifetime is how long a stream is reused. A new one presents the current token.
 	fetchLifetime = time.Second
+	// renewInterval is how often a client that is still reading slots tells the node so, with an empty
+	// request. The node keeps them for a second after that.
+	renewInterval = 250 * time.Millisecond
 )
 
 // A fetchStream carries one request at a time, so canceling a request is closing its stream, and a
@@ -26,6 +29,37 @@ type fetchStream struct {
 	close  context.CancelFunc
 	opened time.Time
 	idle   *time.Timer
+
+	renewal struct {
+		sync.Mutex // held while a renewal is sent
+		active     bool
+		timer      *time.Timer
+	}
+}
+
+// keepSlots starts or stops renewing the slots of the latest response.
+func (s *fetchStream) keepSlots(keep bool) {
+	r := &s.renewal
+	r.Lock()
+	defer r.Unlock()
+	r.active = keep
+	switch {
+	case !keep:
+		r.timer.Stop()
+	case r.timer == nil:
+		r.timer = time.AfterFunc(renewInterval, s.renew)
+	default:
+		r.timer.Reset(renewInterval)
+	}
+}
+
+func (s *fetchStream) renew() {
+	r := &s.renewal
+	r.Lock()
+	defer r.Unlock()
+	if r.active && s.Send(&kvdv1.FetchRequest{}) == nil {
+		r.timer.Reset(renewInterval)
+	}
 }
 
 // fetchStreams holds the idle streams to a node. Reusing them spares the node the headers and the
@@ -128,7 +162,9 @@ func (c *CacheCall) exchange(s *fetchStream, req *kvdv1.FetchRequest, dsts [][]b
 			}
 		}
 		c.watchdog.Stop()
+		s.keepSlots(true)
 		handle(resp)
+		s.keepSlots(false)
 		if resp.GetDone() {
 			return nil
 		}

@@ -36,6 +36,7 @@ type reachability struct {
 	// the node is down, and thousands of clients must not all ask one endpoint for a tunnel to it.
 	direct   atomic.Bool
 	relayed  atomic.Bool               // the latest connection is a tunnel
+	socket   atomic.Pointer[net.Conn]  // the latest direct connection
 	failedAt atomic.Pointer[time.Time] // when a tunnel last failed to open
 }
 
@@ -101,6 +102,7 @@ func (p *Pool) dialDirect(ctx context.Context, r *Remote) (c net.Conn, err error
 		c, err = new(net.Dialer).DialContext(ctx, "tcp", r.Addr)
 	}
 	if err == nil {
+		r.reach.socket.Store(&c)
 		r.reach.direct.Store(true)
 		r.reach.relayed.Store(false)
 	}

@@ -104,12 +104,13 @@ func (p *policy) classify(err error) failover.Class {
 	return failover.NodeFailed
 }
 
-// wait backs off. An overload response counts as progress.
+// wait backs off. An overload response counts as progress. So does leaving a slow node, which may
+// have delivered data for a long time.
 func (p *policy) wait(ctx context.Context, pending int, cause error) error {
 	if p.backoff == nil {
 		p.backoff = p.cluster.NewBackoff(0)
 	}
-	if pending != p.pending || conn.Overloaded(cause) {
+	if pending != p.pending || conn.Overloaded(cause) || errors.Is(cause, session.ErrSlow) {
 		p.pending = pending
 		p.failing = time.Now()
 	}

@@ -136,6 +136,7 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 			s.Health.Late()
 		}
 		if !direct {
+			s.cancel(b)
 			ch.failed = true
 			s.c.tasks.Go(func() { s.DrainAbandonedBatch(b, n+ahead) })
 			return false
@@ -153,14 +154,27 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 	return !ch.failed
 }
 
+// cancel drops the READs of a batch that the transport has not started yet.
+func (s *Session) cancel(b *rdma.Batch) {
+	if c, ok := s.Conn.(rdma.Canceler); ok {
+		c.Cancel(b)
+	}
+}
+
 // forceCompletion waits for a batch that cannot be abandoned because it writes to the caller's
-// memory. The only way to cancel a READ is to close the connection, which disrupts other calls, so
-// the batch gets a grace period even after ctx is done.
+// memory. The only way to cancel a started READ is to close the connection, which disrupts other
+// calls, so the batch gets a grace period even after ctx is done.
 func (s *Session) forceCompletion(ctx context.Context, b *rdma.Batch) {
 	if ctx.Err() == nil {
 		s.Health.Fail()
 	}
-	if !b.Wait(ctx, s.c.cfg.StallTimeout) && !b.Wait(context.Background(), AttemptTimeout) {
+	if b.Wait(ctx, s.c.cfg.StallTimeout) {
+		return
+	}
+	s.cancel(b)
+	grace, cancel := context.WithTimeout(context.Background(), s.c.cfg.StallTimeout)
+	defer cancel()
+	if !b.Wait(grace, AttemptTimeout) {
 		s.Fail(fmt.Errorf("%w: READ from node %d did not complete", errStalled, s.NodeID))
 		s.close() // cancel the READ now; Node.serve would try to reconnect before closing s
 		b.Wait(context.Background(), 0)

@@ -19,6 +19,7 @@ type connector struct {
 	members    memberList
 	routes     routeTable
 
+	verdicts        verdictBudget
 	topologyUpdates atomic.Uint64
 }
 

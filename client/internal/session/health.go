@@ -5,12 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/rdma"
 )
 
 const (
@@ -24,15 +27,42 @@ const (
 	probeFactor  = 4
 	// pingTimeout is short enough to renew the record of a hung node before it expires.
 	pingTimeout = nodehealth.Penalty / 2
+	// pollInterval is how often the connections of a node are looked at while a probe is late.
+	pollInterval = 50 * time.Millisecond
+
+	// A client may find minVerdicts nodes too slow at once, or a quarter of all if that is more, and
+	// then one per verdictInterval.
+	minVerdicts     = 3
+	verdictInterval = 10 * time.Second
 )
 
-// errSlow is the cause with which Watch cancels a request.
-var errSlow = fmt.Errorf("%w: the node responds much more slowly than others", conn.ErrUnavailable)
+// ErrSlow is the cause with which Watch cancels a request.
+var ErrSlow = fmt.Errorf("%w: the node responds much more slowly than others", conn.ErrUnavailable)
 
 // probes keeps concurrent requests from each probing their node.
 type probes struct {
 	comparedAt atomic.Int64 // Unix nanoseconds at which the latest comparison began
 	monitoring atomic.Bool
+}
+
+// A verdictBudget limits how often probes move requests to other nodes, which repeats their transfers
+// and their requests to the origin. If many nodes seem slow, the cause is more likely the client's own
+// link. Requests to a node that does hang still time out. The zero value is a full budget.
+type verdictBudget struct {
+	mu       sync.Mutex
+	refilled time.Time // when the budget is full again
+}
+
+// spend reports whether there is a verdict left in a cluster of the given size, and takes it.
+func (b *verdictBudget) spend(nodes int) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	debt := max(0, time.Until(b.refilled)) + verdictInterval
+	if debt > time.Duration(max(minVerdicts, nodes/4))*verdictInterval {
+		return false
+	}
+	b.refilled = time.Now().Add(debt)
+	return true
 }
 
 // Health returns the state of the node. One without a session has failed.
@@ -60,8 +90,9 @@ func (n *Node) fail() {
 		defer n.probes.monitoring.Store(false)
 		for n.Live() != nil && !n.healthy() {
 			start := time.Now()
-			answered := n.ping(n.ctx)
-			if !answered || time.Since(start) > probeTimeout {
+			answered := n.answersWithin(n.ctx, pingTimeout)
+			network := tcpinfo.Info{RTT: n.linkInfo().RTT}
+			if !answered || time.Now().After(network.Deadline(start, probeTimeout)) {
 				n.health.Fail()
 			}
 			if answered {
@@ -88,28 +119,29 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, stop func() error)
 	timer := time.AfterFunc(lateAfter, func() {
 		for n.healthy() || !slices.ContainsFunc(n.c.members.All(), (*Node).healthy) {
 			n.suspect()
-			if !syncutil.Sleep(ctx, lateAfter/2) {
+			if !syncutil.Sleep(ctx, lateAfter) {
 				return
 			}
 		}
-		cancel(errSlow)
+		cancel(ErrSlow)
 	})
 	return ctx, func() error {
 		timer.Stop()
 		cancel(nil)
-		if errors.Is(context.Cause(ctx), errSlow) {
-			return errSlow
+		if errors.Is(context.Cause(ctx), ErrSlow) {
+			return ErrSlow
 		}
 		return nil
 	}
 }
 
-// suspect starts comparing n with another node, unless that was done recently.
+// suspect starts comparing n with another node, unless that was done recently or n is
+// moving data.
 func (n *Node) suspect() {
 	last := n.probes.comparedAt.Load()
 	now := time.Now().UnixNano()
 	recent := now >= last && now-last < int64(probeInterval)
-	if recent || !n.probes.comparedAt.CompareAndSwap(last, now) {
+	if recent || time.Since(n.linkInfo().Active) < lateAfter || !n.probes.comparedAt.CompareAndSwap(last, now) {
 		return
 	}
 	n.c.Go(func() {
@@ -117,6 +149,9 @@ func (n *Node) suspect() {
 			return
 		}
 		if n.healthy() {
+			if !n.c.verdicts.spend(len(n.c.members.All())) {
+				return
+			}
 			n.c.cfg.Logger.Warn("node responds slowly; reading from other nodes", "node", n.ID)
 		}
 		n.fail()
@@ -142,38 +177,85 @@ func (n *Node) lagsBehind(other *Node) bool {
 	}
 	ctx, cancel := context.WithCancel(n.ctx)
 	defer cancel()
-	answered := make(chan struct{})
-	n.c.Go(func() {
-		if n.ping(ctx) {
-			close(answered)
-		}
-	})
+	p := n.startProbe(ctx)
 	limit := probeTimeout
 	// The other node is asked before and after the wait, because this process may pause during it.
 	for range 2 {
 		start := time.Now()
-		if !other.ping(ctx) {
+		if !other.answersWithin(ctx, pingTimeout) {
 			return false
 		}
-		select {
-		case <-answered:
+		limit += probeFactor * time.Since(start)
+		if p.await(ctx, limit) || ctx.Err() != nil {
 			return false
-		case <-ctx.Done():
-			return false
-		case <-time.After(limit + probeFactor*time.Since(start)):
 		}
-		limit = lateAfter / 2
+		limit += lateAfter / 2
 	}
 	return true
 }
 
-// ping makes a request that costs the node nothing, and reports whether it was answered.
-func (n *Node) ping(ctx context.Context) bool {
-	r, err := n.Remote()
-	if err != nil {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
+// answersWithin probes the node, and reports whether it answers before it has been silent for limit.
+func (n *Node) answersWithin(ctx context.Context, limit time.Duration) bool {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	return r.Ping(ctx)
+	return n.startProbe(ctx).await(ctx, limit)
+}
+
+// A probe is a request that costs the node nothing.
+type probe struct {
+	node     *Node
+	sent     time.Time
+	heard    time.Time // the latest sign of life that await has seen
+	answered chan struct{}
+}
+
+func (n *Node) startProbe(ctx context.Context) *probe {
+	p := &probe{node: n, sent: time.Now(), answered: make(chan struct{})}
+	n.c.Go(func() {
+		if r, err := n.Remote(); err == nil && r.Ping(ctx) {
+			close(p.answered)
+		}
+	})
+	return p
+}
+
+// await reports whether the probe is answered before the node has been silent for limit. A node that
+// is moving data is not silent, although the probe may be queued behind that data.
+func (p *probe) await(ctx context.Context, limit time.Duration) bool {
+	for wait := min(limit, pollInterval); wait > 0; {
+		select {
+		case <-p.answered:
+			return true
+		case <-ctx.Done():
+			return false
+		case <-time.After(wait):
+		}
+		link := p.node.linkInfo()
+		p.heard = latest(p.heard, link.Active)
+		link.Active = p.heard
+		wait = min(time.Until(link.Deadline(p.sent, limit)), pollInterval)
+	}
+	return false
+}
+
+// linkInfo combines what is known about the node's gRPC and one-sided connections.
+func (n *Node) linkInfo() (info tcpinfo.Info) {
+	if r, err := n.Remote(); err == nil {
+		info = r.LinkInfo()
+	}
+	if s := n.Live(); s != nil {
+		if metered, ok := s.Conn.(rdma.Metered); ok {
+			reads := metered.LinkInfo()
+			info.Active = latest(info.Active, reads.Active)
+			info.RTT = max(info.RTT, reads.RTT)
+		}
+	}
+	return info
+}
+
+func latest(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
 }

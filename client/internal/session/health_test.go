@@ -19,7 +19,7 @@ func TestHungNodeIsAvoidedUntilItAnswers(t *testing.T) {
 		began := time.Now()
 		ctx, stop := n.Watch(t.Context())
 		<-ctx.Done()
-		require.ErrorIs(t, stop(), errSlow)
+		require.ErrorIs(t, stop(), ErrSlow)
 		require.Less(t, time.Since(began), 700*time.Millisecond)
 
 		for range 30 {

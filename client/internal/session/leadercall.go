@@ -12,6 +12,9 @@ import (
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
+// maxBulkWait is how long a bulk request waits for a leader that is alive.
+const maxBulkWait = 30 * time.Second
+
 // A LeaderCall sends an RPC to a shard's leader, as the sessions know it. Package leader decides on
 // the retries.
 type LeaderCall struct {
@@ -20,20 +23,35 @@ type LeaderCall struct {
 	Op      string // operation name for error messages
 
 	AnyReplica bool             // the leader is only preferred
-	Timeouts   int              // the number of attempts that are taken to have timed out already
 	Overload   *backoff.Backoff // see leader.Call
+
+	// Bulk is for a request that is large or may wait behind large ones. An attempt then lasts for
+	// as long as the leader shows signs of life, up to maxBulkWait, and does not use up CallTimeout.
+	Bulk bool
 }
 
-// Run calls f until it succeeds, fails for good or ctx is done. ctx must have a deadline, and f must
-// classify its errors with conn.FromRPC.
+// Run calls f until it succeeds, fails for good or ctx is done. Unless the call is Bulk, ctx must
+// have a deadline. f must classify its errors with conn.FromRPC.
 func (l LeaderCall) Run(ctx context.Context, f RPC) error {
 	call := leader.Call{Op: l.Op, Backoff: l.Cluster.NewBackoff(l.Shard.ID), Overload: l.Overload}
-	return call.Run(ctx, &leaderRoute{LeaderCall: l, rpc: f})
+	route := &leaderRoute{LeaderCall: l, caller: ctx, rpc: f}
+	if !l.Bulk {
+		return call.Run(ctx, route)
+	}
+	for began := time.Now(); ; {
+		retries, cancel := l.Cluster.WithDeadline(ctx)
+		route.outlasted = false
+		err := call.Run(retries, route)
+		cancel()
+		if err == nil || !route.outlasted || time.Since(began) >= maxBulkWait {
+			return err
+		}
+	}
 }
 
 // Try makes only the first attempt of Run.
 func (l LeaderCall) Try(ctx context.Context, f RPC) error {
-	route := leaderRoute{LeaderCall: l, rpc: f}
+	route := leaderRoute{LeaderCall: l, caller: ctx, rpc: f}
 	return route.Try(ctx)
 }
 
@@ -69,9 +87,12 @@ func (c *Cluster) CallLeader(
 // leaderRoute implements leader.Route.
 type leaderRoute struct {
 	LeaderCall
-	rpc    RPC
-	misses int    // attempts that did not find the leader
-	tried  uint64 // ID of the node tried last
+	caller    context.Context
+	rpc       RPC
+	timeouts  int    // attempts that timed out
+	outlasted bool   // a live leader has taken until after the end of CallTimeout
+	misses    int    // attempts that did not find the leader
+	tried     uint64 // ID of the node tried last
 }
 
 func (r *leaderRoute) Try(ctx context.Context) error {
@@ -83,13 +104,30 @@ func (r *leaderRoute) Try(ctx context.Context) error {
 		return fmt.Errorf("%w: no node is reachable", conn.ErrUnavailable)
 	}
 	r.tried = n.ID
-	limit := r.Cluster.RPCTimeout(r.Timeouts)
+	limit := r.Cluster.RPCTimeout(r.timeouts)
 	began := time.Now()
-	err := n.TryWithTimeout(ctx, limit, r.rpc)
+	var err error
+	if r.Bulk {
+		err = r.tryBulk(n, limit)
+		r.outlasted = ctx.Err() != nil && r.caller.Err() == nil && time.Since(began) > limit && !n.silent()
+	} else {
+		err = n.TryWithTimeout(ctx, limit, r.rpc)
+	}
 	if err != nil && time.Since(began) >= limit*9/10 {
-		r.Timeouts++
+		r.timeouts++
 	}
 	return err
+}
+
+func (r *leaderRoute) tryBulk(n *Node, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(r.caller, maxBulkWait)
+	defer cancel()
+	before := r.Shard.Route()
+	stillLeads := func() bool {
+		now := r.Shard.Route()
+		return now == before || now == nil || now.Leader.NodeID == n.ID
+	}
+	return n.tryWhileAlive(ctx, limit, stillLeads, r.rpc)
 }
 
 func (r *leaderRoute) Redirect(_ context.Context, node uint64) bool {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
+	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 // RPC makes one attempt at an RPC to n.
@@ -33,12 +34,57 @@ func (n *Node) TryWithTimeout(ctx context.Context, limit time.Duration, f RPC) e
 	case took >= limit*9/10:
 		// Treat a failure just before the limit as a timeout, because the server enforces the same
 		// deadline and may reach it first.
-		n.fail()
+		n.timedOut(began)
 	case conn.DeadlineReached(ctx, took) && took >= AttemptTimeout:
 		// The caller's own deadline expired, which a slow disk can cause too.
 		n.suspect()
 	case ctx.Err() == nil && !conn.DeadlineReached(ctx, took):
 		n.health.Answered() // an error response also shows that the node is alive
+	}
+	return err
+}
+
+// timedOut records that a request has timed out. That is not the node's failure if it has been moving
+// data meanwhile.
+func (n *Node) timedOut(sent time.Time) {
+	if n.linkInfo().Active.After(sent.Add(time.Since(sent) / 2)) {
+		n.suspect()
+	} else {
+		n.fail()
+	}
+}
+
+// tryWhileAlive calls f once. It gives up when the node has been silent for limit, or when wanted
+// returns false. Sending a large request again to a node that is working on it would only add to the
+// congestion that has delayed it.
+func (n *Node) tryWhileAlive(ctx context.Context, limit time.Duration, wanted func() bool, f RPC) error {
+	r, err := n.Remote()
+	if err != nil {
+		return err
+	}
+	call, abandon := context.WithCancel(ctx)
+	defer abandon()
+	check := time.AfterFunc(limit/2, func() {
+		defer abandon()
+		for wanted() {
+			if !n.answersWithin(call, limit/2) {
+				if call.Err() == nil {
+					n.fail()
+				}
+				return
+			}
+			if !syncutil.Sleep(call, limit/2) {
+				return
+			}
+		}
+	})
+	defer check.Stop()
+	err = f(call, n, r)
+	switch {
+	case err == nil:
+		n.health.Answered()
+	case call.Err() != nil && ctx.Err() == nil:
+		return fmt.Errorf("%w: node at %s did not respond in time", conn.ErrUnavailable, r.Addr)
 	}
 	return err
 }

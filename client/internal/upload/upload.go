@@ -71,10 +71,8 @@ func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 			return shard.ID
 		},
 		CallLeader: func(ctx context.Context, shard uint32, rpc RPC) error {
-			ctx, cancel := cluster.WithDeadline(ctx)
-			defer cancel()
-			// A request may have to wait behind other chunks, so its first timeout is doubled.
-			call := session.LeaderCall{Cluster: cluster, Shard: cluster.Namespace().Shard(shard), Op: "upload", Timeouts: 1}
+			// Even a small request may have to wait behind chunks.
+			call := session.LeaderCall{Cluster: cluster, Shard: cluster.Namespace().Shard(shard), Op: "upload", Bulk: true}
 			return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error { return rpc(ctx, r) })
 		},
 	}

@@ -165,12 +165,13 @@ func failWrites(results []Result, indexes []int, err error) {
 // putRun sends all puts of a writeRun together and returns the first error of that attempt. It
 // retries each put that got no result individually, with the same writer ID and sequence number.
 func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Result) (err error) {
-	ctx, cancel := s.cluster.WithDeadline(ctx)
+	registration, cancel := s.cluster.WithDeadline(ctx)
 	defer cancel()
 	calls := make([]*writeCall, 0, len(r.indexes))
 	for j, i := range r.indexes {
 		w := s.newPut(b.Request(b.Entries[i]))
-		if w.ticket, err = s.nextTicket(ctx, r.sh, w.op); err != nil {
+		w.bulk = true
+		if w.ticket, err = s.nextTicket(registration, r.sh, w.op); err != nil {
 			failWrites(results, r.indexes[j:], err)
 			break
 		}
@@ -201,7 +202,7 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 	}
 	err = cmp.Or(err, ctx.Err(), s.cluster.Context().Err())
 	if err == nil {
-		err = session.LeaderCall{Cluster: s.cluster, Shard: r.sh}.Try(ctx, attempt)
+		err = session.LeaderCall{Cluster: s.cluster, Shard: r.sh, Bulk: true}.Try(ctx, attempt)
 	}
 	if conn.Overloaded(err) {
 		s.cluster.Pause(ctx, conn.RetryAfter(err))

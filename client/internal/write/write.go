@@ -79,16 +79,19 @@ func (s *Sender) Put(ctx context.Context, req *kvdv1.PutRequest, bulk bool) (*kv
 	if req.GetManifest() || !bulk && !w.large {
 		return w.run(ctx)
 	}
+	wait := ctx
 	if !bulk {
 		var cancel context.CancelFunc
-		ctx, cancel = s.cluster.WithDeadline(ctx)
+		wait, cancel = s.cluster.WithDeadline(ctx)
 		defer cancel()
 	}
-	var resp *kvdv1.WriteResponse
-	err := s.window.Do(ctx, len(req.GetValue()), func() (err error) {
-		resp, err = w.run(ctx)
-		return err
-	})
+	release, ok := s.window.Acquire(wait, len(req.GetValue()))
+	if !ok {
+		return nil, s.cluster.AbortError(wait, w.op, "waiting for earlier writes", nil)
+	}
+	w.bulk = true
+	resp, err := w.run(ctx)
+	release(err)
 	return resp, err
 }
 
@@ -105,6 +108,7 @@ func (s *Sender) newPut(req *kvdv1.PutRequest) *writeCall {
 	w.frame.Op = &kvdv1.WriteFrame_Put{Put: req}
 	w.stamp = &req.Writer
 	w.large = len(req.GetValue()) > largeValueBytes
+	w.bulk = req.GetManifest() // its chunks may have filled the links
 	return w
 }
 
@@ -118,6 +122,7 @@ type writeCall struct {
 	stamp     **kvdv1.WriterStamp // points to the frame's field for the writer ID and sequence number
 	sent      int
 	large     bool // the value exceeds largeValueBytes
+	bulk      bool // see session.LeaderCall.Bulk
 	ambiguous bool // an earlier attempt may have been applied
 	ticket    Ticket
 }
@@ -131,11 +136,14 @@ func (s *Sender) newCall(op string, key []byte) *writeCall {
 // run sends the write until its outcome is known or the deadline passes. Retries reuse the sequence
 // number, so the write is applied at most once.
 func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
-	ctx, cancel := w.cluster.WithDeadline(ctx)
+	bounded, cancel := w.cluster.WithDeadline(ctx)
 	defer cancel()
+	if !w.bulk {
+		ctx = bounded
+	}
 	for {
 		if w.ticket.WriterID == 0 {
-			ticket, err := w.nextTicket(ctx, w.sh, w.op)
+			ticket, err := w.nextTicket(bounded, w.sh, w.op)
 			if err != nil {
 				return nil, w.finalError(err)
 			}
@@ -163,11 +171,10 @@ func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
 
 // deliver sends the write with its current writer ID and sequence number until the leader responds.
 func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, from *session.Node, err error) {
-	call := session.LeaderCall{Cluster: w.cluster, Shard: w.sh, Op: w.op}
+	call := session.LeaderCall{Cluster: w.cluster, Shard: w.sh, Op: w.op, Bulk: w.bulk}
 	if w.large {
-		// Use a longer timeout and backoff for large values. A node must receive the whole value
+		// Use a longer backoff for large values. A node must receive the whole value
 		// before it can reject it, so early retries would make an overload worse.
-		call.Timeouts = 1
 		call.Overload = w.cluster.Config().NewBackoff(uint64(w.sh.ID), w.cluster.Config().RetryMax, 8*w.cluster.Config().RetryMax)
 	}
 	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {

@@ -51,13 +51,17 @@ func (s *Service) Fetch(stream kvdv1.Cache_FetchServer) error {
 	held := &heldSlots{shares: s.shares, token: auth.FromContext(stream.Context()).Account().TokenID}
 	held.peer = auth.ClaimsPeer(stream.Context()) && held.token == ""
 	defer held.release()
-	for {
+	for first := true; ; first = false {
 		req, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
 		if err != nil {
 			return err
+		}
+		if !first && req.GetMode() == kvdv1.FetchRequest_MODE_UNSPECIFIED && len(req.GetChunks()) == 0 {
+			held.renew() // the client is still reading
+			continue
 		}
 		held.release()
 		if err := s.fetch(stream, req, held); err != nil {

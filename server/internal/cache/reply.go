@@ -83,6 +83,15 @@ func (h *heldSlots) add(b blocks) {
 	h.shares.add(h.token, b.length)
 }
 
+// renew keeps the slots for another holdTime.
+func (h *heldSlots) renew() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if len(h.buffers) > 0 {
+		h.expiry.Reset(holdTime)
+	}
+}
+
 func (h *heldSlots) release() {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -81,3 +81,16 @@ func TestLateSlotIsHeldInFull(t *testing.T) {
 		require.Zero(t, late.refs.Load())
 	})
 }
+
+func TestRenewedSlotIsHeld(t *testing.T) {
+	withReply(t, func(t *testing.T, r *reply) {
+		slot := stageByte(r, layout.BlockSize)
+		for range 5 {
+			time.Sleep(holdTime / 2)
+			r.held.renew()
+		}
+		require.EqualValues(t, 1, slot.refs.Load())
+		time.Sleep(holdTime + 1)
+		require.Zero(t, slot.refs.Load())
+	})
+}
