@@ -257,6 +257,11 @@ type upload struct {
 
 // multipart uploads some parts, and later some more before it ends the upload.
 func (w *world) multipart() {
+	// Parts cannot be evicted, so several uploads could fill a small namespace for good.
+	if spec := w.model.spec; w.uploads > 0 && (spec.StorageQuota > 0 || spec.DirtyLimit > 0) {
+		return
+	}
+	w.uploads++
 	sdk := pick(w, w.writers)
 	u := &upload{key: pick(w, keys), parts: map[int][]byte{}}
 	u.attributes.contentType = pick(w, []string{"", "text/plain"})
@@ -269,6 +274,7 @@ func (w *world) multipart() {
 	w.suspend(func() {
 		w.putPart(u)
 		w.endUpload(u)
+		w.uploads--
 	})
 }
 
