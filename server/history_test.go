@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -78,6 +79,63 @@ func newVersionedDir(t *testing.T) *versionedDir {
 	d.noncurrent, err = origin.DirStore("", d.oldDir).Open("")
 	require.NoError(t, err)
 	return d
+}
+
+func TestTagExposesOnlyItsOwnVersions(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		d := newVersionedDir(t)
+		store := origin.Store{Name: "versioned", Open: func(string) (origin.Driver, error) { return d, nil }}
+		c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
+		_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "versioned"})
+		require.NoError(t, err)
+		sdk := c.dial("v")
+		tag := func(name string) string {
+			_, err := sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+			require.NoError(t, err)
+			revision, err := sdk.Tag(c.ctx, name, "")
+			require.NoError(t, err)
+			return revision
+		}
+		fetch := func(revision string, obj origin.Object, index int64) *kvdv1.ItemError {
+			stream, err := kvdv1.NewCacheClient(c.conns[0]).Fetch(c.ctx)
+			require.NoError(t, err)
+			require.NoError(t, stream.Send(&kvdv1.FetchRequest{
+				NamespaceId: c.nodes[0].namespaces.ByName("v").GetId(),
+				Mode:        kvdv1.FetchRequest_MODE_READ,
+				Revision:    revision,
+				Chunks: []*kvdv1.FetchRequest_Chunk{
+					{Key: []byte(obj.Key), Version: []byte(obj.Version), Size: obj.Size, Index: index},
+				},
+			}))
+			for {
+				resp, err := stream.Recv()
+				require.NoError(t, err)
+				if len(resp.GetResults()) > 0 {
+					return resp.GetResults()[0].GetError()
+				}
+			}
+		}
+
+		keys := []string{"deleted", "replaced"}
+		for _, key := range keys {
+			d.write(t, key, 2*layout.ChunkSize)
+		}
+		before := tag("before")
+		var retired []origin.Object
+		for _, key := range keys {
+			obj, err := d.Stat(c.ctx, key)
+			require.NoError(t, err)
+			retired = append(retired, obj)
+			d.retire(t, key)
+		}
+		d.write(t, "replaced", 1)
+		after := tag("after")
+		for _, obj := range retired {
+			require.Contains(t, fetch(after, obj, 0).GetMessage(), "does not list that version")
+			require.Nil(t, fetch(before, obj, 0))
+			require.Contains(t, fetch(after, obj, 1).GetMessage(), "does not list that version", "although its ID is known")
+		}
+	})
 }
 
 func TestTagKeepsItsBytes(t *testing.T) {

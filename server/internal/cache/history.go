@@ -4,42 +4,44 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A bucket with versioning keeps the versions that are replaced or deleted. A node reads such noncurrent
-// versions only for a client that has opened a tagged revision. All others get ErrChanged, which is how they
-// learn that the listing is out of date. See docs/adr/0044-tags-keep-their-bytes.md.
+// A bucket with versioning keeps the versions that are replaced or deleted. A node reads such a
+// noncurrent version only for a client that has opened a tagged revision that lists it. All others get
+// ErrChanged, which is how they learn that the listing is out of date. See
+// docs/adr/0044-tags-keep-their-bytes.md.
 
 const (
 	maxVersionIDs     = 1 << 14
 	versioningTimeout = 5 * time.Second
+	// maxTaggedViews is small because each open index holds a few of its chunks.
+	maxTaggedViews   = 16
+	taggedBlockBytes = 2 << 20
 )
 
-// readVersion calls read with obj. If that is no longer current and the revision has a tag, it calls read
-// again with the noncurrent version.
+// readVersion calls read with obj. If that is no longer current, and the revision has a tag and lists
+// it, it calls read again with the noncurrent version.
 func (st *store) readVersion(ctx context.Context, obj origin.Object, revision string, read func(origin.Object) error) error {
 	if revision == "" {
 		return read(obj)
 	}
-	id := st.scope.Manifest([]byte(obj.Key), obj.Version, obj.Size).ID
-	if st.tagged.confirmed(revision) {
-		obj.VersionID = st.versionIDs.get(id)
-	}
+	listed := listedVersion{revision, st.scope.Manifest([]byte(obj.Key), obj.Version, obj.Size).ID}
+	obj.VersionID = st.versionIDs.get(listed)
 	err := read(obj)
 	if errors.Is(err, origin.ErrChanged) {
 		// Even if the known version has expired, another may have the same bytes.
-		st.versionIDs.set(id, "")
-		if err := st.requireTag(ctx, revision, err); err != nil {
+		st.versionIDs.forget(listed)
+		if err := st.requireTagged(ctx, revision, obj, err); err != nil {
 			return err
 		}
 		obj, err = st.source.findVersion(ctx, obj)
@@ -52,29 +54,57 @@ func (st *store) readVersion(ctx context.Context, obj origin.Object, revision st
 		return fmt.Errorf("%w; the version in tagged revision %s cannot be read, because the origin did not keep it, "+
 			"has expired it or hides it from the node; restore it from a backup, or use a newer revision", err, revision)
 	case err == nil && obj.VersionID != "":
-		st.versionIDs.set(id, obj.VersionID)
+		st.versionIDs.set(listed, obj.VersionID)
 		st.counts.noncurrentReads.Inc()
 	}
 	return err
 }
 
-// requireTag returns nil if a revision has a tag, and otherwise adds a remedy to changed.
-func (st *store) requireTag(ctx context.Context, revision string, changed error) error {
-	if st.tagged.confirmed(revision) {
-		return nil
-	}
-	c, tagged, err := st.tagged.lookUp(ctx, st.namespace, revision)
+// requireTagged returns nil if a revision has a tag and lists obj, and otherwise adds a remedy to
+// changed. Clients supply versions, so one tag would otherwise expose the bucket's whole history.
+func (st *store) requireTagged(ctx context.Context, revision string, obj origin.Object, changed error) error {
+	entry, tagged, err := st.findTagged(ctx, revision, obj.Key)
 	switch {
+	case errors.Is(err, index.ErrDamaged):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX,
+			"look up %q in revision %s: %v; try again, or use a newer revision", obj.Key, revision, err)
 	case err != nil:
 		return err
 	case !tagged:
 		return fmt.Errorf("%w; the origin no longer has the listed version; run kvctl refresh and read the new revision, "+
 			"or, if the bucket has versioning, give revision %.64s a tag", changed, revision)
-	case c.Head.Revision == revision:
+	case !entry.SameObject(index.Entry{Key: obj.Key, Size: obj.Size, Version: obj.Version}):
+		return fmt.Errorf("%w; revision %s does not list that version; read the one that it lists", changed, revision)
+	}
+	return nil
+}
+
+// findTagged returns the entry of a key in a revision, or the zero Entry, if the revision has a tag.
+func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.Entry, tagged bool, _ error) {
+	find := func(view index.View) (index.Entry, bool, error) {
+		entries, err := view.Find(ctx, []string{key})
+		return entries[0], true, err
+	}
+	read := st.tagged.catalogs.Peek // needs no quorum
+	if view, ok := st.tagged.get(revision); ok {
+		entry, _, err := find(view)
+		if !errors.Is(err, index.ErrDamaged) {
+			return entry, true, err
+		}
+		read = st.tagged.catalogs.Read // a refresh may have replaced the revision's indexes
+	}
+	c, err := read(ctx, st.namespace)
+	if err != nil || !c.Tagged(revision) {
+		c, err = st.tagged.catalogs.Read(ctx, st.namespace)
+	}
+	if err != nil || !c.Tagged(revision) {
+		return index.Entry{}, false, err
+	}
+	if c.Head.Revision == revision {
 		st.log.Warn("the origin has changed, and readers of the current revision get the old versions because it has a tag; "+
 			"run kvctl refresh to see the change", "namespace", st.counts.name, "revision", revision)
 	}
-	return nil
+	return find(st.tagged.open(st.namespace, c, revision))
 }
 
 // noncurrentAttributes returns the attributes of a version that has been replaced or deleted. They are
@@ -102,52 +132,72 @@ func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (ori
 	return obj, s.noteFailure(ctx, err)
 }
 
-// taggedRevisions is the set of revisions that the node has found to have a tag. It never forgets one, so
-// that a running job needs neither the catalog nor its tag any more.
+// taggedRevisions holds the entries of the revisions that the node has found to have a tag, so that
+// it need not read the catalog for each object. It forgets all when it is full.
 type taggedRevisions struct {
 	catalogs *catalog.Store
-	ids      sync.Map
+
+	mu     sync.Mutex
+	views  map[string]index.View // by revision
+	blocks *index.Cache
 }
 
-func (t *taggedRevisions) confirmed(revision string) bool {
-	_, ok := t.ids.Load(revision)
-	return ok
+func (t *taggedRevisions) get(revision string) (index.View, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	view, ok := t.views[revision]
+	return view, ok
 }
 
-// lookUp reports whether a revision has a tag, and returns the catalog that says so.
-func (t *taggedRevisions) lookUp(ctx context.Context, namespace uint32, revision string) (catalog.Catalog, bool, error) {
-	hasTag := func(c catalog.Catalog) bool { return slices.Contains(slices.Collect(maps.Values(c.Tags)), revision) }
-	c, err := t.catalogs.Peek(ctx, namespace) // needs no quorum
-	if err != nil || !hasTag(c) {
-		c, err = t.catalogs.Read(ctx, namespace)
+// open returns and remembers the entries of a revision in c. It performs no I/O.
+func (t *taggedRevisions) open(namespace uint32, c catalog.Catalog, revision string) index.View {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.views == nil || len(t.views) == maxTaggedViews {
+		t.views = map[string]index.View{}
+		t.blocks = index.NewCache(taggedBlockBytes)
 	}
-	if err != nil || !hasTag(c) {
-		return c, false, err
+	var parts []index.Part
+	for _, p := range c.PartsOf(c.Revision(revision)) {
+		file := t.catalogs.OpenIndex(namespace, p.Index)
+		parts = append(parts, index.Part{Prefix: string(p.Prefix), Reader: index.NewReader(file, t.blocks)})
 	}
-	t.ids.Store(revision, true)
-	return c, true, nil
+	t.views[revision] = index.NewView(parts...)
+	return t.views[revision]
 }
 
-// versionIDs saves the later chunks of a noncurrent version the search for its origin.Object.VersionID. It
-// forgets all when it is full.
+// A listedVersion is a version of an object in a revision.
+type listedVersion struct {
+	revision string
+	value    layout.ValueID
+}
+
+// versionIDs holds the origin.Object.VersionID of versions that have passed requireTagged. It saves
+// their later chunks that check and the search. It forgets all when it is full.
 type versionIDs struct {
-	mu      sync.Mutex
-	byValue map[layout.ValueID]string
+	mu  sync.Mutex
+	ids map[listedVersion]string
 }
 
-func (v *versionIDs) get(value layout.ValueID) string {
+func (v *versionIDs) get(listed listedVersion) string {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	return v.byValue[value]
+	return v.ids[listed]
 }
 
-func (v *versionIDs) set(value layout.ValueID, id string) {
+func (v *versionIDs) set(listed listedVersion, id string) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.byValue == nil || len(v.byValue) > maxVersionIDs {
-		v.byValue = map[layout.ValueID]string{}
+	if v.ids == nil || len(v.ids) > maxVersionIDs {
+		v.ids = map[listedVersion]string{}
 	}
-	v.byValue[value] = id
+	v.ids[listed] = id
+}
+
+func (v *versionIDs) forget(listed listedVersion) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	delete(v.ids, listed)
 }
 
 // GetVersioning implements kvdv1.CacheServer.

@@ -134,6 +134,11 @@ func (c Catalog) Tag(name, revision string) (string, error) {
 	return r.Id, nil
 }
 
+// Tagged reports whether a tag names the revision with an ID.
+func (c Catalog) Tagged(id string) bool {
+	return slices.Contains(slices.Collect(maps.Values(c.Tags)), id)
+}
+
 // DeleteTag removes a name and returns the ID that it had.
 func (c Catalog) DeleteTag(name string) (string, error) {
 	if err := checkTagName(name); err != nil {
