@@ -69,7 +69,8 @@ func (o *Origin) FindVersion(ctx context.Context, obj Object) (Object, error) {
 	}
 	err := o.request(ctx, obj.Key, func(ctx context.Context) (err error) {
 		obj.VersionID, err = history.FindVersion(ctx, obj)
-		if errors.Is(err, ErrDenied) { // not a fault, since the bucket may keep no versions anyway
+		// A refusal is no fault of a store that keeps no versions, and each refuses in its own way.
+		if errors.Is(err, ErrDenied) || errors.Is(err, ErrMisconfigured) {
 			return fmt.Errorf("%w: %v", ErrChanged, err)
 		}
 		return err

@@ -134,6 +134,8 @@ func (f *fakeAzure) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fail(http.StatusConflict, "PublicAccessNotPermitted")
 	case container != "container":
 		fail(http.StatusNotFound, "ContainerNotFound")
+	case f.dataLake && query.Get("include") == "versions":
+		fail(http.StatusBadRequest, "InvalidQueryParameterValue")
 	case query.Get("comp") == "list":
 		f.list(w, query)
 	case i < 0:
@@ -245,6 +247,14 @@ func TestAzureDataLakeLosesNoKeys(t *testing.T) {
 	checkListings(t, o, keys, "", "", "z-1")
 	_, err := o.Stat(t.Context(), "z")
 	require.ErrorIs(t, err, origin.ErrNotFound, "a directory is no object")
+}
+
+// A node that has not listed the container cannot know that it is a Data Lake.
+func TestRefusedSearchForVersionIsNoFault(t *testing.T) {
+	(&fakeAzure{dataLake: true}).start(t)
+	_, err := open(t, "az://container", "test").FindVersion(t.Context(), origin.Object{Key: "key", Version: "old"})
+	require.ErrorIs(t, err, origin.ErrChanged)
+	require.False(t, origin.IsFault(err))
 }
 
 func TestAzureSpellings(t *testing.T) {

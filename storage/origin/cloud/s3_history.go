@@ -12,7 +12,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// versionPageSize is small because a key's versions are followed by those of all keys that start with it.
+// versionPageSize is for the first page of a search. It is small because a key's versions are followed
+// by those of all keys that start with it.
 const versionPageSize = 100
 
 func (b *s3Bucket) keepsVersions(ctx context.Context) (bool, error) {
@@ -45,8 +46,6 @@ func (b *s3Bucket) findVersion(ctx context.Context, obj origin.Object) (string, 
 			return err
 		})
 		switch {
-		case errors.Is(err, errNotImplemented):
-			return "", origin.ErrChanged
 		case err != nil:
 			return "", needs("s3:ListBucketVersions", err)
 		case out.IsTruncated == nil:
@@ -65,6 +64,7 @@ func (b *s3Bucket) findVersion(ctx context.Context, obj origin.Object) (string, 
 		}
 		in.KeyMarker = new(decodeKey(out.NextKeyMarker, out.EncodingType))
 		in.VersionIdMarker = out.NextVersionIdMarker
+		in.MaxKeys = new(int32(listPageSize)) // the whole search has the time of one request
 	}
 }
 
