@@ -45,7 +45,8 @@ var (
 	validCommit = regexp.MustCompile(`^[0-9a-f]{40}$`)
 	// validHash matches the SHA-1 of a file in Git, and the SHA-256 of a large one.
 	validHash = regexp.MustCompile(`^([0-9a-f]{40}|[0-9a-f]{64})$`)
-	nextLink  = regexp.MustCompile(`<[^>?]*\?([^>]+)>\s*;\s*rel="?next"?`)
+	// nextLink matches the link to a listing's next page, and captures its URL.
+	nextLink = regexp.MustCompile(`(?i)<([^>]*)>[^<]*\brel\s*=\s*"?next\b`)
 	// exhaustedLimit matches a RateLimit header with no requests left. It captures the seconds left.
 	exhaustedLimit = regexp.MustCompile(`;\s*r=0\s*;\s*t=(\d+)`)
 )
@@ -59,7 +60,9 @@ var (
 		"a dataset's starts with datasets/; for a private one, %s", origin.ErrMisconfigured, hubLogin)
 	errNoRevision = fmt.Errorf("%w: the repository has no such branch, tag or commit; check what follows the @, "+
 		"and write a slash in it as %%2F", origin.ErrMisconfigured)
-	errGated = fmt.Errorf("%w: the repository is gated; request access on its page, and with a token of that "+
+	// errNoEntry is the case of origin.ErrNotFound that comes from the Hub, and not from a proxy.
+	errNoEntry = fmt.Errorf("%w", origin.ErrNotFound)
+	errGated   = fmt.Errorf("%w: the repository is gated; request access on its page, and with a token of that "+
 		"account, %s", origin.ErrDenied, hubLogin)
 )
 
@@ -293,13 +296,15 @@ func (r *hubRepository) convertError(req *http.Request, resp *http.Response) err
 	anonymous := req.Header.Get("Authorization") == ""
 	refused := status >= http.StatusBadRequest && status <= http.StatusNotFound
 	switch {
-	case refused && !r.hub.owns(req.URL):
-		return fmt.Errorf("%w (%s): the download server %s refuses the address that the Hub gave; "+
-			"check the node's proxy and firewall", origin.ErrDenied, response, req.URL.Hostname())
+	case code == "EntryNotFound": // even from another host, to which a mirror has redirected
+		return errNoEntry
 	case code == "GatedRepo":
 		return errGated
 	case code == "RevisionNotFound":
 		return errNoRevision
+	case refused && !r.hub.owns(req.URL):
+		return fmt.Errorf("%w (%s): the download server %s refuses the address that the Hub gave; "+
+			"check the node's proxy and firewall", origin.ErrDenied, response, req.URL.Hostname())
 	case code == "RepoNotFound", status == http.StatusUnauthorized && anonymous:
 		r.reloadCredentials() // the Hub does not admit that a private repository exists
 		return errNoRepository
@@ -374,7 +379,8 @@ func (r *hubRepository) commit(ctx context.Context, revision string) (hubCommit,
 	if err != nil {
 		return hubCommit{}, err
 	}
-	return r.commits.get(ctx, c.ID, func() (hubCommit, error) { return c, nil })
+	r.commits.set(c.ID, c)
+	return c, nil
 }
 
 // A hubFile is the Hub's answer about a path.
@@ -422,7 +428,13 @@ func (r *hubRepository) resolve(ctx context.Context, revision, key string) (hubF
 	if err != nil || !validHash.MatchString(f.hash) || !validCommit.MatchString(f.commit) {
 		return hubFile{}, malformed("the response lacks the file's size, hash or commit")
 	}
-	f.address = cmp.Or(f.address, r.fileAddress(f.commit, key))
+	switch last := resp.Request.URL; {
+	case f.address != "":
+	case revision == f.commit && r.hub.owns(last):
+		f.address = last.String() // saves the download a redirect, which counts toward the rate limit
+	default:
+		f.address = r.fileAddress(f.commit, key)
+	}
 	return f, nil
 }
 
@@ -462,9 +474,8 @@ func (r *hubRepository) headVersion(ctx context.Context, key, revision string) (
 	if err != nil {
 		return origin.Object{}, err
 	}
-	if _, err := r.files.get(ctx, fileID(key, f.hash), func() (hubFile, error) { return f, nil }); err != nil {
-		return origin.Object{}, err
-	}
+	// The probes of an outage come here, and so replace the address of a server that has gone.
+	r.files.set(fileID(key, f.hash), f)
 	c, err := r.commit(ctx, f.commit)
 	return origin.Object{Size: f.size, Version: layout.JoinVersion(f.hash, f.commit), ModTime: c.Time}, err
 }
@@ -505,6 +516,11 @@ func (r *hubRepository) download(ctx context.Context, obj origin.Object, wanted 
 	if f.size == 0 {
 		return download{object: obj, body: http.NoBody}, nil
 	}
+	if wanted.Offset >= f.size {
+		return download{}, errRange
+	}
+	// Not every download server accepts a range that ends after the file.
+	wanted.Length = min(wanted.Length, f.size-wanted.Offset)
 	resp, err := r.follow(ctx, http.MethodGet, f.address, rangeHeader(wanted), nil)
 	if err != nil {
 		return download{}, err
@@ -552,7 +568,7 @@ func (r *hubRepository) list(
 	var entries []hubEntry
 	header, err := r.getJSON(ctx, address+"?"+query, &entries)
 	switch {
-	case errors.Is(err, origin.ErrNotFound) && dir != "" && token == "":
+	case errors.Is(err, errNoEntry) && dir != "" && token == "":
 		return nil, "", nil
 	case errors.Is(err, origin.ErrNotFound), err == nil && entries == nil:
 		return nil, "", malformed("the response is not a listing")
@@ -560,11 +576,19 @@ func (r *hubRepository) list(
 		return nil, "", err
 	}
 	objects, err := convertHubEntries(entries, q, c)
-	// A mirror may link to the Hub itself, so only the query of the next page is used.
-	if match := nextLink.FindStringSubmatch(strings.Join(header.Values("Link"), ",")); match != nil {
-		return objects, c.ID + " " + match[1], err
+	if err != nil {
+		return nil, "", err
 	}
-	return objects, "", err
+	link := nextLink.FindStringSubmatch(strings.Join(header.Values("Link"), ","))
+	if link == nil {
+		return objects, "", nil
+	}
+	// A mirror may link to the Hub itself, so only the query of the next page is used.
+	_, nextQuery, _ := strings.Cut(link[1], "?")
+	if nextQuery == "" {
+		return nil, "", malformed("the listing has an invalid link to its next page")
+	}
+	return objects, c.ID + " " + nextQuery, nil
 }
 
 func convertHubEntries(entries []hubEntry, q origin.Query, c hubCommit) ([]origin.Object, error) {
@@ -619,12 +643,25 @@ func (m *memo[V]) get(ctx context.Context, key string, load func() (V, error)) (
 	return e.value, err
 }
 
+// set replaces the value of a key. It does not wait for a load.
+func (m *memo[V]) set(key string, value V) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	e := m.addLocked(key)
+	e.value = value
+	e.loaded = true
+}
+
 func (m *memo[V]) entry(key string) *memoEntry[V] {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if e := m.entries[key]; e != nil {
 		return e
 	}
+	return m.addLocked(key)
+}
+
+func (m *memo[V]) addLocked(key string) *memoEntry[V] {
 	if m.entries == nil || len(m.entries) == maxRemembered {
 		m.entries = map[string]*memoEntry[V]{}
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -257,6 +258,12 @@ func TestHubIsAskedOncePerFile(t *testing.T) {
 	require.Equal(t, map[string]int{hubtest.Resolve: 1, hubtest.Download: 64}, readInParts(16).Requests)
 	h.ExpireDownloads()
 	require.Equal(t, map[string]int{hubtest.Resolve: 1, hubtest.Download: 65}, readInParts(1).Requests)
+
+	small, err := open(t, "hf://org/name", "test").Stat(t.Context(), "config")
+	require.NoError(t, err)
+	h.TakeStats()
+	require.NoError(t, o.ReadAt(t.Context(), small, make([]byte, small.Size), 0))
+	require.Equal(t, map[string]int{hubtest.Resolve: 3}, h.TakeStats().Requests, "only the HEAD is redirected")
 }
 
 func TestHubVersions(t *testing.T) {
@@ -301,6 +308,60 @@ func TestHubRejectsWrongDownloads(t *testing.T) {
 			require.True(t, origin.IsFault(err), "%d %s: %v", status, key, err)
 		}
 	}
+}
+
+// Each of these would otherwise pass for a complete listing.
+func TestHubListingLosesNoFiles(t *testing.T) {
+	h := startHub(t, "org/name")
+	list := func(answer func(http.ResponseWriter)) (origin.Page, error) {
+		h.SetOptions(hubtest.Options{Intercept: func(_ string, w http.ResponseWriter, r *http.Request) bool {
+			isListing := strings.Contains(r.URL.Path, "/tree/")
+			if isListing {
+				answer(w)
+			}
+			return isListing
+		}})
+		return hubDriver(t, "hf://org/name").List(t.Context(), origin.Query{Prefix: "dir/"})
+	}
+	linkTo := func(link string) func(http.ResponseWriter) {
+		return func(w http.ResponseWriter) {
+			w.Header().Set("Link", link)
+			fmt.Fprint(w, "[]")
+		}
+	}
+	_, err := list(func(w http.ResponseWriter) { http.Error(w, "a proxy's page", http.StatusNotFound) })
+	require.ErrorContains(t, err, "not a listing")
+	_, err = list(linkTo(`</page/2>; rel="next"`))
+	require.ErrorContains(t, err, "invalid link")
+	page, err := list(linkTo(`<?cursor=0>; rel="prev", <?cursor=2>; type="application/json"; rel=next`))
+	require.NoError(t, err)
+	require.NotNil(t, page.Next)
+}
+
+func TestHubBehindRedirectingMirror(t *testing.T) {
+	h := startHub(t, "org/name")
+	mirror := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		http.Redirect(w, r, h.URL+r.RequestURI, http.StatusPermanentRedirect)
+	}))
+	defer mirror.Close()
+	o := open(t, "hf://org/name?endpoint="+mirror.URL, "test")
+	requireContent(t, o, "config", content)
+	requireContent(t, o, "weights", string(weights))
+	_, err := o.Stat(t.Context(), "absent")
+	require.ErrorIs(t, err, origin.ErrNotFound)
+}
+
+func TestHubLeavesDeadDownloadServer(t *testing.T) {
+	h := startHub(t, "org/name")
+	d := hubDriver(t, "hf://org/name")
+	probe := origin.Range{Key: "weights", Length: 1}
+	h.SetOptions(hubtest.Options{DownloadURL: "http://127.0.0.1:1"})
+	_, _, err := d.Read(t.Context(), probe)
+	require.ErrorIs(t, err, origin.ErrUnavailable)
+	h.SetOptions(hubtest.Options{})
+	_, body, err := d.Read(t.Context(), probe)
+	require.NoError(t, err)
+	require.NoError(t, body.Close())
 }
 
 func TestHubListsOneCommit(t *testing.T) {
