@@ -27,16 +27,27 @@ func encodeAttributes(a layout.Attributes) string {
 	return string(a.Storable().Encode())
 }
 
-// withS3Attributes adds the attributes in the headers of a response to obj. Those only count the tags.
-func withS3Attributes(obj origin.Object, h http.Header) origin.Object {
-	a := layout.Attributes{ContentType: h.Get("Content-Type"), Metadata: map[string]string{}, Headers: map[string]string{}}
+// headerAttributes returns the attributes in the header of a response. The names of the user's
+// metadata start with metadataPrefix.
+func headerAttributes(h http.Header, metadataPrefix string) layout.Attributes {
+	a := layout.Attributes{
+		ContentType: h.Get("Content-Type"),
+		Metadata:    map[string]string{},
+		Headers:     map[string]string{},
+	}
 	for name, values := range h {
-		if suffix, ok := strings.CutPrefix(name, "X-Amz-Meta-"); ok {
+		if suffix, ok := strings.CutPrefix(name, metadataPrefix); ok {
 			a.Metadata[strings.ToLower(suffix)] = strings.Join(values, ",")
 		} else if slices.Contains(layout.HeaderNames, name) {
 			a.Headers[name] = strings.Join(values, ",")
 		}
 	}
+	return a
+}
+
+// withS3Attributes adds the attributes in the headers of a response to obj. Those only count the tags.
+func withS3Attributes(obj origin.Object, h http.Header) origin.Object {
+	a := headerAttributes(h, "X-Amz-Meta-")
 	tags := h.Get("X-Amz-Tagging-Count")
 	obj.Attributes = encodeAttributes(a)
 	obj.Partial = tags != "" && tags != "0"

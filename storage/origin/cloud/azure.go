@@ -24,7 +24,6 @@ import (
 	"golang.org/x/oauth2"
 	"golang.org/x/sync/singleflight"
 
-	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -190,9 +189,11 @@ type azureKey struct{ key *blob.SharedKeyCredential }
 func (azureKey) reload() {}
 
 func (k azureKey) authorize(ctx context.Context, header http.Header, query url.Values) error {
+	now := time.Now().UTC()
 	signed, err := sas.AccountSignatureValues{
 		Version:       azureVersion,
-		ExpiryTime:    time.Now().UTC().Add(signatureLifetime),
+		StartTime:     now.Add(-signatureLifetime), // an account's expiration policy requires one
+		ExpiryTime:    now.Add(signatureLifetime),
 		Permissions:   "rl",
 		ResourceTypes: "co",
 	}.SignWithSharedKey(k.key)
@@ -315,6 +316,18 @@ func azureError(status int, code string) error {
 	case "AuthorizationPermissionMismatch":
 		return fmt.Errorf("%w (%s): give the node's identity the role Storage Blob Data Reader, or its signature the "+
 			"permissions to read and list", origin.ErrDenied, response)
+	case "AuthorizationFailure", "AuthorizationSourceIPMismatch":
+		return fmt.Errorf("%w (%s): check that the account's network rules, and any signature, allow the node's address",
+			origin.ErrDenied, response)
+	case "AuthenticationFailed":
+		return fmt.Errorf("%w (%s): check that the key or signature is this account's and has not expired, and "+
+			"check the node's clock", origin.ErrDenied, response)
+	case "KeyBasedAuthenticationNotPermitted":
+		return fmt.Errorf("%w (%s): the account accepts only identities; remove its key or signature from the "+
+			"node's environment", origin.ErrDenied, response)
+	case "BlobUsesCustomerSpecifiedEncryption":
+		return fmt.Errorf("%w (%s): the blob is encrypted with a customer-provided key, which kvd does not support; "+
+			"copy it without one", origin.ErrMisconfigured, response)
 	case "PublicAccessNotPermitted", "ResourceNotFound": // a private container hides from anonymous requests
 		return fmt.Errorf("%w (%s): the container is not public; give the node credentials", origin.ErrDenied, response)
 	}
@@ -331,18 +344,7 @@ func versionQuery(id string) url.Values {
 // describeBlob converts the header of a response. A Data Lake, and tools that imitate one, keep an
 // empty blob under the name of each directory. It is no object, or it would hide the directory.
 func describeBlob(resp *http.Response) (origin.Object, error) {
-	a := layout.Attributes{
-		ContentType: resp.Header.Get("Content-Type"),
-		Metadata:    map[string]string{},
-		Headers:     map[string]string{},
-	}
-	for name, values := range resp.Header {
-		if suffix, ok := strings.CutPrefix(name, "X-Ms-Meta-"); ok {
-			a.Metadata[strings.ToLower(suffix)] = strings.Join(values, ",")
-		} else if slices.Contains(layout.HeaderNames, name) {
-			a.Headers[name] = strings.Join(values, ",")
-		}
-	}
+	a := headerAttributes(resp.Header, "X-Ms-Meta-")
 	if strings.EqualFold(a.Metadata["hdi_isfolder"], "true") {
 		return origin.Object{}, origin.ErrNotFound
 	}
