@@ -179,7 +179,7 @@ func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning clie
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
 	text := fmt.Sprintf("tagged revision %s as %s", id, name)
 	if versioning.Enabled {
-		text += "\nthe bucket has versioning, so the tag keeps its bytes unless a lifecycle rule expires them"
+		text += "\nthe origin keeps old versions, so the tag keeps its bytes until the origin expires them"
 	}
 	err := s.printResult(cmd, result, "%s", text)
 	if warning := versioning.Warning(); warning != "" {
