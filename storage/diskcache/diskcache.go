@@ -182,9 +182,9 @@ func (c *Cache) await(event func(*drive) <-chan struct{}) {
 
 // find returns the place of a chunk and marks the chunk as recently used. It searches all drives,
 // so chunks remain reachable when the set of drives changes.
-func (c *Cache) find(k *hashedKey) (place, bool) {
+func (c *Cache) find(k *hashedKey, toRead bool) (place, bool) {
 	for _, d := range c.drives {
-		if p, ok := d.find(k); ok {
+		if p, ok := d.find(k, toRead); ok {
 			return p, true
 		}
 	}
@@ -211,7 +211,7 @@ func (c *Cache) choose(k *hashedKey) (chosen *drive) {
 // recently used, so that warming the rest of a dataset does not evict the part that is present.
 func (c *Cache) Contains(k Key) bool {
 	h := k.hash()
-	_, ok := c.find(&h)
+	_, ok := c.find(&h, false)
 	return ok
 }
 
@@ -220,7 +220,7 @@ func (c *Cache) Contains(k Key) bool {
 // chunks that are still in use. Put returns false if it knows that already.
 func (c *Cache) Put(k Key, data []byte) bool {
 	h := k.hash()
-	if _, ok := c.find(&h); ok {
+	if _, ok := c.find(&h, false); ok {
 		return true
 	}
 	d := c.choose(&h)
@@ -236,7 +236,7 @@ func (c *Cache) Put(k Key, data []byte) bool {
 // data.
 func (c *Cache) Store(ctx context.Context, k Key, data []byte) error {
 	h := k.hash()
-	p, ok := c.find(&h)
+	p, ok := c.find(&h, false)
 	if ok && p.queued == nil {
 		return nil
 	}

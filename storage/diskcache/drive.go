@@ -60,7 +60,7 @@ type drive struct {
 	// These fields belong to the writer.
 	limit       int64 // the capacity, less what the volume lacks of Config.MinFree
 	nextSegment uint64
-	buf         []byte // holds a batch
+	buf         []byte // holds a batch that is not a whole writeBuffer
 	hand        int    // the position of the last segment that was surveyed
 	nextSurvey  instant
 	savedGaps   []byte // the contents of the file gapsName
@@ -89,7 +89,8 @@ type place struct {
 	offset  int64
 }
 
-func (d *drive) find(k *hashedKey) (place, bool) {
+// find returns the place of a chunk. With toRead, the caller must pass it to prepare.
+func (d *drive) find(k *hashedKey, toRead bool) (place, bool) {
 	if d.fault.Load() != nil {
 		return place{}, false
 	}
@@ -101,7 +102,9 @@ func (d *drive) find(k *hashedKey) (place, bool) {
 		if w == nil {
 			return place{}, false
 		}
-		w.found = true
+		if toRead {
+			w.buffer.refs.Add(1)
+		}
 		return place{drive: d, queued: w}, true
 	}
 	s.accessed = d.cache.now()

@@ -239,14 +239,14 @@ func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 	d.mu.Unlock()
 	limits := d.segmentLimits(s.ns)
 	scratch := alignedBuffer(BufferSize(layout.ChunkSize, 0, layout.ChunkSize))
-	var b batch
+	b := batch{bytes: d.buffer()}
 	var slots []int
 	flush := func() error {
 		if len(slots) == 0 {
 			return nil
 		}
 		err := d.append(s.ns, old, b, func(i int) bool { return !s.entries[slots[i]].deleted() })
-		b = batch{}
+		b = batch{bytes: b.bytes}
 		slots = nil
 		return err
 	}
@@ -269,7 +269,7 @@ func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 				return err
 			}
 		}
-		b.add(e.fingerprint, e.accessed, copy(d.buffer()[b.size:], record))
+		b.add(e.fingerprint, e.accessed, copy(b.bytes[b.size:], record))
 		slots = append(slots, slot)
 	}
 	return flush()

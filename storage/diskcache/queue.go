@@ -5,51 +5,126 @@ import (
 	"errors"
 	"math/bits"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+)
+
+const (
+	// writeOverhead approximates the memory that a write takes in addition to its record.
+	writeOverhead = 384
+	// minBuffers is how many buffers fit in a queue, so that several namespaces can use it at once.
+	minBuffers = 16
+	// Chunks that nobody waits for stay queued for lingerTime, or until they add up to lingerBytes.
+	// Extending a file costs about as much CPU time for one sample as for ten.
+	lingerTime  = 20 * time.Millisecond
+	lingerBytes = maxBatchSize / 8 * 7
 )
 
 // A write is a chunk in a queue.
 type write struct {
-	key    hashedKey
-	data   []byte        // immutable until the write is recycled
-	pooled *[]byte       // holds data
-	found  bool          // whether a reader may be using data; protected by drive.mu
-	force  bool          // whether to evict chunks that are in use; protected by drive.mu
-	done   chan struct{} // closed after err is set
-	err    error
+	key     hashedKey
+	buffer  *writeBuffer
+	record  []byte         // in buffer
+	encoded sync.WaitGroup // record is immutable once this is done
+	force   bool           // whether to evict chunks that are in use; protected by drive.mu
+	done    chan struct{}  // closed after err is set
+	err     error
 }
 
-const (
-	// writeOverhead approximates the memory that a write takes in addition to its data.
-	writeOverhead = 384
-	// Chunks that nobody waits for stay queued for lingerTime, or until they add up to lingerBytes.
-	// Extending a file costs about as much CPU time for one sample as for ten.
-	lingerTime  = 20 * time.Millisecond
-	lingerBytes = maxBatchSize / 2
-)
+// A writeBuffer holds queued records of one namespace as they will be on the drive, so a chunk is
+// copied only once, while it is still in the CPU's cache.
+type writeBuffer struct {
+	bytes []byte         // aligned; its length is a power of two
+	huge  *fsutil.Buffer // if set, keeps bytes mapped
+	refs  atomic.Int32   // one for the queue, and one for each read in progress
+
+	// These are protected by drive.mu. Only unfinished changes after the writer has taken the buffer.
+	size       int // of the records
+	writes     []*write
+	unfinished int
+}
 
 // writeBuffers[i] holds buffers of 2^i bytes. Without them the heap would grow at the rate of the
 // origin, and faulting in that memory costs more than copying to it.
 var writeBuffers [32]sync.Pool
 
-func writeClass(size int) int { return bits.Len(uint(max(size, 1) - 1)) }
+func newWriteBuffer(class int) *writeBuffer {
+	b, _ := writeBuffers[class].Get().(*writeBuffer)
+	switch {
+	case b != nil:
+	case 1<<class == fsutil.BufferSize:
+		b = &writeBuffer{huge: fsutil.NewBuffer()}
+		b.bytes = b.huge.Bytes
+	default:
+		b = &writeBuffer{bytes: alignedBuffer(1 << class)}
+	}
+	b.refs.Store(1)
+	return b
+}
 
-// writeMemory returns the memory that a queued chunk of the given size takes.
-func writeMemory(size int) int { return 1<<writeClass(size) + writeOverhead }
+func (b *writeBuffer) release() {
+	if b.refs.Add(-1) > 0 {
+		return
+	}
+	b.size = 0
+	b.writes = nil
+	writeBuffers[bits.TrailingZeros(uint(len(b.bytes)))].Put(b)
+}
 
 // queue holds the chunks that a drive has accepted but not written. It is protected by drive.mu.
 type queue struct {
 	limit   int
-	bytes   int
-	writes  map[identity]*write // all unfinished writes
-	waiting []*write            // those that the writer has not taken yet, and finished ones
-	fresh   int                 // the bytes of data queued since the writer last took writes
-	shrunk  chan struct{}       // closed when a write finishes; nil if nobody waits for that
+	bytes   int                     // of the buffers that have unfinished writes, plus overhead
+	writes  map[identity]*write     // all unfinished writes
+	waiting []*writeBuffer          // those that the writer has not taken yet
+	open    map[uint32]*writeBuffer // by namespace, the waiting buffer that takes further records
+	fresh   int                     // the bytes queued since the writer last took buffers
+	shrunk  chan struct{}           // closed when a write finishes; nil if nobody waits for that
 }
 
-func newQueue(limit int) queue { return queue{limit: limit, writes: map[identity]*write{}} }
+func newQueue(limit int) queue {
+	return queue{limit: limit, writes: map[identity]*write{}, open: map[uint32]*writeBuffer{}}
+}
 
-func (q *queue) hasRoom(size int) bool { return q.bytes == 0 || q.bytes+writeMemory(size) <= q.limit }
+// add reserves the record of a chunk. It returns nil if the queue is full.
+func (q *queue) add(k *hashedKey, recordSize int) *write {
+	b := q.open[k.Namespace]
+	fits := b != nil && b.size+recordSize <= len(b.bytes)
+	usual := min(q.limit/minBuffers, maxBatchSize)
+	class := bits.Len(uint(max(usual/2+1, recordSize, Alignment) - 1))
+	cost := writeOverhead
+	if !fits {
+		cost += 1 << class
+	}
+	if q.bytes > 0 && q.bytes+cost > q.limit {
+		return nil
+	}
+	if !fits {
+		b = newWriteBuffer(class)
+		q.open[k.Namespace] = b
+		q.waiting = append(q.waiting, b)
+	}
+	w := &write{key: *k, buffer: b, record: b.bytes[b.size:][:recordSize], done: make(chan struct{})}
+	w.encoded.Add(1)
+	b.size += recordSize
+	b.writes = append(b.writes, w)
+	b.unfinished++
+	q.writes[k.identity] = w
+	q.bytes += cost
+	q.fresh += recordSize
+	return w
+}
+
+// take returns the waiting buffers, which get no further records.
+func (q *queue) take() []*writeBuffer {
+	taken := q.waiting
+	q.waiting = nil
+	q.fresh = 0
+	clear(q.open)
+	return taken
+}
 
 func (q *queue) unfinished(w *write) bool { return q.writes[w.key.identity] == w }
 
@@ -59,7 +134,14 @@ func (q *queue) finish(w *write, err error) {
 		return
 	}
 	delete(q.writes, w.key.identity)
-	q.bytes -= writeMemory(len(w.data))
+	q.bytes -= writeOverhead
+	w.buffer.unfinished--
+	if w.buffer.unfinished == 0 {
+		q.bytes -= len(w.buffer.bytes)
+		if q.open[w.key.Namespace] == w.buffer {
+			delete(q.open, w.key.Namespace)
+		}
+	}
 	w.err = err
 	close(w.done)
 	if q.shrunk != nil {
@@ -68,62 +150,48 @@ func (q *queue) finish(w *write, err error) {
 	}
 }
 
-// enqueue queues a write and returns it, or the one that is already queued for the same chunk. If
+// enqueue queues a chunk and returns its write, which is not added if the chunk was queued already. If
 // the queue is full, it returns a channel that is closed when there may be room. It returns neither
 // if the drive is out of use.
-func (d *drive) enqueue(w *write) (queued *write, shrunk <-chan struct{}) {
+func (d *drive) enqueue(k *hashedKey, data []byte, force bool) (w *write, added bool, shrunk <-chan struct{}) {
+	w, added, shrunk = d.reserve(k, prefixSize(len(data))+len(data), force)
+	if added {
+		defer w.encoded.Done()
+		encodeRecord(w.record, k.identity, data)
+	}
+	return w, added, shrunk
+}
+
+// reserve is the part of enqueue that needs the lock.
+func (d *drive) reserve(k *hashedKey, recordSize int, force bool) (w *write, added bool, shrunk <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	q := &d.queue
 	if d.fault.Load() != nil {
-		return nil, nil
+		return nil, false, nil
 	}
-	if same := q.writes[w.key.identity]; same != nil {
-		same.force = same.force || w.force
-		d.scheduleLocked(same)
-		return same, nil
+	idle := q.fresh == 0
+	w = q.writes[k.identity]
+	if w == nil {
+		w = q.add(k, recordSize)
+		added = w != nil
 	}
-	if !q.hasRoom(len(w.data)) {
+	if w == nil {
 		if q.shrunk == nil {
 			q.shrunk = make(chan struct{})
 		}
-		return nil, q.shrunk
+		return nil, false, q.shrunk
 	}
-	q.writes[w.key.identity] = w
-	q.waiting = append(q.waiting, w)
-	q.bytes += writeMemory(len(w.data))
-	q.fresh += len(w.data)
-	d.scheduleLocked(w)
-	return w, nil
-}
-
-// scheduleLocked makes sure that the writer takes a queued write in time.
-func (d *drive) scheduleLocked(w *write) {
-	q := &d.queue
+	w.force = w.force || force
 	if w.force || q.fresh >= lingerBytes || q.bytes >= q.limit/2 {
 		select {
 		case d.wake <- struct{}{}:
 		default:
 		}
-	} else if len(q.waiting) == 1 {
+	} else if idle {
 		d.linger.Reset(lingerTime)
 	}
-}
-
-func newWrite(k *hashedKey, data []byte) *write {
-	class := writeClass(len(data))
-	pooled, _ := writeBuffers[class].Get().(*[]byte)
-	if pooled == nil {
-		pooled = new(make([]byte, 1<<class))
-	}
-	return &write{key: *k, data: append((*pooled)[:0], data...), pooled: pooled, done: make(chan struct{})}
-}
-
-// recycle frees the data of a finished write. Only the writer may call it, with drive.mu held.
-func (w *write) recycle() {
-	if !w.found {
-		writeBuffers[writeClass(len(w.data))].Put(w.pooled)
-	}
+	return w, added, nil
 }
 
 func (d *drive) put(k *hashedKey, data []byte) bool {
@@ -132,7 +200,6 @@ func (d *drive) put(k *hashedKey, data []byte) bool {
 	ns := d.namespaceLocked(k.Namespace)
 	ns.reuse.observe(k.fingerprint, now)
 	declined := ns.declined.since(now) == 1
-	hasRoom := d.queue.hasRoom(len(data))
 	d.mu.Unlock()
 
 	// Most chunks of a dataset that does not fit are turned away, so do that before copying them.
@@ -140,31 +207,26 @@ func (d *drive) put(k *hashedKey, data []byte) bool {
 		d.cache.declinedWrites.Add(1)
 		return false
 	}
-	var queued *write
-	if hasRoom {
-		queued, _ = d.enqueue(newWrite(k, data))
-	}
-	if queued == nil {
+	w, _, _ := d.enqueue(k, data, false)
+	if w == nil {
 		d.cache.droppedWrites.Add(1)
 	}
-	return queued != nil
+	return w != nil
 }
 
 func (d *drive) store(ctx context.Context, k *hashedKey, data []byte) error {
-	w := newWrite(k, data)
-	w.force = true
 	for {
-		queued, shrunk := d.enqueue(w)
-		if queued != nil {
+		w, added, shrunk := d.enqueue(k, data, true)
+		if w != nil {
 			select {
-			case <-queued.done:
+			case <-w.done:
 			case <-ctx.Done():
 				return ctx.Err()
 			}
-			if queued != w && errors.Is(queued.err, ErrFull) {
+			if !added && errors.Is(w.err, ErrFull) {
 				continue // the writer may have declined another caller's write before it was forced
 			}
-			return queued.err
+			return w.err
 		}
 		if shrunk == nil {
 			return ErrNoDrive

@@ -83,7 +83,7 @@ func (c *Cache) ReadMany(ctx context.Context, reads []Read) {
 
 // use is like find, and counts a read toward the estimate of how long chunks stay in use.
 func (c *Cache) use(k *hashedKey) (place, bool) {
-	p, ok := c.find(k)
+	p, ok := c.find(k, true)
 	if ok {
 		p.drive.mu.Lock()
 		defer p.drive.mu.Unlock()
@@ -99,6 +99,7 @@ func (p place) prepare(k *hashedKey, r *Read) *recordRead {
 		return newRecordRead(p, k, r, start, end)
 	}
 	r.Extent = p.queued.read(start, end, r.Buf)
+	p.queued.buffer.release()
 	r.Found = true
 	r.Release()
 	return nil
@@ -144,7 +145,7 @@ func (c *Cache) ReadAt(ctx context.Context, k Key, dst []byte, off int) bool {
 // read.
 func (c *Cache) Peek(ctx context.Context, k Key, dst []byte) bool {
 	h := k.hash()
-	p, ok := c.find(&h)
+	p, ok := c.find(&h, true)
 	return ok && p.readVerified(ctx, &h, dst, 0)
 }
 
@@ -192,8 +193,12 @@ func (p place) discard(cause error) {
 
 // read copies blocks of a chunk that is not written yet to buf.
 func (w *write) read(start, end int, buf []byte) Extent {
-	sums := make([]byte, layout.BlockSumsSize(len(w.data)))
-	checksum := layout.PutBlockSums(sums, w.data)
-	length := copy(buf, w.data[start:end])
-	return Extent{Length: length, Start: start, Checksum: checksum, BlockSums: sums}
+	w.encoded.Wait()
+	prefix := prefixSize(w.key.Size)
+	return Extent{
+		Length:    copy(buf, w.record[prefix:][start:end]),
+		Start:     start,
+		Checksum:  decodeHeader(w.record).checksum,
+		BlockSums: slices.Clone(w.record[headerSize:prefix]),
+	}
 }

@@ -170,7 +170,7 @@ func (d *drive) takeOutOfUse(cause error) {
 	for _, w := range d.queue.writes {
 		d.queue.finish(w, ErrNoDrive)
 	}
-	d.queue.waiting = nil
+	d.queue.take() // callers may still be filling the buffers, so they are not reused
 	d.mu.Unlock()
 	if previous == nil && cause != fs.ErrClosed {
 		d.log.Warn("took a cache drive out of use; will probe it", "fault", f.Kind, "err", f.Err)

@@ -142,8 +142,9 @@ func (d *drive) tidy() error {
 	return d.saveGaps()
 }
 
-// A batch is a run of records in drive.buf that are written together.
+// A batch is a run of records that are written together.
 type batch struct {
+	bytes   []byte // aligned; starts with the records
 	size    int
 	entries []entry // with offsets relative to the batch
 }
@@ -177,23 +178,26 @@ func (l segmentLimits) admitsBatch(n, size int) bool {
 // writeQueued writes the chunks that are waiting in the queue.
 func (d *drive) writeQueued() error {
 	d.mu.Lock()
-	writes := d.queue.waiting
-	d.queue.waiting = nil
-	d.queue.fresh = 0
+	buffers := d.queue.take()
 	d.mu.Unlock()
-	slices.SortStableFunc(writes, func(a, b *write) int { return cmp.Compare(a.key.Namespace, b.key.Namespace) })
-	for len(writes) > 0 && d.fault.Load() == nil {
-		n, err := d.writeBatch(writes)
-		if err != nil {
-			return err
+	for _, buffer := range buffers {
+		for writes := buffer.writes; len(writes) > 0; {
+			if d.fault.Load() != nil {
+				return nil
+			}
+			n, err := d.writeBatch(writes)
+			if err != nil {
+				return err
+			}
+			writes = writes[n:]
 		}
-		clear(writes[:n]) // the queue no longer accounts for their memory
-		writes = writes[n:]
+		buffer.release()
 	}
 	return nil
 }
 
-// writeBatch writes or declines as many leading writes as fit in a batch, and returns their number.
+// writeBatch writes or declines as many leading writes as fit in a batch, and returns their number. The
+// writes are the last of one buffer.
 func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	d.mu.Lock()
 	ns := d.namespaceLocked(writes[0].key.Namespace)
@@ -203,8 +207,8 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	force := false
 	d.mu.Lock()
 	for _, w := range writes {
-		grown := size + prefixSize(len(w.data)) + len(w.data)
-		if w.key.Namespace != ns.id || !limits.admitsBatch(n+1, grown) {
+		grown := size + len(w.record)
+		if !limits.admitsBatch(n+1, grown) {
 			break
 		}
 		size = grown
@@ -213,6 +217,9 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	}
 	d.mu.Unlock()
 	writes = writes[:n]
+	for _, w := range writes {
+		w.encoded.Wait()
+	}
 
 	err = d.makeRoom(demand{ns: ns, size: int64(alignUp(size) + n*entrySize), entries: n, force: force})
 	if errors.Is(err, ErrFull) {
@@ -222,10 +229,19 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	var b batch
+	// Direct I/O needs an aligned start and room for padding, so a part of a buffer must be copied.
+	buffer := writes[0].buffer
+	inPlace := n == len(buffer.writes)
+	b := batch{bytes: buffer.bytes}
+	if !inPlace {
+		b.bytes = d.buffer()
+	}
 	now := d.cache.now()
 	for _, w := range writes {
-		b.add(w.key.fingerprint, now, encodeRecord(d.buffer()[b.size:], w.key.identity, w.data))
+		if !inPlace {
+			copy(b.bytes[b.size:], w.record)
+		}
+		b.add(w.key.fingerprint, now, len(w.record))
 	}
 	if err := d.append(ns, young, b, func(i int) bool { return d.queue.unfinished(writes[i]) }); err != nil {
 		return 0, err
@@ -235,7 +251,6 @@ func (d *drive) writeBatch(writes []*write) (n int, err error) {
 	for _, w := range writes {
 		// The chunk may have been deleted and queued again since it was indexed, which is harmless.
 		d.queue.finish(w, nil)
-		w.recycle()
 	}
 	return n, nil
 }
@@ -247,7 +262,6 @@ func (d *drive) decline(ns *namespace, writes []*write) {
 	ns.declined = d.cache.now() + 1
 	for _, w := range writes {
 		d.queue.finish(w, ErrFull)
-		w.recycle()
 	}
 }
 
@@ -261,7 +275,7 @@ func (d *drive) buffer() []byte {
 // append writes a batch to an active segment and indexes its records. It calls wanted
 // with mu held, to leave out those whose chunks were deleted in the meantime.
 func (d *drive) append(ns *namespace, g generation, b batch, wanted func(i int) bool) error {
-	padded := d.buffer()[:alignUp(b.size)]
+	padded := b.bytes[:alignUp(b.size)]
 	clear(padded[b.size:]) // the buffer may hold another namespace's data
 	s, err := d.activeSegment(ns, g, len(padded), len(b.entries))
 	if err != nil {
