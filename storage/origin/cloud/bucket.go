@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"strconv"
 	"strings"
 
 	"github.com/kvd-io/kvd/storage/origin"
@@ -145,9 +146,10 @@ func (b *bucket) Read(ctx context.Context, r origin.Range) (origin.Object, io.Re
 func (d download) check(r origin.Range) (origin.Object, error) {
 	obj := d.object
 	obj.Key = r.Key
-	var first, last int64
+	var first int64
 	if d.contentRange != "" {
-		_, err := fmt.Sscanf(d.contentRange, "bytes %d-%d/%d", &first, &last, &obj.Size)
+		var err error
+		first, obj.Size, err = parseContentRange(d.contentRange)
 		if err != nil {
 			return origin.Object{}, malformed("the response has an invalid range")
 		}
@@ -159,6 +161,16 @@ func (d download) check(r origin.Range) (origin.Object, error) {
 		return origin.Object{}, fmt.Errorf("%w: the store does not support range requests; use one that does", origin.ErrMisconfigured)
 	}
 	return obj, checkObject(obj)
+}
+
+// parseContentRange parses "bytes FIRST-LAST/SIZE".
+func parseContentRange(header string) (first, size int64, err error) {
+	span, total, _ := strings.Cut(strings.TrimPrefix(header, "bytes "), "/")
+	start, end, _ := strings.Cut(span, "-")
+	first, firstErr := strconv.ParseInt(start, 10, 64)
+	_, lastErr := strconv.ParseInt(end, 10, 64)
+	size, sizeErr := strconv.ParseInt(total, 10, 64)
+	return first, size, errors.Join(firstErr, lastErr, sizeErr)
 }
 
 // body converts the errors of a response's body to origin errors.

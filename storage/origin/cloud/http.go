@@ -29,7 +29,10 @@ const (
 )
 
 // httpClient has one origin's connections.
-type httpClient struct{ transport *http.Transport }
+type httpClient struct {
+	transport *http.Transport
+	conns     *connPool // for reads of data
+}
 
 func newHTTPClient(t *http.Transport) httpClient {
 	t.MaxConnsPerHost = 0
@@ -42,25 +45,33 @@ func newHTTPClient(t *http.Transport) httpClient {
 	if t.TLSClientConfig != nil {
 		t.TLSClientConfig.NextProtos = nil
 	}
-	return httpClient{t}
+	return httpClient{transport: t, conns: &connPool{transport: t}}
 }
 
 // Do sends a request. It does not follow redirects, which could make a node fetch from an address that
 // its operator did not configure.
 func (c httpClient) Do(req *http.Request) (*http.Response, error) {
-	resp, err := c.transport.RoundTrip(req)
+	isData := req.Header.Get("Range") != ""
+	var via http.RoundTripper = c.transport
+	if isData && c.conns.accepts(req) {
+		via = c.conns
+	}
+	resp, err := via.RoundTrip(req)
 	if err != nil {
 		return nil, &url.Error{Op: req.Method, URL: req.URL.Host, Err: err}
 	}
 	if resp.StatusCode >= http.StatusMultipleChoices {
 		resp.Body = http.MaxBytesReader(nil, resp.Body, maxErrorBytes)
-	} else if req.Header.Get("Range") == "" {
+	} else if !isData {
 		resp.Body = http.MaxBytesReader(nil, resp.Body, maxListingBytes)
 	}
 	return resp, nil
 }
 
-func (c httpClient) close() { c.transport.CloseIdleConnections() }
+func (c httpClient) close() {
+	c.transport.CloseIdleConnections()
+	c.conns.closeIdle(func(*pooledConn) bool { return true })
+}
 
 func rangeHeader(r origin.Range) string {
 	return fmt.Sprintf("bytes=%d-%d", r.Offset, r.Offset+r.Length-1)
