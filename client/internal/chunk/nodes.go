@@ -163,8 +163,11 @@ func firstRun(parts []*part) (run []*part, bytes int) {
 
 // send makes the call, and abandons it if the node turns out to be hung.
 func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
-	ctx, stop := b.node.Watch(ctx)
-	call(ctx, b.node, slices.Clone(b.parts), waiting)
+	ctx, heartbeat, stop := b.node.Watch(ctx)
+	call(ctx, b.node, slices.Clone(b.parts), func() {
+		heartbeat()
+		waiting()
+	})
 	if err := stop(); err != nil {
 		for _, p := range b.parts {
 			if errors.Is(p.Err, context.Canceled) {

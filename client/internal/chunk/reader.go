@@ -100,7 +100,12 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg.Cold = false
 	}
 	*pooled = parts
-	r.callNodes(ctx, parts, batchBytes, r.readFrom)
+	maxBytes := batchBytes
+	if r.futileLookups.Load() >= maxFutileLookups {
+		// Smaller batches copy resident chunks in parallel. For the others, each costs a request.
+		maxBytes = layout.MaxFetchBytes
+	}
+	r.callNodes(ctx, parts, maxBytes, r.readFrom)
 	for i := range parts {
 		p := &parts[i]
 		rg := &ranges[p.request]

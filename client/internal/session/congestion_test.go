@@ -48,7 +48,7 @@ func TestNodeThatDeliversIsAlive(t *testing.T) {
 	runVirtual(t, "watched", func(t *testing.T) {
 		f := startBusy(t, busy)
 		began := time.Now()
-		ctx, stop := f.c.Members.Node(1).Watch(t.Context())
+		ctx, _, stop := f.c.Members.Node(1).Watch(t.Context())
 		<-ctx.Done()
 		require.ErrorIs(t, stop(), ErrSlow)
 		require.WithinRange(t, time.Now(), began.Add(busy), began.Add(busy+600*time.Millisecond))

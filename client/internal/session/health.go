@@ -19,6 +19,8 @@ import (
 const (
 	// lateAfter is how long a request may take before its node is probed.
 	lateAfter = 100 * time.Millisecond
+	// heartbeatInterval is how often a node reports that a request is still waiting for the origin.
+	heartbeatInterval = 250 * time.Millisecond
 	// probeInterval is the least time between two probes of a node.
 	probeInterval = 250 * time.Millisecond
 	// A node has failed if a probe takes longer than probeTimeout plus probeFactor times what another
@@ -110,10 +112,11 @@ func (n *Node) fail() {
 // case. A node that is already unhealthy is the request's last resort, and is not watched.
 //
 // A request that is late may just be waiting for the origin. Sending a second one at once, as hedging
-// usually does, would then double the origin's load, so the node is probed first.
-func (n *Node) Watch(ctx context.Context) (_ context.Context, stop func() error) {
+// usually does, would then double the origin's load, so the node is probed first. Calling heartbeat
+// shows that the node is alive and waiting, which makes a probe unnecessary until the next one is late.
+func (n *Node) Watch(ctx context.Context) (_ context.Context, heartbeat func(), stop func() error) {
 	if !n.healthy() {
-		return ctx, func() error { return nil }
+		return ctx, func() {}, func() error { return nil }
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(lateAfter, func() {
@@ -125,7 +128,12 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, stop func() error)
 		}
 		cancel(ErrSlow)
 	})
-	return ctx, func() error {
+	heartbeat = func() {
+		if timer.Stop() {
+			timer.Reset(heartbeatInterval + lateAfter)
+		}
+	}
+	return ctx, heartbeat, func() error {
 		timer.Stop()
 		cancel(nil)
 		if errors.Is(context.Cause(ctx), ErrSlow) {

@@ -17,7 +17,7 @@ func TestHungNodeIsAvoidedUntilItAnswers(t *testing.T) {
 		n := f.c.Members.Session(3).Node()
 		f.Locked(func() { f.Nodes[2].Hung = true })
 		began := time.Now()
-		ctx, stop := n.Watch(t.Context())
+		ctx, _, stop := n.Watch(t.Context())
 		<-ctx.Done()
 		require.ErrorIs(t, stop(), ErrSlow)
 		require.Less(t, time.Since(began), 700*time.Millisecond)
@@ -26,7 +26,7 @@ func TestHungNodeIsAvoidedUntilItAnswers(t *testing.T) {
 			time.Sleep(nodehealth.Penalty / 10)
 			require.Equal(t, nodehealth.Failed, n.Health())
 		}
-		lastResort, stop := n.Watch(t.Context())
+		lastResort, _, stop := n.Watch(t.Context())
 		time.Sleep(time.Second)
 		require.NoError(t, lastResort.Err())
 		require.NoError(t, stop())
@@ -34,5 +34,24 @@ func TestHungNodeIsAvoidedUntilItAnswers(t *testing.T) {
 		f.Locked(func() { f.Nodes[2].Hung = false })
 		time.Sleep(pingTimeout + 2*probeInterval)
 		require.Equal(t, nodehealth.Healthy, n.Health())
+	})
+}
+
+func TestHeartbeatsReplaceProbes(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		f := start(t, clienttest.Options{}, nil)
+		n := f.c.Members.Session(3).Node()
+		ctx, heartbeat, stop := n.Watch(t.Context())
+		for range 10 {
+			heartbeat()
+			time.Sleep(heartbeatInterval)
+		}
+		require.Zero(t, n.probes.comparedAt.Load())
+
+		f.Locked(func() { f.Nodes[2].Hung = true })
+		began := time.Now()
+		<-ctx.Done()
+		require.ErrorIs(t, stop(), ErrSlow)
+		require.Less(t, time.Since(began), 700*time.Millisecond, "a missing heartbeat is like a late response")
 	})
 }
