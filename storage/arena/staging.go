@@ -3,6 +3,7 @@ package arena
 import (
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -24,6 +25,8 @@ type staging struct {
 	mu      sync.Mutex // acquired after Namespace.growMu
 	regions []*stagingRegion
 	denied  bool // since the last Tick, a slot was denied because the arena had no staging memory left
+
+	prepared atomic.Uint64 // the largest size that PrepareSlots has handled
 }
 
 type stagingRegion struct {
@@ -64,7 +67,41 @@ func (s *Slot) Free() {
 // NewSlot returns a slot of at least size bytes, or nil if there is no room. It does not wait for
 // other slots to be freed.
 func (n *Namespace) NewSlot(size int) *Slot {
-	pages := max(1, (size+pageSize-1)>>pageShift)
+	s := n.findSlot(max(1, (size+pageSize-1)>>pageShift))
+	if s != nil {
+		// Slots are taken from the front of a region, so its end often never costs any memory.
+		s.region.mem.Populate(s.Place().Offset, uint64(len(s.Bytes())))
+	}
+	return s
+}
+
+// PrepareSlots faults in the memory for slots of the given total size, up to half of what all namespaces
+// can have. It is for a caller that has to wait anyway before it needs them, and is cheap unless the
+// size exceeds that of all earlier calls.
+func (n *Namespace) PrepareSlots(size int) {
+	wanted := min(uint64(size), n.a.cfg.StagingBytes/2)
+	if wanted <= n.staging.prepared.Load() {
+		return
+	}
+	n.growMu.Lock() // also keeps the regions from being released
+	defer n.growMu.Unlock()
+	for n.staged.Load() < wanted {
+		if !n.addStagingRegion(1) {
+			break
+		}
+	}
+	n.staging.mu.Lock()
+	regions := slices.Clone(n.staging.regions)
+	n.staging.mu.Unlock()
+	n.staging.prepared.Store(max(wanted, n.staging.prepared.Load()))
+	for _, c := range regions { // in the order in which slots are taken
+		length := min(wanted, uint64(len(c.bytes)))
+		c.mem.Populate(0, length)
+		wanted -= length
+	}
+}
+
+func (n *Namespace) findSlot(pages int) *Slot {
 	if s := n.allocSlot(pages); s != nil {
 		return s
 	}
@@ -122,7 +159,6 @@ func (n *Namespace) addStagingRegion(pages int) bool {
 		n.a.cfg.Logger.Warn("arena: failed to add staging region; sending data over gRPC", "namespace", n.id, "bytes", size, "err", err)
 		return false
 	}
-	mem.Populate(0, size)
 	n.staged.Add(size)
 	n.staging.mu.Lock()
 	defer n.staging.mu.Unlock()

@@ -117,3 +117,13 @@ func TestNamespacesShareStaging(t *testing.T) {
 	require.Equal(t, testStaging>>20/2, run(first, second))
 	require.Equal(t, testStaging>>20, run(second))
 }
+
+func TestPrepareSlots(t *testing.T) {
+	a, _ := newStagingArena(t)
+	n := a.OpenNamespace(1)
+	n.PrepareSlots(1)
+	require.EqualValues(t, minStagingRegion, a.staged.Load())
+	n.PrepareSlots(10 * testStaging)
+	require.EqualValues(t, testStaging/2, a.staged.Load(), "other namespaces keep a share")
+	require.Len(t, takeSlots(n), testStaging>>20, "preparing takes no slot")
+}

@@ -2,6 +2,7 @@ package cache
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -10,7 +11,7 @@ import (
 const (
 	// burstGap is the time without misses that ends a burst.
 	burstGap = 500 * time.Millisecond
-	// eagerBytes is how much of a burst enters memory at once.
+	// eagerBytes is how much of a burst enters memory at once. None does if it is known to be larger.
 	eagerBytes = 16 << 20
 	// maxBackfill bounds the postponed chunks. Others enter memory when they are read again.
 	maxBackfill = 1 << 17
@@ -23,6 +24,8 @@ type backfill struct {
 	// load copies a chunk from the disk tier to memory.
 	load    func(diskcache.Key)
 	loading sync.Mutex // held during a call of load
+
+	expected atomic.Int64 // bytes that have been requested from origins and have not arrived
 
 	mu       sync.Mutex
 	lastMiss time.Time
@@ -43,7 +46,7 @@ func (b *backfill) postpone(key diskcache.Key) bool {
 	}
 	b.lastMiss = now
 	b.burst += key.Size
-	if b.burst <= eagerBytes || b.closed {
+	if b.burst+int(b.expected.Load()) <= eagerBytes || b.closed {
 		return false
 	}
 	if len(b.pending) < maxBackfill {

@@ -29,9 +29,14 @@ func TestBackfill(t *testing.T) {
 		time.Sleep(burstGap)
 		require.EqualValues(t, 6, loaded.Load())
 
+		b.expected.Store(eagerBytes)
+		require.Equal(t, 2, burst(2), "a burst that is known to be large is not eager")
+		b.expected.Store(0)
+		time.Sleep(burstGap)
+
 		require.Equal(t, 1, burst(5), "each burst starts eagerly")
 		b.close()
 		time.Sleep(burstGap)
-		require.EqualValues(t, 6, loaded.Load())
+		require.EqualValues(t, 8, loaded.Load())
 	})
 }

@@ -51,7 +51,7 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	work = func(spare int) {
 		if spare > 0 && int(next.Load())+1 < len(items) {
 			wg.Go(func() {
-				growStack()
+				growStack(false)
 				work(spare - 1)
 			})
 		}
@@ -73,10 +73,13 @@ func parallel[T any](items []T, limit int, f func(T)) {
 }
 
 // growStack gives a new goroutine the stack that a request to an origin needs. Growing it on demand
-// takes several steps, each of which has to adjust every frame.
+// takes several steps, each of which has to adjust every frame. The frame is only reserved, because
+// clearing it costs as much again, so use is always false.
 //
 //go:noinline
-func growStack() {
-	var frame [10 << 10]byte
-	runtime.KeepAlive(&frame)
+func growStack(use bool) {
+	if use {
+		var frame [10 << 10]byte
+		runtime.KeepAlive(&frame)
+	}
 }

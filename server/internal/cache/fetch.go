@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -132,6 +133,10 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 		}
 		return respond(chunks, true)
 	}
+	missedBytes := 0
+	for _, c := range misses {
+		missedBytes += c.size
+	}
 	load := st.load
 	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_THROUGH {
 		load = st.loadThrough
@@ -157,6 +162,9 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 			return nil
 		})
 	}()
+	if r.mayStage() {
+		defer st.expectSlots(r.memory, missedBytes)()
+	}
 	return gather(hits, arrivals, loaded, func(chunks []*chunk, done bool) error {
 		if done && panicked != nil {
 			panic(panicked) // on the handler's goroutine, where it fails only this request
@@ -167,6 +175,13 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 		}
 		return err
 	})
+}
+
+// expectSlots uses the wait for some misses to fault in the memory for their slots and those of other
+// requests. Call done when they have been answered.
+func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
+	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
+	return func() { st.awaitedBytes.Add(-int64(size)) }
 }
 
 // gather passes the ready chunks, and those that arrive until loaded is closed, to respond. It

@@ -74,7 +74,7 @@ func newLoadFixture(t *testing.T) *loadFixture {
 	object, err := o.Stat(t.Context(), "key")
 	require.NoError(t, err)
 	counts := newMetrics(prometheus.NewRegistry()).forNamespace("data")
-	return &loadFixture{t, &store{source: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}}, object}
+	return &loadFixture{t, &store{source: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}, backfill: &backfill{}}, object}
 }
 
 // load loads some chunks of the object, and returns the number that were answered with data.

@@ -32,10 +32,11 @@ type store struct {
 	hasPredecessors bool                 // see chunks.Reader.HasPredecessors
 	reserve         *reserve             // shared by the node's stores
 
-	loads       flights // as the owner
-	copies      flights // from the owners
-	unclaimed   unclaimedChunks
-	firstChunks sizeEstimator
+	loads        flights // as the owner
+	copies       flights // from the owners
+	unclaimed    unclaimedChunks
+	firstChunks  sizeEstimator
+	awaitedBytes atomic.Int64 // of the misses whose clients can read slots
 
 	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
 	absent        absentKeys
@@ -198,6 +199,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 	defer release()
 	// Slots are scarce, so an origin that is slow to answer must not hold any.
 	var buf *buffer
+	st.backfill.expected.Add(int64(size))
 	alloc := func(o origin.Object) []byte {
 		if first.index == 0 {
 			st.noteAttributes(o)
@@ -210,6 +212,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 	err = st.readVersion(ctx, first.object, first.revision, func(o origin.Object) error {
 		return st.source.readRange(ctx, o, first.index*layout.ChunkSize, size, alloc)
 	})
+	st.backfill.expected.Add(-int64(size))
 	if buf != nil {
 		defer buf.release()
 	}
