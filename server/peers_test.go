@@ -209,8 +209,26 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 
 		_, err = io.CopyBuffer(struct{ io.Writer }{io.Discard}, struct{ io.Reader }{r}, make([]byte, 128<<10))
 		require.NoError(t, err)
-		require.InDelta(t, c.remoteChunks(), peerChunks(t, c.nodes[0], "tcp"), 1, "a sequential read, as of a mount")
+		require.InDelta(t, c.remoteChunks(), peerChunks(t, c.nodes[0], "tcp"), 2, "a sequential read, as of a mount")
 		require.NotZero(t, readsFrom(t, c.nodes[0], "peer"))
+	})
+	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
+		c.warm(client.WarmOptions{})
+		const part = modelSize/4 + 1000
+		for offset := int64(0); offset < modelSize; offset += part {
+			r, err := c.sdk.Open(c.ctx, c.model.Key)
+			require.NoError(t, err)
+			_, err = r.WriteRange(io.Discard, offset, part)
+			require.NoError(t, err)
+			require.NoError(t, r.Close())
+		}
+		time.Sleep(10 * time.Second) // until the client has reported its reads
+		require.Equal(t, c.remoteChunks(), peerChunks(t, c.nodes[0], "tcp"))
+		require.NotZero(t, counted(t, c.nodes[0], "kvd_one_sided_read_bytes_total", "data"))
+		for _, owner := range c.nodes[1:] {
+			direct := counted(t, owner, "kvd_one_sided_read_bytes_total", "data")
+			require.Less(t, direct, float64(layout.BlockSize), "unaligned parts, as an S3 client reads them")
+		}
 	})
 	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) {
 		c.load(c.sdk, c.model)

@@ -35,6 +35,8 @@ type Range struct {
 	Dst      []byte
 	// ReadAhead lets other requests to the origin go first.
 	ReadAhead bool
+	// Scan means that the range is part of a long sequential read.
+	Scan bool
 
 	// Err is the outcome. It matches conn.ErrChanged if a chunk no longer exists. After an error,
 	// the contents of Dst are undefined.

@@ -19,6 +19,8 @@ const (
 	// largeRead is the size from which a read is parallel enough by itself. If the value is in
 	// memory, reading ahead of it would only add a copy.
 	largeRead = 4 << 20
+	// minScan is the number of consecutive bytes from which a read is a scan; see Range.Scan.
+	minScan = layout.ChunkSize / 2
 	// The window is warmGrowth times the bytes read sequentially. For data from the origin it is
 	// coldGrowth times, because each step then takes tens of milliseconds.
 	warmGrowth = 2
@@ -54,6 +56,7 @@ type Stream struct {
 	member   member
 	running  sync.WaitGroup // counts the prefetches in flight
 	waiters  atomic.Int32   // calls of WriteRange that wait for a prefetch without holding mu
+	scanning atomic.Bool    // see Range.Scan
 
 	mu         sync.Mutex  // held during a read
 	next       int64       // offset at which the last read ended, or -1
@@ -103,6 +106,7 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	if s.seekLocked(off) {
 		s.sequential += int64(len(p))
 	}
+	s.scanning.Store(s.sequential >= minScan)
 	s.next = end
 	s.stop = s.manifest.Size
 	readAhead := s.sequential > 0 && !(s.resident && len(p) >= largeRead)
@@ -156,7 +160,7 @@ func (s *Stream) observeLocked(rg *Range, waited bool) {
 }
 
 func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
-	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p}}
+	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, Scan: s.scanning.Load()}}
 	s.reader.Read(ctx, request)
 	return request[0]
 }
@@ -165,6 +169,7 @@ func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
 // ahead and without reading beyond end. It returns the number of bytes written. In addition to the
 // budget, it may use one chunk of memory.
 func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
+	s.scanning.Store(end-off >= minScan)
 	pos := off
 	for pos < end {
 		f := s.readLocal(pos, end)
@@ -336,7 +341,14 @@ func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, 
 		start: off, end: off + int64(size), done: make(chan struct{}), cancel: cancel,
 		buf: protoalias.Buffers.Get(size), budget: budget,
 	}
-	f.request[0] = Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: *f.buf, ReadAhead: budget != nil}
+	f.request[0] = Range{
+		Key:       s.key,
+		Manifest:  s.manifest,
+		Offset:    off,
+		Dst:       *f.buf,
+		ReadAhead: budget != nil,
+		Scan:      s.scanning.Load(),
+	}
 	f.users.Store(2)
 	return f, func() {
 		s.reader.Read(ctx, f.request[:])

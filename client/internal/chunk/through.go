@@ -14,16 +14,13 @@ import (
 // The ranks of a job load the same large files. A client therefore reads those through the node on its
 // own host, which gets each chunk from its owner once for all of them.
 
-// minSharedReadAhead is the size from which a read-ahead shows that the rest of its chunk will be read.
-const minSharedReadAhead = layout.ChunkSize / 4
-
 // shareable reports whether a range is worth reading through the host's node. That node transfers whole
 // chunks, so the ranges of samples, which a host reads only once, are not.
 func (rg *Range) shareable() bool {
 	if !rg.Manifest.Cached() || rg.Manifest.Chunks() <= 1 {
 		return false
 	}
-	return len(rg.Dst) >= layout.ChunkSize || (rg.ReadAhead && len(rg.Dst) >= minSharedReadAhead)
+	return rg.Scan || len(rg.Dst) >= layout.ChunkSize
 }
 
 // readsThrough reports whether the next attempt at a part goes through the host's node.
