@@ -32,6 +32,9 @@ const (
 	// Busy is backpressure. The same node is asked again later, because another would fetch the
 	// same bytes from the origin.
 	Busy
+	// Declined is backpressure from a node whose data others have too. It counts as NodeFailed, but
+	// the next node is asked without a pause.
+	Declined
 	// OriginRefused means that the node is denied access to the origin, or lacks its mount.
 	OriginRefused
 	// NodeFailed means that the node did not answer or cannot serve the request now.
@@ -184,11 +187,14 @@ func (c Call[N, R]) nextStep(nodes []N, r R) step {
 	if s.Node != none {
 		class = c.Classify(s.Err)
 	}
+	pause := class == NodeFailed
 	switch class {
 	case Final:
 		return finish
 	case Busy:
 		return waitAndRetry
+	case Declined:
+		class = NodeFailed
 	}
 	s.note(class)
 
@@ -197,7 +203,7 @@ func (c Call[N, R]) nextStep(nodes []N, r R) step {
 	case next == none, s.answers == maxOwners:
 	case s.class != NodeFailed && next.Health() != nodehealth.Healthy:
 		// A second opinion on the origin is not worth waiting for a bad node.
-	case class == NodeFailed:
+	case pause:
 		return waitAndRetry
 	default:
 		return askNext

@@ -15,6 +15,7 @@ var (
 	errs = map[byte]error{
 		'i': errors.New("invalid"),
 		'b': errors.New("busy"),
+		'r': errors.New("busy replica"),
 		'd': errors.New("denied"),
 		'f': errors.New("failed"),
 		'u': errors.New("unavailable"),
@@ -23,6 +24,7 @@ var (
 	classes = map[error]Class{
 		errs['i']: Final,
 		errs['b']: Busy,
+		errs['r']: Declined,
 		errs['d']: OriginRefused,
 		errs['f']: NodeFailed,
 		errs['u']: OriginUnavailable,
@@ -54,6 +56,7 @@ func TestRun(t *testing.T) {
 		"owner":      {scripts: []string{".", "."}, trace: "A"},
 		"final":      {scripts: []string{"i", "."}, trace: "A", want: errs['i']},
 		"busy":       {scripts: []string{"bb.", "."}, trace: "A-A-A"},
+		"declined":   {scripts: []string{"r.", "r", "r", "r"}, trace: "ABCD-A"},
 		"node fails": {scripts: []string{"f", "f", "f", "."}, trace: "A-B-C-D"},
 		"health before score": {
 			scripts: []string{"f", "f", "f."},

@@ -7,7 +7,6 @@ import (
 	"math"
 	"slices"
 
-	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -176,8 +175,8 @@ func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 		}
 	}
 	for _, p := range b.parts {
-		if !p.cached() && errors.Is(p.Err, conn.ErrExhausted) {
-			p.Err = fmt.Errorf("%w: %w", owner.ErrBusyReplica, p.Err)
+		if !p.cached() {
+			p.Err = owner.FromReplica(p.Err)
 		}
 	}
 }

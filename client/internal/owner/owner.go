@@ -18,8 +18,16 @@ import (
 // State is embedded in a request. It holds the node to ask and the outcome.
 type State = failover.State[*session.Node]
 
-// ErrBusyReplica marks backpressure from a node whose data others have too, so that they are asked.
-var ErrBusyReplica = errors.New("the replica is busy")
+var errBusyReplica = errors.New("the replica is busy")
+
+// FromReplica returns the outcome of a request for data that other nodes have too. Backpressure then
+// sends the request to one of them.
+func FromReplica(err error) error {
+	if errors.Is(err, conn.ErrExhausted) {
+		return fmt.Errorf("%w: %w", errBusyReplica, err)
+	}
+	return err
+}
 
 // Score ranks a node as the owner of the cached data with the given placement. If clients disagree
 // about the nodes, a chunk may be fetched from the origin twice, but results remain correct.
@@ -98,7 +106,9 @@ func (p *policy) classify(err error) failover.Class {
 		return failover.OriginRefused
 	case !conn.NodeFault(err) || p.cluster.Permanent(err):
 		return failover.Final
-	case errors.Is(err, conn.ErrExhausted) && !errors.Is(err, ErrBusyReplica):
+	case errors.Is(err, errBusyReplica):
+		return failover.Declined
+	case errors.Is(err, conn.ErrExhausted):
 		return failover.Busy
 	}
 	return failover.NodeFailed

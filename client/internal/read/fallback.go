@@ -1,12 +1,15 @@
 package read
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/loccache"
+	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -32,7 +35,8 @@ func (r *readCall) overGRPC(why reason) error {
 		call := session.LeaderCall{Cluster: r.cluster, Shard: sh, Op: "get"}
 		err = call.Run(r.ctx, rpc)
 	} else {
-		err = r.callReplicas(req, rpc)
+		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
+		err = r.callReplicas(rpc)
 	}
 	if err != nil {
 		return err
@@ -91,36 +95,34 @@ func (r *readCall) refreshStaleRoute(from *session.Node) {
 	}
 }
 
-// callReplicas tries each replica in turn until one succeeds, an error is permanent or the call
-// times out.
-func (r *readCall) callReplicas(req *kvdv1.GetRequest, rpc session.RPC) error {
-	req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
-	backoff := r.cluster.NewBackoff(r.g.sh.ID)
-	for round := 0; ; round++ {
-		for _, n := range r.replicaNodes() {
-			if err := r.checkDone(); err != nil {
-				return err
-			}
-			err := n.TryWithTimeout(r.ctx, r.cluster.RPCTimeout(round), rpc)
-			if err == nil {
-				return nil
-			}
-			r.last = err
-			if r.cluster.Permanent(err) {
-				return fmt.Errorf("get: %w", err)
-			}
-		}
-		if err := r.checkDone(); err != nil {
-			return err
-		}
-		r.cluster.Pause(r.ctx, max(backoff.Next(), conn.RetryAfter(r.last)))
+// callReplicas sends a Stale read to the replicas until one answers. It starts at the leader if the
+// key was not in memory, because only the leader loads large values. Other reads are spread by key.
+func (r *readCall) callReplicas(rpc session.RPC) error {
+	rank := func() []*session.Node {
+		return r.cluster.Routes.Replicas(r.g.sh, r.g.hash.Lo, r.why == reasonIncomplete)
 	}
-}
-
-// replicaNodes returns the replicas to try, in order. A read starts at the leader if the key was not
-// in memory, because only the leader loads large values. Other reads are spread by key.
-func (r *readCall) replicaNodes() []*session.Node {
-	return r.cluster.Routes.Replicas(r.g.sh, r.g.hash.Lo, r.why == reasonIncomplete)
+	replicas := rank()
+	score := func(_ *owner.State, n *session.Node) float64 {
+		if i := slices.Index(replicas, n); i >= 0 {
+			return float64(len(replicas) - i)
+		}
+		return 0
+	}
+	var request owner.State
+	failures := 0
+	send := func(ctx context.Context, _ []*owner.State) {
+		limit := r.cluster.RPCTimeout(failures / len(replicas))
+		request.Err = owner.FromReplica(request.Node.TryWithTimeout(ctx, limit, rpc))
+		if request.Err != nil {
+			failures++
+			replicas = rank()
+		}
+	}
+	err := owner.Run(r.ctx, r.cluster, "get", []*owner.State{&request}, score, send)
+	if err != nil || request.Err == nil {
+		return err
+	}
+	return cmp.Or(r.checkDone(), fmt.Errorf("get: %w", request.Err))
 }
 
 // NoteLocation remembers where an RPC response says that a key is stored. The next read validates it.

@@ -40,7 +40,6 @@ type readCall struct {
 	record Record        // the result; returning it through every call would cost a copy each time
 	object layout.Object // the last object that passed its checksum
 	why    reason        // why the last attempt failed
-	last   error         // last gRPC error, for error messages
 
 	seen  [4]collision // other keys found under this key's fingerprint
 	nSeen int
@@ -215,7 +214,7 @@ func (r *readCall) checkDone() error {
 	if r.ctx.Err() == nil && r.cluster.Context().Err() == nil {
 		return nil
 	}
-	return r.cluster.AbortError(r.ctx, "get", r.why.String(), r.last)
+	return r.cluster.AbortError(r.ctx, "get", r.why.String(), nil)
 }
 
 // attempt tries once to read the key from the route's leader, with a quorum check.
