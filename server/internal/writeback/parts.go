@@ -35,8 +35,10 @@ const (
 // much more of a part than any other.
 type senders struct {
 	self   uint64
-	nodes  func() []uint64 // those that are connected, and this one
-	health *nodehealth.Table
+	nodes  func() []uint64   // those that are connected, and this one
+	health *nodehealth.Table // shared with the node's readers
+	// failures is not shared, because a node that cannot write to this origin may still serve reads.
+	failures nodehealth.Table
 
 	freed syncutil.Notifier
 	mu    sync.Mutex
@@ -60,9 +62,9 @@ func (s *senders) do(ctx context.Context, send func(node uint64) error) error {
 		return err
 	}
 	if err := send(s.self); err != nil {
-		return err // the origin or the value is at fault, and the node may still serve reads
+		return err // the origin or the value is at fault
 	}
-	s.health.Of(node).Fail()
+	s.failures.Of(node).Fail()
 	return nil
 }
 
@@ -85,7 +87,8 @@ func (s *senders) tryAcquire() (best uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, node := range nodes {
-		usable := s.busy[node] < partsPerNode && s.health.Of(node).State() == nodehealth.Healthy
+		health := max(s.health.Of(node).State(), s.failures.Of(node).State())
+		usable := s.busy[node] < partsPerNode && health == nodehealth.Healthy
 		if usable && (best == 0 || s.busy[node] < s.busy[best]) {
 			best = node
 		}

@@ -580,7 +580,8 @@ func TestObsolete(t *testing.T) {
 
 func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3} }, &nodehealth.Table{})
+		var health nodehealth.Table
+		s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3} }, &health)
 		var sent [4]atomic.Int64
 		send := func(parts int, broken uint64) {
 			for range parts {
@@ -601,7 +602,9 @@ func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
 		for node := 1; node <= 3; node++ {
 			require.EqualValues(t, partsPerNode, sent[node].Load())
 		}
-		time.Sleep(10 * time.Second)
+		time.Sleep(3 * time.Second)
+		require.Equal(t, nodehealth.Healthy, health.Of(3).State(), "the node may still serve reads")
+		time.Sleep(7 * time.Second)
 		require.EqualValues(t, partsPerNode, sent[3].Load())
 		require.EqualValues(t, 100, sent[1].Load()+sent[2].Load())
 	})
