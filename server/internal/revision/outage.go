@@ -6,6 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -25,6 +26,7 @@ func originUnavailable(c *chunk) bool {
 func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()
 	fetches := f.fetches.Load()
+	delays := backoff.Backoff{Min: time.Second, Max: 10 * time.Second}
 	for rounds := 0; rounds < maxRounds; {
 		if err := f.reader.Maintain(ctx, f.namespace, mode, requests(chunks)); err != nil {
 			return err
@@ -41,11 +43,12 @@ func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunk
 		if n := f.fetches.Load(); n != fetches {
 			fetches = n
 			lastFetch = time.Now()
+			delays.Reset()
 			rounds++
 		} else if time.Since(lastFetch) > maxOutage {
 			return chunks[0].Err
 		}
-		syncutil.Sleep(ctx, min(time.Second+time.Since(lastFetch)/10, 10*time.Second))
+		syncutil.Sleep(ctx, delays.Next())
 	}
 	return nil
 }
