@@ -60,15 +60,17 @@ func (s *sim) lagFollower(n *node) {
 }
 
 // readFrom makes each idle client read the key from n with stale consistency. Meanwhile, the
-// client cannot reach the memory of any other node.
-func (s *sim) readFrom(n *node, key string) {
+// client cannot reach the memory of any other node. It returns the reads.
+func (s *sim) readFrom(n *node, key string) (reads []*history.Op) {
 	for a := range s.idleInTurn() {
 		for _, o := range s.nodes {
 			if o != n {
 				a.fabric.Partition(a.host(), o.host())
 			}
 		}
-		s.call(a, &history.Op{Kind: history.Get, Key: key, Consistency: "stale"})
+		read := &history.Op{Kind: history.Get, Key: key, Consistency: "stale"}
+		reads = append(reads, read)
+		s.call(a, read)
 		s.settle()
 		for tries := 0; a.busy != nil && tries < 40; tries++ {
 			s.finish(a)
@@ -81,6 +83,7 @@ func (s *sim) readFrom(n *node, key string) {
 			}
 		}
 	}
+	return reads
 }
 
 // evictDuringRead evicts a new value while a client's READ of its bucket is in flight. It uses new
@@ -147,21 +150,19 @@ func (s *sim) finish(a *actor) bool {
 }
 
 // catchUp writes a key that the lagging node has never had and forces the node to catch up by
-// snapshot. Clients that have observed the key then read it from that node.
+// snapshot. Clients then read the key from that node, and miss it if they still use its old layout.
 func (s *sim) catchUp(b *laggard) {
 	shard := raft.GroupID(s.shardOf(b.fresh))
 	l := s.leader(shard, b.n)
 	if l == nil {
 		return
 	}
-	for range 4 { // write more entries than a truncated log retains
+	var written uint64 // a log index at which the key exists
+	for range 4 {      // write more entries than a truncated log retains
 		if !s.write(l, b.fresh, 64) {
 			break
 		}
-	}
-	for a := range s.idleInTurn() {
-		s.call(a, &history.Op{Kind: history.Get, Key: b.fresh})
-		s.finish(a)
+		written = l.applied(shard)
 	}
 	s.truncatePeerLogs(b.n)
 	s.healNetwork()
@@ -170,7 +171,15 @@ func (s *sim) catchUp(b *laggard) {
 		return l == nil || b.n.applied(shard) >= l.applied(shard)
 	})
 	s.count("caught up")
-	s.readFrom(b.n, b.fresh)
+
+	// A stale read may go to any replica, so it must find the key only if all of them have it.
+	behind := func(n *node) bool { return n.boot.core.Host().Group(shard) != nil && n.applied(shard) < written }
+	mustFind := written != 0 && !s.usesTTL(b.fresh) && !slices.ContainsFunc(s.live(), behind)
+	for _, read := range s.readFrom(b.n, b.fresh) {
+		if mustFind && read.Outcome == history.Absent {
+			s.violation("%s missed %s after node %d had caught up", read.Client, b.fresh, b.n.id)
+		}
+	}
 }
 
 // term returns the node's Raft term for shard, or 0 if it is down or has no replica.
