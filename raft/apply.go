@@ -142,7 +142,6 @@ func (g *Group) applyEntries(t *applyTask) {
 // applyBatch applies consecutive normal entries of one term together, and each configuration change
 // separately.
 func (g *Group) applyBatch(t *applyTask) (err error) {
-	start := g.h.cfg.Clock.Now()
 	b := &appliedBatch{entries: t.entries, values: make([]any, len(t.entries)), responses: t.responses}
 	from := 0
 	for i, e := range t.entries {
@@ -166,14 +165,6 @@ func (g *Group) applyBatch(t *applyTask) (err error) {
 	last := t.entries[len(t.entries)-1]
 	b.index = last.GetIndex()
 	b.term = last.GetTerm()
-	took := g.h.cfg.Clock.Now().Sub(start)
-	c := &g.h.count
-	c.applyBatches.Add(1)
-	c.appliedEntries.Add(uint64(len(t.entries)))
-	c.applyNanos.Add(uint64(took))
-	if f := g.h.cfg.Hooks.OnApply; f != nil {
-		f(g.id, len(t.entries), took)
-	}
 	g.inbox.addApplied(b)
 	return nil
 }
@@ -281,7 +272,7 @@ func (g *Group) changeConf(index uint64, cc *raftpb.ConfChangeV2, conf *raftpb.C
 
 // finishApplyLocked completes the proposals and reads that waited for b. The entries of b must
 // already be visible to readers.
-func (g *Group) finishApplyLocked(p *pass, b *appliedBatch) {
+func (g *Group) finishApplyLocked(b *appliedBatch) {
 	c := &g.mu.core
 	g.applied.Store(max(g.applied.Load(), b.index))
 	// A leader starts serving reads once it has applied an entry from its own term. Terms never
@@ -301,10 +292,6 @@ func (g *Group) finishApplyLocked(p *pass, b *appliedBatch) {
 		_ = g.core.Step(m)
 	}
 	g.mu.reads.release(g.applied.Load())
-	if f := g.h.cfg.Hooks.OnApplied; f != nil {
-		index := b.index
-		p.events = append(p.events, func() { f(g.id, index) })
-	}
 }
 
 // queueInstall schedules a snapshot installation. The log writer blocks the group's later writes

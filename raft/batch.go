@@ -11,7 +11,6 @@ type Batch struct {
 // would return. It may run under the group's lock, so it must not block or call any method of the
 // group other than Status.
 func (b *Batch) Add(g *Group, done func(result any, index uint64, err error), data ...[]byte) *Proposal {
-	g.h.count.proposals.Add(1)
 	w := g.initProposal(&Proposal{notify: done}, data)
 	b.proposals = append(b.proposals, w)
 	return w

@@ -94,8 +94,6 @@ type Config struct {
 type Hooks struct {
 	// OnLeaderChange is called when the leader or term changes. A leader of 0 means unknown.
 	OnLeaderChange func(g GroupID, leader NodeID, term uint64)
-	// OnApplied is called after the entries up to index are applied.
-	OnApplied func(g GroupID, index uint64)
 	// OnFatal is called once if an error in group g stops the host. The host must then be closed.
 	OnFatal func(g GroupID, err error)
 	// OnDiverged is called after a replica has halted itself with ErrDiverged.
@@ -103,10 +101,6 @@ type Hooks struct {
 	// OnDamaged is called once for a replica that is damaged. Unlike the other hooks, it may be
 	// called under the group's lock.
 	OnDamaged func(g GroupID, err error)
-	// OnLogSync is called after each log batch is written, with the number of groups in it.
-	OnLogSync func(groups int, synced bool, took time.Duration)
-	// OnApply is called after each batch of entries is applied.
-	OnApply func(g GroupID, entries int, took time.Duration)
 }
 
 func (c Config) withDefaults() Config {

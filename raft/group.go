@@ -187,7 +187,6 @@ func (g *Group) Propose(ctx context.Context, data ...[]byte) (result any, index 
 	if err := ctx.Err(); err != nil {
 		return nil, 0, err
 	}
-	g.h.count.proposals.Add(1)
 	r := g.propose(ctx, g.newProposal(data...))
 	return r.value, r.index, r.err
 }
@@ -226,7 +225,6 @@ func (g *Group) ReadIndex(ctx context.Context) (index uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
-	g.h.count.reads.Add(1)
 	r := &read{done: make(chan outcome, 1)}
 	g.inbox.addRead(r)
 	g.kick()
@@ -263,7 +261,6 @@ func (g *Group) TransferLeader(ctx context.Context, to NodeID) error {
 // a replica that was recreated under the same group ID.
 func (g *Group) Step(m *raftpb.Message) {
 	h := g.h
-	h.count.messagesIn.Add(1)
 	gm := GroupMessage{Group: g.id, Message: m}
 	if !h.admits(gm) || !g.enqueue(gm) {
 		g.dropSnapshot(m)

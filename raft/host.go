@@ -215,7 +215,6 @@ func (h *Host) groupList() []*Group { return h.groups.Load().list }
 // goroutine but never waits for a disk sync or an apply. Messages are dropped and counted if they
 // are malformed or misaddressed, the group is unknown, or its inbox or the backlog is full.
 func (h *Host) Step(msgs []GroupMessage) {
-	h.count.messagesIn.Add(uint64(len(msgs)))
 	p := h.newPass()
 	var last *Group
 	for _, gm := range msgs {

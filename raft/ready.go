@@ -60,7 +60,7 @@ func (g *Group) stepAllLocked(p *pass, in work) error {
 		_ = g.core.Step(m)
 	}
 	for _, a := range in.applied {
-		g.finishApplyLocked(p, a)
+		g.finishApplyLocked(a)
 	}
 	for _, m := range in.messages {
 		if err := g.stepMessageLocked(p, m); err != nil {
@@ -428,7 +428,6 @@ func sameVote(a, b *raftpb.HardState) bool {
 }
 
 func (h *Host) sendSnapshot(gm GroupMessage) {
-	h.count.snapsSent.Add(1)
 	to := gm.Message.GetTo()
 	h.log.Info("raft: sending snapshot", "group", uint64(gm.Group), "to", to,
 		"index", gm.Message.GetSnapshot().GetMetadata().GetIndex())
@@ -440,7 +439,6 @@ func (h *Host) sendSnapshot(gm GroupMessage) {
 		status := etcdraft.SnapshotFinish
 		if !ok {
 			status = etcdraft.SnapshotFailure
-			h.count.snapsFailed.Add(1)
 		}
 		g.inbox.addOp(func(g *Group) { g.core.ReportSnapshot(to, status) })
 		g.kick()

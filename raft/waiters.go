@@ -2,7 +2,6 @@ package raft
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"maps"
 	"math/bits"
@@ -122,13 +121,8 @@ func (w *Proposal) enqueue() {
 }
 
 func (w *Proposal) complete(o outcome) {
-	switch {
-	case w.completed:
+	if w.completed {
 		return
-	case errors.Is(o.err, ErrOutcomeUnknown):
-		w.g.h.count.unknown.Add(1)
-	case errors.Is(o.err, ErrOverloaded):
-		w.g.h.count.overloaded.Add(1)
 	}
 	w.completed = true
 	if w.notify != nil {
@@ -273,7 +267,6 @@ func (g *Group) beginReadsLocked(reads []*read) {
 		g.mu.reads.unconfirmed = make(map[uint64][]*read)
 	}
 	g.mu.reads.unconfirmed[id] = live
-	g.h.count.readRounds.Add(1)
 	g.core.ReadIndex(binary.BigEndian.AppendUint64(nil, id))
 }
 

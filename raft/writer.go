@@ -8,7 +8,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -144,8 +143,8 @@ func (w *logWriter) step() bool {
 	}
 	// Start timing the write before filling the batch, because Append may already block on the
 	// disk.
-	b := pendingBatch{log: w.h.cfg.Log, start: w.h.cfg.Clock.Now()}
-	w.busySince.Store(w.steady.At(b.start))
+	b := pendingBatch{log: w.h.cfg.Log}
+	w.busySince.Store(w.steady.At(w.h.cfg.Clock.Now()))
 	if g, err := w.fill(&b, works, lazyDue); err != nil {
 		if b.batch != nil {
 			b.batch.Discard()
@@ -188,7 +187,6 @@ func (w *logWriter) fill(b *pendingBatch, works []*logWork, lazyDue bool) (*Grou
 // pendingBatch accumulates the writes of one call to logWriter.step.
 type pendingBatch struct {
 	log     LogStore
-	start   time.Time
 	batch   LogBatch // nil until the first write
 	sync    bool
 	entries int
@@ -322,31 +320,13 @@ func (w *logWriter) commit(b *pendingBatch) (*Group, error) {
 		}
 		return g, fmt.Errorf("raft: write the log: %w", err)
 	}
-	took := w.h.cfg.Clock.Now().Sub(b.start)
-	groups := countGroups(b.done)
 	c := &w.h.count
 	c.logBatches.Add(1)
-	c.logGroups.Add(uint64(groups))
 	c.logEntries.Add(uint64(b.entries))
-	c.logNanos.Add(uint64(took))
 	if b.sync {
 		c.logSyncs.Add(1)
 	}
-	if f := w.h.cfg.Hooks.OnLogSync; f != nil {
-		f(groups, b.sync, took)
-	}
 	return nil, nil
-}
-
-func countGroups(works []*logWork) int {
-	if len(works) == 1 {
-		return 1
-	}
-	seen := make(map[*Group]struct{}, len(works))
-	for _, work := range works {
-		seen[work.g] = struct{}{}
-	}
-	return len(seen)
 }
 
 // deliver updates each group's log bounds after a write and then delivers the Raft messages that

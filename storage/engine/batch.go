@@ -169,29 +169,6 @@ func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	return k, err
 }
 
-// ExpectAbsent is a hint that the batch will access the keys and that the group probably has
-// nothing between the lowest and the highest of them. If so, one seek replaces a lookup for each
-// key.
-func (b *Batch) ExpectAbsent(namespace uint32, keys [][]byte) error {
-	const minKeys = 16 // a seek costs several lookups, because it cannot use the Bloom filters
-	if err := b.usable(); err != nil || len(keys) < minKeys {
-		return err
-	}
-	lowest := slices.MinFunc(keys, bytes.Compare)
-	highest := slices.MaxFunc(keys, bytes.Compare)
-	between, _, err := b.g.List(namespace, ListOptions{StartAfter: lowest, Before: highest, KeysOnly: true, Limit: 1})
-	if err != nil || len(between) > 0 {
-		return err
-	}
-	for _, key := range keys {
-		raw := b.kvKey(namespace, key)
-		if _, ok := b.known[string(raw)]; !ok && !bytes.Equal(key, lowest) && !bytes.Equal(key, highest) {
-			b.known[string(raw)] = knownValue{}
-		}
-	}
-	return nil
-}
-
 // SetEntry names the log entry that the following writes come from. data must be a suffix of the
 // entry's data. If Put finds a large value within data, it stores a pointer to the entry's bytes in
 // the value log instead of writing them again. This works only if values are put in the order in

@@ -14,14 +14,12 @@ type Metrics struct {
 	LogBytes   uint64 // disk space used by the log store, including its WAL
 	StateBytes uint64 // disk space used by the state store
 	ValueBytes uint64 // disk space used by the value log
-	FreeBytes  uint64 // available space on the file system, or 0 if unknown
 
 	RelocatedBytes uint64 // bytes copied by value log compaction since Open
 	ReclaimedBytes uint64 // size of the value log segments deleted since Open
 
 	LogCachedBytes   int64  // size of the cached log entries
 	BackgroundErrors uint64 // failed flushes and compactions since Open
-	Failed           bool   // see ErrFailed
 }
 
 // Metrics returns the current metrics, or the zero value after Close.
@@ -36,13 +34,9 @@ func (e *Engine) Metrics() Metrics {
 		ReclaimedBytes:   e.gc.reclaimed.Load(),
 		LogCachedBytes:   e.logCached.Load(),
 		BackgroundErrors: e.background.count.Load(),
-		Failed:           e.failed.Load() != nil,
 	}
 	for _, s := range e.values.Segments() {
 		m.ValueBytes += uint64(s.Size)
-	}
-	if u, err := e.fs.GetDiskUsage(e.cfg.Dir); err == nil {
-		m.FreeBytes = u.AvailBytes
 	}
 	return m
 }
