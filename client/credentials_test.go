@@ -2,16 +2,10 @@ package client
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"math/big"
-	"net"
 	"os"
 	"path/filepath"
 	"sync"
@@ -33,50 +27,24 @@ import (
 
 func testTLS() *tls.Config { return &tls.Config{MinVersion: tls.VersionTLS13} }
 
-// authority signs certificates for a test.
+// authority keeps the files of a CA and of the certificates that it signs.
 type authority struct {
-	t    testing.TB
-	dir  string
-	cert *x509.Certificate
-	key  *ecdsa.PrivateKey
+	t   testing.TB
+	dir string
+	ca  *testutil.CA
 }
 
 func newAuthority(t testing.TB) *authority {
-	a := &authority{t: t, dir: t.TempDir()}
-	a.cert, a.key = a.sign("ca", nil)
+	a := &authority{t: t, dir: t.TempDir(), ca: testutil.NewCA(t, "ca")}
+	a.write("ca.pem", a.ca.PEM)
 	return a
 }
 
 // sign creates a certificate and key and writes them to name.pem and name.key.
-func (a *authority) sign(name string, hosts []string) (*x509.Certificate, *ecdsa.PrivateKey) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	require.NoError(a.t, err)
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	}
-	for _, h := range hosts {
-		if ip := net.ParseIP(h); ip != nil {
-			template.IPAddresses = append(template.IPAddresses, ip)
-		} else {
-			template.DNSNames = append(template.DNSNames, h)
-		}
-	}
-	parent, by := a.cert, a.key
-	if parent == nil {
-		template.IsCA, template.BasicConstraintsValid, template.KeyUsage = true, true, x509.KeyUsageCertSign
-		parent, by = template, key
-	}
-	der, err := x509.CreateCertificate(rand.Reader, template, parent, &key.PublicKey, by)
-	require.NoError(a.t, err)
-	cert, err := x509.ParseCertificate(der)
-	require.NoError(a.t, err)
-	pkcs, err := x509.MarshalPKCS8PrivateKey(key)
-	require.NoError(a.t, err)
-	a.write(name+".pem", pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
-	a.write(name+".key", pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs}))
-	return cert, key
+func (a *authority) sign(name string, hosts []string) {
+	cert, key := a.ca.Issue(name, time.Now().Add(time.Hour), hosts...)
+	a.write(name+".pem", cert)
+	a.write(name+".key", key)
 }
 
 func (a *authority) write(name string, b []byte) {
@@ -91,7 +59,7 @@ func (a *authority) server() *tls.Config {
 	pair, err := tls.LoadX509KeyPair(a.path("node.pem"), a.path("node.key"))
 	require.NoError(a.t, err)
 	pool := x509.NewCertPool()
-	pool.AddCert(a.cert)
+	pool.AppendCertsFromPEM(a.ca.PEM)
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, ClientCAs: pool, ClientAuth: tls.RequireAndVerifyClientCert,
 	}
@@ -162,10 +130,11 @@ func mustTLS(t testing.TB, f TLSFiles) *tls.Config {
 func TestLoadTLS(t *testing.T) {
 	a := newAuthority(t)
 	a.sign("client", nil)
+	a.sign("other", nil)
 	a.write("empty", nil)
 	for _, f := range []TLSFiles{
 		{CA: a.path("none")}, {CA: a.path("empty")}, {Cert: a.path("client.pem")}, {Key: a.path("client.key")},
-		{Cert: a.path("none"), Key: a.path("client.key")}, {Cert: a.path("client.pem"), Key: a.path("ca.key")},
+		{Cert: a.path("none"), Key: a.path("client.key")}, {Cert: a.path("client.pem"), Key: a.path("other.key")},
 	} {
 		_, err := LoadTLS(f)
 		require.ErrorIs(t, err, ErrInvalid, "%+v", f)

@@ -5,18 +5,13 @@ import (
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
-	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/hkdf"
-	"crypto/rand"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/hex"
 	"errors"
 	"io"
-	"math/big"
 	mrand "math/rand/v2"
 	"net"
 	"slices"
@@ -32,52 +27,31 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// authority is a certificate authority for tests.
 type authority struct {
 	tb   testing.TB
-	key  *ecdsa.PrivateKey
-	cert *x509.Certificate
+	ca   *testutil.CA
 	pool *x509.CertPool
 }
 
 func newAuthority(tb testing.TB) *authority {
-	tb.Helper()
-	a := &authority{tb: tb, pool: x509.NewCertPool()}
-	var err error
-	a.key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	require.NoError(tb, err)
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "test CA"}, NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-	}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, &a.key.PublicKey, a.key)
-	require.NoError(tb, err)
-	a.cert, err = x509.ParseCertificate(der)
-	require.NoError(tb, err)
-	a.pool.AddCert(a.cert)
+	a := &authority{tb: tb, ca: testutil.NewCA(tb, "test CA"), pool: x509.NewCertPool()}
+	a.pool.AppendCertsFromPEM(a.ca.PEM)
 	return a
 }
 
 // issue signs a certificate for the given names, or for 127.0.0.1 if there are none.
-func (a *authority) issue(serial int64, notAfter time.Time, names ...string) tls.Certificate {
-	a.tb.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	require.NoError(a.tb, err)
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(serial), NotAfter: notAfter, DNSNames: names, KeyUsage: x509.KeyUsageDigitalSignature,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	}
+func (a *authority) issue(notAfter time.Time, names ...string) tls.Certificate {
 	if len(names) == 0 {
-		template.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)}
+		names = []string{"127.0.0.1"}
 	}
-	der, err := x509.CreateCertificate(rand.Reader, template, a.cert, &key.PublicKey, a.key)
+	pair, err := tls.X509KeyPair(a.ca.Issue("test", notAfter, names...))
 	require.NoError(a.tb, err)
-	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
+	return pair
 }
 
 func (a *authority) certificate(names ...string) tls.Certificate {
 	a.tb.Helper()
-	return a.issue(2, time.Now().Add(time.Hour), names...)
+	return a.issue(time.Now().Add(time.Hour), names...)
 }
 
 func serving(certs ...tls.Certificate) *tls.Config { return &tls.Config{Certificates: certs} }
@@ -171,7 +145,7 @@ func TestTLSVerification(t *testing.T) {
 		},
 		"other CA": {server: serving(ours.certificate()), client: theirs.trusting(), wantType: unknownAuthority},
 		"expired": {
-			server: serving(ours.issue(3, time.Now().Add(-time.Minute))), client: ours.trusting(), wantType: expired,
+			server: serving(ours.issue(time.Now().Add(-time.Minute))), client: ours.trusting(), wantType: expired,
 		},
 		"plain listener, TLS client": {client: ours.trusting(), wantErr: "plaintext"},
 		"TLS listener, plain client": {server: serving(ours.certificate()), wantErr: "requires TLS"},
@@ -243,8 +217,8 @@ func TestTLSReload(t *testing.T) {
 	client := func(a *authority) Provider {
 		cert := a.certificate()
 		cfg := &tls.Config{RootCAs: x509.NewCertPool(), ClientSessionCache: tls.NewLRUClientSessionCache(8)}
-		cfg.RootCAs.AddCert(old.cert)
-		cfg.RootCAs.AddCert(renewed.cert)
+		cfg.RootCAs.AppendCertsFromPEM(old.ca.PEM)
+		cfg.RootCAs.AppendCertsFromPEM(renewed.ca.PEM)
 		cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 		return Provider{ClientTLS: cfg}
 	}
