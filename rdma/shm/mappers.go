@@ -15,13 +15,6 @@ type Mapper struct {
 	Names   []string // distinct names, as passed to rdma.AllocMemory
 }
 
-// Mappers is the result of ScanMappers.
-type Mappers struct {
-	Processes []Mapper
-	// Unreadable is the number of processes skipped for lack of permission.
-	Unreadable int
-}
-
 // mapperIn sums the matching lines of a /proc/PID/maps file, such as
 //
 //	7f00c0000000-7f00c0200000 r--s 00000000 00:01 1042   /memfd:kvd-1-boot-region (deleted)

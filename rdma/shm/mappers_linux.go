@@ -1,9 +1,7 @@
 package shm
 
 import (
-	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"strconv"
 	"strings"
@@ -13,12 +11,12 @@ import (
 // prefix. If the second argument is not empty, names that start with it are ignored. A node uses
 // ScanMappers to find clients that still hold memory from before a restart. It reads /proc/*/maps,
 // at 0.1 to 0.2 ms per process, and does not detect descriptors that are open but not mapped.
-func ScanMappers(prefix, current string) (Mappers, error) {
+func ScanMappers(prefix, current string) ([]Mapper, error) {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {
-		return Mappers{}, fmt.Errorf("shm: list processes: %w", err)
+		return nil, fmt.Errorf("shm: list processes: %w", err)
 	}
-	var h Mappers
+	var found []Mapper
 	self := os.Getpid()
 	for _, e := range entries {
 		pid, err := strconv.Atoi(e.Name())
@@ -26,19 +24,15 @@ func ScanMappers(prefix, current string) (Mappers, error) {
 			continue
 		}
 		maps, err := os.ReadFile("/proc/" + e.Name() + "/maps")
-		if errors.Is(err, fs.ErrPermission) {
-			h.Unreadable++
-			continue
-		}
-		if err != nil { // the process has exited
+		if err != nil { // the process has exited, or belongs to another user
 			continue
 		}
 		if p := mapperIn(maps, prefix, current); p.Bytes > 0 {
 			p.PID = pid
 			comm, _ := os.ReadFile("/proc/" + e.Name() + "/comm")
 			p.Command = strings.TrimSpace(string(comm))
-			h.Processes = append(h.Processes, p)
+			found = append(found, p)
 		}
 	}
-	return h, nil
+	return found, nil
 }

@@ -13,9 +13,9 @@ import (
 func TestScanMappers(t *testing.T) {
 	prefix := "kvd-shm-scan-" + itoa(os.Getpid()) + "-"
 	find := func(current string) []Mapper {
-		h, err := ScanMappers(prefix, current)
+		found, err := ScanMappers(prefix, current)
 		require.NoError(t, err)
-		return h.Processes
+		return found
 	}
 	require.Empty(t, find(""))
 	old := startChild(t, "mapper", prefix+"boot1-region")

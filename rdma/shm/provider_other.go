@@ -25,4 +25,4 @@ func (p *Provider) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
 func HostID() string { return "" }
 
 // ScanMappers returns ErrUnsupported on this platform.
-func ScanMappers(string, string) (Mappers, error) { return Mappers{}, unsupported() }
+func ScanMappers(string, string) ([]Mapper, error) { return nil, unsupported() }

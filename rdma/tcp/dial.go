@@ -140,7 +140,7 @@ func ignoreClosed(err error) error {
 // dialAny connects to the first reachable address, giving each an equal share of the remaining
 // time.
 func (d *dial) dialAny(ctx context.Context, addrs []string) (*net.TCPConn, string, error) {
-	dialer := net.Dialer{KeepAliveConfig: d.in.p.keepAlive(), KeepAlive: keepAliveOff(d.in.p)}
+	dialer := net.Dialer{KeepAliveConfig: keepAlive}
 	deadline, _ := ctx.Deadline()
 	var errs []error
 	for i, addr := range addrs {
@@ -182,7 +182,7 @@ func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *a
 	if err != nil {
 		return nil, fmt.Errorf("%w: tcp: access raw socket: %w", rdma.ErrConnLost, err)
 	}
-	if err := setUserTimeout(raw, d.in.p.DeadPeerTimeout); err != nil {
+	if err := setUserTimeout(raw, deadPeerTimeout); err != nil {
 		d.in.log.Warn("failed to set TCP_USER_TIMEOUT; dead peers will take longer to detect", "addr", addr, "err", err)
 	}
 	// An absolute deadline also limits a peer that sends its bytes very slowly.

@@ -46,10 +46,6 @@ type Provider struct {
 	AcceptTimeout time.Duration
 	// HandshakeTimeout limits the server side of the handshake, including TLS. The default is 5s.
 	HandshakeTimeout time.Duration
-	// DeadPeerTimeout closes a connection whose data or keepalive probes go unacknowledged for this
-	// long. It does not detect a paused process, whose kernel still acknowledges. The default is
-	// 30s; a negative value disables it.
-	DeadPeerTimeout time.Duration
 }
 
 const defaultConnectTimeout = 5 * time.Second
@@ -66,7 +62,6 @@ func (p Provider) withDefaults() Provider {
 	setDefault(&p.MaxInFlight, 16384)
 	setDefault(&p.AcceptTimeout, 10*time.Second)
 	setDefault(&p.HandshakeTimeout, 5*time.Second)
-	setDefault(&p.DeadPeerTimeout, 30*time.Second)
 	return p
 }
 
@@ -121,14 +116,11 @@ func (p Provider) Validate() error {
 	return errors.Join(errs...)
 }
 
-// keepAlive returns settings that detect a dead idle peer after about DeadPeerTimeout.
-func (p Provider) keepAlive() net.KeepAliveConfig {
-	if p.DeadPeerTimeout < 0 {
-		return net.KeepAliveConfig{}
-	}
-	step := max(p.DeadPeerTimeout/4, time.Second)
-	return net.KeepAliveConfig{Enable: true, Idle: step, Interval: step, Count: 3}
-}
+// deadPeerTimeout closes a connection whose data or keepalive probes go unacknowledged for this long.
+// It does not detect a paused process, whose kernel still acknowledges.
+const deadPeerTimeout = 30 * time.Second
+
+var keepAlive = net.KeepAliveConfig{Enable: true, Idle: deadPeerTimeout / 4, Interval: deadPeerTimeout / 4, Count: 3}
 
 func orDiscard(l *slog.Logger) *slog.Logger {
 	if l == nil {

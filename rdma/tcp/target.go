@@ -56,7 +56,7 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	if p.ServerTLS != nil {
 		p.ServerTLS = serverTLS(p.ServerTLS)
 	}
-	lc := net.ListenConfig{KeepAliveConfig: p.keepAlive(), KeepAlive: keepAliveOff(p)}
+	lc := net.ListenConfig{KeepAliveConfig: keepAlive}
 	ln, err := lc.Listen(context.Background(), "tcp", p.ListenAddr)
 	if err != nil {
 		return nil, fmt.Errorf("tcp: listen on %q: %w; set ListenAddr (--tcp-listen) to a free local address", p.ListenAddr, err)
@@ -75,14 +75,6 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	t.log.Info("listening", "addr", ln.Addr().String(), "advertised", addrs, "tls", p.ServerTLS != nil)
 	t.goroutines.Go(t.acceptLoop)
 	return t, nil
-}
-
-// keepAliveOff returns the KeepAlive value for package net, where a negative value disables probes.
-func keepAliveOff(p Provider) time.Duration {
-	if p.DeadPeerTimeout < 0 {
-		return -1
-	}
-	return 0
 }
 
 // advertised returns the addresses that clients should dial.
@@ -185,7 +177,7 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 		return nil, nil, fmt.Errorf("%w: tcp: set handshake deadline: %w", rdma.ErrHandshake, err)
 	}
 	if raw, err := sock.SyscallConn(); err == nil {
-		if err := setUserTimeout(raw, t.p.DeadPeerTimeout); err != nil {
+		if err := setUserTimeout(raw, deadPeerTimeout); err != nil {
 			t.log.Warn("failed to set TCP_USER_TIMEOUT; dead peers will take longer to detect", "err", err)
 		}
 	}

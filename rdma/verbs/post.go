@@ -95,8 +95,8 @@ func (c *conn) Post(b *rdma.Batch) {
 		b.Complete(err)
 		return
 	}
-	if n := c.outstanding.Add(1); n > int64(c.in.p.MaxInFlight) {
-		c.complete(w, fmt.Errorf("%w: verbs: too many batches in flight (%d); reduce concurrency or raise MaxInFlight", rdma.ErrExhausted, n-1))
+	if n := c.outstanding.Add(1); n > maxInFlight {
+		c.complete(w, fmt.Errorf("%w: verbs: too many batches in flight (%d); reduce concurrency", rdma.ErrExhausted, n-1))
 		return
 	}
 	b.SetWaiter(c.waitFunc)

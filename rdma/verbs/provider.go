@@ -63,12 +63,6 @@ type Provider struct {
 	// port. At the limit, the least recently used connection is evicted and its client falls back
 	// to another transport. The default is 16384.
 	MaxQueuePairs int
-	// QueueDepth limits the READs posted to a queue pair at once; longer batches are split. The
-	// default is 112, with which the queues, including control messages, fit in 128 entries.
-	QueueDepth int
-	// MaxInFlight is how many batches may be outstanding on one connection; a Post
-	// beyond it completes with ErrExhausted. Default 16384.
-	MaxInFlight int
 	// SpinTime is how long a waiter busy-polls before it sleeps, trading CPU for latency. The
 	// default is 200us; a negative value disables polling.
 	SpinTime time.Duration
@@ -81,7 +75,14 @@ type Provider struct {
 	RescanInterval time.Duration
 }
 
-const defaultConnectTimeout = 5 * time.Second
+const (
+	defaultConnectTimeout = 5 * time.Second
+	// queueDepth limits the READs posted to a queue pair at once; longer batches are split. With it,
+	// the queues, including control messages, fit in 128 entries.
+	queueDepth = 112
+	// maxInFlight limits the outstanding batches of a connection.
+	maxInFlight = 16384
+)
 
 var _ rdma.Provider = Provider{}
 
@@ -92,8 +93,6 @@ func (p Provider) withDefaults() Provider {
 	setDefault(&p.Timeout, 14)
 	setDefault(&p.Retry, 6)
 	setDefault(&p.MaxQueuePairs, 16384)
-	setDefault(&p.QueueDepth, 112)
-	setDefault(&p.MaxInFlight, 16384)
 	setDefault(&p.SpinTime, 200*time.Microsecond)
 	setDefault(&p.ReadTimeout, 5*time.Second)
 	setDefault(&p.AcceptTimeout, 10*time.Second)
@@ -172,8 +171,6 @@ func (p Provider) Validate() error {
 	between("Retry", p.Retry, 1, 7)
 	between("CMPort", p.CMPort, 0, 65535)
 	between("MaxQueuePairs", p.MaxQueuePairs, 1, 1<<20)
-	between("QueueDepth", p.QueueDepth, 8, 1<<16)
-	between("MaxInFlight", p.MaxInFlight, 1, 1<<30)
 	for _, d := range []struct {
 		field string
 		got   time.Duration

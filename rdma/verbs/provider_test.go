@@ -38,8 +38,6 @@ func TestValidate(t *testing.T) {
 		{Provider{Timeout: 32}, "verbs: Timeout is 32: want 1 to 31"},
 		{Provider{Retry: 8}, "verbs: Retry is 8: want 1 to 7"},
 		{Provider{MaxQueuePairs: -1}, "verbs: MaxQueuePairs is -1"},
-		{Provider{QueueDepth: 4}, "verbs: QueueDepth is 4: want 8 to 65536"},
-		{Provider{MaxInFlight: -1}, "verbs: MaxInFlight is -1"},
 		{Provider{AcceptTimeout: -time.Second}, "verbs: AcceptTimeout is -1s: want at least 1ms"},
 		{Provider{ReadTimeout: time.Nanosecond}, "verbs: ReadTimeout is 1ns"},
 	} {

@@ -133,7 +133,7 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 		role: make(chan struct{}, 1),
 	}
 	r.post.credit.window = &device.window
-	depth := in.p.QueueDepth
+	depth := queueDepth
 	if n.attr.MaxQPWR > 0 {
 		depth = min(depth, n.attr.MaxQPWR-messageSlots)
 	}
