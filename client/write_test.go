@@ -135,7 +135,7 @@ func TestPutDoesNotRetainValue(t *testing.T) {
 // BenchmarkPut measures client and gRPC overhead against a node that does no work.
 func BenchmarkPut(b *testing.B) {
 	f := start(b, clienttest.Options{}, netOptions{sync: true}, nil)
-	done := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: 1, Applied: 1}
+	done := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: 1}
 	f.onPutDo(func(*clienttest.Node, *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) { return done, nil })
 	ctx := context.Background()
 	key, value := []byte("a"), make([]byte, 1024)

@@ -166,7 +166,7 @@ func (n *Node) openDataServices() {
 	n.metrics.registry.MustRegister(n.sessions)
 	n.kv = kv.New(kv.Config{
 		Spec: n.members.Spec(), BootID: n.bootID,
-		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes, WriterTTL: n.cfg.WriterTTL,
+		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
 		UploadTTL: n.cfg.ChunkGrace,
 		LockTTL:   n.cfg.LockTTL,
 		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {

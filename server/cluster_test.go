@@ -444,15 +444,14 @@ func TestThreeNodes(t *testing.T) {
 			for _, n := range c.nodes {
 				sh := n.shard(shard)
 				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-				require.NoError(t, sh.WaitApplied(ctx, g.GetApplied()))
+				require.NoError(t, sh.WaitApplied(ctx, g.GetVersion()))
 				cancel()
 				loc, resident := sh.Space(1).Lookup(key)
 				require.Equal(t, sh.KeepsInMemory(len(g.GetValue())), resident)
 				if resident {
 					require.Equal(t, g.GetVersion(), loc.Version)
 				}
-				// The applied index may be higher, because an election adds an entry.
-				require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetApplied())
+				require.GreaterOrEqual(t, sh.Record.Load().Applied, g.GetVersion())
 			}
 		}
 	})

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -81,7 +82,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 			QueueBytes:    int(cfg.Memory.PeerQueues()),
 			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log,
 		},
-		Lookup: cfg.Lookup, Life: n.life, Clock: cfg.Clock, Logger: n.log,
+		Lookup: net.DefaultResolver.LookupHost, Life: n.life, Clock: cfg.Clock, Logger: n.log,
 	})
 	n.peers = n.members.Transport()
 	n.gossip = membership.NewGossip(n.members, cfg.Gossip)

@@ -116,9 +116,6 @@ type Config struct {
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
 	MinFreeDisk uint64
-	// WriterTTL is how long the state that deduplicates a client's retried writes is kept after
-	// that client stops writing. The default is 1 hour.
-	WriterTTL time.Duration
 	// LockTTL is how long a client can be silent before others may take its locks. The default is 30
 	// seconds.
 	LockTTL time.Duration
@@ -174,10 +171,6 @@ type Config struct {
 	TransportsByDefault bool
 	// RequireRDMA makes Start fail unless an RDMA device can register the whole arena.
 	RequireRDMA bool
-	// FenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a
-	// killed process can briefly keep serving reads. The default is 250 ms. A negative value
-	// disables it.
-	FenceDelay time.Duration
 
 	Gossip GossipConfig
 	TLS    TLSConfig
@@ -186,11 +179,9 @@ type Config struct {
 	// Version is the software version reported to operators.
 	Version string
 
-	// Listen, Dial and Lookup replace TCP and DNS for gRPC traffic. Tests use in-memory
-	// connections.
+	// Listen and Dial replace TCP for gRPC traffic. Tests use in-memory connections.
 	Listen func(network, addr string) (net.Listener, error)
 	Dial   func(ctx context.Context, addr string) (net.Conn, error)
-	Lookup func(ctx context.Context, host string) ([]string, error)
 
 	FS          vfs.FS // file system of the storage engine
 	DiskCacheFS vfs.FS // file system of the disk tier
@@ -210,7 +201,6 @@ func (c Config) withDefaults() Config {
 	c.CacheBytes = cmp.Or(c.CacheBytes, int64(c.Memory.BlockCache), 64<<20)
 	c.MaxInlineBytes = cmp.Or(c.MaxInlineBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
-	c.WriterTTL = cmp.Or(c.WriterTTL, time.Hour)
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
@@ -219,15 +209,11 @@ func (c Config) withDefaults() Config {
 	c.QuiesceTicks = cmp.Or(c.QuiesceTicks, c.ElectionTicks)
 	c.LogRetainBytes = cmp.Or(c.LogRetainBytes, max(4<<20, (512<<20)/uint64(c.Shards)))
 	c.SnapshotRate = cmp.Or(c.SnapshotRate, 32<<20)
-	c.FenceDelay = cmp.Or(c.FenceDelay, 250*time.Millisecond)
 	c.FS = cmp.Or(c.FS, vfs.Default)
 	c.Clock = cmp.Or(c.Clock, clock.System)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	if c.Listen == nil {
 		c.Listen = net.Listen
-	}
-	if c.Lookup == nil {
-		c.Lookup = net.DefaultResolver.LookupHost
 	}
 	return c
 }

@@ -80,11 +80,12 @@ func TestGossipLiveness(t *testing.T) {
 	c.awaitLiveness(0, 3, gossipLeft)
 	require.Equal(t, meta.Active, c.nodes[0].members.Node(3).GetState())
 	require.Len(t, c.nodes[0].host.Group(0).Status().Conf.GetVoters(), 3)
-	c.cfgs[2].Zone = "" // with no zone configured, the node gossips the zone it registered earlier
+	c.cfgs[2].Zone = "" // with no zone configured, the node keeps the zone it registered earlier
 	c.mustStart(2)
 	c.awaitAllAlive()
 	l := c.liveness(0, 3)
-	require.Equal(t, []string{c.nodes[2].Address(), "zone", "test"}, []string{l.GetAddress(), l.GetZone(), l.GetVersion()})
+	require.Equal(t, c.nodes[2].Address(), l.GetAddress())
+	require.Equal(t, "zone", c.nodes[0].members.Node(3).GetZone())
 	require.NotZero(t, l.GetSinceUnixMs())
 
 	// A full restart changes every gossip port, so all remembered addresses are stale.

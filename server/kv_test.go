@@ -233,7 +233,6 @@ func TestExpiryAndPages(t *testing.T) {
 	o, err := kv.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: 1})
 	require.NoError(t, err)
 	s := n.shard(1)
-	require.EqualValues(t, time.Hour.Milliseconds(), o.GetTtlMs())
 	manual.Advance(time.Hour - time.Millisecond)
 	n.kv.Expire(ctx)
 	require.Equal(t, 1, s.NumWriters())

@@ -42,6 +42,10 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
+// fenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a killed
+// process can briefly keep serving reads.
+const fenceDelay = 250 * time.Millisecond
+
 // Node is a running kvd node. It only holds the components, each of which owns its state.
 type Node struct {
 	cfg       Config
@@ -140,7 +144,7 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
 	}
-	if err := n.dir.Fence(ctx, n.cfg.FenceDelay, n.log); err != nil {
+	if err := n.dir.Fence(ctx, fenceDelay, n.log); err != nil {
 		return err
 	}
 	if err := n.dir.SetAside(); err != nil {
@@ -183,7 +187,7 @@ func (n *Node) enterCluster(ctx context.Context) error {
 	if err := n.members.Verify(ctx); err != nil {
 		return err
 	}
-	err := n.gossip.Start(ctx, n.export.Transports(), n.metrics.registry)
+	err := n.gossip.Start(ctx, n.metrics.registry)
 	if errors.Is(err, gossip.ErrConfig) {
 		return configError(err)
 	}

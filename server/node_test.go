@@ -50,7 +50,7 @@ func TestStartFencesBeforeOpeningDevices(t *testing.T) {
 		opened = true
 		_, err := datadir.Open(cfg.DataDir)
 		require.ErrorIs(t, err, ErrLocked)
-		require.GreaterOrEqual(t, time.Since(start), cfg.withDefaults().FenceDelay)
+		require.GreaterOrEqual(t, time.Since(start), fenceDelay)
 		owner, err := os.ReadFile(ownerFile)
 		require.NoError(t, err)
 		require.Contains(t, string(owner), strconv.Itoa(os.Getpid()))

@@ -128,7 +128,7 @@ func TestGrowUnderLoad(t *testing.T) {
 		require.NoError(t, err)
 		for _, n := range c.nodes {
 			sh := n.shard(number)
-			require.NoError(t, sh.WaitApplied(testContext(t), g.GetApplied()))
+			require.NoError(t, sh.WaitApplied(testContext(t), g.GetVersion()))
 			require.Equal(t, value, requireResident(t, sh, key))
 		}
 	}

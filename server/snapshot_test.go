@@ -66,7 +66,7 @@ func startLagging(t *testing.T, mib int, change ...func(*Config)) *laggingCluste
 	require.NoError(t, err)
 	c.lead = c.leaderOf(1)
 	c.follower = (c.lead + 1) % 3
-	require.NoError(t, c.replica(c.follower).WaitApplied(t.Context(), w.GetApplied()))
+	require.NoError(t, c.replica(c.follower).WaitApplied(t.Context(), w.GetVersion()))
 	c.stopNode(c.follower)
 	_, err = c.leaderKV().Delete(t.Context(), &kvdv1.DeleteRequest{NamespaceId: 1, Key: []byte("deleted")})
 	require.NoError(t, err)
@@ -78,7 +78,7 @@ func startLagging(t *testing.T, mib int, change ...func(*Config)) *laggingCluste
 		_, err := c.put(fmt.Sprint("key-", i), string(value), nil)
 		require.NoError(t, err)
 	}
-	c.truncateLog(w.GetApplied() + 1)
+	c.truncateLog(w.GetVersion() + 1)
 	return c
 }
 

@@ -19,8 +19,6 @@ type Hint struct {
 	State    kvdv1.LivenessState
 	Since    time.Time // when State last changed, on the observer's clock
 	LastSeen time.Time // time of the last response to the observer, or zero
-	Address  string    // the address that the node advertises
-	Version  string
 }
 
 // StateName returns "alive", "suspect", "dead", "left" or "unknown".
@@ -38,7 +36,7 @@ func Hints(views ...View) map[uint64]Hint {
 	best := map[uint64]Hint{}
 	for _, v := range views {
 		for _, l := range v.Liveness.GetNodes() {
-			h := Hint{Observer: v.Observer, State: l.GetState(), Address: l.GetAddress(), Version: l.GetVersion()}
+			h := Hint{Observer: v.Observer, State: l.GetState()}
 			if ms := l.GetSinceUnixMs(); ms != 0 {
 				h.Since = time.UnixMilli(ms)
 			}

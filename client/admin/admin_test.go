@@ -80,7 +80,7 @@ func (n *fakeNode) Shards(ctx context.Context, _ *kvdv1.ShardsRequest) (*kvdv1.S
 	case n.denied:
 		return nil, status.Error(codes.PermissionDenied, "admin rights required")
 	}
-	return &kvdv1.ShardsResponse{NodeId: n.status.GetNodeId(), Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(calls)}}}, nil
+	return &kvdv1.ShardsResponse{Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(calls)}}}, nil
 }
 
 func (n *fakeNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {

@@ -288,7 +288,7 @@ func describeLeaderWait(st *kvdv1.StatusResponse, shard uint32) string {
 	if shard == 0 {
 		group = "the meta group"
 	}
-	i := slices.IndexFunc(st.GetShards(), func(s *kvdv1.ShardStatus) bool { return s.GetShard() == shard })
+	i := slices.IndexFunc(st.GetShards(), func(s *kvdv1.ShardReplica) bool { return s.GetShard() == shard })
 	if i < 0 { // the node has no replica, or the caller lacks permission to list it
 		return "timed out waiting for the leader of " + group
 	}

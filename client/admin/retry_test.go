@@ -20,13 +20,13 @@ import (
 // A node that is waiting for a leader is distinguished from one that is hung.
 func TestNoLeaderDiagnosis(t *testing.T) {
 	for name, x := range map[string]struct {
-		shards []*kvdv1.ShardStatus
+		shards []*kvdv1.ShardReplica
 		hangs  bool
 		want   string // substring of the diagnosis; empty for a hung node
 	}{
-		"no leader":           {[]*kvdv1.ShardStatus{{Shard: 0}, {Shard: 1, LeaderNode: 1}}, false, "no known leader"},
-		"remote leader":       {[]*kvdv1.ShardStatus{{Shard: 0, LeaderNode: 7}}, false, "node 7"},
-		"local leader":        {[]*kvdv1.ShardStatus{{Shard: 0, LeaderNode: 1}}, false, "on the leader"},
+		"no leader":           {[]*kvdv1.ShardReplica{{Shard: 0}, {Shard: 1, LeaderNode: 1}}, false, "no known leader"},
+		"remote leader":       {[]*kvdv1.ShardReplica{{Shard: 0, LeaderNode: 7}}, false, "node 7"},
+		"local leader":        {[]*kvdv1.ShardReplica{{Shard: 0, LeaderNode: 1}}, false, "on the leader"},
 		"leader not reported": {nil, false, "waiting for the leader"},
 		"hung node":           {nil, true, ""},
 	} {
@@ -71,7 +71,7 @@ func TestNoLeaderFinalError(t *testing.T) {
 		require.False(t, errors.Is(err, client.ErrNoLeader), "client.ErrDenied takes precedence")
 		require.ErrorIs(t, err, client.ErrDenied)
 
-		n := &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: []*kvdv1.ShardStatus{{Shard: 0}}}, hangMembers: true}
+		n := &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: []*kvdv1.ShardReplica{{Shard: 0}}}, hangMembers: true}
 		a := startNodes(t, 2*time.Second, n)
 		_, err = a.Members(ctxFor(t, 5*time.Second)) // expires during the third attempt
 		require.ErrorIs(t, err, client.ErrNoLeader)

@@ -13,8 +13,7 @@ import (
 
 // NodeShards holds a node's replicas or the error that prevented fetching them.
 type NodeShards struct {
-	NodeID   uint64 // zero if unknown
-	Address  string
+	NodeID   uint64                // zero if unknown
 	Replicas []*kvdv1.ShardReplica // sorted by shard; nil if Err is set
 	Err      error
 }
@@ -31,7 +30,7 @@ func (a *Client) Shards(ctx context.Context, shards ...uint32) ([]NodeShards, er
 	list := make([]NodeShards, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
-		list[i] = NodeShards{NodeID: n.NodeID, Address: n.Address, Err: n.Err}
+		list[i] = NodeShards{NodeID: n.NodeID, Err: n.Err}
 		if n.Err != nil {
 			continue
 		}

@@ -20,12 +20,11 @@ import (
 // Explanation describes where a key is stored and how a client reads it.
 type Explanation struct {
 	Namespace string
-	Key       []byte // aliases the argument to Explain
 	Shard     uint32
 	// The shard's Raft state according to the replica with the highest term. These fields are zero
 	// if no replica responded.
-	Leader, Term, ConfigID     uint64
-	Voters, Outgoing, Learners []uint64
+	Leader, Term, ConfigID uint64
+	Voters, Learners       []uint64
 	// Replicas lists the shard's replicas and any unreachable nodes, sorted by node ID.
 	Replicas []ReplicaExplanation
 }
@@ -57,7 +56,7 @@ func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, er
 	defer cancel()
 	stored := cluster.Namespace().StoredKey(key)
 	hash, sh := cluster.Namespace().HashKey(stored)
-	x := Explanation{Namespace: cluster.Config().Namespace, Key: key, Shard: sh.ID}
+	x := Explanation{Namespace: cluster.Config().Namespace, Shard: sh.ID}
 	nodes := cluster.Members.All()
 	responses := make([]ReplicaExplanation, len(nodes))
 	var wg sync.WaitGroup
@@ -97,7 +96,6 @@ func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, er
 			x.Term = rep.GetTerm()
 			x.ConfigID = rep.GetConfigId()
 			x.Voters = rep.GetVoters()
-			x.Outgoing = rep.GetVotersOutgoing()
 			x.Learners = rep.GetLearners()
 		}
 	}

@@ -255,7 +255,7 @@ func (n *fakeNode) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*kvdv1.S
 	if n.replicas == nil {
 		return nil, status.Error(codes.Unimplemented, "no replicas configured")
 	}
-	r := &kvdv1.ShardsResponse{NodeId: cmp.Or(n.id, 1)}
+	r := &kvdv1.ShardsResponse{}
 	for _, x := range n.replicas {
 		if len(req.GetShards()) == 0 || slices.Contains(req.GetShards(), x.GetShard()) {
 			r.Replicas = append(r.Replicas, x)

@@ -43,7 +43,6 @@ type Node struct {
 		inUse        bool     // false only for a spare node that has not been started
 		leaving      bool     // decommissioning; exits once removed
 		crashes      []string // unexpected exits
-		starts       int
 	}
 }
 
@@ -83,7 +82,6 @@ func (n *Node) start(extra []string) error {
 	n.mu.cmd = cmd
 	n.mu.done = done
 	n.mu.exitExpected = false
-	n.mu.starts++
 	go func() {
 		err := cmd.Wait()
 		n.mu.Lock()

@@ -103,12 +103,10 @@ type Status struct {
 
 // Stats holds the combined counters of a worker's clients.
 type Stats struct {
-	Gets       map[string]uint64 // completed gets by transport
-	Fallbacks  map[string]uint64
-	Retries    map[string]uint64
-	Counts     map[string]uint64
-	Clients    int
-	Transports map[string]string
+	Gets      map[string]uint64 // completed gets by transport
+	Fallbacks map[string]uint64
+	Retries   map[string]uint64
+	Counts    map[string]uint64
 }
 
 // response is a message from a worker.

@@ -328,8 +328,12 @@ func (s *server) moving(ctx context.Context) (int, error) {
 }
 
 func (s *server) stats() *Stats {
-	st := &Stats{Gets: map[string]uint64{}, Fallbacks: map[string]uint64{}, Retries: map[string]uint64{},
-		Counts: map[string]uint64{}, Transports: map[string]string{}, Clients: len(s.clients)}
+	st := &Stats{
+		Gets:      map[string]uint64{},
+		Fallbacks: map[string]uint64{},
+		Retries:   map[string]uint64{},
+		Counts:    map[string]uint64{},
+	}
 	for _, c := range slices.Concat(s.clients, s.caches) {
 		one := c.Stats()
 		for _, g := range one.Gets {
@@ -348,9 +352,6 @@ func (s *server) stats() *Stats {
 		st.Counts["confirmations"] += one.Confirmations
 		st.Counts["write retries"] += one.WriteRetries
 		st.Counts["unknown outcomes"] += one.UnknownOutcomes
-	}
-	for _, c := range s.cfg.Clients {
-		st.Transports[c.Name] = c.Transport
 	}
 	return st
 }

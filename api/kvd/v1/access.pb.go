@@ -976,7 +976,6 @@ type Route struct {
 	ConfigId       uint64        `protobuf:"varint,3,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
 	Voters         []uint64      `protobuf:"varint,4,rep,packed,name=voters,proto3" json:"voters,omitempty"` // Node IDs, which also serve as replica IDs.
 	VotersOutgoing []uint64      `protobuf:"varint,5,rep,packed,name=voters_outgoing,json=votersOutgoing,proto3" json:"voters_outgoing,omitempty"`
-	Learners       []uint64      `protobuf:"varint,6,rep,packed,name=learners,proto3" json:"learners,omitempty"`
 	Local          *LocalReplica `protobuf:"bytes,7,opt,name=local,proto3" json:"local,omitempty"` // Unset if this node has no replica of the shard.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1043,13 +1042,6 @@ func (x *Route) GetVoters() []uint64 {
 func (x *Route) GetVotersOutgoing() []uint64 {
 	if x != nil {
 		return x.VotersOutgoing
-	}
-	return nil
-}
-
-func (x *Route) GetLearners() []uint64 {
-	if x != nil {
-		return x.Learners
 	}
 	return nil
 }
@@ -1757,15 +1749,14 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0eRoutesResponse\x12%\n" +
 	"\x06routes\x18\x01 \x03(\v2\r.kvd.v1.RouteR\x06routes\x12(\n" +
 	"\amembers\x18\x02 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
-	"\x0fmembers_version\x18\x03 \x01(\x04R\x0emembersVersion\"\xe4\x01\n" +
+	"\x0fmembers_version\x18\x03 \x01(\x04R\x0emembersVersion\"\xc8\x01\n" +
 	"\x05Route\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12\x1b\n" +
 	"\tconfig_id\x18\x03 \x01(\x04R\bconfigId\x12\x16\n" +
 	"\x06voters\x18\x04 \x03(\x04R\x06voters\x12'\n" +
-	"\x0fvoters_outgoing\x18\x05 \x03(\x04R\x0evotersOutgoing\x12\x1a\n" +
-	"\blearners\x18\x06 \x03(\x04R\blearners\x12*\n" +
+	"\x0fvoters_outgoing\x18\x05 \x03(\x04R\x0evotersOutgoing\x12*\n" +
 	"\x05local\x18\a \x01(\v2\x14.kvd.v1.LocalReplicaR\x05local\"d\n" +
 	"\fLocalReplica\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x16\n" +

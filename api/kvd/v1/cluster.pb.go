@@ -825,7 +825,7 @@ type StatusResponse struct {
 	Address          string                 `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
 	StartedUnixMs    int64                  `protobuf:"varint,7,opt,name=started_unix_ms,json=startedUnixMs,proto3" json:"started_unix_ms,omitempty"`
 	Members          []*Member              `protobuf:"bytes,8,rep,name=members,proto3" json:"members,omitempty"`
-	Shards           []*ShardStatus         `protobuf:"bytes,9,rep,name=shards,proto3" json:"shards,omitempty"`
+	Shards           []*ShardReplica        `protobuf:"bytes,9,rep,name=shards,proto3" json:"shards,omitempty"`
 	Arena            *ArenaStatus           `protobuf:"bytes,10,opt,name=arena,proto3" json:"arena,omitempty"`
 	Transports       []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
 	ReadOnly         bool                   `protobuf:"varint,12,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
@@ -943,7 +943,7 @@ func (x *StatusResponse) GetMembers() []*Member {
 	return nil
 }
 
-func (x *StatusResponse) GetShards() []*ShardStatus {
+func (x *StatusResponse) GetShards() []*ShardReplica {
 	if x != nil {
 		return x.Shards
 	}
@@ -1216,138 +1216,6 @@ func (x *CacheDrive) GetCause() string {
 	return ""
 }
 
-type ShardStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"` // Zero is the meta group.
-	LeaderNode    uint64                 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
-	Term          uint64                 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
-	ServedTerm    uint64                 `protobuf:"varint,4,opt,name=served_term,json=servedTerm,proto3" json:"served_term,omitempty"`
-	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`
-	Commit        uint64                 `protobuf:"varint,6,opt,name=commit,proto3" json:"commit,omitempty"`
-	FirstIndex    uint64                 `protobuf:"varint,7,opt,name=first_index,json=firstIndex,proto3" json:"first_index,omitempty"`
-	LastIndex     uint64                 `protobuf:"varint,8,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	ConfigId      uint64                 `protobuf:"varint,9,opt,name=config_id,json=configId,proto3" json:"config_id,omitempty"`
-	Voters        []uint64               `protobuf:"varint,10,rep,packed,name=voters,proto3" json:"voters,omitempty"`
-	Keys          uint64                 `protobuf:"varint,11,opt,name=keys,proto3" json:"keys,omitempty"`
-	ResidentKeys  uint64                 `protobuf:"varint,12,opt,name=resident_keys,json=residentKeys,proto3" json:"resident_keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ShardStatus) Reset() {
-	*x = ShardStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ShardStatus) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ShardStatus) ProtoMessage() {}
-
-func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
-func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *ShardStatus) GetShard() uint32 {
-	if x != nil {
-		return x.Shard
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetLeaderNode() uint64 {
-	if x != nil {
-		return x.LeaderNode
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetTerm() uint64 {
-	if x != nil {
-		return x.Term
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetServedTerm() uint64 {
-	if x != nil {
-		return x.ServedTerm
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetApplied() uint64 {
-	if x != nil {
-		return x.Applied
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetCommit() uint64 {
-	if x != nil {
-		return x.Commit
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetFirstIndex() uint64 {
-	if x != nil {
-		return x.FirstIndex
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetLastIndex() uint64 {
-	if x != nil {
-		return x.LastIndex
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetConfigId() uint64 {
-	if x != nil {
-		return x.ConfigId
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetVoters() []uint64 {
-	if x != nil {
-		return x.Voters
-	}
-	return nil
-}
-
-func (x *ShardStatus) GetKeys() uint64 {
-	if x != nil {
-		return x.Keys
-	}
-	return 0
-}
-
-func (x *ShardStatus) GetResidentKeys() uint64 {
-	if x != nil {
-		return x.ResidentKeys
-	}
-	return 0
-}
-
 type ArenaStatus struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	LimitBytes      uint64                 `protobuf:"varint,1,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
@@ -1363,7 +1231,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1243,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1256,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1461,7 +1329,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1473,7 +1341,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1486,7 +1354,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1589,7 +1457,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1601,7 +1469,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1614,7 +1482,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1640,7 +1508,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1520,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1533,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -1726,7 +1594,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1738,7 +1606,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1751,7 +1619,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1772,7 +1640,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1784,7 +1652,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1797,7 +1665,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -1822,7 +1690,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1834,7 +1702,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1847,7 +1715,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 type UsageRequest struct {
@@ -1858,7 +1726,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1870,7 +1738,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1883,7 +1751,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 type UsageResponse struct {
@@ -1895,7 +1763,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1907,7 +1775,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1920,7 +1788,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -1951,7 +1819,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1963,7 +1831,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1976,7 +1844,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2071,7 +1939,7 @@ type ListingStatus struct {
 
 func (x *ListingStatus) Reset() {
 	*x = ListingStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2083,7 +1951,7 @@ func (x *ListingStatus) String() string {
 func (*ListingStatus) ProtoMessage() {}
 
 func (x *ListingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2096,7 +1964,7 @@ func (x *ListingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingStatus.ProtoReflect.Descriptor instead.
 func (*ListingStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListingStatus) GetNamespace() string {
@@ -2142,7 +2010,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2022,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2035,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 type ListNamespacesResponse struct {
@@ -2179,7 +2047,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2191,7 +2059,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2204,7 +2072,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2224,7 +2092,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2104,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2117,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2274,7 +2142,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2286,7 +2154,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2299,7 +2167,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2316,7 +2184,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2328,7 +2196,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2341,7 +2209,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2386,7 +2254,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2266,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2279,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2462,7 +2330,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2474,7 +2342,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2487,7 +2355,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2534,7 +2402,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2414,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2427,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2577,7 +2445,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2589,7 +2457,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2602,7 +2470,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 type ListTokensResponse struct {
@@ -2614,7 +2482,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2626,7 +2494,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2639,7 +2507,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2658,7 +2526,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2670,7 +2538,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2683,7 +2551,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2701,7 +2569,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2713,7 +2581,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2726,7 +2594,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 type RotateKeysRequest struct {
@@ -2738,7 +2606,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2750,7 +2618,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2763,7 +2631,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -2782,7 +2650,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2794,7 +2662,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2807,7 +2675,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -2821,7 +2689,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x16kvd/v1/writeback.proto\"\xa7\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xa7\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -2877,7 +2745,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xc9\b\n" +
+	"\rStatusRequest\"\xca\b\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2887,8 +2755,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12\x18\n" +
 	"\aaddress\x18\x06 \x01(\tR\aaddress\x12&\n" +
 	"\x0fstarted_unix_ms\x18\a \x01(\x03R\rstartedUnixMs\x12(\n" +
-	"\amembers\x18\b \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12+\n" +
-	"\x06shards\x18\t \x03(\v2\x13.kvd.v1.ShardStatusR\x06shards\x12)\n" +
+	"\amembers\x18\b \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12,\n" +
+	"\x06shards\x18\t \x03(\v2\x14.kvd.v1.ShardReplicaR\x06shards\x12)\n" +
 	"\x05arena\x18\n" +
 	" \x01(\v2\x13.kvd.v1.ArenaStatusR\x05arena\x12\x1e\n" +
 	"\n" +
@@ -2926,25 +2794,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"used_bytes\x18\x03 \x01(\x04R\tusedBytes\x12\x14\n" +
 	"\x05fault\x18\x04 \x01(\tR\x05fault\x12\x14\n" +
-	"\x05cause\x18\x05 \x01(\tR\x05cause\"\xd9\x02\n" +
-	"\vShardStatus\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1f\n" +
-	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\x12\x1f\n" +
-	"\vserved_term\x18\x04 \x01(\x04R\n" +
-	"servedTerm\x12\x18\n" +
-	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12\x16\n" +
-	"\x06commit\x18\x06 \x01(\x04R\x06commit\x12\x1f\n" +
-	"\vfirst_index\x18\a \x01(\x04R\n" +
-	"firstIndex\x12\x1d\n" +
-	"\n" +
-	"last_index\x18\b \x01(\x04R\tlastIndex\x12\x1b\n" +
-	"\tconfig_id\x18\t \x01(\x04R\bconfigId\x12\x16\n" +
-	"\x06voters\x18\n" +
-	" \x03(\x04R\x06voters\x12\x12\n" +
-	"\x04keys\x18\v \x01(\x04R\x04keys\x12#\n" +
-	"\rresident_keys\x18\f \x01(\x04R\fresidentKeys\"\xf4\x01\n" +
+	"\x05cause\x18\x05 \x01(\tR\x05cause\"\xf4\x01\n" +
 	"\vArenaStatus\x12\x1f\n" +
 	"\vlimit_bytes\x18\x01 \x01(\x04R\n" +
 	"limitBytes\x12)\n" +
@@ -3095,7 +2945,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -3113,34 +2963,34 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*StatusResponse)(nil),          // 13: kvd.v1.StatusResponse
 	(*OriginFault)(nil),             // 14: kvd.v1.OriginFault
 	(*CacheDrive)(nil),              // 15: kvd.v1.CacheDrive
-	(*ShardStatus)(nil),             // 16: kvd.v1.ShardStatus
-	(*ArenaStatus)(nil),             // 17: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 18: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 19: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 20: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 21: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 22: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 23: kvd.v1.DropNamespaceResponse
-	(*UsageRequest)(nil),            // 24: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 25: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 26: kvd.v1.NamespaceUsage
-	(*ListingStatus)(nil),           // 27: kvd.v1.ListingStatus
-	(*ListNamespacesRequest)(nil),   // 28: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 29: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 30: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 31: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 32: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 33: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 34: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 35: kvd.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 36: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 37: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 38: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 39: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 40: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 41: kvd.v1.RotateKeysResponse
-	nil,                             // 42: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*Member)(nil),                  // 43: kvd.v1.Member
+	(*ArenaStatus)(nil),             // 16: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 17: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 18: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 19: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 20: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 21: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 22: kvd.v1.DropNamespaceResponse
+	(*UsageRequest)(nil),            // 23: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 24: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 25: kvd.v1.NamespaceUsage
+	(*ListingStatus)(nil),           // 26: kvd.v1.ListingStatus
+	(*ListNamespacesRequest)(nil),   // 27: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 28: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 29: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 30: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 31: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 32: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 33: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 34: kvd.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 35: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 36: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 37: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 38: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 39: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 40: kvd.v1.RotateKeysResponse
+	nil,                             // 41: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*Member)(nil),                  // 42: kvd.v1.Member
+	(*ShardReplica)(nil),            // 43: kvd.v1.ShardReplica
 	(*NamespaceInfo)(nil),           // 44: kvd.v1.NamespaceInfo
 	(*Backlog)(nil),                 // 45: kvd.v1.Backlog
 }
@@ -3149,48 +2999,48 @@ var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	4,  // 1: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 2: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 3: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	43, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	16, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardStatus
-	17, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	42, // 7: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	42, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	43, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	16, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	41, // 7: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
 	15, // 8: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
 	14, // 9: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
 	44, // 10: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
 	44, // 11: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	26, // 12: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	27, // 13: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	25, // 12: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	26, // 13: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
 	45, // 14: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
 	44, // 15: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	32, // 16: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	32, // 17: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	33, // 18: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 19: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	31, // 16: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	31, // 17: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	32, // 18: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	32, // 19: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
 	12, // 20: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 21: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 22: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 23: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 24: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 25: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 26: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 27: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 28: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	38, // 29: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	40, // 30: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	17, // 21: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	27, // 22: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	19, // 23: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	21, // 24: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	23, // 25: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	29, // 26: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	33, // 27: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	35, // 28: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	37, // 29: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	39, // 30: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
 	2,  // 31: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
 	5,  // 32: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
 	7,  // 33: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
 	9,  // 34: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
 	13, // 35: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 36: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 37: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 38: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 39: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 40: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 41: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 42: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 43: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	39, // 44: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	41, // 45: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	18, // 36: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	28, // 37: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	20, // 38: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	22, // 39: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	24, // 40: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	30, // 41: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	34, // 42: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	36, // 43: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	38, // 44: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	40, // 45: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
 	3,  // 46: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
 	6,  // 47: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
 	8,  // 48: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
@@ -3208,16 +3058,17 @@ func file_kvd_v1_cluster_proto_init() {
 		return
 	}
 	file_kvd_v1_access_proto_init()
+	file_kvd_v1_operator_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   42,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

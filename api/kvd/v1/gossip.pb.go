@@ -85,12 +85,7 @@ type GossipMeta struct {
 	Incarnation   uint64                 `protobuf:"fixed64,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`       // See NodeRecord.incarnation.
 	BootSeq       uint64                 `protobuf:"varint,4,opt,name=boot_seq,json=bootSeq,proto3" json:"boot_seq,omitempty"` // Increases each time the node starts.
 	Address       string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`                 // gRPC host:port
-	Zone          string                 `protobuf:"bytes,6,opt,name=zone,proto3" json:"zone,omitempty"`
-	Rack          string                 `protobuf:"bytes,7,opt,name=rack,proto3" json:"rack,omitempty"`
-	Host          string                 `protobuf:"bytes,8,opt,name=host,proto3" json:"host,omitempty"`
-	Version       string                 `protobuf:"bytes,9,opt,name=version,proto3" json:"version,omitempty"`
-	Transports    []string               `protobuf:"bytes,10,rep,name=transports,proto3" json:"transports,omitempty"`
-	Leaving       bool                   `protobuf:"varint,11,opt,name=leaving,proto3" json:"leaving,omitempty"` // Set during graceful shutdown.
+	Leaving       bool                   `protobuf:"varint,11,opt,name=leaving,proto3" json:"leaving,omitempty"`               // Set during graceful shutdown.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -158,41 +153,6 @@ func (x *GossipMeta) GetAddress() string {
 		return x.Address
 	}
 	return ""
-}
-
-func (x *GossipMeta) GetZone() string {
-	if x != nil {
-		return x.Zone
-	}
-	return ""
-}
-
-func (x *GossipMeta) GetRack() string {
-	if x != nil {
-		return x.Rack
-	}
-	return ""
-}
-
-func (x *GossipMeta) GetHost() string {
-	if x != nil {
-		return x.Host
-	}
-	return ""
-}
-
-func (x *GossipMeta) GetVersion() string {
-	if x != nil {
-		return x.Version
-	}
-	return ""
-}
-
-func (x *GossipMeta) GetTransports() []string {
-	if x != nil {
-		return x.Transports
-	}
-	return nil
 }
 
 func (x *GossipMeta) GetLeaving() bool {
@@ -385,12 +345,6 @@ type NodeLiveness struct {
 	SinceUnixMs    int64                  `protobuf:"varint,3,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`            // When the node entered its current state.
 	LastSeenUnixMs int64                  `protobuf:"varint,4,opt,name=last_seen_unix_ms,json=lastSeenUnixMs,proto3" json:"last_seen_unix_ms,omitempty"` // Time of the last successful probe, or zero.
 	Address        string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`                                          // Advertised gRPC host:port.
-	GossipAddress  string                 `protobuf:"bytes,6,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	Version        string                 `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
-	Zone           string                 `protobuf:"bytes,8,opt,name=zone,proto3" json:"zone,omitempty"`
-	Rack           string                 `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
-	Host           string                 `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
-	Transports     []string               `protobuf:"bytes,11,rep,name=transports,proto3" json:"transports,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -460,68 +414,18 @@ func (x *NodeLiveness) GetAddress() string {
 	return ""
 }
 
-func (x *NodeLiveness) GetGossipAddress() string {
-	if x != nil {
-		return x.GossipAddress
-	}
-	return ""
-}
-
-func (x *NodeLiveness) GetVersion() string {
-	if x != nil {
-		return x.Version
-	}
-	return ""
-}
-
-func (x *NodeLiveness) GetZone() string {
-	if x != nil {
-		return x.Zone
-	}
-	return ""
-}
-
-func (x *NodeLiveness) GetRack() string {
-	if x != nil {
-		return x.Rack
-	}
-	return ""
-}
-
-func (x *NodeLiveness) GetHost() string {
-	if x != nil {
-		return x.Host
-	}
-	return ""
-}
-
-func (x *NodeLiveness) GetTransports() []string {
-	if x != nil {
-		return x.Transports
-	}
-	return nil
-}
-
 var File_kvd_v1_gossip_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/gossip.proto\x12\x06kvd.v1\"\xa4\x02\n" +
+	"\x13kvd/v1/gossip.proto\x12\x06kvd.v1\"\xae\x01\n" +
 	"\n" +
 	"GossipMeta\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x06R\vincarnation\x12\x19\n" +
 	"\bboot_seq\x18\x04 \x01(\x04R\abootSeq\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x06 \x01(\tR\x04zone\x12\x12\n" +
-	"\x04rack\x18\a \x01(\tR\x04rack\x12\x12\n" +
-	"\x04host\x18\b \x01(\tR\x04host\x12\x18\n" +
-	"\aversion\x18\t \x01(\tR\aversion\x12\x1e\n" +
-	"\n" +
-	"transports\x18\n" +
-	" \x03(\tR\n" +
-	"transports\x12\x18\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x18\n" +
 	"\aleaving\x18\v \x01(\bR\aleaving\"\x10\n" +
 	"\x0eContactRequest\"W\n" +
 	"\x0fContactResponse\x12\x1d\n" +
@@ -531,22 +435,13 @@ const file_kvd_v1_gossip_proto_rawDesc = "" +
 	"\x0fLivenessRequest\"X\n" +
 	"\x10LivenessResponse\x12\x18\n" +
 	"\aenabled\x18\x01 \x01(\bR\aenabled\x12*\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x14.kvd.v1.NodeLivenessR\x05nodes\"\xda\x02\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x14.kvd.v1.NodeLivenessR\x05nodes\"\xbd\x01\n" +
 	"\fNodeLiveness\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12+\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x15.kvd.v1.LivenessStateR\x05state\x12\"\n" +
 	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12)\n" +
 	"\x11last_seen_unix_ms\x18\x04 \x01(\x03R\x0elastSeenUnixMs\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\x12%\n" +
-	"\x0egossip_address\x18\x06 \x01(\tR\rgossipAddress\x12\x18\n" +
-	"\aversion\x18\a \x01(\tR\aversion\x12\x12\n" +
-	"\x04zone\x18\b \x01(\tR\x04zone\x12\x12\n" +
-	"\x04rack\x18\t \x01(\tR\x04rack\x12\x12\n" +
-	"\x04host\x18\n" +
-	" \x01(\tR\x04host\x12\x1e\n" +
-	"\n" +
-	"transports\x18\v \x03(\tR\n" +
-	"transports*\x97\x01\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress*\x97\x01\n" +
 	"\rLivenessState\x12\x1e\n" +
 	"\x1aLIVENESS_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14LIVENESS_STATE_ALIVE\x10\x01\x12\x1a\n" +

@@ -434,7 +434,6 @@ type GetResponse struct {
 	Value          []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Version        uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`                                    // Raft index of the write
 	ExpiresUnixMs  int64                  `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
-	Applied        uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"`                                    // The shard's applied index at the time of the read.
 	Location       *Location              `protobuf:"bytes,6,opt,name=location,proto3" json:"location,omitempty"`                                   // Unset if the value is not resident in memory.
 	ModifiedUnixMs int64                  `protobuf:"varint,7,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
 	Attributes     []byte                 `protobuf:"bytes,8,opt,name=attributes,proto3" json:"attributes,omitempty"` // See layout.Attributes.
@@ -504,13 +503,6 @@ func (x *GetResponse) GetVersion() uint64 {
 func (x *GetResponse) GetExpiresUnixMs() int64 {
 	if x != nil {
 		return x.ExpiresUnixMs
-	}
-	return 0
-}
-
-func (x *GetResponse) GetApplied() uint64 {
-	if x != nil {
-		return x.Applied
 	}
 	return 0
 }
@@ -1345,7 +1337,6 @@ type WriteResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Outcome        WriteOutcome           `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
 	Version        uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                     // The new version or, on conflict, the current one (zero if absent).
-	Applied        uint64                 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`                                     // The shard's log index at which the outcome was determined.
 	Location       *Location              `protobuf:"bytes,4,opt,name=location,proto3" json:"location,omitempty"`                                    // Set if the new object is resident in memory.
 	UploadsBlocked string                 `protobuf:"bytes,30,opt,name=uploads_blocked,json=uploadsBlocked,proto3" json:"uploads_blocked,omitempty"` // Why the namespace's writes do not reach its origin, if they do not.
 	unknownFields  protoimpl.UnknownFields
@@ -1392,13 +1383,6 @@ func (x *WriteResponse) GetOutcome() WriteOutcome {
 func (x *WriteResponse) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
-	}
-	return 0
-}
-
-func (x *WriteResponse) GetApplied() uint64 {
-	if x != nil {
-		return x.Applied
 	}
 	return 0
 }
@@ -1680,7 +1664,6 @@ func (x *OpenWriterRequest) GetShard() uint32 {
 type OpenWriterResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	WriterId      uint64                 `protobuf:"varint,1,opt,name=writer_id,json=writerId,proto3" json:"writer_id,omitempty"`
-	TtlMs         uint64                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Idle time after which the writer may expire.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1718,13 +1701,6 @@ func (*OpenWriterResponse) Descriptor() ([]byte, []int) {
 func (x *OpenWriterResponse) GetWriterId() uint64 {
 	if x != nil {
 		return x.WriterId
-	}
-	return 0
-}
-
-func (x *OpenWriterResponse) GetTtlMs() uint64 {
-	if x != nil {
-		return x.TtlMs
 	}
 	return 0
 }
@@ -1915,13 +1891,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"omit_value\x18\a \x01(\bR\tomitValue\";\n" +
 	"\tByteRange\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\rR\x06offset\x12\x16\n" +
-	"\x06length\x18\x02 \x01(\rR\x06length\"\xa0\x03\n" +
+	"\x06length\x18\x02 \x01(\rR\x06length\"\x86\x03\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12&\n" +
-	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12\x18\n" +
-	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12,\n" +
+	"\x0fexpires_unix_ms\x18\x04 \x01(\x03R\rexpiresUnixMs\x12,\n" +
 	"\blocation\x18\x06 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12(\n" +
 	"\x10modified_unix_ms\x18\a \x01(\x03R\x0emodifiedUnixMs\x12\x1e\n" +
 	"\n" +
@@ -1998,11 +1973,10 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\bresponse\x18\x02 \x01(\v2\x15.kvd.v1.WriteResponseR\bresponse\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\tR\amessage\x12+\n" +
-	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xca\x01\n" +
+	"\x06detail\x18\x05 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\"\xb0\x01\n" +
 	"\rWriteResponse\x12.\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x14.kvd.v1.WriteOutcomeR\aoutcome\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x18\n" +
-	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12,\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12,\n" +
 	"\blocation\x18\x04 \x01(\v2\x10.kvd.v1.LocationR\blocation\x12'\n" +
 	"\x0fuploads_blocked\x18\x1e \x01(\tR\x0euploadsBlocked\"\xec\x01\n" +
 	"\vListRequest\x12!\n" +
@@ -2037,10 +2011,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x06detail\x18\x01 \x01(\v2\x13.kvd.v1.ErrorDetailR\x06detail\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\")\n" +
 	"\x11OpenWriterRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\"H\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xc3\b\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xc3\b\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +

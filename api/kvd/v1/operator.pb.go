@@ -67,7 +67,6 @@ func (x *ShardsRequest) GetShards() []uint32 {
 
 type ShardsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Replicas      []*ShardReplica        `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // Sorted by shard.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -101,13 +100,6 @@ func (x *ShardsResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ShardsResponse.ProtoReflect.Descriptor instead.
 func (*ShardsResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_operator_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *ShardsResponse) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
 }
 
 func (x *ShardsResponse) GetReplicas() []*ShardReplica {
@@ -438,8 +430,6 @@ func (x *ExplainRequest) GetKey() []byte {
 
 type ExplainResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	NodeId  uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	BootId  uint64                 `protobuf:"varint,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
 	Replica *ShardReplica          `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"` // Unset if the node has no replica of the key's shard.
 	// The key's state in the storage engine.
 	Stored        bool   `protobuf:"varint,4,opt,name=stored,proto3" json:"stored,omitempty"`
@@ -485,20 +475,6 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_operator_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *ExplainResponse) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-func (x *ExplainResponse) GetBootId() uint64 {
-	if x != nil {
-		return x.BootId
-	}
-	return 0
 }
 
 func (x *ExplainResponse) GetReplica() *ShardReplica {
@@ -577,9 +553,8 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvd/v1/operator.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"'\n" +
 	"\rShardsRequest\x12\x16\n" +
-	"\x06shards\x18\x01 \x03(\rR\x06shards\"[\n" +
-	"\x0eShardsResponse\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x120\n" +
+	"\x06shards\x18\x01 \x03(\rR\x06shards\"B\n" +
+	"\x0eShardsResponse\x120\n" +
 	"\breplicas\x18\x02 \x03(\v2\x14.kvd.v1.ShardReplicaR\breplicas\"\xca\x04\n" +
 	"\fShardReplica\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x18\n" +
@@ -616,10 +591,8 @@ const file_kvd_v1_operator_proto_rawDesc = "" +
 	"\bsnapshot\x18\x05 \x01(\bR\bsnapshot\"E\n" +
 	"\x0eExplainRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\fR\x03key\"\x8c\x03\n" +
-	"\x0fExplainResponse\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x17\n" +
-	"\aboot_id\x18\x02 \x01(\x04R\x06bootId\x12.\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\xda\x02\n" +
+	"\x0fExplainResponse\x12.\n" +
 	"\areplica\x18\x03 \x01(\v2\x14.kvd.v1.ShardReplicaR\areplica\x12\x16\n" +
 	"\x06stored\x18\x04 \x01(\bR\x06stored\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x1f\n" +

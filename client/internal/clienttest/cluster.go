@@ -53,11 +53,10 @@ type Cluster struct {
 	AfterPut func(n *Node, req *kvdv1.PutRequest) error
 	OnStream func(n *Node, stream *writetest.Server) error // replaces ServeWrites
 	Streams  int                                           // write streams opened
-	gets     int
-	Fallback string // fallback reason of the last Get
-	Routes   int    // Routes calls received
-	Lists    int    // List calls received
-	Version  uint64 // version of the member list
+	Fallback string                                        // fallback reason of the last Get
+	Routes   int                                           // Routes calls received
+	Lists    int                                           // List calls received
+	Version  uint64                                        // version of the member list
 	Removed  map[uint64]bool
 	// listeners holds each node's topology subscriptions.
 	listeners map[*Node][]chan *kvdv1.Topology

@@ -141,17 +141,14 @@ func (n *Node) Get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespon
 	if err := n.leadsLocked(s); err != nil {
 		return nil, err
 	}
-	n.Cluster.gets++
 	v, ok := n.Cluster.Data[string(req.GetKey())]
-	return &kvdv1.GetResponse{Found: ok, Value: v.Value, Version: v.Version, ExpiresUnixMs: v.Expiry, Applied: n.Cluster.Index[s]}, nil
+	return &kvdv1.GetResponse{Found: ok, Value: v.Value, Version: v.Version, ExpiresUnixMs: v.Expiry}, nil
 }
 
 // getStale serves a Stale read from the node's own memory.
 func (n *Node) getStale(s uint32, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
-	rec := n.ReadRecord(s)
-	n.Cluster.gets++
 	key := string(req.GetKey())
-	resp := &kvdv1.GetResponse{Applied: rec.Applied}
+	resp := &kvdv1.GetResponse{}
 	number, slot, ok := n.Find(s, layout.HashKey(n.Cluster.Seed, req.GetKey()), key)
 	if !ok {
 		return resp, nil
@@ -243,10 +240,10 @@ func (n *Node) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 	resp := n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
 		have := n.Cluster.Data[key].Version
 		if p := req.GetPrecondition(); p.GetIfAbsent() && have != 0 || p.GetIfVersion() != 0 && p.GetIfVersion() != have {
-			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have, Applied: n.Cluster.Index[s]}
+			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have}
 		}
 		v, at := n.Cluster.PutLocked(key, req.GetValue(), 0)
-		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v.Version, Applied: v.Version, Location: at}
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v.Version, Location: at}
 	})
 	if f := n.Cluster.AfterPut; f != nil {
 		if err := f(n, req); err != nil {
@@ -288,10 +285,10 @@ func (n *Node) Delete(_ context.Context, req *kvdv1.DeleteRequest) (*kvdv1.Write
 	}
 	return n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
 		if _, ok := n.Cluster.Data[key]; !ok {
-			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, Applied: n.Cluster.Index[s]}
+			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND}
 		}
 		v := n.Cluster.deleteLocked(key)
-		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v, Applied: v}
+		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: v}
 	}), nil
 }
 
@@ -303,7 +300,7 @@ func (n *Node) OpenWriter(_ context.Context, req *kvdv1.OpenWriterRequest) (*kvd
 	}
 	id := uint64(len(n.Cluster.writers) + 1000)
 	n.Cluster.writers[id] = map[uint64]*kvdv1.WriteResponse{}
-	return &kvdv1.OpenWriterResponse{WriterId: id, TtlMs: 60000}, nil
+	return &kvdv1.OpenWriterResponse{WriterId: id}, nil
 }
 
 // listPageSize is small so that short listings have several pages.

@@ -65,7 +65,7 @@ func buildBaseline(t testing.TB) binaries {
 func (c *cluster) awaitCaughtUp(t testing.TB, id uint64) {
 	t.Helper()
 	a := c.admin(t)
-	forEachShard := func(f func(node uint64, s *kvdv1.ShardStatus)) error {
+	forEachShard := func(f func(node uint64, s *kvdv1.ShardReplica)) error {
 		ctx, cancel := withTimeout(10 * time.Second)
 		defer cancel()
 		nodes, err := a.Status(ctx)
@@ -80,10 +80,10 @@ func (c *cluster) awaitCaughtUp(t testing.TB, id uint64) {
 	var want map[uint32]uint64
 	await(t, "all nodes report their commit indexes", func() error {
 		want = map[uint32]uint64{}
-		return forEachShard(func(_ uint64, s *kvdv1.ShardStatus) { want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit()) })
+		return forEachShard(func(_ uint64, s *kvdv1.ShardReplica) { want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit()) })
 	})
 	await(t, fmt.Sprintf("node %d has caught up", id), func() (behind error) {
-		err := forEachShard(func(node uint64, s *kvdv1.ShardStatus) {
+		err := forEachShard(func(node uint64, s *kvdv1.ShardReplica) {
 			if node == id && s.GetApplied() < want[s.GetShard()] {
 				behind = fmt.Errorf("shard %d has applied index %d, want at least %d", s.GetShard(), s.GetApplied(), want[s.GetShard()])
 			}

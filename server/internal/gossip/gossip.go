@@ -141,23 +141,6 @@ func (g *Gossip) Stats() Stats {
 	return s
 }
 
-// Update publishes new metadata without waiting for it to propagate. The NodeID, Incarnation and
-// BootSeq of m are ignored. Update returns ErrConfig, and has no effect, if m is too large.
-func (g *Gossip) Update(m Meta) error {
-	c := g.cfg
-	c.Meta = m
-	m = c.withDefaults().Meta
-	if _, err := m.encode(); err != nil {
-		return err
-	}
-	if !g.enter() {
-		return ErrClosed
-	}
-	defer g.wg.Done()
-	g.publish(m, time.Nanosecond)
-	return nil
-}
-
 // enter registers an operation that Close waits for, or returns false if already closed. On success
 // the caller must call g.wg.Done.
 func (g *Gossip) enter() bool {

@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -38,7 +37,7 @@ func config(id uint64) Config {
 	return Config{
 		ClusterID: clusterA, NodeID: id, Incarnation: 1000 + id, BootSeq: 1, Key: Key{31: 1},
 		ListenAddr: fmt.Sprintf("127.0.0.%d:0", id),
-		Meta:       Meta{Address: fmt.Sprintf("127.0.0.%d:7400", id), Zone: "z", Version: "test"},
+		Meta:       Meta{Address: fmt.Sprintf("127.0.0.%d:7400", id)},
 		Timing:     Loopback(),
 		Logger:     testLog(),
 	}
@@ -187,7 +186,6 @@ func TestLeave(t *testing.T) {
 		}
 		n.mu.Unlock()
 	}
-	require.ErrorIs(t, ns[2].Update(Meta{}), ErrClosed)
 	_, err := ns[2].Join(context.Background(), ns[0].Addr().String())
 	require.ErrorIs(t, err, ErrClosed)
 }
@@ -391,22 +389,6 @@ func TestNotAdmitted(t *testing.T) {
 	}
 }
 
-func TestUpdate(t *testing.T) {
-	ns := startThree(t)
-	m := config(1).Meta
-	m.Zone, m.Transports = "elsewhere", []string{"tcp", "verbs"}
-	require.NoError(t, ns[0].Update(m))
-	for _, n := range ns[1:] {
-		e := n.await("the update", func(e Event) bool { return e.Member.NodeID == 1 && e.Member.Zone == "elsewhere" })
-		require.Equal(t, Alive, e.Member.State)
-		require.Equal(t, m.Transports, e.Member.Transports)
-		require.EqualValues(t, 1001, e.Member.Incarnation, "Update must not change the node's identity")
-	}
-	m.Zone = strings.Repeat("z", maxMeta)
-	require.ErrorIs(t, ns[0].Update(m), ErrConfig)
-	require.Equal(t, "elsewhere", ns[1].find(1).Zone)
-}
-
 // Peers rediscover a restarted node that was given no seed addresses to join.
 func TestRejoin(t *testing.T) {
 	testutil.Slow(t)
@@ -541,15 +523,15 @@ func TestSlowListener(t *testing.T) {
 	require.Equal(t, Alive, (<-events).Member.State)
 	const updates = 50
 	for i := range updates {
-		m := config(2).Meta
-		m.Version = fmt.Sprint(i)
-		require.NoError(t, two.Update(m))
+		m := two.cfg.Meta
+		m.Address = fmt.Sprint("host:", i)
+		two.publish(m, time.Nanosecond)
 	}
-	last := fmt.Sprint(updates - 1)
-	testutil.Eventually(t, "the last update", func() bool { return slow.Members()[0].Version == last })
+	last := fmt.Sprint("host:", updates-1)
+	testutil.Eventually(t, "the last update", func() bool { return slow.Members()[0].Address == last })
 	close(hold)
 	e := <-events
-	require.Equal(t, last, e.Member.Version, "intermediate updates must be skipped")
-	require.Equal(t, "test", e.Before.Version)
+	require.Equal(t, last, e.Member.Address, "intermediate updates must be skipped")
+	require.Equal(t, config(2).Meta.Address, e.Before.Address)
 	require.NoError(t, slow.Close())
 }

@@ -187,7 +187,7 @@ func (t *table) update(n *memberlist.Node, joined bool) {
 	} else if meta.BootSeq < m.BootSeq {
 		return
 	}
-	if addr := addrOf(n); !m.Meta.equal(meta) || m.GossipAddr != addr {
+	if addr := addrOf(n); m.Meta != meta || m.GossipAddr != addr {
 		m.Meta, m.GossipAddr = meta, addr
 		t.changedLocked(n.Name)
 	}

@@ -3,7 +3,6 @@ package gossip
 import (
 	"fmt"
 	"net"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -22,17 +21,7 @@ const (
 type Meta struct {
 	NodeID, Incarnation, BootSeq uint64
 	Address                      string // gRPC host:port
-	Zone, Rack, Host, Version    string
-	Transports                   []string
 	Leaving                      bool
-}
-
-func (m Meta) equal(o Meta) bool {
-	t := m.Transports
-	m.Transports = nil
-	same := slices.Equal(t, o.Transports)
-	o.Transports = nil
-	return same && fmt.Sprint(m) == fmt.Sprint(o)
 }
 
 // name returns the node's name in memberlist.
@@ -42,14 +31,14 @@ func (m Meta) name() string { return fmt.Sprintf("%d-%016x", m.NodeID, m.Incarna
 func (m Meta) encode() ([]byte, error) {
 	b, err := proto.Marshal(&kvdv1.GossipMeta{
 		Format: metaFormat, NodeId: m.NodeID, Incarnation: m.Incarnation, BootSeq: m.BootSeq,
-		Address: m.Address, Zone: m.Zone, Rack: m.Rack, Host: m.Host, Version: m.Version, Transports: m.Transports, Leaving: m.Leaving,
+		Address: m.Address, Leaving: m.Leaving,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: encode node metadata: %w", ErrConfig, err)
 	}
 	const spare = 4 // bytes kept free so that Leaving and a larger BootSeq still fit later
 	if len(b)+spare > maxMeta {
-		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; shorten the address, zone, rack, host or version", ErrConfig, len(b), maxMeta-spare)
+		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; advertise a shorter address", ErrConfig, len(b), maxMeta-spare)
 	}
 	return b, nil
 }
@@ -65,7 +54,7 @@ func decodeMeta(b []byte) (Meta, error) {
 	}
 	m := Meta{
 		NodeID: p.GetNodeId(), Incarnation: p.GetIncarnation(), BootSeq: p.GetBootSeq(),
-		Address: p.GetAddress(), Zone: p.GetZone(), Rack: p.GetRack(), Host: p.GetHost(), Version: p.GetVersion(), Transports: p.GetTransports(), Leaving: p.GetLeaving(),
+		Address: p.GetAddress(), Leaving: p.GetLeaving(),
 	}
 	switch {
 	case p.GetFormat() != metaFormat:

@@ -13,8 +13,7 @@ import (
 func fullMeta() Meta {
 	return Meta{
 		NodeID: 1 << 63, Incarnation: 1<<64 - 1, BootSeq: 1<<64 - 1, Address: "kvd-12.kvd.some-namespace.svc.cluster.local:7400",
-		Zone: "europe-west1-b", Rack: "row 12, rack 7", Host: "ip-10-20-30-40.internal", Version: "v1.2.3-45-gabcdef012345-dirty",
-		Transports: []string{"shm", "verbs", "tcp"}, Leaving: true,
+		Leaving: true,
 	}
 }
 
@@ -26,7 +25,6 @@ func TestMetaRoundTrip(t *testing.T) {
 		got, err := decodeMeta(b)
 		require.NoError(t, err)
 		require.Equal(t, m, got)
-		require.True(t, m.equal(got))
 	}
 }
 
@@ -91,7 +89,7 @@ func FuzzDecodeMeta(f *testing.F) {
 		}
 		same, err := decodeMeta(again)
 		require.NoError(t, err)
-		require.True(t, m.equal(same), "%+v and %+v", m, same)
+		require.Equal(t, m, same)
 	})
 }
 
@@ -123,7 +121,7 @@ func TestValidate(t *testing.T) {
 		{func(c *Config) { c.AdvertiseAddr = "10.0.0.1:0" }, "advertise address"},
 		{func(c *Config) { c.Timing.ProbeTimeout = c.Timing.ProbeInterval + 1 }, "probe timeout"},
 		{func(c *Config) { c.Timing.RejoinInterval = 0 }, "timing"},
-		{func(c *Config) { c.Meta.Host = strings.Repeat("h", 500) }, "metadata"},
+		{func(c *Config) { c.Meta.Address = strings.Repeat("h", 500) }, "metadata"},
 	} {
 		c := config(1)
 		test.edit(&c)

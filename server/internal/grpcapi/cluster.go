@@ -67,13 +67,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		LimitBytes: s.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes,
 		ObjectBytes: a.ObjectBytes, IndexBytes: a.IndexBytes, Objects: a.Objects, Evictions: a.Evictions,
 	}
-	for _, r := range s.describeReplicas(nil) {
-		resp.Shards = append(resp.Shards, &kvdv1.ShardStatus{
-			Shard: r.Shard, LeaderNode: r.LeaderNode, Term: r.Term, ServedTerm: r.ServedTerm,
-			Applied: r.Applied, Commit: r.Commit, FirstIndex: r.FirstIndex, LastIndex: r.LastIndex,
-			ConfigId: r.ConfigId, Voters: r.Voters, Keys: r.Keys, ResidentKeys: r.ResidentKeys,
-		})
-	}
+	resp.Shards = s.describeReplicas(nil)
 	return resp, nil
 }
 

@@ -16,7 +16,7 @@ type operatorService struct {
 }
 
 func (s operatorService) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*kvdv1.ShardsResponse, error) {
-	return &kvdv1.ShardsResponse{NodeId: s.cfg.Members.NodeID(), Replicas: s.describeReplicas(req.GetShards())}, nil
+	return &kvdv1.ShardsResponse{Replicas: s.describeReplicas(req.GetShards())}, nil
 }
 
 func (s operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest) (*kvdv1.ExplainResponse, error) {
@@ -24,7 +24,6 @@ func (s operatorService) Explain(ctx context.Context, req *kvdv1.ExplainRequest)
 	if err != nil {
 		return nil, err
 	}
-	resp.NodeId = s.cfg.Members.NodeID()
 	resp.Replica = s.describeReplica(s.backend().KV.ShardOf(req.GetKey()))
 	return resp, nil
 }

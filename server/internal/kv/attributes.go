@@ -41,10 +41,10 @@ func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.Get
 		return nil, err
 	}
 	if !ok || s.expired(v.Expiry) {
-		return &kvdv1.GetResponse{Applied: r.MaxVisibleIndex()}, nil
+		return &kvdv1.GetResponse{}, nil
 	}
 	return &kvdv1.GetResponse{
-		Applied: r.MaxVisibleIndex(), Found: true, Version: v.Version, ExpiresUnixMs: v.Expiry,
+		Found: true, Version: v.Version, ExpiresUnixMs: v.Expiry,
 		ModifiedUnixMs: v.ModTime, Attributes: v.Attributes, Size: uint64(size), Digest: v.Digest[:],
 	}, nil
 }

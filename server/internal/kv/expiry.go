@@ -12,6 +12,9 @@ import (
 const (
 	// ExpiryInterval is how often Expire should be called.
 	ExpiryInterval = time.Second
+	// writerTTL is how long the state that deduplicates a client's retried writes is kept after that
+	// client stops writing.
+	writerTTL = time.Hour
 
 	expireBatchSize = 512
 	expireTimeout   = 2 * time.Second
@@ -43,7 +46,7 @@ func (s *Service) Expire(ctx context.Context) {
 // more expired keys may remain.
 func (s *Service) expireBatch(ctx context.Context, r *replica.Replica) (more bool) {
 	now := s.nowMs()
-	op, err := r.Expired(now, now-s.cfg.WriterTTL.Milliseconds(), expireBatchSize)
+	op, err := r.Expired(now, now-writerTTL.Milliseconds(), expireBatchSize)
 	if err != nil {
 		s.cfg.Logger.Error("failed to scan for expired keys", "shard", r.Number, "err", err)
 		return false

@@ -41,7 +41,7 @@ func (s *Service) Explain(
 	if err != nil {
 		return nil, err
 	}
-	resp := &kvdv1.ExplainResponse{BootId: s.cfg.BootID}
+	resp := &kvdv1.ExplainResponse{}
 	r := s.cfg.Replicas.Get(s.ShardOf(req.GetKey()))
 	if r == nil {
 		resp.Reason = whyNoReplica

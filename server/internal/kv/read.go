@@ -62,7 +62,7 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 		return nil, err
 	}
 	s.fallbacks.add(req.GetFallback())
-	resp := &kvdv1.GetResponse{Applied: r.MaxVisibleIndex()}
+	resp := &kvdv1.GetResponse{}
 	if !ok || s.expired(v.Expiry) {
 		return resp, nil
 	}
@@ -132,7 +132,7 @@ func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *k
 		return nil
 	}
 	return &kvdv1.GetResponse{
-		Found: true, Value: data, Version: head.Version, Applied: r.MaxVisibleIndex(),
+		Found: true, Value: data, Version: head.Version,
 		ChunkLength: uint32(head.ValueLen), ChunkInMemory: true,
 	}
 }

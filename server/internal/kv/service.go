@@ -62,8 +62,6 @@ type Config struct {
 	BootID         uint64
 	MaxInlineBytes int
 	ArenaBytes     uint64
-	// WriterTTL is how long the deduplication state of an idle writer is kept.
-	WriterTTL time.Duration
 	// UploadTTL is how long an upload stays open, or a replaced value readable, without being
 	// renewed.
 	UploadTTL time.Duration

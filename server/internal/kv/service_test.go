@@ -86,7 +86,7 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f := &fixture{t: t, clock: &hookClock{clock.NewManual(time.Unix(1, 0)), func() {}}}
 	f.Service = New(Config{
-		Spec: spec, MaxInlineBytes: 1 << 20, WriterTTL: time.Hour,
+		Spec: spec, MaxInlineBytes: 1 << 20,
 		Replicas: replicas, Namespaces: stub{}, Disk: stub{}, Limiter: admission.NewLimiter(admission.DefaultLimits),
 		Life: life, Clock: f.clock, Logger: log,
 	})

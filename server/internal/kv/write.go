@@ -199,7 +199,7 @@ func (s *Service) OpenWriter(
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.OpenWriterResponse{WriterId: index, TtlMs: uint64(s.cfg.WriterTTL.Milliseconds())}, nil
+	return &kvdv1.OpenWriterResponse{WriterId: index}, nil
 }
 
 // checkQuota applies the storage quota to a put. Only the leader does so, because it knows the size
@@ -260,7 +260,7 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
 			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot", shard, index)
 	}
-	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version, Applied: index}
+	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version}
 	if w.Resident {
 		resp.Location = s.location(w.Location)
 	}

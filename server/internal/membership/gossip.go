@@ -18,6 +18,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/gossip"
 )
@@ -114,8 +115,8 @@ func (g *Gossip) resolveAdvertise(ctx context.Context, port int) error {
 	})
 }
 
-// Start starts gossiping and advertises the given transport names. The node must have an identity.
-func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometheus.Registerer) error {
+// Start starts gossiping. The node must have an identity.
+func (g *Gossip) Start(ctx context.Context, metrics prometheus.Registerer) error {
 	m := g.members
 	if !g.enabled() {
 		m.cfg.Life.Go(g.warnIfPeersGossip)
@@ -126,10 +127,11 @@ func (g *Gossip) Start(ctx context.Context, transports []string, metrics prometh
 		return err
 	}
 	r := m.record()
-	g.self = gossip.Member{State: gossip.Alive, Since: m.cfg.Clock.Now(), Meta: gossip.Meta{
-		NodeID: r.GetNodeId(), Address: r.GetAddress(), Version: r.GetVersion(), Transports: transports,
-		Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost(),
-	}}
+	g.self = gossip.Member{
+		State: gossip.Alive,
+		Since: m.cfg.Clock.Now(),
+		Meta:  gossip.Meta{NodeID: r.GetNodeId(), Address: r.GetAddress()},
+	}
 	seeds := func(ctx context.Context) []string { return slices.Concat(state.Seen, g.peerAddresses(ctx)) }
 	published := make(chan struct{}) // events can arrive before gossip.Start returns
 	defer close(published)
@@ -173,7 +175,7 @@ func (g *Gossip) joinPeers(ctx context.Context, seeds func(context.Context) []st
 		if joined == 0 && errors.Is(err, gossip.ErrForeign) {
 			g.log.Warn("a peer rejected this node's gossip", "err", err)
 		}
-		if joined > 0 || errors.Is(err, gossip.ErrClosed) || !sleep(ctx, delay.Next()) {
+		if joined > 0 || errors.Is(err, gossip.ErrClosed) || !syncutil.Sleep(ctx, delay.Next()) {
 			return
 		}
 	}
@@ -189,7 +191,7 @@ func (g *Gossip) warnIfPeersGossip(ctx context.Context) {
 				"gossip_addresses", addrs)
 			delay = time.Hour
 		}
-		sleep(ctx, delay)
+		syncutil.Sleep(ctx, delay)
 	}
 }
 
@@ -281,7 +283,6 @@ func (g *Gossip) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.Liven
 		return &kvdv1.LivenessResponse{}, nil
 	}
 	self := g.self
-	self.GossipAddr = agent.Addr()
 	self.LastSeen = g.members.cfg.Clock.Now()
 	nodes := []*kvdv1.NodeLiveness{livenessOf(self)}
 	for _, member := range agent.Members() {
@@ -293,9 +294,7 @@ func (g *Gossip) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.Liven
 	for _, r := range registered {
 		seen := slices.ContainsFunc(nodes, func(l *kvdv1.NodeLiveness) bool { return l.GetNodeId() == r.GetNodeId() })
 		if !seen && !removed(r) {
-			nodes = append(nodes, &kvdv1.NodeLiveness{
-				NodeId: r.GetNodeId(), Address: r.GetAddress(), Zone: r.GetZone(), Rack: r.GetRack(), Host: r.GetHost(),
-			})
+			nodes = append(nodes, &kvdv1.NodeLiveness{NodeId: r.GetNodeId(), Address: r.GetAddress()})
 		}
 	}
 	slices.SortFunc(nodes, func(a, b *kvdv1.NodeLiveness) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
@@ -311,9 +310,10 @@ var livenessStates = map[gossip.State]kvdv1.LivenessState{
 
 func livenessOf(m gossip.Member) *kvdv1.NodeLiveness {
 	l := &kvdv1.NodeLiveness{
-		NodeId: m.NodeID, State: livenessStates[m.State], SinceUnixMs: m.Since.UnixMilli(),
-		Address: m.Address, GossipAddress: m.GossipAddr.String(), Version: m.Version, Transports: m.Transports,
-		Zone: m.Zone, Rack: m.Rack, Host: m.Host,
+		NodeId:      m.NodeID,
+		State:       livenessStates[m.State],
+		SinceUnixMs: m.Since.UnixMilli(),
+		Address:     m.Address,
 	}
 	if !m.LastSeen.IsZero() {
 		l.LastSeenUnixMs = m.LastSeen.UnixMilli()

@@ -55,7 +55,7 @@ func TestGossipBootSeq(t *testing.T) {
 func TestGossipChecksIncarnation(t *testing.T) {
 	n := startNode(t)
 	g := prepareGossip(t, n)
-	require.NoError(t, g.Start(t.Context(), nil, prometheus.NewRegistry()))
+	require.NoError(t, g.Start(t.Context(), prometheus.NewRegistry()))
 	t.Cleanup(func() { require.NoError(t, g.Close()) })
 	agent := g.agent.Load()
 	join := func(id, incarnation uint64) {

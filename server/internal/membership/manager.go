@@ -251,15 +251,6 @@ func wrongCluster(format string, args ...any) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER, format, args...)
 }
 
-// sleep waits for duration d. It returns false if ctx is done first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}
-
 // retry calls f until it succeeds, returns ErrRefused, or ctx is done. If ctx is done, retry
 // returns f's most recent error other than the cancellation itself. Failures are logged with msg
 // every ten seconds, or sooner if the error changes.
@@ -282,6 +273,6 @@ func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) er
 			logged = err.Error()
 			loggedAt = time.Now()
 		}
-		sleep(ctx, min(minBackoff+time.Since(start)/10, maxBackoff))
+		syncutil.Sleep(ctx, min(minBackoff+time.Since(start)/10, maxBackoff))
 	}
 }

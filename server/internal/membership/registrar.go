@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -254,7 +255,7 @@ func (r *Registrar) Run(ctx context.Context) {
 			log.Info("failed to update this node's entry in the cluster's member list; will retry", "err", err)
 		}
 		r.findMovedPeers(ctx)
-		sleep(ctx, announceInterval)
+		syncutil.Sleep(ctx, announceInterval)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/peer"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -186,7 +187,7 @@ func (m *Manager) beginConflict(reporter uint64) {
 				m.log.Info("identity conflict resolved: no other process is using this node's identity")
 				return
 			}
-			sleep(ctx, retryInterval)
+			syncutil.Sleep(ctx, retryInterval)
 		}
 	})
 }

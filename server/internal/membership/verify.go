@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
@@ -52,7 +53,7 @@ func (m *Manager) Verify(ctx context.Context) error {
 				"node", m.NodeID(), "directory", m.dir.Path(), "evidence", evidence,
 				"remaining", remaining.Round(time.Millisecond))
 		}
-		sleep(ctx, duplicatePollInterval)
+		syncutil.Sleep(ctx, duplicatePollInterval)
 	}
 }
 

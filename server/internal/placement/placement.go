@@ -2,7 +2,6 @@ package placement
 
 import (
 	"fmt"
-	"slices"
 )
 
 // State determines whether a node may hold replicas.
@@ -144,17 +143,4 @@ func Plan(c Cluster, l Limits) Result {
 	s.leaders()
 	s.clusterProblems()
 	return Result{Transfers: s.transfers, Moves: s.moves, Problems: s.problems}
-}
-
-// Remaining returns the number of replicas and leaders on a node, to track a drain's progress.
-func Remaining(c Cluster, node uint64) (replicas, leaders int) {
-	for _, sh := range c.Shards {
-		if slices.Contains(sh.Voters, node) || slices.Contains(sh.Learners, node) {
-			replicas++
-		}
-		if sh.Leader == node {
-			leaders++
-		}
-	}
-	return replicas, leaders
 }

@@ -185,8 +185,6 @@ func TestTwoInAZone(t *testing.T) {
 func TestDrain(t *testing.T) {
 	c := evenly(60, 4, 3, mib).state(2, Draining)
 	start := c.clone()
-	replicas, leaders := Remaining(c, 2)
-	require.Equal(t, [2]int{45, 15}, [2]int{replicas, leaders})
 	first := Plan(c, Limits{Moves: 3, MovesPerNode: 3})
 	require.Len(t, first.Moves, 3)
 	require.GreaterOrEqual(t, len(first.Transfers), 15, "all leaders must move in the first plan")
@@ -195,9 +193,9 @@ func TestDrain(t *testing.T) {
 	}
 	r := settle(t, &c, Limits{Moves: 3, MovesPerNode: 3})
 	require.Empty(t, r.Problems)
-	replicas, leaders = Remaining(c, 2)
-	require.Zero(t, replicas)
-	require.Zero(t, leaders)
+	for _, sh := range c.Shards {
+		require.NotContains(t, slices.Concat(sh.Voters, sh.Learners, []uint64{sh.Leader}), uint64(2))
+	}
 	require.LessOrEqual(t, len(r.Moves), 45, "only the drained node's replicas may move, once each")
 	require.Equal(t, 45, minMoves(start, c))
 	for _, m := range r.Moves {

@@ -209,14 +209,12 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 		conf := t.shardMap.Observed(number)
 		r.Voters = conf.GetVoters()
 		r.VotersOutgoing = conf.GetVotersOutgoing()
-		r.Learners = conf.GetLearners()
 		return r
 	}
 	st := sh.Raft.Status()
 	r.LeaderNode, r.ConfigId = uint64(st.Leader), st.ConfigID
 	r.Voters = st.Conf.GetVoters()
 	r.VotersOutgoing = st.Conf.GetVotersOutgoing()
-	r.Learners = st.Conf.GetLearners()
 	r.Local = &kvdv1.LocalReplica{Slot: sh.Record.Slot(), Record: layout.AppendRecord(nil, sh.Record.Load())}
 	if sp := sh.Space(namespace); sp != nil {
 		if table, gen, ok := sp.Table(); ok {
