@@ -38,8 +38,8 @@ func runRole(role string) {
 	switch role {
 	case "server":
 		err = serverRole(args[0], args[1])
-	case "holder":
-		err = holderRole(args[0])
+	case "mapper":
+		err = mapperRole(args[0])
 	case "client":
 		err = clientRole(args[0])
 	default:
@@ -116,8 +116,8 @@ func serverRole(socket, lock string) error {
 // heldLock prevents the garbage collector from closing the lock file.
 var heldLock *os.File
 
-// holderRole maps named memory and keeps it mapped, for tests of ScanMappers.
-func holderRole(name string) error {
+// mapperRole maps named memory and keeps it mapped, for tests of ScanMappers.
+func mapperRole(name string) error {
 	m, err := rdma.AllocMemory(name, 3<<20, rdma.MemoryOptions{Shareable: true})
 	if err != nil {
 		return err
