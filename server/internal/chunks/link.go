@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// connectTimeout limits each step of opening a link. A read waits for only maxLinkWait, and then
-	// uses gRPC.
+	// connectTimeout limits each step of opening a link. Reads wait for only the first maxLinkWait of
+	// that, and not at all if the previous attempt has failed. They use gRPC meanwhile.
 	connectTimeout = 10 * time.Second
 	maxLinkWait    = 2 * time.Second
 	// reopenDelay is how long reads use gRPC after a link has failed.
@@ -31,13 +31,24 @@ const (
 // A link is a session with another node, as a client would open it, and a connection that reads one
 // namespace's memory there.
 type link struct {
-	opened chan struct{} // closed once the fields below are set, or opening has failed
-	used   bool          // recently; guarded by links.mu
+	awaitedUntil time.Time     // when reads stop waiting for it to open
+	used         bool          // recently; guarded by links.mu
+	opened       chan struct{} // closed once the fields below are set, or opening has failed
 
 	access    kvdv1.AccessClient
 	session   []byte
 	transport string
 	conn      rdma.Conn // nil if opening has failed
+}
+
+// works reports whether the link has opened and has not failed since.
+func (l *link) works() bool {
+	select {
+	case <-l.opened:
+		return l.conn != nil && l.conn.Err() == nil
+	default:
+		return false
+	}
 }
 
 type linkKey struct {
@@ -52,15 +63,21 @@ type links struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
-	mu  sync.Mutex
-	all map[linkKey]*link
+	mu          sync.Mutex
+	all         map[linkKey]*link
+	unreachable map[linkKey]bool // the latest attempt to open the link has failed
 
 	initiatorMu sync.Mutex
 	initiators  map[string]rdma.Initiator // by transport
 }
 
 func newLinks(cfg *Config) *links {
-	ls := &links{cfg: cfg, all: map[linkKey]*link{}, initiators: map[string]rdma.Initiator{}}
+	ls := &links{
+		cfg:         cfg,
+		all:         map[linkKey]*link{},
+		unreachable: map[linkKey]bool{},
+		initiators:  map[string]rdma.Initiator{},
+	}
 	ls.ctx, ls.cancel = context.WithCancel(context.Background())
 	return ls
 }
@@ -75,6 +92,9 @@ func (ls *links) get(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo) 
 	l := ls.all[key]
 	if l == nil {
 		l = &link{opened: make(chan struct{})}
+		if !ls.unreachable[key] {
+			l.awaitedUntil = time.Now().Add(maxLinkWait)
+		}
 		ls.all[key] = l
 		ls.running.Go(func() { ls.run(key, ns.GetName(), l) })
 	}
@@ -83,12 +103,10 @@ func (ls *links) get(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo) 
 
 	select {
 	case <-l.opened:
-	case <-time.After(maxLinkWait):
-		return nil
+	case <-time.After(time.Until(l.awaitedUntil)):
 	case <-ctx.Done():
-		return nil
 	}
-	if l.conn == nil || l.conn.Err() != nil {
+	if !l.works() {
 		return nil
 	}
 	return l
@@ -112,6 +130,7 @@ func (ls *links) run(key linkKey, namespace string, l *link) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	delete(ls.all, key)
+	ls.unreachable[key] = l.conn == nil
 }
 
 // open opens a session that lasts until ctx is done, and connects with the first transport that works.

@@ -1,0 +1,40 @@
+package chunks
+
+import (
+	"errors"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/tcp"
+)
+
+// A firewall that drops packets makes every attempt to connect time out.
+func TestReadsWaitOnceForLinkThatNeverOpens(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		ls := newLinks(&Config{
+			Providers: []rdma.Provider{tcp.Provider{}},
+			Logger:    slog.New(slog.DiscardHandler),
+			Dial: func(raft.NodeID) (grpc.ClientConnInterface, error) {
+				time.Sleep(connectTimeout)
+				return nil, errors.New("timed out")
+			},
+		})
+		var waited time.Duration
+		for range 60 {
+			start := time.Now()
+			require.Nil(t, ls.get(t.Context(), 2, &kvdv1.NamespaceInfo{OneSided: true}))
+			waited += time.Since(start)
+			time.Sleep(time.Second)
+		}
+		require.NoError(t, ls.close())
+		require.Equal(t, maxLinkWait, waited)
+	})
+}
