@@ -94,6 +94,8 @@ func (r *Reader) hangs(node uint64) bool {
 	if silence < hungAfter {
 		return false
 	}
+	// A full link can lose heartbeats while it delivers the data that fills it.
+	silence = min(silence, time.Since(r.links.active(node)))
 	var others []time.Duration
 	members, _ := r.cfg.Members()
 	for _, m := range members {
@@ -101,7 +103,10 @@ func (r *Reader) hangs(node uint64) bool {
 			others = append(others, other)
 		}
 	}
-	return len(others) == 0 || silence >= hungAfter+hungFactor*slices.Min(others)
+	if len(others) == 0 {
+		return silence >= hungAfter
+	}
+	return silence >= hungAfter+hungFactor*slices.Min(others)
 }
 
 // A node is slow if its first response to lateCalls calls in a row takes longer than lateAfter. A full

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/failover"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -199,7 +200,7 @@ func (t *transfer) collect(
 		}
 	}
 	if size > 0 {
-		if t.reader.reading.Acquire(ctx, size) != nil {
+		if t.reserve(ctx, size) != nil {
 			return answered
 		}
 		defer t.reader.reading.Release(size)
@@ -223,6 +224,23 @@ func (t *transfer) collect(
 		}
 	}
 	return unread
+}
+
+// reserve waits for room among the READs in flight. The wait is this node's own, so it must not end the
+// call as a stall of the other.
+func (t *transfer) reserve(ctx context.Context, size int64) error {
+	if t.reader.reading.TryAcquire(size) {
+		return nil
+	}
+	waiting, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() {
+		for syncutil.Sleep(waiting, maxStall/2) {
+			t.progress()
+		}
+	}()
+	defer t.progress()
+	return t.reader.reading.Acquire(ctx, size)
 }
 
 func (t *transfer) malformed() error {

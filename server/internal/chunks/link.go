@@ -112,6 +112,23 @@ func (ls *links) get(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo) 
 	return l
 }
 
+// active returns when data last arrived over a link to a node, or the zero time if that is unknown.
+func (ls *links) active(node uint64) (latest time.Time) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	for key, l := range ls.all {
+		if key.node != node || !l.works() {
+			continue
+		}
+		if metered, ok := l.conn.(rdma.Metered); ok {
+			if at := metered.LinkInfo().Active; at.After(latest) {
+				latest = at
+			}
+		}
+	}
+	return latest
+}
+
 // run opens a link, and closes it at the end of its life.
 func (ls *links) run(key linkKey, namespace string, l *link) {
 	ctx, endSession := context.WithCancel(ls.ctx)

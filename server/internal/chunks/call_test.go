@@ -1,0 +1,67 @@
+package chunks
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/tcpinfo"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+)
+
+// newWatchingReader returns a Reader that has not heard node 2 for the given time, but hears node 3.
+func newWatchingReader(silence time.Duration) *Reader {
+	return NewReader(Config{
+		Members: func() ([]*kvdv1.Member, uint64) { return []*kvdv1.Member{{NodeId: 2}, {NodeId: 3}}, 0 },
+		SinceLastSeen: func(node uint64) (time.Duration, bool) {
+			if node == 2 {
+				return silence, true
+			}
+			return 0, true
+		},
+	})
+}
+
+func TestWaitForMemoryIsNotAStall(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		reserve := func(r *Reader) error {
+			require.True(t, r.reading.TryAcquire(r.cfg.ReadBytes))
+			others := time.AfterFunc(3*maxStall, func() { r.reading.Release(r.cfg.ReadBytes) })
+			defer others.Stop()
+			return r.watch(t.Context(), 2, func(ctx context.Context, progress func()) error {
+				return (&transfer{reader: r, progress: progress}).reserve(ctx, 1)
+			})
+		}
+		require.NoError(t, reserve(newWatchingReader(0)))
+		require.ErrorIs(t, reserve(newWatchingReader(2*hungAfter)), errHung)
+	})
+}
+
+// meteredConn is a connection over which data last arrived at the given time.
+type meteredConn struct {
+	rdma.Conn
+	active time.Time
+}
+
+func (meteredConn) Err() error { return nil }
+
+func (c meteredConn) LinkInfo() tcpinfo.Info { return tcpinfo.Info{Active: c.active} }
+
+func TestNodeThatDeliversDataDoesNotHang(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		r := newWatchingReader(2 * hungAfter)
+		require.True(t, r.hangs(2))
+
+		l := &link{opened: make(chan struct{}), conn: meteredConn{active: time.Now()}}
+		close(l.opened)
+		r.links.all[linkKey{node: 2}] = l
+		require.False(t, r.hangs(2))
+
+		time.Sleep(hungAfter)
+		require.True(t, r.hangs(2))
+	})
+}
