@@ -257,6 +257,16 @@ func TestRanksShareWhenMemoryIsFull(t *testing.T) {
 	}, func(cfg *Config) { cfg.ArenaBytes = twoSlotArena })
 }
 
+func TestEvictRemovesLocalCopies(t *testing.T) {
+	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
+		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
+		c.load(c.sdk, file)
+		_, err := c.sdk.Evict(c.ctx, []byte("owned/"))
+		require.NoError(t, err)
+		require.Equal(t, client.ChunkStats{Origin: 2}, c.load(c.sdk, file))
+	})
+}
+
 // Each fault is on the last node. It may cost that node's share of the cache, and no more.
 func TestReadThroughSurvivesFaults(t *testing.T) {
 	damage := func(c *hostsFixture) {

@@ -124,7 +124,7 @@ func (r *reserve) add(key layout.CacheKey, b blocks) {
 	r.order = append(r.order, reserved{key, time.Now()})
 	r.bytes += cap(b.buf.data)
 	for r.bytes > r.limit {
-		r.dropOldestLocked()
+		r.dropLocked(0)
 	}
 }
 
@@ -148,13 +148,23 @@ func (r *reserve) expire() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for len(r.order) > 0 && time.Since(r.order[0].added) > reserveTime {
-		r.dropOldestLocked()
+		r.dropLocked(0)
 	}
 }
 
-func (r *reserve) dropOldestLocked() {
-	key := r.order[0].key
-	r.order = r.order[1:]
+// drop removes the copy of a chunk, if there is one.
+func (r *reserve) drop(key layout.CacheKey) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if _, ok := r.copies[key]; ok {
+		r.dropLocked(slices.IndexFunc(r.order, func(e reserved) bool { return e.key == key }))
+	}
+}
+
+// dropLocked removes the copy at a position in r.order.
+func (r *reserve) dropLocked(i int) {
+	key := r.order[i].key
+	r.order = slices.Delete(r.order, i, i+1)
 	buf := r.copies[key].buf
 	delete(r.copies, key)
 	r.bytes -= cap(buf.data)

@@ -258,8 +258,9 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	return at.Place, ok
 }
 
-// drop removes a chunk from both tiers.
+// drop removes a chunk from both tiers and the reserve.
 func (st *store) drop(c *chunk) {
+	st.reserve.drop(c.key)
 	st.disk.Delete(st.diskKey(c))
 	st.dropFromMemory(c)
 }
