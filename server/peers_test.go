@@ -24,7 +24,9 @@ import (
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -474,4 +476,15 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 	c.warm(client.WarmOptions{})
 	require.Equal(t, client.ChunkStats{Peer: 2}, c.load(c.sdk, c.list("")[0]))
 	require.Equal(t, 2, peerChunks(t, c.nodes[0], "tcp"))
+
+	// An owner that is overloaded refuses other nodes, as it would refuse their clients.
+	c.nodes[1].limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
+	conn, err := c.nodes[0].peers.ConnTo(2)
+	require.NoError(t, err)
+	stream, err := kvdv1.NewCacheClient(conn).Fetch(c.ctx)
+	require.NoError(t, err)
+	req := &kvdv1.FetchRequest{NamespaceId: c.namespaceID(), Mode: kvdv1.FetchRequest_MODE_READ}
+	require.NoError(t, stream.Send(req))
+	_, err = stream.Recv()
+	require.Equal(t, kvdv1.ErrorDetail_REASON_EXHAUSTED, rpcerr.ReasonOf(err))
 }

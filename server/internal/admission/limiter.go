@@ -73,8 +73,8 @@ type Account struct {
 	// Operator allows the caller to exceed the limits slightly, so that an overloaded node can
 	// still be administered.
 	Operator bool
-	// Exempt disables the limits. It is set for other nodes, which bound their own traffic and
-	// whose requests must get through even when this node is overloaded.
+	// Exempt disables the limits. It is set for the requests that other nodes make for themselves,
+	// which they bound, and which must get through even when this node is overloaded.
 	Exempt bool
 }
 

@@ -17,8 +17,11 @@ type Principal struct {
 	Token *meta.Token
 	// Unrestricted grants all rights without a token. It is set when authentication is disabled.
 	Unrestricted bool
-	// Peer marks a node of this cluster. It has all rights and bypasses admission control.
+	// Peer marks a node of this cluster. It has all rights.
 	Peer bool
+	// ForClients is set if a peer makes the request for its clients. Its other requests bypass
+	// admission control.
+	ForClients bool
 	// Secure is set if the caller's connection uses TLS.
 	Secure bool
 }
@@ -55,7 +58,11 @@ func (p Principal) String() string {
 
 // Account returns the account to which admission control charges p's requests.
 func (p Principal) Account() admission.Account {
-	return admission.Account{TokenID: p.ID(), Operator: p.Token != nil && p.IsOperator(), Exempt: p.Peer}
+	return admission.Account{
+		TokenID:  p.ID(),
+		Operator: p.Token != nil && p.IsOperator(),
+		Exempt:   p.Peer && !p.ForClients,
+	}
 }
 
 // Allows reports whether p has at least one of the given rights in the namespace.

@@ -64,7 +64,9 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 	case peers:
 		return s.cfg.Auth.Peer(ctx)
 	case clients, operators:
-		return s.cfg.Auth.ClientOrPeer(ctx)
+		p, err := s.cfg.Auth.ClientOrPeer(ctx)
+		p.ForClients = p.Peer && r.forwarded
+		return p, err
 	}
 	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "cannot authorize the request: this method has no access rule defined on the server")
 }

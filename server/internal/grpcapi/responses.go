@@ -23,7 +23,7 @@ const stallTimeout = 30 * time.Second
 // stops reading could otherwise accumulate responses without limit.
 func (s *Server) queueResponse(ctx context.Context, r rule, p auth.Principal, resp any) (mem.BufferSlice, error) {
 	encoded, err := protoalias.Codec.Marshal(resp)
-	if err != nil || p.Peer {
+	if err != nil || p.Account().Exempt {
 		return encoded, err
 	}
 	c := connOf(ctx)

@@ -27,6 +27,9 @@ type rule struct {
 	// unaryLike marks a streaming RPC that answers requests with bounded data, as a unary call does.
 	// Its queued responses are charged to admission control.
 	unaryLike bool
+	// forwarded marks a method that nodes call for their clients' data. All nodes together can ask for
+	// more than one has memory for, so admission control applies to them too.
+	forwarded bool
 	// duringStartup means that the method is served even before the node is ready.
 	duringStartup bool
 	// selfAdmitting means that the RPC handler, rather than the interceptor, applies admission
@@ -63,7 +66,7 @@ var rules = map[string]rule{
 	kvdv1.Uploads_FindReleased_FullMethodName:   {audience: peers},
 
 	kvdv1.Cache_Describe_FullMethodName:      {audience: clients, unaryLike: true},
-	kvdv1.Cache_Fetch_FullMethodName:         {audience: clients, unaryLike: true},
+	kvdv1.Cache_Fetch_FullMethodName:         {audience: clients, unaryLike: true, forwarded: true},
 	kvdv1.Cache_Browse_FullMethodName:        {audience: clients},
 	kvdv1.Cache_GetVersioning_FullMethodName: {audience: clients},
 	kvdv1.Cache_Maintain_FullMethodName:      {audience: peers},
