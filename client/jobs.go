@@ -87,7 +87,8 @@ type RefreshOptions struct {
 // Refresh lists a prefix of a cache namespace's origin again. If anything has changed, it creates a
 // revision and makes it the current one, atomically. Once it returns, reads of the current revision
 // see every change that the origin had when it was called. Unchanged objects stay cached, and dirty
-// writes and deletes keep hiding what the origin has.
+// writes and deletes keep hiding what the origin has. A repository of the Hugging Face Hub is listed as
+// a whole whatever the prefix, so that each revision is of one commit.
 //
 // It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {

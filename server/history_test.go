@@ -219,3 +219,48 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		require.Contains(t, versioning(sdk).Doubt, "access denied")
 	})
 }
+
+// repository is a store whose objects change together.
+type repository struct{ *versionedDir }
+
+func (repository) HasSnapshots() bool { return true }
+
+// dialDriver returns a client of a new namespace whose origin is d.
+func dialDriver(t *testing.T, d origin.Driver, nodes int) *client.Client {
+	store := origin.Store{Name: "custom", Open: func(string) (origin.Driver, error) { return d, nil }}
+	c := newCacheFixture(t, nodes, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })
+	_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "v", Origin: "custom", Writable: true})
+	require.NoError(t, err)
+	return c.dial("v")
+}
+
+func TestRevisionIsOfOneSnapshot(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		ctx := t.Context()
+		d := newVersionedDir(t)
+		commit := func(size int) {
+			d.write(t, "a", size)
+			d.write(t, "b", size)
+		}
+		commit(1)
+		sdk := dialDriver(t, repository{d}, 1)
+		requireCommit := func(size int64) {
+			t.Helper()
+			listing, err := sdk.Listing(ctx, nil)
+			require.NoError(t, err)
+			require.Equal(t, 2*size, listing.Size())
+		}
+
+		_, err := sdk.Listing(ctx, []byte("a"))
+		require.NoError(t, err)
+		commit(10)
+		requireCommit(1)
+		_, err = sdk.Refresh(ctx, []byte("b"), client.RefreshOptions{})
+		require.NoError(t, err)
+		requireCommit(10)
+		_, err = sdk.Evict(ctx, []byte("a"))
+		require.NoError(t, err)
+		commit(100)
+		requireCommit(10)
+	})
+}

@@ -5,6 +5,19 @@ import (
 	"sync/atomic"
 )
 
+// A Snapshotter is a [Driver] whose store may change many objects at once, as a commit does.
+type Snapshotter interface {
+	// HasSnapshots reports whether it does, and listings therefore honor [WithSnapshot].
+	HasSnapshots() bool
+}
+
+// HasSnapshots reports whether the origin goes through a series of states, such as commits, whose
+// objects belong together.
+func (o *Origin) HasSnapshots() bool {
+	s, ok := o.driver.(Snapshotter)
+	return ok && s.HasSnapshots()
+}
+
 type snapshotKey struct{}
 
 // WithSnapshot returns a context in which all listings of an origin show the same state as the first,

@@ -20,8 +20,14 @@ type Scanner interface {
 	Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error]
 }
 
+// An Origin is the part of origin.Origin that jobs use.
+type Origin interface {
+	Scanner
+	origin.Snapshotter
+}
+
 // Origin returns the origin of a cache namespace, or a status error. It performs no authorization.
-func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Scanner, error) {
+func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 	st, err := s.store(ns)
 	if err != nil {
 		return nil, err

@@ -76,6 +76,9 @@ func (s *meteredOrigin) Scan(ctx context.Context, prefix string, shallow bool) i
 	return s.observe(ctx, s.origin.Scan(ctx, prefix, shallow))
 }
 
+// HasSnapshots implements origin.Snapshotter.
+func (s *meteredOrigin) HasSnapshots() bool { return s.origin.HasSnapshots() }
+
 func (s *meteredOrigin) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
 	return s.observe(ctx, s.origin.List(ctx, prefix, after))
 }

@@ -71,6 +71,15 @@ func (s *Service) finished(attempt uint64) <-chan struct{} {
 
 // start records a job and runs it on this node, unless an existing one serves the request.
 func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job) (*kvdv1.Job, error) {
+	source, err := s.cfg.Cache.Origin(ns)
+	if err != nil {
+		return nil, err
+	}
+	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
+	if lists && source.HasSnapshots() {
+		want = proto.CloneOf(want)
+		want.Prefix = nil // see invariant 4
+	}
 	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
 	if err != nil {
 		return nil, err

@@ -12,6 +12,7 @@
 //  2. That update first checks that the job is still running under the node's attempt, so a node
 //     that has been replaced publishes nothing.
 //  3. No job restarts or waits for another listing; catalog.Catalog.Overlay decides which one wins.
+//  4. An origin with snapshots is only listed as a whole, so each revision is of one snapshot.
 package revision
 
 import (
@@ -47,7 +48,7 @@ const (
 
 // Cache gives access to origins. cache.Service implements it.
 type Cache interface {
-	Origin(ns *kvdv1.NamespaceInfo) (cache.Scanner, error)
+	Origin(ns *kvdv1.NamespaceInfo) (cache.Origin, error)
 }
 
 // Config configures a Service. All fields except Metrics are required.
@@ -133,9 +134,6 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	if err := checkJob(want); err != nil {
-		return err
-	}
-	if _, err := s.cfg.Cache.Origin(ns); err != nil {
 		return err
 	}
 	var mu sync.Mutex

@@ -68,6 +68,11 @@ func (b *bucket) Close() error {
 	return nil
 }
 
+func (b *bucket) HasSnapshots() bool {
+	s, ok := b.api.(origin.Snapshotter)
+	return ok && s.HasSnapshots()
+}
+
 // authorized runs a request, and repeats it with reloaded credentials if it is denied.
 func (b *bucket) authorized(request func() error) error {
 	err := request()

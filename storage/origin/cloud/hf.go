@@ -249,6 +249,9 @@ type hubRepository struct {
 func (r *hubRepository) close()             { r.http.close() }
 func (r *hubRepository) reloadCredentials() { r.hub.token.reload() }
 
+// HasSnapshots implements origin.Snapshotter.
+func (*hubRepository) HasSnapshots() bool { return true }
+
 // unsorted is true because the Hub lists directories before files.
 func (*hubRepository) unsorted() bool { return true }
 

@@ -461,3 +461,8 @@ func TestHubRateLimitIsWaitedOut(t *testing.T) {
 		require.True(t, got == string(weights) && refused.Load(), limited)
 	}
 }
+
+func TestOnlyHubHasSnapshots(t *testing.T) {
+	require.True(t, open(t, "hf://org/name", "test").HasSnapshots())
+	require.False(t, open(t, "s3://bucket?anonymous=true&region=test", "test").HasSnapshots())
+}
