@@ -118,7 +118,9 @@ type WarmOptions struct {
 
 // Warm makes the nodes fetch the current revision's objects with the prefix, in parallel. No data
 // passes through the caller, and cached chunks are skipped. Like [Client.List], it lists the origin
-// only if the prefix has not been listed.
+// only if the prefix has not been listed. A view from [Client.At] warms its own revision instead, or
+// returns [ErrNotListed]. If the revision has a tag, the nodes also fetch the versions that the origin
+// has kept of replaced and deleted objects.
 //
 // Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
 // together with the first error.
@@ -126,6 +128,12 @@ func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job
 	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_WARM, Prefix: prefix, BytesPerSecond: opts.BytesPerSecond}
 	if opts.MeasureOnly {
 		want.Kind = kvdv1.Job_KIND_MEASURE
+	}
+	if c.revision != "" {
+		if _, err := c.Listing(ctx, prefix); err != nil {
+			return Job{}, fmt.Errorf("warm: %w", err)
+		}
+		want.Progress = &kvdv1.JobProgress{Revision: c.revision}
 	}
 	return c.runJob(ctx, "warm", want, opts.Progress)
 }

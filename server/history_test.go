@@ -264,3 +264,45 @@ func TestRevisionIsOfOneSnapshot(t *testing.T) {
 		requireCommit(10)
 	})
 }
+
+func TestWarmTaggedRevision(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		ctx := t.Context()
+		d := newVersionedDir(t)
+		keys := []string{"k-current", "k-earlier"}
+		for _, key := range keys {
+			d.write(t, key, 10)
+		}
+		sdk := dialDriver(t, d, 3)
+		refresh := func() {
+			_, err := sdk.Refresh(ctx, []byte("k"), client.RefreshOptions{})
+			require.NoError(t, err)
+		}
+		refresh()
+		view, err := sdk.At(ctx, "")
+		require.NoError(t, err)
+		for _, key := range keys {
+			d.retire(t, key)
+			d.write(t, key, 1)
+		}
+		requireWarms := func(c *client.Client, key string) {
+			t.Helper()
+			job, err := c.Warm(ctx, []byte(key), client.WarmOptions{})
+			require.NoError(t, err)
+			require.Equal(t, view.Revision(), job.Revision)
+			require.EqualValues(t, 10, job.FetchedBytes)
+			require.EqualValues(t, 10, job.CachedBytes)
+		}
+
+		_, err = sdk.Warm(ctx, []byte("k"), client.WarmOptions{})
+		require.ErrorIs(t, err, client.ErrChanged, "the revision has no tag")
+		require.ErrorContains(t, err, "kvctl refresh")
+		_, err = sdk.Tag(ctx, "v1", "")
+		require.NoError(t, err)
+		requireWarms(sdk, "k-current")
+		refresh()
+		requireWarms(view, "k-earlier")
+		_, err = view.Warm(ctx, []byte("other"), client.WarmOptions{})
+		require.ErrorIs(t, err, client.ErrNotListed)
+	})
+}

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"time"
@@ -68,6 +67,7 @@ func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
 
 func newWarm(s *settings) *cobra.Command {
 	var rate uint64
+	var revision string
 	var opts client.WarmOptions
 	cmd := s.onPrefix(&cobra.Command{
 		Use:   "warm [PREFIX]",
@@ -80,11 +80,14 @@ The origin is listed only once; run kvctl refresh first to include later changes
 exits with code 8 if the objects do not all fit in the cache.`,
 		Example: `  kvctl -n imagenet warm train/
   kvctl -n imagenet warm --rate 200MiB
+  kvctl -n imagenet warm train/ --revision run-42
   kvctl -n imagenet warm train/ --status`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
-		return s.warm(ctx, cmd, c, prefix, opts)
+		warm := func(ctx context.Context, c *client.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
+		return atRevision(revision, client.Linearizable, warm)(ctx, c)
 	})
+	addRevisionFlag(cmd, &revision)
 	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate", "maximum bytes per second that the whole cluster reads from the origin (default: unlimited)")
 	cmd.Flags().BoolVar(&opts.MeasureOnly, "status", false, "fetch nothing, and only report how much is cached")
 	return cmd
@@ -110,9 +113,6 @@ func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Clien
 	j, err := c.Warm(ctx, prefix, opts)
 	bar.finish()
 	warnSkipped(cmd, j.Skipped, j.SkippedExample)
-	if errors.Is(err, client.ErrChanged) {
-		err = fmt.Errorf("%w; run kvctl refresh and then warm again", err)
-	}
 	switch {
 	case err != nil && j.Failed > 0 && !j.Finished.IsZero():
 		return fmt.Errorf("failed to fetch %d of %s, and warmed %s of %s; the first failure: %w",

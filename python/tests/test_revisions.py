@@ -37,7 +37,8 @@ def test_read_at_a_revision(cache, key, versions):
             client.get_many([changed, "other"], None)
         with pytest.raises(kvd.NotListedError):
             list(client.list(""))
-        with pytest.raises(kvd.InvalidError, match="not the current"):
+        assert client.warm(key + "/", measure_only=True).revision == old
+        with pytest.raises(kvd.ChangedError):
             client.warm(key + "/")
         client.close()
     assert cache.get(f"{key}/same") == b"same"

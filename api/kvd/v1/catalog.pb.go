@@ -679,7 +679,7 @@ func (x *Job) GetWatermark() uint64 {
 
 type JobProgress struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Revision       string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // The one that the job produced or worked on.
+	Revision       string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // The one that the job produced or worked on. A client may choose a warm-up's.
 	Objects        int64                  `protobuf:"varint,2,opt,name=objects,proto3" json:"objects,omitempty"`  // Listed, fetched or evicted so far.
 	Bytes          int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	TotalObjects   int64                  `protobuf:"varint,4,opt,name=total_objects,json=totalObjects,proto3" json:"total_objects,omitempty"`

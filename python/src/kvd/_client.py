@@ -599,7 +599,8 @@ class Client:
         Raises:
             MassRemovalError: Most objects are gone and `force` is not set. Nothing has changed.
         """
-        return self._run_job(prefix, {"kind": "refresh", "force": bool(force)}, progress, timeout)
+        args = {"kind": "refresh", "force": bool(force)}
+        return self._run_job(prefix, args, Scope(), progress, timeout)
 
     def warm(
         self,
@@ -610,7 +611,7 @@ class Client:
         progress: Callable[[Job], object] | None = None,
         timeout: Duration | None = None,
     ) -> Job:
-        """Make the nodes fetch the current revision's objects under `prefix`.
+        """Make the nodes fetch the objects under `prefix` in the revision that this client reads.
 
         It continues past objects that cannot be read, and then raises the first error.
 
@@ -621,16 +622,14 @@ class Client:
             progress, timeout: As for `refresh`.
 
         Raises:
-            InvalidError: This client reads a revision that is not the current one.
+            NotListedError: This client reads one revision, which does not list the prefix.
             NotFoundError: No key has the prefix.
         """
-        if self.revision and self.revision != self.at().revision:
-            raise InvalidError(f"cannot warm revision {self.revision}: it is not the current one")
         args: dict[str, Any] = {"kind": "measure" if measure_only else "warm"}
         if bytes_per_second is not None:
             require_positive(bytes_per_second=bytes_per_second)
             args["bytes_per_second"] = operator.index(bytes_per_second)
-        job = self._run_job(prefix, args, progress, timeout)
+        job = self._run_job(prefix, args, self._scope, progress, timeout)
         if not job.total_objects:
             raise NotFoundError(f"no keys start with {prefix!r} in namespace {self.namespace!r}")
         return job
@@ -673,12 +672,13 @@ class Client:
         self,
         prefix: Key,
         args: dict[str, Any],
+        scope: Scope,
         progress: Callable[[Job], object] | None,
         timeout: Duration | None,
     ) -> Job:
         if timeout is not None:
             args["wait"] = encode_duration("timeout", timeout)
-        for _, trailer in self._pool.stream(Op.JOB, [encode_key(prefix)], args, Scope()):
+        for _, trailer in self._pool.stream(Op.JOB, [encode_key(prefix)], args, scope):
             job = Job(**trailer["result"])
             if progress:
                 progress(job)

@@ -80,8 +80,8 @@ func (c Catalog) PartsOf(r *kvdv1.Revision) []*kvdv1.IndexPart {
 	return parts
 }
 
-// resolve returns the revision with an ID or tag, or the head's if the name is empty.
-func (c Catalog) resolve(name string) (*kvdv1.Revision, error) {
+// Resolve returns the revision with an ID or tag, or the head's if the name is empty.
+func (c Catalog) Resolve(name string) (*kvdv1.Revision, error) {
 	id := name
 	if name == "" {
 		id = c.Head.Revision
@@ -104,8 +104,11 @@ var (
 	revisionID = regexp.MustCompile(`^[0-9a-f]{16}$`)
 )
 
+// IsRevisionID reports whether s has the form of a revision's ID.
+func IsRevisionID(s string) bool { return revisionID.MatchString(s) }
+
 func checkTagName(name string) error {
-	if !tagName.MatchString(name) || revisionID.MatchString(name) {
+	if !tagName.MatchString(name) || IsRevisionID(name) {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_TAG, "invalid tag name %.80q: use 1 to 64 letters, digits and .-_ "+
 			"that start with a letter or digit and do not look like a revision ID", name)
 	}
@@ -117,7 +120,7 @@ func (c Catalog) Tag(name, revision string) (string, error) {
 	if err := checkTagName(name); err != nil {
 		return "", err
 	}
-	r, err := c.resolve(revision)
+	r, err := c.Resolve(revision)
 	if err != nil {
 		return "", err
 	}
@@ -154,7 +157,7 @@ func (c Catalog) DeleteTag(name string) (string, error) {
 
 // Lease keeps a revision for at least half of LeaseDuration.
 func (c Catalog) Lease(revision string, now time.Time) error {
-	r, err := c.resolve(revision)
+	r, err := c.Resolve(revision)
 	if err != nil {
 		return err
 	}

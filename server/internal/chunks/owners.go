@@ -140,10 +140,14 @@ func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 }
 
 // Maintain has the owners warm or locate a batch of chunks, and sets their outcomes. It returns an
-// error only if ctx is done.
-func (r *Reader) Maintain(ctx context.Context, namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) error {
+// error only if ctx is done. The revision may be empty; see kvdv1.FetchRequest.
+func (r *Reader) Maintain(
+	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, chunks []*Chunk,
+) error {
 	return r.callOwners(ctx, namespace, chunks, func(node uint64, owned []*Chunk) {
-		resp, err := r.maintainAt(ctx, node, newRequest(namespace, mode, owned))
+		req := newRequest(namespace, mode, owned)
+		req.Revision = revision
+		resp, err := r.maintainAt(ctx, node, req)
 		results := resp.GetResults()
 		if err == nil && len(results) != len(owned) {
 			err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
@@ -166,7 +170,7 @@ func (r *Reader) IsCached(ctx context.Context, namespace uint32, o origin.Object
 		for i := range batch {
 			batch[i] = &Chunk{Object: o, Index: first + int64(i)}
 		}
-		err := r.Maintain(ctx, namespace, kvdv1.FetchRequest_MODE_LOCATE, batch)
+		err := r.Maintain(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
 		isMissing := func(c *Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
 		if err != nil || slices.ContainsFunc(batch, isMissing) {
 			return false

@@ -43,12 +43,14 @@ func requests(batch []*chunk) []*chunks.Chunk {
 type fleet struct {
 	reader    *chunks.Reader
 	namespace uint32
+	revision  string
 
 	fetches atomic.Int64 // chunks read from the origin
 }
 
-func (s *Service) newFleet(ns *kvdv1.NamespaceInfo) *fleet {
-	return &fleet{reader: s.cfg.Chunks, namespace: ns.GetId()}
+// newFleet returns the fleet of a run that has opened its revision.
+func (s *Service) newFleet(r *run) *fleet {
+	return &fleet{reader: s.cfg.Chunks, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
 }
 
 func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.reader.Nodes()), 1) }

@@ -2,6 +2,7 @@ package revision
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -126,7 +127,8 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 		}
 	}
 	for _, j := range c.Running() {
-		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond
+		sameRevision := cmp.Or(warmedRevision(j), c.Head.Revision) == cmp.Or(warmedRevision(want), c.Head.Revision)
+		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond && sameRevision
 		lists := j.Kind == kvdv1.Job_KIND_REFRESH && want.Kind == kvdv1.Job_KIND_LIST
 		if (same || lists) && bytes.Equal(j.Prefix, want.Prefix) {
 			return j
@@ -140,6 +142,9 @@ func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uin
 	j := &kvdv1.Job{
 		Id: want.Id, Kind: want.Kind, Prefix: want.Prefix, Force: want.Force, BytesPerSecond: want.BytesPerSecond,
 		Order: c.Next(), Node: s.cfg.NodeID, Attempt: attempt, Watermark: watermark, StartedUnixMs: s.cfg.Clock.Now().UnixMilli(),
+	}
+	if revision := warmedRevision(want); revision != "" {
+		j.Progress = &kvdv1.JobProgress{Revision: revision}
 	}
 	c.Jobs = append(c.Jobs, j)
 	return j
@@ -221,6 +226,7 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
 	}
 	ctx, stop := context.WithCancel(s.cfg.Life.Context())
 	r := &run{ns: ns, job: proto.CloneOf(j), stop: stop, done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
+	r.progress.Revision = warmedRevision(j)
 	s.mu.runs[j.Attempt] = r
 	s.running.Go(func() {
 		defer stop()

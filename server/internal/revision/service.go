@@ -170,6 +170,9 @@ func checkJob(j *kvdv1.Job) error {
 	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_EVICT || j.GetId() == 0 || j.GetBytesPerSecond() < 0 {
 		return rpcerr.Invalid("the job has an unknown kind, no ID or a negative rate")
 	}
+	if revision := warmedRevision(j); revision != "" && !catalog.IsRevisionID(revision) {
+		return rpcerr.Invalid("%.80q is not the ID of a revision", revision)
+	}
 	if err := origin.CheckPrefix(string(j.GetPrefix())); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "prefix %.256q: %v", j.GetPrefix(), err)
 	}

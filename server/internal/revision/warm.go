@@ -19,24 +19,28 @@ import (
 // having changed, before a warm-up gives up on it.
 const maxFailureRun = 2048
 
+// warmedRevision returns the revision of a warm-up: the one that its client chose, or with which an
+// attempt began. It returns "" if the job will use the current one, as all other kinds do.
+func warmedRevision(j *kvdv1.Job) string {
+	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
+		return ""
+	}
+	return j.GetProgress().GetRevision()
+}
+
 // warm fetches the objects with the job's prefix, unless it only measures, and then counts how much
 // of them is cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
-	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
-	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
-		r.note(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
-	})
-	if err != nil {
-		return err
-	}
-	if listing.Error != nil {
-		return rpcerr.FromItem(listing.Error)
+	if warmedRevision(r.job) == "" {
+		if err := s.awaitListing(ctx, r); err != nil {
+			return err
+		}
 	}
 	view, err := s.openPrefix(ctx, r)
 	if err != nil {
 		return err
 	}
-	fleet := s.newFleet(r.ns)
+	fleet := s.newFleet(r)
 	w := &warmer{run: r}
 	if r.job.Kind == kvdv1.Job_KIND_WARM {
 		maxBytes := int64(layout.MaxFetchBytes)
@@ -54,16 +58,34 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
 
-// openPrefix returns the current revision's entries with the job's prefix, and notes their totals.
+// awaitListing lists the job's prefix, unless the current revision covers it.
+func (s *Service) awaitListing(ctx context.Context, r *run) error {
+	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
+	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
+		r.note(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
+	})
+	if err != nil {
+		return err
+	}
+	return rpcerr.FromItem(listing.Error)
+}
+
+// openPrefix returns the entries with the job's prefix in its revision, and notes their totals.
 func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
 		return index.View{}, err
 	}
-	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(c.Current())).Prefix(string(r.job.Prefix))
+	revision := c.Current()
+	if id := warmedRevision(r.job); id != "" {
+		if revision, err = c.Resolve(id); err != nil {
+			return index.View{}, err
+		}
+	}
+	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(revision)).Prefix(string(r.job.Prefix))
 	array, err := view.Array(ctx)
 	r.note(func(p *kvdv1.JobProgress) {
-		p.Revision = c.Head.Revision
+		p.Revision = revision.GetId()
 		p.TotalObjects = array.Summary.Objects
 		p.TotalBytes = array.Summary.Bytes
 		p.Skipped = c.Skipped(r.job.Prefix)
@@ -161,7 +183,7 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 func (s *Service) evict(ctx context.Context, r *run) error {
 	view, dropErr := s.openPrefix(ctx, r)
 	if dropErr == nil {
-		dropErr = s.newFleet(r.ns).dropEverywhere(ctx, view)
+		dropErr = s.newFleet(r).dropEverywhere(ctx, view)
 	}
 	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
 		return dropErr
