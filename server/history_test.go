@@ -27,7 +27,7 @@ type versionedDir struct {
 	noncurrent  origin.Driver
 	dir, oldDir string
 
-	hidden   atomic.Bool // the node may not ask whether the store keeps versions
+	hidden   atomic.Bool // the node may not ask about versions
 	searches atomic.Int64
 }
 
@@ -40,6 +40,9 @@ func (d *versionedDir) KeepsVersions(context.Context) (bool, error) {
 
 func (d *versionedDir) FindVersion(context.Context, origin.Object) (string, error) {
 	d.searches.Add(1)
+	if d.hidden.Load() {
+		return "", origin.ErrDenied
+	}
 	return "old", nil
 }
 
@@ -217,6 +220,10 @@ func TestTagKeepsItsBytes(t *testing.T) {
 		d.hidden.Store(true)
 		require.False(t, versioning(sdk).Enabled)
 		require.Contains(t, versioning(sdk).Doubt, "access denied")
+		err = get(view, "expired")
+		require.ErrorIs(t, err, client.ErrChanged)
+		require.ErrorContains(t, err, "may not look for its old version")
+		require.NotContains(t, err.Error(), "backup")
 	})
 }
 

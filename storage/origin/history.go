@@ -6,6 +6,16 @@ import (
 	"fmt"
 )
 
+// ErrHistoryDenied is the case of ErrChanged in which the node may not look for the version.
+var ErrHistoryDenied = fmt.Errorf("%w", ErrChanged)
+
+// A refusedSearch counts as its class, a case of ErrChanged, but has the text of the store's refusal.
+// Whether the object has changed is for the caller to say.
+type refusedSearch struct{ class, refusal error }
+
+func (e refusedSearch) Error() string { return e.refusal.Error() }
+func (e refusedSearch) Unwrap() error { return e.class }
+
 // A History is a [Driver] whose store can keep noncurrent versions: those that were replaced or
 // deleted.
 type History interface {
@@ -70,8 +80,11 @@ func (o *Origin) FindVersion(ctx context.Context, obj Object) (Object, error) {
 	err := o.request(ctx, obj.Key, func(ctx context.Context) (err error) {
 		obj.VersionID, err = history.FindVersion(ctx, obj)
 		// A refusal is no fault of a store that keeps no versions, and each refuses in its own way.
-		if errors.Is(err, ErrDenied) || errors.Is(err, ErrMisconfigured) {
-			return fmt.Errorf("%w: %v", ErrChanged, err)
+		switch {
+		case errors.Is(err, ErrDenied):
+			return refusedSearch{ErrHistoryDenied, err}
+		case errors.Is(err, ErrMisconfigured):
+			return refusedSearch{ErrChanged, err}
 		}
 		return err
 	})

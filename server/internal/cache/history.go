@@ -50,9 +50,12 @@ func (st *store) readVersion(ctx context.Context, obj origin.Object, revision st
 		}
 	}
 	switch {
+	case errors.Is(err, origin.ErrHistoryDenied):
+		return fmt.Errorf("the object has changed since tagged revision %s, and the node may not look for "+
+			"its old version: %w", revision, err)
 	case errors.Is(err, origin.ErrChanged):
-		return fmt.Errorf("%w; the version in tagged revision %s cannot be read, because the origin did not keep it, "+
-			"has expired it or hides it from the node; restore it from a backup, or use a newer revision", err, revision)
+		return fmt.Errorf("%w; the version in tagged revision %s cannot be read, because the origin did not keep it "+
+			"or has expired it; restore it from a backup, or use a newer revision", err, revision)
 	case err == nil && obj.VersionID != "":
 		st.versionIDs.set(listed, obj.VersionID)
 		st.counts.noncurrentReads.Inc()
@@ -72,7 +75,7 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 		return err
 	case !tagged:
 		return fmt.Errorf("%w; the origin no longer has the listed version; run kvctl refresh and read the new revision, "+
-			"or, if the bucket has versioning, give revision %.64s a tag", changed, revision)
+			"or, if the origin keeps old versions, give revision %.64s a tag", changed, revision)
 	case !entry.SameObject(index.Entry{Key: obj.Key, Size: obj.Size, Version: obj.Version}):
 		return fmt.Errorf("%w; revision %s does not list that version; read the one that it lists", changed, revision)
 	}

@@ -228,12 +228,13 @@ func TestS3VersionPermissions(t *testing.T) {
 		readErr    error
 	}{
 		"versioning": {"s3:GetBucketVersioning", nil},
-		"versions":   {"s3:ListBucketVersions", origin.ErrChanged},
+		"versions":   {"s3:ListBucketVersions", origin.ErrHistoryDenied},
 		"versionId":  {"s3:GetObjectVersion", origin.ErrDenied},
 	} {
 		server.SetFaults(s3test.Faults{DenyParameter: parameter})
 		_, err := o.KeepsVersions(ctx)
 		require.ErrorContains(t, err, c.permission)
+		require.NotContains(t, err.Error(), "changed")
 		got, err := f.readNoncurrent(o, first)
 		require.ErrorIs(t, err, c.readErr)
 		if err == nil {
