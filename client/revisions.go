@@ -23,7 +23,8 @@ import (
 // the origin. An object that was replaced or deleted, and is not cached, is [ErrChanged], unless the
 // revision has a tag and the origin has kept that version; see [Client.Versioning].
 // A key outside the listed prefixes is [ErrNotListed], and so is a prefix of which the revision lists
-// only a part.
+// only a part. A revision does not fix attributes: if the same bytes were written to a key more than
+// once, the view may report the content type and metadata of any of those writes.
 //
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
 // nothing. Using it keeps the revision from being collected. It needs no quorum, and neither does At

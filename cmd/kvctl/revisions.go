@@ -139,7 +139,8 @@ func newTag(s *settings) *cobra.Command {
 		Short: "Name a revision of a cache namespace",
 		Long: `Give a name to a revision, by default the current one, and keep the revision until the name is
 deleted. In a bucket with versioning, a tagged revision stays readable after its objects are
-replaced or deleted. The output says whether that holds. Requires write permission.`,
+replaced or deleted. The output says whether that holds. A tag fixes keys and bytes, but not content
+types or metadata. Requires write permission.`,
 		Example: `  kvctl -n imagenet tag run-42
   kvctl -n imagenet tag --delete run-42`,
 		Args: oneOrTwoArgs("NAME", "REVISION"),
@@ -179,7 +180,8 @@ func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning clie
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
 	text := fmt.Sprintf("tagged revision %s as %s", id, name)
 	if versioning.Enabled {
-		text += "\nthe origin keeps old versions, so the tag keeps its bytes until the origin expires them"
+		text += "\nthe origin keeps old versions, so from now on the tag keeps its bytes until the origin expires them" +
+			"\nbytes that the origin has already dropped stay lost; to rule that out, run kvctl refresh before you tag"
 	}
 	err := s.printResult(cmd, result, "%s", text)
 	if warning := versioning.Warning(); warning != "" {

@@ -529,7 +529,8 @@ class Client:
         It sees that revision's keys and versions whatever happens to the origin. An object that
         was replaced or deleted, and is not cached, raises `ChangedError`, unless the revision has
         a tag and the bucket has kept that version. A key outside the listed prefixes, or a prefix
-        that is listed only in part, raises `NotListedError`.
+        that is listed only in part, raises `NotListedError`. A revision does not fix attributes:
+        if the same bytes were written to a key more than once, they may be those of any write.
 
         The result shares this client's connections, so closing it does nothing.
 
