@@ -38,6 +38,13 @@ type Backlog = conn.Backlog
 // Backlog describes all dirty writes and deletes. It is zero unless [Client.WritesBack].
 func (c *Client) Backlog(ctx context.Context) (Backlog, error) { return c.objects.Backlog(ctx) }
 
+// HasUnlistedWrites reports whether the current revision may lack writes or deletes, because they had not
+// reached the origin when one of its prefixes was last listed. It does not consider their keys. It returns
+// false unless [Client.WritesBack].
+func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
+	return c.objects.HasUnlistedWrites(ctx)
+}
+
 // Flush waits until the origin has every write and delete under prefix that was acknowledged before the
 // call. That implies waiting for the earlier ones under other prefixes. Unless [Client.WritesBack], it
 // returns nil at once.

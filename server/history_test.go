@@ -313,3 +313,25 @@ func TestWarmTaggedRevision(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrNotListed)
 	})
 }
+
+func TestUnlistedWrites(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		ctx := t.Context()
+		sdk := dialDriver(t, newVersionedDir(t), 1)
+		unlisted := func() bool {
+			has, err := sdk.HasUnlistedWrites(ctx)
+			require.NoError(t, err)
+			return has
+		}
+		for size := range 2 {
+			_, err := sdk.Refresh(ctx, nil, client.RefreshOptions{})
+			require.NoError(t, err)
+			require.False(t, unlisted())
+			_, err = sdk.Put(ctx, []byte("key"), randomValue(size+1))
+			require.NoError(t, err)
+			require.True(t, unlisted())
+			require.NoError(t, sdk.Flush(ctx, nil, nil))
+			require.True(t, unlisted())
+		}
+	})
+}

@@ -36,7 +36,7 @@ func (c *conn) revisions(ctx context.Context) error {
 }
 
 // tag gives the name in the request's first field to the revision in the second, and responds with
-// the revision's ID and a warning, which may be empty.
+// the revision's ID, a warning, which may be empty, and whether the current revision may lack writes.
 func (c *conn) tag(ctx context.Context) error {
 	id, err := c.client.Tag(ctx, string(c.req.field(0)), string(c.req.field(1)))
 	if err != nil {
@@ -46,7 +46,12 @@ func (c *conn) tag(ctx context.Context) error {
 	if err != nil { // the tag exists all the same
 		versioning.Doubt = err.Error()
 	}
-	c.resp.Result = map[string]any{"revision": id, "warning": versioning.Warning()}
+	unlisted, err := c.client.HasUnlistedWrites(ctx)
+	c.resp.Result = map[string]any{
+		"revision":        id,
+		"warning":         versioning.Warning(),
+		"unlisted_writes": unlisted || err != nil,
+	}
 	return nil
 }
 

@@ -160,9 +160,8 @@ types or metadata. Requires write permission.`,
 				if err != nil {
 					return err
 				}
-				if c.WritesBack() && len(args) == 1 {
-					fmt.Fprintln(cmd.ErrOrStderr(), "warning: the revision lacks what was written after its last refresh; "+
-						"to include that, run kvctl flush and kvctl refresh before you tag")
+				if len(args) == 1 {
+					warnUnlistedWrites(ctx, cmd, c)
 				}
 				versioning, err := c.Versioning(ctx)
 				if err != nil { // the tag exists all the same
@@ -174,6 +173,14 @@ types or metadata. Requires write permission.`,
 	}
 	cmd.Flags().BoolVar(&remove, "delete", false, "delete the tag")
 	return cmd
+}
+
+// warnUnlistedWrites warns unless the current revision is known to have all writes.
+func warnUnlistedWrites(ctx context.Context, cmd *cobra.Command, c *client.Client) {
+	if unlisted, err := c.HasUnlistedWrites(ctx); unlisted || err != nil {
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning: the revision may lack what was written after its last refresh; "+
+			"to include that, run kvctl flush and kvctl refresh before you tag")
+	}
 }
 
 func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning client.Versioning) error {

@@ -150,3 +150,24 @@ func (ns *Namespace) withUnwrittenVersion(ctx context.Context, key []byte, p *kv
 	p.UnwrittenVersion = o.Version
 	return p, nil
 }
+
+// HasUnlistedWrites reports whether a change was acknowledged that some listing of the current
+// revision does not reflect.
+func (ns *Namespace) HasUnlistedWrites(ctx context.Context) (bool, error) {
+	f, ok := ns.finder.(*writableFinder)
+	if !ok {
+		return false, nil
+	}
+	// A change that leaves the backlog raises the watermark, so this order misses none.
+	backlog, err := ns.Backlog(ctx)
+	if err != nil || backlog.Changes > 0 {
+		return backlog.Changes > 0, err
+	}
+	watermark, err := f.watermark(ctx, read.Linearizable)
+	if err != nil {
+		return false, err
+	}
+	catalog, err := ns.origin.revisions.Catalog(ctx, read.Linearizable)
+	isOlder := func(l *kvdv1.Listing) bool { return l.GetWatermark() < watermark }
+	return slices.ContainsFunc(catalog.GetListings(), isOlder), err
+}

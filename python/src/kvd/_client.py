@@ -556,9 +556,9 @@ class Client:
         """
         result = self._call(Op.TAG, name, revision or self._scope.revision)
         log = logging.getLogger("kvd")
-        if self._pool.writes_back and not (revision or self.revision):
+        if result["unlisted_writes"] and not (revision or self.revision):
             log.warning(
-                "tag %r: the revision lacks what was written after its last refresh; "
+                "tag %r: the revision may lack what was written after its last refresh; "
                 "to include that, call flush and refresh before you tag",
                 name,
             )
