@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/app/devcluster"
@@ -117,7 +118,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	start, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
-	fmt.Fprintf(errOut, "starting %d nodes\n", s.nodes)
+	fmt.Fprintf(errOut, "starting %s\n", english.Plural(s.nodes, "node", ""))
 	c, err := devcluster.Start(start, devcluster.Config{
 		Binary: self, Dir: dir, Nodes: s.nodes, Hosts: s.hosts, Port: s.port, Memory: s.memory,
 		Args: append([]string{

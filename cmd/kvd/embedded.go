@@ -23,6 +23,8 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/origin/cloud"
 )
 
 // embeddedOrigin is the name under which an embedded node knows its only origin.
@@ -101,7 +103,7 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	if err != nil {
 		return nil, err
 	}
-	cfg.Stores, err = parseStores([]string{embeddedOrigin + "=" + url})
+	cfg.Stores, err = embeddedStores(url)
 	if err != nil {
 		return nil, err
 	}
@@ -123,7 +125,7 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	heapLimit := cfg.Memory.LimitHeap()
 	n.Node, err = startWhenUnlocked(ctx, cfg)
 	if errors.Is(err, server.ErrLocked) {
-		return nil, fmt.Errorf("open the cache in %s: %w; an earlier mount may still be uploading, and concurrent mounts each need their own --cache-dir", cfg.DataDir, server.ErrLocked)
+		return nil, lockedError(cfg.DataDir)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open the cache in %s: %w", cfg.DataDir, err)
@@ -151,6 +153,26 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 	fs.Control = &address
 	fs.Logger = n.logger(slog.LevelInfo)
 	return n, nil
+}
+
+// embeddedStores returns the only store of an embedded node. Its errors omit the store's name, which the
+// user has not chosen, and the URL, which could contain a secret.
+func embeddedStores(url string) ([]origin.Store, error) {
+	store, err := cloud.NewStore(embeddedOrigin, url)
+	if err != nil {
+		return nil, usageError{fmt.Errorf("open the origin: %w", cmp.Or(errors.Unwrap(err), err))}
+	}
+	return []origin.Store{store}, nil
+}
+
+// lockedError explains that another mount's node is running in dir.
+func lockedError(dir string) error {
+	cause := "another mount is using it"
+	if _, err := os.Stat(filepath.Join(dir, noteName)); err == nil {
+		cause += ", or is still uploading"
+	}
+	return fmt.Errorf("open the cache in %s: %w: %s; give this mount its own with --cache-dir DIRECTORY",
+		dir, server.ErrLocked, cause)
 }
 
 func (n *embeddedNode) logger(level slog.Level) *slog.Logger {

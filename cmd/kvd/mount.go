@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net/url"
 	"os"
 	"strings"
 	"time"
@@ -224,11 +225,23 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		cfg.Client, err = p.reopenRevision(ctx, c, kept, point)
 	} else {
 		cfg.Client, err = s.view(ctx, c, cfg.Prefix, isURL(source))
+		err = explainRevision(err, source, s.revision)
 	}
 	if err != nil {
 		return err
 	}
 	return p.serve(ctx, point, cfg, nodeFailed)
+}
+
+// explainRevision replaces the error for an unknown --revision of a Hub repository, whose own libraries
+// use that word for a branch, tag or commit.
+func explainRevision(err error, source, revision string) error {
+	if !errors.Is(err, client.ErrUnknownRevision) || !strings.HasPrefix(source, "hf://") {
+		return err
+	}
+	return fmt.Errorf("%w %q: --revision takes one of kvd's own revisions; for a branch, tag or commit of the Hub, "+
+		"put it after the repository's name, as in hf://ORG/MODEL@%s, and use --snapshot",
+		client.ErrUnknownRevision, revision, url.PathEscape(revision))
 }
 
 // nested reports whether one of two absolute paths lies in the other.

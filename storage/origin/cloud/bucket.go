@@ -234,7 +234,7 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 	case err != nil:
 		return origin.Page{}, err
 	case len(listed) == 0 && token == "" && at.pages == 0 && b.prefix != "" && q.Prefix == "" && q.After == "":
-		return origin.Page{}, fmt.Errorf("%w: the bucket has no object with the prefix %q; check its spelling, or upload one",
+		return origin.Page{}, fmt.Errorf("%w: there is no object with the prefix %q; check its spelling, or add one",
 			origin.ErrEmpty, b.prefix)
 	}
 	page := origin.Page{Objects: listed[:0]}
