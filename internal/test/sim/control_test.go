@@ -28,7 +28,7 @@ const checkTimeout = 5 * time.Second
 // trigger within a few hundred seeds. They run only when -variant names them; "make chaos" checks
 // them with jepsen --control.
 var rareVariants = []string{
-	"overwrite-reversed", "snapshot-unannounced",
+	"overwrite-reversed",
 	// The simulator has no writable namespaces.
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
 }
@@ -45,6 +45,7 @@ var focusOf = map[chaos.Variant]string{
 	chaos.OldTermAcknowledged: "isolated write",
 	chaos.RouteWithObject:     "hidden election",
 	chaos.ServedEarly:         "fast election",
+	chaos.SnapshotUnannounced: "catch up",
 	chaos.TermAfterMessage:    "fast election",
 	chaos.Unfenced:            "slow successor",
 }

@@ -29,6 +29,7 @@ var focuses = map[string]focus{
 	"isolated write":   {nil, (*sim).isolatedWrite},
 	"slow successor":   {nil, (*sim).slowSuccessor},
 	"growth":           {nil, (*sim).hiddenGrowth},
+	"catch up":         {nil, (*sim).hiddenCatchUp},
 }
 
 func withMoves(p *params) { p.nodes, p.moves = 4, true }
@@ -84,6 +85,21 @@ func (s *sim) hiddenGrowth(n *node) {
 	if s.write(n, key, 64) {
 		read()
 	}
+}
+
+// hiddenCatchUp makes a follower of the leader n install a snapshot without notifying clients.
+func (s *sim) hiddenCatchUp(n *node) {
+	follower, ok := pick(s, slices.DeleteFunc(s.live(), func(o *node) bool { return o == n }))
+	if !ok {
+		return
+	}
+	s.scripted = true
+	s.lagFollower(follower)
+	s.clientsBlocked = true
+	s.catchUp(s.laggard)
+	s.clientsBlocked = false
+	s.scripted = false
+	s.endScenario()
 }
 
 // overwriteDuringExpiry makes the leader n propose the expiry of a value after it has appended the
