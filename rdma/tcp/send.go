@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -159,12 +160,12 @@ func (s *sender) claimFlushLocked() bool {
 // received returns a frame's bytes to the window, and sends what then fits.
 func (s *sender) received(t ticket) {
 	took := time.Since(t.sent)
-	allowed := targetDelay
-	if took > allowed {
-		allowed += 2 * s.c.LinkInfo().MinRTT
+	var link tcpinfo.Info
+	if took > targetDelay {
+		link = s.c.LinkInfo()
 	}
 	s.mu.Lock()
-	s.mu.window.receive(t, took, allowed, len(s.mu.held) > 0)
+	s.mu.window.receive(t, took, link)
 	s.releaseLocked()
 	flusher := s.claimFlushLocked()
 	s.mu.Unlock()

@@ -3,6 +3,7 @@ package tcp
 import (
 	"time"
 
+	"github.com/kvd-io/kvd/internal/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -16,6 +17,10 @@ const (
 	minWindow     = 2 * minStep
 	initialWindow = bulkBytes
 	maxWindow     = 64 << 20
+	// A frame that is late although the round-trip time is below idleRTT has waited for a CPU. Small
+	// frames would make that worse, so the window then shrinks no further than minIdleWindow.
+	idleRTT       = 10 * time.Millisecond
+	minIdleWindow = 1 << 20
 	// windowSteps is the number of frames that a full window is divided into.
 	windowSteps = 4
 	// targetDelay is how long a frame should wait in queues.
@@ -48,15 +53,21 @@ func (w *window) send(bytes int, now time.Time) ticket {
 	return ticket{bytes: bytes, queued: w.inFlight, sent: now}
 }
 
-// receive ends a frame that took the given time. It doubles a window that holds back other frames
-// with each round trip, until they take longer than allowed.
-func (w *window) receive(t ticket, took, allowed time.Duration, holding bool) {
+// receive ends a frame that took the given time. While frames are prompt, the window grows to twice
+// what is in use, so that a fast link divides no batch. link is needed only if the frame took longer
+// than targetDelay.
+func (w *window) receive(t ticket, took time.Duration, link tcpinfo.Info) {
+	allowed := targetDelay + 2*link.MinRTT
 	w.inFlight -= t.bytes
 	switch {
 	case took > allowed:
 		deliverable := float64(t.queued) * allowed.Seconds() / took.Seconds()
-		w.limit = max(minWindow, min(w.limit, int(deliverable)))
-	case holding:
+		floor := minWindow
+		if link.RTT < idleRTT {
+			floor = minIdleWindow
+		}
+		w.limit = min(w.limit, max(floor, int(deliverable)))
+	case t.queued > w.limit/2:
 		w.limit = min(maxWindow, w.limit+t.bytes)
 	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/tcpinfo"
 	"github.com/kvd-io/kvd/rdma"
 )
 
@@ -38,15 +39,22 @@ func TestWindowFollowsTheLink(t *testing.T) {
 			f := frames[0]
 			frames = frames[1:]
 			now = f.done
-			w.receive(f.ticket, now.Sub(f.sent), targetDelay+2*rtt, true)
+			took := now.Sub(f.sent)
+			w.receive(f.ticket, took, tcpinfo.Info{RTT: took, MinRTT: rtt})
 			if now.After(settled) {
 				delivered += f.bytes
-				longest = max(longest, now.Sub(f.sent))
+				longest = max(longest, took)
 			}
 		}
 		require.InEpsilon(t, 10*bytesPerSecond, delivered, 0.05)
 		require.Less(t, longest, 3*targetDelay, "%g bytes per second", bytesPerSecond)
 	}
+}
+
+func TestBusyCPUKeepsFramesLarge(t *testing.T) {
+	w := window{limit: maxWindow}
+	w.receive(w.send(minStep, time.Time{}), time.Second, tcpinfo.Info{RTT: time.Millisecond})
+	require.Equal(t, minIdleWindow, w.limit)
 }
 
 // stalledBulk posts two large batches while the target cannot serve, and then calls f.
