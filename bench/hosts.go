@@ -208,7 +208,7 @@ var hostsColumns = []string{
 	"seconds", "links allow", "ratio",
 	"MiB between hosts", "minimum", "ratio",
 	"MiB of the bucket", "minimum", "requests",
-	"MiB dropped", "elections", "cache CPU s", "ranks' CPU s", "idle CPU %",
+	"MiB dropped", "busiest link %", "elections", "cache CPU s", "ranks' CPU s", "idle CPU %",
 }
 
 // baselineNames are the names by which results refer to the systems other than kvd.
@@ -238,14 +238,21 @@ func (o *hostsBench) reportScenario(s hostsScenario) {
 func (o *hostsBench) addRow(p hostsPhase, bucket, system string, u usage) {
 	least := p.minimum(o.sizes())
 	allowed := max(transferTime(least.busiestHost, o.rate), transferTime(least.bucket, o.bucketRate(bucket)))
+	busiest := transferTime(busierDirection(u.bucket), o.bucketRate(bucket))
+	for _, link := range u.hosts {
+		busiest = max(busiest, transferTime(busierDirection(link), o.rate))
+	}
 	between := float64(u.betweenHosts())
 	// A ratio to a minimum of zero is not finite, which leaves its cell empty.
 	o.report.row(p.name, bucket, system,
 		u.took.Seconds(), allowed.Seconds(), u.took.Seconds()/allowed.Seconds(),
 		between/mib, least.betweenHosts/mib, between/least.betweenHosts,
-		float64(max(u.bucket.Sent, u.bucket.Received))/mib, least.bucket/mib, u.requests,
-		float64(u.dropped())/mib, u.elections, u.cacheCPU.Seconds(), u.ranksCPU.Seconds(), u.idlePercent)
+		busierDirection(u.bucket)/mib, least.bucket/mib, u.requests,
+		float64(u.dropped())/mib, 100*busiest.Seconds()/u.took.Seconds(),
+		u.elections, u.cacheCPU.Seconds(), u.ranksCPU.Seconds(), u.idlePercent)
 }
+
+func busierDirection(t netns.Traffic) float64 { return float64(max(t.Sent, t.Received)) }
 
 // transferTime returns the time that TCP needs for some bytes on a link of the given Mbit/s.
 func transferTime(bytes float64, rate int) time.Duration {

@@ -17,6 +17,7 @@ from matplotlib.ticker import LogLocator, NullLocator
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs/performance"
 SECTIONS = {
+    "hosts": "Several hosts",
     "epoch": "Epochs",
     "python": "Python",
     "mount": "Mount",
@@ -39,6 +40,9 @@ SUMMARY = {  # label: section, name and baseline of the result
     "Cached epoch, shared memory": ("epoch", "resident epoch over shm", "the page cache"),
     "Cached epoch, TCP": ("epoch", "resident epoch over TCP", "Valkey"),
 }
+BUCKET_LINKS = "slow", "fast"
+HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
+CPU_BOUND = 10  # percent of idle CPU time
 FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
 COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
 TIMES = "\N{MULTIPLICATION SIGN}"
@@ -159,6 +163,25 @@ def render_losses(reports):
     return table(["Section", "Measurement", "Result", "Range of rounds"], rows)
 
 
+def render_hosts(report):
+    """Return a table of kvd's ratios with one row per task, and the bucket's links side by side."""
+    ratios = {(r["name"], r["unit"]): r["value"] for r in speed_ratios(report)}
+    idle = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
+
+    def ratio(task, link, system):
+        value = ratios.get((f"{task}, {link} bucket", f"of {HOSTS_BASELINES[system]}"))
+        if value is None:
+            return "not measured"
+        cpu_bound = min(idle[task, link, "kvd"], idle[task, link, system]) < CPU_BOUND
+        return f"{cell(value)}{TIMES}" + (" \N{DAGGER}" if cpu_bound else "")
+
+    columns = [(link, system) for link in BUCKET_LINKS for system in HOSTS_BASELINES]
+    headings = [f"{link.capitalize()} bucket: {HOSTS_BASELINES[s]}" for link, s in columns]
+    tasks = dict.fromkeys(task for task, _, _ in idle)
+    rows = [(task.capitalize(), *(ratio(task, *column) for column in columns)) for task in tasks]
+    return table(["Task", *headings], rows)
+
+
 def summarize(reports):
     """Return the results in SUMMARY that exist, by label."""
     ratios = {
@@ -191,6 +214,7 @@ def main():
     reports = {section: load(section) for section in SECTIONS}
     regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
     regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}
+    regions["links"] = render_hosts(reports["hosts"])
     summary = summarize(reports)
     regions["summary"] = render_summary(summary)
     replace_regions(ROOT / "docs/performance.md", regions)
