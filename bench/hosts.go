@@ -49,7 +49,7 @@ func (k trialKey) String() string {
 }
 
 func newHosts() *cobra.Command {
-	o := &hostsBench{modelSize: 96 * mib, checkpointSize: 32 * mib}
+	o := &hostsBench{modelSize: 96 * mib, checkpointSize: 16 * mib}
 	var names []string
 	var list strings.Builder
 	for _, s := range hostsScenarios {
@@ -99,6 +99,8 @@ func (o *hostsBench) validate(scenarios []string) error {
 		return fmt.Errorf("--hosts %d: want 4 to %d, so that three remain without one", o.hosts, maxHosts)
 	case min(o.ranks, o.rate, o.samples, o.shards) < 1:
 		return errors.New("--ranks, --rate, --samples and --shards must be positive")
+	case len(o.buckets) == 0:
+		return errors.New("--buckets must name a link")
 	case min(o.modelSize, o.checkpointSize) < mib:
 		return errors.New("--model and --checkpoint must be at least 1MiB")
 	}
@@ -146,7 +148,11 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 		if !slices.Contains(o.scenarios, s.name) {
 			continue
 		}
-		for _, bucket := range o.buckets {
+		buckets := o.buckets
+		if s.oneLink {
+			buckets = buckets[:1]
+		}
+		for _, bucket := range buckets {
 			for _, system := range o.systems {
 				key := trialKey{s.name, bucket, system}
 				o.recordFailure(key.String(), o.ensureTrial(ctx, s, key))

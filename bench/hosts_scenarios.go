@@ -22,7 +22,9 @@ type hostsScenario struct {
 	// sameAs names, by system, a scenario that is the same work for it, because it lacks the cache that
 	// makes the difference.
 	sameAs map[string]string
-	phases []hostsPhase
+	// oneLink saves time by running the scenario only with the first of the selected bucket links.
+	oneLink bool
+	phases  []hostsPhase
 }
 
 // A hostsPhase is one measurement.
@@ -68,7 +70,7 @@ var hostsScenarios = []hostsScenario{
 		sameAs:  map[string]string{systemS3: "first-epoch", systemRclone: "later-epoch"},
 		phases: []hostsPhase{{
 			name:    "later epoch with the local sampler",
-			prepare: []step{(*trial).startAll, (*trial).readEpoch, (*trial).planLocalEpoch},
+			prepare: []step{(*trial).startAll, (*trial).warm, (*trial).readEpoch, (*trial).planLocalEpoch},
 			run:     []step{(*trial).readPlannedEpoch},
 			minimum: workSizes.localEpoch,
 		}},
@@ -136,6 +138,7 @@ var hostsScenarios = []hostsScenario{
 	{
 		name:    "join",
 		summary: "a later epoch after the last host has joined with an empty cache",
+		oneLink: true,
 		bucket:  datasetBucket,
 		sameAs:  map[string]string{systemS3: "first-epoch"},
 		phases: []hostsPhase{{
@@ -148,6 +151,7 @@ var hostsScenarios = []hostsScenario{
 	{
 		name:    "death",
 		summary: "a later epoch that begins as the last host loses power",
+		oneLink: true,
 		bucket:  datasetBucket,
 		phases: []hostsPhase{{
 			name:    "epoch as a host dies",
@@ -183,8 +187,16 @@ func (t *trial) readShares(shares [][]int) error {
 
 func (t *trial) warm(ctx context.Context) error { return t.system.warm(ctx) }
 
+// loadModel reads the model on all ranks. A job without a cache would rather let one rank per host
+// download it for the others, so that is what it is compared with.
 func (t *trial) loadModel(context.Context) error {
 	ranks := t.ranks()
+	if _, direct := t.system.(s3Hosts); direct {
+		ranks = nil
+		for _, h := range t.hosts {
+			ranks = append(ranks, h.ranks[0])
+		}
+	}
 	return ranks.doAll(readFile{File: t.bench.model, Length: t.bench.model.Size})
 }
 

@@ -26,7 +26,7 @@ func TestHostsCountsBytesOnEachLink(t *testing.T) {
 	cmd.SetErr(t.Output())
 	cmd.SetArgs([]string{
 		"hosts", "--systems=s3", "--scenarios=cold-model,cached-model", "--buckets=fast",
-		"--hosts=4", "--ranks=2", "--model=2MiB", "--output=json", "--dir=" + dir,
+		"--hosts=4", "--ranks=2", "--model=4MiB", "--output=json", "--dir=" + dir,
 	})
 	require.NoError(t, cmd.ExecuteContext(t.Context()))
 	var r runReport
@@ -34,7 +34,7 @@ func TestHostsCountsBytesOnEachLink(t *testing.T) {
 
 	require.Len(t, r.Rows, 2)
 	cell := func(column string) any { return r.Rows[0][slices.Index(r.Columns, column)] }
-	require.EqualValues(t, 8, cell("requests"))
+	require.EqualValues(t, 4, cell("requests"))
 	require.InDelta(t, 0, cell("MiB between hosts"), 0.1)
 	require.InEpsilon(t, 16, cell("MiB of the bucket"), 0.25)
 	require.Len(t, r.Links[0].Hosts, 4)
