@@ -42,15 +42,17 @@ type epochBench struct {
 func newEpoch() *cobra.Command {
 	o := &epochBench{size: 2 << 30}
 	var names []string
-	long := "Runs these scenarios on three local nodes. Unless stated otherwise, samples have 55-165 KiB\nand are read in batches of 32.\n\n"
+	long := "Runs these scenarios on three local nodes. Unless stated otherwise, " +
+		"samples have 55-165 KiB\nand are read in batches of 32.\n\n"
 	for _, s := range epochScenarios {
 		names = append(names, s.name)
 		long = long + fmt.Sprintf("  %-9s %s\n", s.name, s.summary)
 	}
 	cmd := &cobra.Command{
-		Use:     "epoch",
-		Short:   "Measure training epochs against local files, Valkey and S3",
-		Long:    long + "\nvalkey-server, s5cmd and weed (SeaweedFS) are taken from PATH or installed from conda-forge.\nfio must be on PATH.",
+		Use:   "epoch",
+		Short: "Measure training epochs against local files, Valkey and S3",
+		Long: long + "\nvalkey-server, s5cmd and weed (SeaweedFS) are taken from PATH or installed " +
+			"from conda-forge.\nfio must be on PATH.",
 		Example: "  go run ./bench epoch --scenarios resident,overflow --size 512MiB",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -58,20 +60,25 @@ func newEpoch() *cobra.Command {
 				return err
 			}
 			if o.size < 16*mib || o.keys < smallFiles || o.readers < 1 || o.rounds < 1 {
-				return fmt.Errorf("--size must be at least 16MiB, --keys at least %d, and --readers and --rounds at least 1", smallFiles)
+				return fmt.Errorf("--size must be at least 16MiB, --keys at least %d, and --readers and --rounds at least 1",
+					smallFiles)
 			}
 			return o.run(cmd, map[string]string{
-				"size": o.size.String(), "readers": fmt.Sprint(o.readers), "keys": fmt.Sprint(o.keys), "rounds": fmt.Sprint(o.rounds),
+				"size": o.size.String(), "readers": fmt.Sprint(o.readers), "keys": fmt.Sprint(o.keys),
+				"rounds": fmt.Sprint(o.rounds),
 			}, o.measure)
 		},
 	}
 	fs := cmd.Flags()
 	fs.StringSliceVar(&o.scenarios, "scenarios", names, "scenarios to run")
-	fs.Var(&o.size, "size", "size of the dataset; the large, cold, first and slow scenarios use a quarter of it, and direct and object half")
+	fs.Var(&o.size, "size",
+		"size of the dataset; the large, cold, first and slow scenarios use a quarter of it, and direct and object half")
 	fs.IntVar(&o.keys, "keys", 2_000_000, "number of keys in the scale and listing scenarios")
 	fs.IntVar(&o.readers, "readers", 8, "number of reader processes")
-	fs.IntVar(&o.rounds, "rounds", 3, "number of epochs per comparison, not counting one warm-up epoch; the median is reported")
-	fs.StringVar(&o.python, "python", "python/.venv/bin/python", "interpreter with the packages kvd and boto3, for the object scenario")
+	fs.IntVar(&o.rounds, "rounds", 3,
+		"number of epochs per comparison, not counting one warm-up epoch; the median is reported")
+	fs.StringVar(&o.python, "python", "python/.venv/bin/python",
+		"interpreter with the packages kvd and boto3, for the object scenario")
 	o.define(cmd)
 	return cmd
 }
@@ -80,7 +87,9 @@ func (o *epochBench) measure(ctx context.Context, r *benchRun) (err error) {
 	o.benchRun = r
 	o.rng = rand.New(rand.NewPCG(o.seed, 0))
 	o.root = filepath.Join(r.dir, "origin")
-	r.report.Columns = []string{"measurement", "samples", "samples/s", "MiB/s", "one-sided chunks per sample", "server CPU s/GiB", "reader CPU s/GiB"}
+	r.report.Columns = []string{
+		"measurement", "samples", "samples/s", "MiB/s", "one-sided chunks per sample", "server CPU s/GiB", "reader CPU s/GiB",
+	}
 	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
 		return err
 	}
@@ -110,11 +119,18 @@ func (o *epochBench) tempDir() (string, error) {
 
 func (o *epochBench) record(name string, r epochResult) {
 	o.logf("%s: %.2f s", name, r.took.Seconds())
-	o.report.row(name, r.samples, int(r.rate()), int(r.bandwidth()/mib), r.hitPercent()/100, r.perGiB(r.serverCPU), r.perGiB(r.readerCPU))
+	o.report.row(name, r.samples, int(r.rate()), int(r.bandwidth()/mib), r.hitPercent()/100,
+		r.perGiB(r.serverCPU), r.perGiB(r.readerCPU))
 }
 
 func (o *epochBench) dataset(name string, total byteSize, minSize, maxSize int) *dataset {
-	return (&dataset{Name: name, Files: int(total) * 2 / (minSize + maxSize), MinSize: minSize, MaxSize: maxSize, Seed: o.seed}).init()
+	return (&dataset{
+		Name:    name,
+		Files:   int(total) * 2 / (minSize + maxSize),
+		MinSize: minSize,
+		MaxSize: maxSize,
+		Seed:    o.seed,
+	}).init()
 }
 
 // epochCluster is a cluster with one namespace for a dataset.
@@ -129,7 +145,9 @@ type epochCluster struct {
 func (c *epochCluster) pids() []int { return clusterPIDs(c.Cluster) }
 
 // startCluster starts nodes that cache the given origin URL.
-func (o *epochBench) startCluster(ctx context.Context, d *dataset, origin string, args ...string) (*epochCluster, error) {
+func (o *epochBench) startCluster(
+	ctx context.Context, d *dataset, origin string, args ...string,
+) (*epochCluster, error) {
 	dir, err := o.tempDir()
 	if err != nil {
 		return nil, err
@@ -166,7 +184,15 @@ func (o *epochBench) cacheFiles(ctx context.Context, d *dataset, args ...string)
 // batch holds about 3.5 MiB, but at most 256 samples.
 func (d *dataset) readers(source, method string, addresses ...string) readerConfig {
 	batch := min(max(32*maxSampleBytes/d.MaxSize, 2), 256)
-	return readerConfig{Source: source, Method: method, Addresses: addresses, Namespace: epochNamespace, Batch: batch, Data: d, Keys: d.Files}
+	return readerConfig{
+		Source:    source,
+		Method:    method,
+		Addresses: addresses,
+		Namespace: epochNamespace,
+		Batch:     batch,
+		Data:      d,
+		Keys:      d.Files,
+	}
 }
 
 func (c *epochCluster) readers(transport, method string) readerConfig {
@@ -255,7 +281,9 @@ func (o *epochBench) compare(ctx context.Context, readers int, sources ...reader
 
 // passes runs one epoch for each sample order, reusing the same reader processes. It returns the
 // result of the last epoch.
-func (o *epochBench) passes(ctx context.Context, name string, readers int, source readerConfig, orders ...[]int) (r epochResult, err error) {
+func (o *epochBench) passes(
+	ctx context.Context, name string, readers int, source readerConfig, orders ...[]int,
+) (r epochResult, err error) {
 	pool := readerPool{readerConfig: source}
 	defer pool.stop()
 	err = pool.start(ctx, readers)

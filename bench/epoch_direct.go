@@ -35,7 +35,9 @@ func (o *epochBench) direct(ctx context.Context) error {
 		return err
 	}
 
-	names := []string{baseline, "later epoch, shm", "later epoch, TCP", "larger than memory, shm", "larger than memory, TCP"}
+	names := []string{
+		baseline, "later epoch, shm", "later epoch, TCP", "larger than memory, shm", "larger than memory, TCP",
+	}
 	sources := []readerConfig{
 		d.readers("s3", "", s3.URL+"/"+originBucket+"/"),
 		resident.readers("shm", "listed"), resident.readers("tcp", "listed"),
@@ -99,7 +101,9 @@ func (c *epochCluster) settle(ctx context.Context) {
 }
 
 // startWarmed starts nodes that have cached the whole dataset.
-func (o *epochBench) startWarmed(ctx context.Context, d *dataset, origin string, args ...string) (*epochCluster, error) {
+func (o *epochBench) startWarmed(
+	ctx context.Context, d *dataset, origin string, args ...string,
+) (*epochCluster, error) {
 	c, err := o.startCluster(ctx, d, origin, args...)
 	if err != nil {
 		return nil, err

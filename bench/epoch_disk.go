@@ -47,7 +47,9 @@ func (o *epochBench) fit(ctx context.Context) error {
 
 // hitPercents reads one epoch per order, and returns the share of each one's chunks that did not
 // come from the origin.
-func (o *epochBench) hitPercents(ctx context.Context, sdk *client.Client, d *dataset, orders [][]int) ([]float64, error) {
+func (o *epochBench) hitPercents(
+	ctx context.Context, sdk *client.Client, d *dataset, orders [][]int,
+) ([]float64, error) {
 	var percents []float64
 	for epoch, order := range orders {
 		before := sdk.Stats().Chunks

@@ -21,7 +21,9 @@ const (
 )
 
 // cacheGenerated starts a cluster in front of a generated bucket, and lists it.
-func (o *epochBench) cacheGenerated(ctx context.Context, bucket s3test.Generated) (*s3test.Server, *epochCluster, []client.Item, error) {
+func (o *epochBench) cacheGenerated(
+	ctx context.Context, bucket s3test.Generated,
+) (*s3test.Server, *epochCluster, []client.Item, error) {
 	server := s3test.Start(map[string]s3test.Bucket{"generated": bucket})
 	server.SetFaults(s3test.Faults{Latency: faultLatency})
 	o.cleanup(server.Close)
@@ -166,6 +168,7 @@ func (o *epochBench) limited(ctx context.Context) error {
 	}
 	after := server.Counts()
 	refused := float64(after.Refused) / float64(after.Requests()-before.Requests())
-	o.add(cost("limited: requests refused", 100*refused, "%"), measured("limited: warm", r.rate()/rateLimit, "of the origin's limit"))
+	o.add(cost("limited: requests refused", 100*refused, "%"),
+		measured("limited: warm", r.rate()/rateLimit, "of the origin's limit"))
 	return nil
 }

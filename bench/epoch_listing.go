@@ -62,7 +62,8 @@ func listSequentially(ctx context.Context, url string, bucket generatedBucket) (
 	r := epochResult{}
 	start := time.Now()
 	for ; r.samples < min(sequentialKeys, bucket.keys); r.samples += listingPage {
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"?list-type=2&start-after="+bucket.key(r.samples), nil)
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet,
+			url+"?list-type=2&start-after="+bucket.key(r.samples), nil)
 		if err != nil {
 			return r, err
 		}
@@ -125,7 +126,9 @@ func (o *epochBench) listing(ctx context.Context) error {
 }
 
 // lookUp finds and checks the keys at random positions below limit, in batches.
-func (o *epochBench) lookUp(ctx context.Context, listing *client.Listing, bucket generatedBucket, limit int) (epochResult, error) {
+func (o *epochBench) lookUp(
+	ctx context.Context, listing *client.Listing, bucket generatedBucket, limit int,
+) (epochResult, error) {
 	const batches = 800
 	positions := make([]int64, 256)
 	start := time.Now()

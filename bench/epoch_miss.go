@@ -59,7 +59,9 @@ func runProgram(cmd *exec.Cmd) ([]byte, epochResult, error) {
 	if err != nil {
 		return nil, epochResult{}, fmt.Errorf("run %s: %w", cmd.Path, err)
 	}
-	return out, epochResult{took: time.Since(start), readerCPU: cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()}, nil
+	return out, epochResult{
+		took: time.Since(start), readerCPU: cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(),
+	}, nil
 }
 
 // disk compares an epoch that comes mostly from the disk tier with what the drive can do.
@@ -95,11 +97,15 @@ func (o *epochBench) fio(ctx context.Context) (epochResult, error) {
 		return epochResult{}, err
 	}
 	const blockSize = 112 << 10
-	args := []string{"--name=floor", "--filename=" + filepath.Join(dir, "data"), fmt.Sprint("--size=", int64(o.size)), "--output-format=json"}
-	if _, _, err := runProgram(exec.CommandContext(ctx, "fio", append(args, "--rw=write", "--bs=1M", "--direct=1")...)); err != nil {
+	args := []string{"--name=floor", "--filename=" + filepath.Join(dir, "data"), fmt.Sprint("--size=",
+		int64(o.size)), "--output-format=json"}
+	if _, _, err := runProgram(
+		exec.CommandContext(ctx, "fio", append(args, "--rw=write", "--bs=1M", "--direct=1")...),
+	); err != nil {
 		return epochResult{}, fmt.Errorf("%w; install fio", err)
 	}
-	args = append(args, "--rw=randread", fmt.Sprint("--bs=", blockSize), "--direct=1", "--ioengine=libaio", fmt.Sprint("--iodepth=", 32*o.readers))
+	args = append(args, "--rw=randread", fmt.Sprint("--bs=", blockSize),
+		"--direct=1", "--ioengine=libaio", fmt.Sprint("--iodepth=", 32*o.readers))
 	return o.median("disk: fio", func() (epochResult, error) {
 		out, _, err := runProgram(exec.CommandContext(ctx, "fio", args...))
 		if err != nil {
@@ -144,7 +150,8 @@ func (o *epochBench) coldEpochs(ctx context.Context) error {
 			return epochResult{}, err
 		}
 		source := fmt.Sprintf("s3://%s/%s/*", originBucket, d.Name)
-		_, r, err := runProgram(exec.CommandContext(ctx, "s5cmd", "--no-sign-request", "--log=error", "--endpoint-url", s3.URL, "cp", source, dir))
+		_, r, err := runProgram(exec.CommandContext(ctx, "s5cmd",
+			"--no-sign-request", "--log=error", "--endpoint-url", s3.URL, "cp", source, dir))
 		r.samples = d.Files
 		r.bytes = d.totalSize(order)
 		return r, errors.Join(err, os.RemoveAll(dir))

@@ -22,7 +22,8 @@ var epochScenarios = []struct {
 	run           func(*epochBench, context.Context) error
 }{
 	{"direct", "first and later epochs, in memory and not, compared with reading an origin like S3", (*epochBench).direct},
-	{"resident", "compare cache warming with cp, and in-memory epochs with local files and Valkey", (*epochBench).resident},
+	{"resident", "compare cache warming with cp, and in-memory epochs with local files and Valkey",
+		(*epochBench).resident},
 	{"small", "like resident, with 1 KiB samples", func(o *epochBench, ctx context.Context) error {
 		return o.otherSize(ctx, "1 KiB", o.small("small"))
 	}},
@@ -38,7 +39,8 @@ var epochScenarios = []struct {
 	{"zipf", "skewed reads of a dataset four times the cache memory, compared with simulated LRU", (*epochBench).zipf},
 	{"cold", "16 readers of the same uncached S3 objects, compared with direct reads from S3", (*epochBench).cold},
 	{"scale", "compare a dataset of --keys 1 KiB samples with one of 20,000", (*epochBench).scale},
-	{"listing", "list --keys generated S3 objects with 30 ms per request, compared with one sequential lister", (*epochBench).listing},
+	{"listing", "list --keys generated S3 objects with 30 ms per request, compared with one sequential lister",
+		(*epochBench).listing},
 	{"hung", "32 MiB puts beside 64 readers of a hung origin, compared with an idle cluster", (*epochBench).hung},
 	{"outage", "a cold epoch through an outage of the origin that lasts a minute", (*epochBench).outage},
 	{"limited", "warm a dataset from an origin that accepts 300 requests per second", (*epochBench).limited},
@@ -79,7 +81,9 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 		return r, err
 	}
 	start := time.Now()
-	if out, err := exec.CommandContext(ctx, "cp", "-r", "--reflink=never", filepath.Join(o.root, d.Name), dir).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(
+		ctx, "cp", "-r", "--reflink=never", filepath.Join(o.root, d.Name), dir,
+	).CombinedOutput(); err != nil {
 		return r, fmt.Errorf("cp: %w: %s", err, out)
 	}
 	syscall.Sync()
@@ -106,8 +110,15 @@ func (o *epochBench) measureResident(ctx context.Context, d *dataset) (r residen
 		return r, err
 	}
 	return residentRates{
-		warm: warmed.rate(), cp: copied.rate(), shm: epochs[0].rate(), files: epochs[1].rate(), tcp: epochs[2].rate(),
-		valkey: epochs[3].rate(), listedTCP: epochs[5].rate(), floor: epochs[6].rate(), overTCP: epochs[2],
+		warm:      warmed.rate(),
+		cp:        copied.rate(),
+		shm:       epochs[0].rate(),
+		files:     epochs[1].rate(),
+		tcp:       epochs[2].rate(),
+		valkey:    epochs[3].rate(),
+		listedTCP: epochs[5].rate(),
+		floor:     epochs[6].rate(),
+		overTCP:   epochs[2],
 	}, nil
 }
 
@@ -178,7 +189,8 @@ func (o *epochBench) zipf(ctx context.Context) error {
 	warmup := 6 * c.data.Files
 	r, err := o.passes(ctx, "zipf", o.readers, c.readers("shm", ""), trace[:warmup], trace[warmup:])
 	if err == nil {
-		o.add(measured("zipf: one-sided hits", r.hitPercent()-lruHitPercent(c.data, trace, warmup, int(o.size/4)), "points above LRU"))
+		o.add(measured("zipf: one-sided hits",
+			r.hitPercent()-lruHitPercent(c.data, trace, warmup, int(o.size/4)), "points above LRU"))
 	}
 	return err
 }

@@ -44,7 +44,8 @@ func startFloor(ctx context.Context, d *deployment) error {
 	follower := ""
 	for i, port := range freePorts { // the last process is the leader
 		name := fmt.Sprintf("floor-%d", i)
-		err := d.launch(name, self, floorNodeEntry, "--listen", loopback(port), "--log", filepath.Join(d.dir, name+".data"), "--follower", follower)
+		err := d.launch(name, self, floorNodeEntry, "--listen", loopback(port),
+			"--log", filepath.Join(d.dir, name+".data"), "--follower", follower)
 		if err != nil {
 			return err
 		}
@@ -121,8 +122,14 @@ type floorNode struct {
 func newFloorNode() *cobra.Command {
 	var listen, log, follower string
 	cmd := &cobra.Command{
-		Use: floorNodeEntry, Hidden: true, Args: cobra.NoArgs, SilenceUsage: true, SilenceErrors: true,
-		RunE: func(cmd *cobra.Command, _ []string) error { return runFloorNode(cmd.Context(), listen, log, follower) },
+		Use:           floorNodeEntry,
+		Hidden:        true,
+		Args:          cobra.NoArgs,
+		SilenceUsage:  true,
+		SilenceErrors: true,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return runFloorNode(cmd.Context(), listen, log, follower)
+		},
 	}
 	cmd.Flags().StringVar(&listen, "listen", "", "address")
 	cmd.Flags().StringVar(&log, "log", "", "file")

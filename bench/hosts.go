@@ -138,7 +138,13 @@ func (o *hostsBench) measure(ctx context.Context, r *benchRun) (err error) {
 	o.benchRun = r
 	o.trials = map[trialKey][]usage{}
 	o.model = largeFile{Key: "model.safetensors", Size: int64(o.modelSize)}
-	o.dataset = &dataset{Name: "train", Files: o.samples * o.hosts, MinSize: minSampleBytes, MaxSize: maxSampleBytes, Seed: o.seed}
+	o.dataset = &dataset{
+		Name:    "train",
+		Files:   o.samples * o.hosts,
+		MinSize: minSampleBytes,
+		MaxSize: maxSampleBytes,
+		Seed:    o.seed,
+	}
 	o.dataset.init()
 	r.report.Columns = hostsColumns
 	if err := o.findPrograms(ctx); err != nil {

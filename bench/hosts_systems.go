@@ -106,7 +106,9 @@ func (s rcloneHosts) start(ctx context.Context, hosts []*host) error {
 			}
 			return filepath.WalkDir(dir, func(_ string, _ fs.DirEntry, err error) error { return err })
 		}
-		if err := waitReady(ctx, "rclone", []*process{h.cache}, func(context.Context) error { return h.Do(list) }); err != nil {
+		if err := waitReady(ctx, "rclone", []*process{h.cache}, func(context.Context) error {
+			return h.Do(list)
+		}); err != nil {
 			return err
 		}
 	}
@@ -146,7 +148,9 @@ func (s *kvdHosts) found(ctx context.Context, hosts []*host) (err error) {
 	if s.admin, err = admin.Dial(cfg); err != nil {
 		return err
 	}
-	if err := s.addNodes(ctx, hosts, fmt.Sprint("--bootstrap-expect=", len(hosts)), fmt.Sprint("--shards=", s.shards)); err != nil {
+	if err := s.addNodes(
+		ctx, hosts, fmt.Sprint("--bootstrap-expect=", len(hosts)), fmt.Sprint("--shards=", s.shards),
+	); err != nil {
 		return err
 	}
 	spec := admin.NamespaceSpec{Name: epochNamespace, Origin: "bench", Writable: s.writable}

@@ -45,7 +45,14 @@ type loadBench struct {
 }
 
 func newLoad() *cobra.Command {
-	o := &loadBench{samples: 2 << 30, large: 4<<30 + 1, read: 1 << 30, memory: 1 << 30, checkpoint: 2 << 30, limit: map[byteSize]time.Duration{}}
+	o := &loadBench{
+		samples:    2 << 30,
+		large:      4<<30 + 1,
+		read:       1 << 30,
+		memory:     1 << 30,
+		checkpoint: 2 << 30,
+		limit:      map[byteSize]time.Duration{},
+	}
 	cmd := &cobra.Command{
 		Use:   "load",
 		Short: "Measure bulk writes, large reads, memory use and space reclamation",
@@ -87,8 +94,10 @@ The disk limit is three writers that append the same bytes and sync every 16 MiB
 	fs.Var(&o.read, "read", "size of the value in the read and rename scenarios")
 	fs.Var(&o.memory, "memory", "memory budget per node in the memory scenario")
 	fs.Var(&o.checkpoint, "checkpoint", "size of the checkpoint")
-	fs.StringVar(&o.python, "python", "python/.venv/bin/python", "interpreter with the packages kvd and boto3, for the checkpoint scenario")
-	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second, "how long the chunks of deleted values are kept; shorter than kvd's default to save time")
+	fs.StringVar(&o.python, "python", "python/.venv/bin/python",
+		"interpreter with the packages kvd and boto3, for the checkpoint scenario")
+	fs.DurationVar(&o.grace, "chunk-grace", 15*time.Second,
+		"how long the chunks of deleted values are kept; shorter than kvd's default to save time")
 	fs.IntVar(&o.shards, "shards", kvdShards, "number of shards")
 	o.define(cmd)
 	return cmd
@@ -106,7 +115,7 @@ func (o *loadBench) validate() error {
 	if min(o.samples, o.large, o.read, o.memory, o.checkpoint) < mib {
 		return errors.New("--samples, --large, --read, --memory and --checkpoint must be at least 1MiB")
 	}
-	if o.selected("floor") || o.selected("reclaim") && !o.selected("large") {
+	if o.selected("floor") || (o.selected("reclaim") && !o.selected("large")) {
 		o.scenarios = append(slices.Clone(o.scenarios), "samples") // the selected scenarios depend on "samples"
 	}
 	return nil
@@ -118,7 +127,10 @@ func (o *loadBench) measure(ctx context.Context, r *benchRun) (err error) {
 	}
 	o.benchRun = r
 	o.data = makeValue(8*mib, o.seed)
-	r.report.Columns = []string{"phase", "MiB", "MiB/s", "limit MiB/s", "disk B/B", "node CPU s", "client CPU s", "client heap MiB", "peak RSS per node MiB"}
+	r.report.Columns = []string{
+		"phase", "MiB", "MiB/s", "limit MiB/s", "disk B/B", "node CPU s", "client CPU s", "client heap MiB",
+		"peak RSS per node MiB",
+	}
 	if o.binary, err = kvdBinary(ctx, o.binary, r.dir); err != nil {
 		return err
 	}
@@ -155,7 +167,9 @@ type loadCluster struct {
 
 // withCluster runs body on a new cluster. An error is recorded as a failure, so that the
 // other results are not lost.
-func (o *loadBench) withCluster(ctx context.Context, name string, body func(context.Context, *loadCluster) error, args ...string) {
+func (o *loadBench) withCluster(
+	ctx context.Context, name string, body func(context.Context, *loadCluster) error, args ...string,
+) {
 	o.logf("starting the %s cluster", name)
 	dir := filepath.Join(o.benchRun.dir, name)
 	c := &loadCluster{}
@@ -163,7 +177,8 @@ func (o *loadBench) withCluster(ctx context.Context, name string, body func(cont
 		defer os.RemoveAll(dir)
 	}
 	var err error
-	if c.Cluster, err = o.start(ctx, dir, kvdNodes, o.shards, append(args, "--chunk-grace="+o.grace.String())...); err == nil {
+	c.Cluster, err = o.start(ctx, dir, kvdNodes, o.shards, append(args, "--chunk-grace="+o.grace.String())...)
+	if err == nil {
 		if err = c.connect(ctx, o.shards); err == nil {
 			err = body(ctx, c)
 			o.report.Notes = append(o.report.Notes, name+" "+sdkNote(c.sdk.Stats()))
@@ -294,7 +309,8 @@ func (o *loadBench) measureReclaim(ctx context.Context, c *loadCluster) error {
 			lastFall = time.Now()
 		}
 	}
-	o.report.Notes = append(o.report.Notes, fmt.Sprintf("reclaim: %.0f of %.0f MiB in use after %.0f s", used, peak, time.Since(start).Seconds()))
+	o.report.Notes = append(o.report.Notes,
+		fmt.Sprintf("reclaim: %.0f of %.0f MiB in use after %.0f s", used, peak, time.Since(start).Seconds()))
 	o.add(cost("reclaim: disk in use", 100*used/peak, "% of peak"))
 	return nil
 }
@@ -353,7 +369,8 @@ func (o *loadBench) measureRename(ctx context.Context, c *loadCluster) error {
 		millis = append(millis, 1000*time.Since(start).Seconds())
 		from = []byte(to)
 	}
-	o.report.Notes = append(o.report.Notes, fmt.Sprintf("rename: writing took %.1f s; renames took %.1f ms", write.Seconds(), millis))
+	o.report.Notes = append(o.report.Notes,
+		fmt.Sprintf("rename: writing took %.1f s; renames took %.1f ms", write.Seconds(), millis))
 	o.add(cost("rename one large value", 100*median(millis)/1000/write.Seconds(), "% of the time to write it"))
 	return c.streamOut(ctx, o.read)
 }

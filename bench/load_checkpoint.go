@@ -82,7 +82,8 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 			both = append(both, boto.save/(kvd.save+kvd.flush))
 			read = append(read, boto.read/kvd.read)
 			o.report.Notes = append(o.report.Notes, fmt.Sprintf(
-				"checkpoint: kvd saves in %.2f s, flushes in %.2f s and reads in %.2f s; boto3 uploads in %.2f s and downloads in %.2f s",
+				"checkpoint: kvd saves in %.2f s, flushes in %.2f s and reads in %.2f s; "+
+					"boto3 uploads in %.2f s and downloads in %.2f s",
 				kvd.save, kvd.flush, kvd.read, boto.save, boto.read))
 			return o.verifyCheckpoint(bucket)
 		}, "--store=bench="+s3.BucketURL(originBucket))
@@ -132,7 +133,9 @@ func putParts(ctx context.Context, url string, size int64) (time.Duration, error
 
 func (o *loadBench) checkpointWithBoto3(ctx context.Context, endpoint, path string) (t checkpointTimes, err error) {
 	o.logf("checkpoint: boto3")
-	if err := o.runPython(ctx, checkpointScript, []string{"boto3", endpoint, originBucket, checkpointKey, path}, &t.save); err != nil {
+	if err := o.runPython(
+		ctx, checkpointScript, []string{"boto3", endpoint, originBucket, checkpointKey, path}, &t.save,
+	); err != nil {
 		return t, err
 	}
 	download := path + ".download"
@@ -142,12 +145,16 @@ func (o *loadBench) checkpointWithBoto3(ctx context.Context, endpoint, path stri
 }
 
 func (o *loadBench) checkpointWithKvd(ctx context.Context, c *loadCluster, path string) (t checkpointTimes, err error) {
-	if err := createNamespace(ctx, c.Endpoints(), admin.NamespaceSpec{Name: checkpointNamespace, Origin: "bench", Writable: true}); err != nil {
+	if err := createNamespace(
+		ctx, c.Endpoints(), admin.NamespaceSpec{Name: checkpointNamespace, Origin: "bench", Writable: true},
+	); err != nil {
 		return t, err
 	}
 	o.logf("checkpoint: kvd")
 	endpoints := strings.Join(c.Endpoints(), ",")
-	if err := o.runPython(ctx, checkpointScript, []string{"kvd", endpoints, checkpointNamespace, checkpointKey, path}, &t.save, &t.flush); err != nil {
+	if err := o.runPython(
+		ctx, checkpointScript, []string{"kvd", endpoints, checkpointNamespace, checkpointKey, path}, &t.save, &t.flush,
+	); err != nil {
 		return t, err
 	}
 	t.read, err = o.readCheckpoint(ctx, "kvd", endpoints, checkpointNamespace, checkpointKey)

@@ -45,7 +45,8 @@ type phaseUsage struct {
 func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f func() error) (u phaseUsage, err error) {
 	if o.limit[size] == 0 {
 		o.logf("measuring raw disk throughput with a data size of %v", &size)
-		if o.limit[size], err = diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.data.writeTo(w, size) }); err != nil {
+		o.limit[size], err = diskLimit(o.benchRun.dir, func(w io.Writer) error { return o.data.writeTo(w, size) })
+		if err != nil {
 			return u, err
 		}
 	}
@@ -57,7 +58,9 @@ func (o *loadBench) writePhase(c *loadCluster, name string, size byteSize, f fun
 
 // phase measures f, which transfers size bytes, and adds a row to the report. limit is the time
 // that the hardware alone needs for the same transfer, or 0 if that was not measured.
-func (o *loadBench) phase(c *loadCluster, name string, size byteSize, limit time.Duration, f func() error) (u phaseUsage, err error) {
+func (o *loadBench) phase(
+	c *loadCluster, name string, size byteSize, limit time.Duration, f func() error,
+) (u phaseUsage, err error) {
 	o.logf("%s: starting", name)
 	nodes := clusterPIDs(c.Cluster)
 	self := []int{os.Getpid()}

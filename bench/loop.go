@@ -122,7 +122,8 @@ func stamp(value []byte, k key) {
 // checkValue verifies that got is k's value. To keep overhead low, it checks only the length and
 // the key index that stamp wrote at both ends.
 func checkValue(got []byte, size int, k key) error {
-	if len(got) != size || binary.LittleEndian.Uint64(got) != k.index || binary.LittleEndian.Uint64(got[size-8:]) != ^k.index {
+	if len(got) != size || binary.LittleEndian.Uint64(got) != k.index ||
+		binary.LittleEndian.Uint64(got[size-8:]) != ^k.index {
 		return fmt.Errorf("get %s: incorrect value of %d bytes", k.text, len(got))
 	}
 	return nil

@@ -84,7 +84,16 @@ func (f *fakeStore) batch(ctx context.Context, op operation, b *batch) (err erro
 }
 
 func smallLoad(op operation) workload {
-	return workload{Op: op, Clients: 4, Batch: 30, Size: 64, Keys: 50, Seed: 1, Warmup: 20 * time.Millisecond, Duration: 100 * time.Millisecond}
+	return workload{
+		Op:       op,
+		Clients:  4,
+		Batch:    30,
+		Size:     64,
+		Keys:     50,
+		Seed:     1,
+		Warmup:   20 * time.Millisecond,
+		Duration: 100 * time.Millisecond,
+	}
 }
 
 // measureFake runs one round in virtual time against a preloaded store that takes 1 ms per key.

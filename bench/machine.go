@@ -28,8 +28,12 @@ func (m machine) String() string {
 
 func describeMachine(dataDir string) machine {
 	m := machine{
-		CPU: "unknown", Cores: runtime.GOMAXPROCS(0), Kernel: "unknown", OS: runtime.GOOS + "/" + runtime.GOARCH,
-		Filesystem: "unknown", Go: runtime.Version(),
+		CPU:        "unknown",
+		Cores:      runtime.GOMAXPROCS(0),
+		Kernel:     "unknown",
+		OS:         runtime.GOOS + "/" + runtime.GOARCH,
+		Filesystem: "unknown",
+		Go:         runtime.Version(),
 	}
 	if text, err := os.ReadFile("/proc/cpuinfo"); err == nil {
 		m.CPU = cpuModel(text)
@@ -98,7 +102,9 @@ var sourceCommit = sync.OnceValue(func() string {
 		return "unknown"
 	}
 	commit := strings.TrimSpace(string(out))
-	if changes, err := exec.Command("git", "status", "--porcelain", "--untracked-files=no", ":!docs", ":!README.md").Output(); err != nil || len(changes) > 0 {
+	if changes, err := exec.Command(
+		"git", "status", "--porcelain", "--untracked-files=no", ":!docs", ":!README.md",
+	).Output(); err != nil || len(changes) > 0 {
 		commit += "+dirty"
 	}
 	return commit

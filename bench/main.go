@@ -27,6 +27,7 @@ func newCommand() *cobra.Command {
 		SilenceErrors: true,
 	}
 	cmd.CompletionOptions.DisableDefaultCmd = true
-	cmd.AddCommand(newEpoch(), newHosts(), newLoad(), newMount(), newOps(), newS3(), newScale(), newFloorNode(), newWorker())
+	cmd.AddCommand(newEpoch(), newHosts(), newLoad(), newMount(), newOps(), newS3(), newScale(),
+		newFloorNode(), newWorker())
 	return cmd
 }

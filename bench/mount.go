@@ -66,7 +66,8 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		return errors.New("--files and --rounds must be positive, and --read-size and --write-size at least 4MiB")
 	}
 	settings := map[string]string{
-		"files": fmt.Sprint(o.files), "read": o.readSize.String(), "write": o.writeSize.String(), "rounds": fmt.Sprint(o.rounds),
+		"files": fmt.Sprint(o.files), "read": o.readSize.String(), "write": o.writeSize.String(),
+		"rounds": fmt.Sprint(o.rounds),
 	}
 	return o.nodeFlags.run(cmd, settings, func(ctx context.Context, r *benchRun) (err error) {
 		o.binary, err = kvdBinary(ctx, o.binary, r.dir)
@@ -74,7 +75,13 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 			return err
 		}
 		bed := &mountTestbed{benchRun: r, kvd: o.binary, origin: filepath.Join(r.dir, "origin")}
-		samples := &dataset{Name: "samples", Files: o.files, MinSize: mountSampleBytes, MaxSize: mountSampleBytes, Seed: o.seed}
+		samples := &dataset{
+			Name:    "samples",
+			Files:   o.files,
+			MinSize: mountSampleBytes,
+			MaxSize: mountSampleBytes,
+			Seed:    o.seed,
+		}
 		large := largeFile{Key: "large", Size: int64(o.readSize)}
 		if err := errors.Join(samples.init().write(bed.origin), large.write(bed.origin)); err != nil {
 			return err
@@ -88,7 +95,9 @@ func (o *mountBench) run(cmd *cobra.Command) error {
 		bed.endpoints = c.Endpoints()
 		creating, cancel := context.WithTimeout(ctx, readyTimeout)
 		defer cancel()
-		if err := createNamespace(creating, bed.endpoints, admin.NamespaceSpec{Name: mountNamespace, Origin: "local"}); err != nil {
+		if err := createNamespace(
+			creating, bed.endpoints, admin.NamespaceSpec{Name: mountNamespace, Origin: "local"},
+		); err != nil {
 			return err
 		}
 		r.report.Columns = []string{"workload", "system", "MiB/s", "lowest", "highest"}
@@ -164,7 +173,8 @@ func (o *mountBench) write(ctx context.Context, bed *mountTestbed) error {
 	kvctl := filepath.Join(filepath.Dir(o.binary), "kvctl")
 	if _, err := os.Stat(kvctl); err != nil {
 		kvctl = filepath.Join(bed.dir, "kvctl")
-		if err := runQuietly(ctx, "go", "build", "-buildvcs=false", "-o", kvctl, "github.com/kvd-io/kvd/cmd/kvctl"); err != nil {
+		err := runQuietly(ctx, "go", "build", "-buildvcs=false", "-o", kvctl, "github.com/kvd-io/kvd/cmd/kvctl")
+		if err != nil {
 			return err
 		}
 	}

@@ -177,9 +177,11 @@ const minIOKey = "benchmark" // both the access key and the secret
 // command returns a command line that runs a program with the server's address and credentials.
 func (s minIO) command(program string, args ...string) []string {
 	return append([]string{
-		"env", "-u", "AWS_CA_BUNDLE", "MINIO_ROOT_USER=" + minIOKey, "MINIO_ROOT_PASSWORD=" + minIOKey, "MINIO_UPDATE=off", "MINIO_BROWSER=off",
+		"env", "-u", "AWS_CA_BUNDLE", "MINIO_ROOT_USER=" + minIOKey, "MINIO_ROOT_PASSWORD=" + minIOKey,
+		"MINIO_UPDATE=off", "MINIO_BROWSER=off",
 		"AWS_ACCESS_KEY_ID=" + minIOKey, "AWS_SECRET_ACCESS_KEY=" + minIOKey,
-		"RCLONE_CONFIG_S3_TYPE=s3", "RCLONE_CONFIG_S3_PROVIDER=Minio", "RCLONE_CONFIG_S3_ENV_AUTH=true", "RCLONE_CONFIG_S3_ENDPOINT=" + s.url,
+		"RCLONE_CONFIG_S3_TYPE=s3", "RCLONE_CONFIG_S3_PROVIDER=Minio",
+		"RCLONE_CONFIG_S3_ENV_AUTH=true", "RCLONE_CONFIG_S3_ENDPOINT=" + s.url,
 		program,
 	}, args...)
 }
@@ -204,7 +206,9 @@ func (b *mountTestbed) startMinIO(ctx context.Context, rclone string) (minIO, er
 		return s, err
 	}
 	b.processes = append(b.processes, p)
-	err = waitReady(ctx, "MinIO", []*process{p}, func(ctx context.Context) error { return s.run(ctx, rclone, "mkdir", "s3:data") })
+	err = waitReady(ctx, "MinIO", []*process{p}, func(ctx context.Context) error {
+		return s.run(ctx, rclone, "mkdir", "s3:data")
+	})
 	if err != nil {
 		return s, err
 	}

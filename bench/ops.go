@@ -70,10 +70,11 @@ func standardComparisons() []comparison {
 		return comparison{name, []workload{subject, baseline}, []ratioSpec{{title, baselineName, 0, []int{1}}}}
 	}
 	ycsb := func(op operation, title string) comparison {
-		return comparison{string(op), []workload{processes("kvd", op), processes("etcd", op), processes("valkey", op)}, []ratioSpec{
-			{title, "etcd", 0, []int{1}},
-			{title, "Valkey", 0, []int{2}},
-		}}
+		return comparison{string(op), []workload{processes("kvd", op), processes("etcd", op), processes("valkey", op)},
+			[]ratioSpec{
+				{title, "etcd", 0, []int{1}},
+				{title, "Valkey", 0, []int{2}},
+			}}
 	}
 	immutable := processes("kvd", opGet)
 	uncached := processes("kvd", opGet)

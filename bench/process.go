@@ -48,7 +48,12 @@ func startProcessWith(start func(*exec.Cmd) error, dir, name, path string, args 
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
-	p := &process{name: name, cmd: exec.Command(path, args...), log: filepath.Join(dir, name+".log"), done: make(chan struct{})}
+	p := &process{
+		name: name,
+		cmd:  exec.Command(path, args...),
+		log:  filepath.Join(dir, name+".log"),
+		done: make(chan struct{}),
+	}
 	out, err := os.Create(p.log)
 	if err != nil {
 		return nil, err
@@ -206,7 +211,8 @@ func readMachineTicks() (machineTicks, error) {
 		return machineTicks{}, err
 	}
 	var user, nice, system, idle, iowait, irq, softirq, steal uint64
-	_, err = fmt.Sscanf(string(text), "cpu %d %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &iowait, &irq, &softirq, &steal)
+	_, err = fmt.Sscanf(string(text), "cpu %d %d %d %d %d %d %d %d",
+		&user, &nice, &system, &idle, &iowait, &irq, &softirq, &steal)
 	if err != nil {
 		return machineTicks{}, fmt.Errorf("parse /proc/stat: %w", err)
 	}

@@ -46,7 +46,9 @@ func (f *nodeFlags) define(cmd *cobra.Command) {
 
 // start starts a cluster under dir. The trailing arguments are flags for each node; --node-arg
 // overrides them.
-func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, own ...string) (*devcluster.Cluster, error) {
+func (f *nodeFlags) start(
+	ctx context.Context, dir string, nodes, shards int, own ...string,
+) (*devcluster.Cluster, error) {
 	dir = filepath.Join(dir, "kvd")
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -58,7 +60,8 @@ func (f *nodeFlags) start(ctx context.Context, dir string, nodes, shards int, ow
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout+time.Minute)
 	defer cancel()
 	args := append([]string{"--log-level", f.logLevel, "--shm-dir", filepath.Join(dir, "shm")}, own...)
-	return devcluster.Start(ctx, devcluster.Config{Binary: binary, Dir: dir, Nodes: nodes, Shards: shards, Args: append(args, f.args...)})
+	return devcluster.Start(ctx,
+		devcluster.Config{Binary: binary, Dir: dir, Nodes: nodes, Shards: shards, Args: append(args, f.args...)})
 }
 
 // benchRun is the state of a running subcommand.
@@ -92,7 +95,9 @@ var errTmpfs = errors.New("--dir is on tmpfs, where syncs do nothing; use a dire
 
 // run calls body with a temporary directory and prints the report. It returns an error if a
 // measurement failed. A slow result is not a failure.
-func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error) (err error) {
+func (f *nodeFlags) run(
+	cmd *cobra.Command, settings map[string]string, body func(ctx context.Context, r *benchRun) error,
+) (err error) {
 	if f.output != "table" && f.output != "json" {
 		return fmt.Errorf("--output %q: want table or json", f.output)
 	}
@@ -102,8 +107,15 @@ func (f *nodeFlags) run(cmd *cobra.Command, settings map[string]string, body fun
 	}
 	began := time.Now()
 	r := &benchRun{dir: dir, report: &runReport{
-		Time: began.UTC().Truncate(time.Second), Run: cmd.Name(), Commit: sourceCommit(), Machine: describeMachine(dir), LoadBefore: loadAverage(),
-		Settings: settings, Rows: [][]any{}, Failures: []string{}, Notes: []string{},
+		Time:       began.UTC().Truncate(time.Second),
+		Run:        cmd.Name(),
+		Commit:     sourceCommit(),
+		Machine:    describeMachine(dir),
+		LoadBefore: loadAverage(),
+		Settings:   settings,
+		Rows:       [][]any{},
+		Failures:   []string{},
+		Notes:      []string{},
 	}}
 	if len(f.args) > 0 {
 		settings["arguments"] = strings.Join(f.args, " ")
@@ -203,7 +215,8 @@ func (r *runReport) write(w io.Writer, output string) error {
 	for _, n := range append(slices.Clone(r.Notes), r.Failures...) {
 		fmt.Fprintln(&b, n)
 	}
-	fmt.Fprintf(&b, "machine: %s\nload average before: %s; after: %s; the run took %.0f s\ncommit: %s\n", r.Machine, r.LoadBefore, r.LoadAfter, r.Seconds, r.Commit)
+	fmt.Fprintf(&b, "machine: %s\nload average before: %s; after: %s; the run took %.0f s\ncommit: %s\n",
+		r.Machine, r.LoadBefore, r.LoadAfter, r.Seconds, r.Commit)
 	_, err := io.WriteString(w, b.String())
 	return err
 }

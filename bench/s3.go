@@ -67,7 +67,8 @@ nodes. Both then serve them from memory. kvd-s3 is taken from the directory of -
 	fs.Var(&o.large, "large", "size of the large object")
 	fs.IntVar(&o.rounds, "rounds", 5, "number of measurements per workload")
 	fs.DurationVar(&o.duration, "time", 1500*time.Millisecond, "minimum duration of each measurement")
-	fs.DurationVar(&o.memoryPhase, "memory-time", 8*time.Second, "time after which the 64 concurrent transfers are canceled")
+	fs.DurationVar(&o.memoryPhase, "memory-time", 8*time.Second,
+		"time after which the 64 concurrent transfers are canceled")
 	o.define(cmd)
 	return cmd
 }
@@ -84,8 +85,12 @@ type s3Server struct {
 
 func newS3Server(name, url, accessKey, secretKey string, pids ...int) *s3Server {
 	return &s3Server{
-		name: name, url: url, credentials: aws.Credentials{AccessKeyID: accessKey, SecretAccessKey: secretKey}, pids: pids,
-		http: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: s3Transfers}}, signer: v4.NewSigner(),
+		name:        name,
+		url:         url,
+		credentials: aws.Credentials{AccessKeyID: accessKey, SecretAccessKey: secretKey},
+		pids:        pids,
+		http:        &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: s3Transfers}},
+		signer:      v4.NewSigner(),
 	}
 }
 
@@ -213,7 +218,9 @@ func (o *s3Bench) measure(ctx context.Context, r *benchRun) error {
 		small[i] = s3Object{fmt.Sprintf("/small/%06d", i), o.data.slice(rng, s3SmallBytes), s3SmallBytes}
 	}
 	large := s3Object{"/large", o.data.slice(rng, 256<<10), int64(o.large)}
-	if err := o.compare(ctx, fmt.Sprintf("GET of 110 KiB, %d connections", s3Connections), kvd, minio, small, s3Connections); err != nil {
+	if err := o.compare(
+		ctx, fmt.Sprintf("GET of 110 KiB, %d connections", s3Connections), kvd, minio, small, s3Connections,
+	); err != nil {
 		return err
 	}
 	if err := o.compare(ctx, "GET of "+o.large.String(), kvd, minio, []s3Object{large}, 1); err != nil {
@@ -223,7 +230,9 @@ func (o *s3Bench) measure(ctx context.Context, r *benchRun) error {
 }
 
 // compare stores the objects in both servers and reads them in alternating rounds.
-func (o *s3Bench) compare(ctx context.Context, name string, kvd, minio *s3Server, objects []s3Object, connections int) error {
+func (o *s3Bench) compare(
+	ctx context.Context, name string, kvd, minio *s3Server, objects []s3Object, connections int,
+) error {
 	o.logf("%s", name)
 	servers := []*s3Server{kvd, minio}
 	for _, s := range servers {
@@ -257,7 +266,9 @@ func (o *s3Bench) compare(ctx context.Context, name string, kvd, minio *s3Server
 }
 
 // readRandomly returns the number of bytes that it read and the time that took.
-func (o *s3Bench) readRandomly(ctx context.Context, s *s3Server, objects []s3Object, connections int) (int64, time.Duration, error) {
+func (o *s3Bench) readRandomly(
+	ctx context.Context, s *s3Server, objects []s3Object, connections int,
+) (int64, time.Duration, error) {
 	var read atomic.Int64
 	readers, ctx := errgroup.WithContext(ctx)
 	start := time.Now()
@@ -281,7 +292,9 @@ func (o *s3Bench) readRandomly(ctx context.Context, s *s3Server, objects []s3Obj
 
 // measureMemory samples the gateway's memory during concurrent downloads and then uploads. They are
 // canceled early, because the uploads would need 192 GiB of disk to finish.
-func (o *s3Bench) measureMemory(ctx context.Context, kvd *s3Server, gateway *process, endpoints []string, large s3Object) error {
+func (o *s3Bench) measureMemory(
+	ctx context.Context, kvd *s3Server, gateway *process, endpoints []string, large s3Object,
+) error {
 	huge := s3Object{"/huge", large.pattern, s3TransferBytes}
 	if err := repeatValue(ctx, endpoints, large, huge); err != nil {
 		return err
@@ -311,7 +324,8 @@ func (o *s3Bench) measureMemory(ctx context.Context, kvd *s3Server, gateway *pro
 		}
 		o.add(cost(name, peak, "MiB"))
 	}
-	o.report.Notes = append(o.report.Notes, "memory is anonymous RSS, which excludes the nodes' shared memory that kvd-s3 maps")
+	o.report.Notes = append(o.report.Notes,
+		"memory is anonymous RSS, which excludes the nodes' shared memory that kvd-s3 maps")
 	return ctx.Err()
 }
 

@@ -273,7 +273,8 @@ func (o *scale) measurePhase(ctx context.Context, name string, f func(context.Co
 		return 100 * cpu.Seconds() / elapsed / float64(processes)
 	}
 	o.report.row(name, elapsed,
-		meanPrivateMiB(clusterPIDs(o.cluster)), after.files/float64(o.nodes), meanPercent(after.nodeCPU-before.nodeCPU, o.nodes),
+		meanPrivateMiB(clusterPIDs(o.cluster)), after.files/float64(o.nodes),
+		meanPercent(after.nodeCPU-before.nodeCPU, o.nodes),
 		meanPrivateMiB(o.workers.pids()), meanPercent(after.clientCPU-before.clientCPU, len(o.workers)),
 		after.leaderChanges-before.leaderChanges)
 	return nil
@@ -283,7 +284,8 @@ func (o *scale) measurePhase(ctx context.Context, name string, f func(context.Co
 // the arena.
 func meanPrivateMiB(pids []int) (mean float64) {
 	for _, pid := range pids {
-		kib, _ := procField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon") // an exited process counts as zero; its exit is reported elsewhere
+		// an exited process counts as zero; its exit is reported elsewhere
+		kib, _ := procField(fmt.Sprintf("/proc/%d/status", pid), "RssAnon")
 		mean += float64(kib) / 1024 / float64(len(pids))
 	}
 	return mean

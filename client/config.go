@@ -225,19 +225,37 @@ func defaultClientName() string {
 
 func (c Config) connConfig() conn.Config {
 	return conn.Config{
-		Endpoints: c.Endpoints, ClusterID: c.ClusterID, ConnectTimeout: c.ConnectTimeout,
-		Token: c.Token, TokenFile: c.TokenFile, AllowPlaintextToken: c.AllowPlaintextToken, TLS: c.TLS,
-		Dialer: c.Dialer, Connect: c.Connect, Logger: c.Logger,
+		Endpoints:           c.Endpoints,
+		ClusterID:           c.ClusterID,
+		ConnectTimeout:      c.ConnectTimeout,
+		Token:               c.Token,
+		TokenFile:           c.TokenFile,
+		AllowPlaintextToken: c.AllowPlaintextToken,
+		TLS:                 c.TLS,
+		Dialer:              c.Dialer,
+		Connect:             c.Connect,
+		Logger:              c.Logger,
 	}
 }
 
 func (c Config) sessionConfig() session.Config {
 	params := tuning.Of(&c)
 	return session.Config{
-		Config: c.connConfig(), Namespace: c.Namespace, ClientName: c.ClientName,
-		Transport: c.Transport, Providers: c.Providers, HostID: c.HostID,
-		RequireRDMA: c.RequireRDMA, RequireTLS: c.RequireTLS, AllowPlaintextReads: c.AllowPlaintextReads,
-		DialTimeout: c.DialTimeout, CallTimeout: c.CallTimeout, StallTimeout: params.StallTimeout,
-		RetryMin: params.RetryMin, RetryMax: params.RetryMax, Jitter: params.Jitter, Clock: params.Clock,
+		Config:              c.connConfig(),
+		Namespace:           c.Namespace,
+		ClientName:          c.ClientName,
+		Transport:           c.Transport,
+		Providers:           c.Providers,
+		HostID:              c.HostID,
+		RequireRDMA:         c.RequireRDMA,
+		RequireTLS:          c.RequireTLS,
+		AllowPlaintextReads: c.AllowPlaintextReads,
+		DialTimeout:         c.DialTimeout,
+		CallTimeout:         c.CallTimeout,
+		StallTimeout:        params.StallTimeout,
+		RetryMin:            params.RetryMin,
+		RetryMax:            params.RetryMax,
+		Jitter:              params.Jitter,
+		Clock:               params.Clock,
 	}
 }

@@ -61,7 +61,10 @@ func (a *authority) server() *tls.Config {
 	pool := x509.NewCertPool()
 	pool.AppendCertsFromPEM(a.ca.PEM)
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, ClientCAs: pool, ClientAuth: tls.RequireAndVerifyClientCert,
+		MinVersion:   tls.VersionTLS13,
+		Certificates: []tls.Certificate{pair},
+		ClientCAs:    pool,
+		ClientAuth:   tls.RequireAndVerifyClientCert,
 	}
 }
 
@@ -100,7 +103,8 @@ func TestTLSMisconfigured(t *testing.T) {
 		a := newAuthority(t)
 		a.sign("client", nil)
 		files := TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")}
-		f := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})
+		f := clienttest.NewCluster(t,
+			clienttest.Options{Nodes: 1, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})
 		other := newAuthority(t)
 		for name, c := range map[string]struct {
 			tls   func() *tls.Config
@@ -110,10 +114,15 @@ func TestTLSMisconfigured(t *testing.T) {
 			"wrong CA": {func() *tls.Config {
 				return mustTLS(t, TLSFiles{CA: other.path("ca.pem"), Cert: files.Cert, Key: files.Key})
 			}, "unknown authority"},
-			"wrong server name":     {func() *tls.Config { f := files; f.ServerName = "wrong.test"; return mustTLS(t, f) }, "wrong.test"},
+			"wrong server name": {func() *tls.Config {
+				f := files
+				f.ServerName = "wrong.test"
+				return mustTLS(t, f)
+			}, "wrong.test"},
 			"no client certificate": {func() *tls.Config { return mustTLS(t, TLSFiles{CA: files.CA}) }, "TLS"},
 		} {
-			_, err := Dial(context.Background(), Config{Endpoints: []string{f.Nodes[0].Addr}, TLS: c.tls(), Dialer: clienttest.Network.Dial})
+			_, err := Dial(context.Background(),
+				Config{Endpoints: []string{f.Nodes[0].Addr}, TLS: c.tls(), Dialer: clienttest.Network.Dial})
 			require.True(t, errors.Is(err, ErrUnavailable) || errors.Is(err, ErrDenied), "%s: %v", name, err)
 			require.Contains(t, err.Error(), c.words, name)
 			require.NotContains(t, err.Error(), "\n", name)
@@ -159,7 +168,9 @@ func TestRequireTLS(t *testing.T) {
 		a := newAuthority(t)
 		a.sign("client", nil)
 		for _, allow := range []bool{false, true} {
-			f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))}})}
+			f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{
+				Nodes: 3, Shards: 1, Server: []grpc.ServerOption{grpc.Creds(credentials.NewTLS(a.server()))},
+			})}
 			f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 			f.c = f.dial(t, f.net, func(c *Config) {
 				c.TLS = mustTLS(t, TLSFiles{CA: a.path("ca.pem"), Cert: a.path("client.pem"), Key: a.path("client.key")})
@@ -199,7 +210,9 @@ func (w *tokenChecker) check(ctx context.Context) error {
 	got := md.Get("authorization")
 	w.missing = w.missing || len(got) == 0
 	if len(got) != 1 || got[0] != "Bearer "+w.token {
-		return clienttest.FailWith(codes.Unauthenticated, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_UNAUTHENTICATED})
+		return clienttest.FailWith(codes.Unauthenticated, &kvdv1.ErrorDetail{
+			Reason: kvdv1.ErrorDetail_REASON_UNAUTHENTICATED,
+		})
 	}
 	return nil
 }
@@ -215,7 +228,9 @@ func (w *tokenChecker) set(token string) {
 func TestTokenFile(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		w := &tokenChecker{token: "kvd_1_a"}
-		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: clienttest.Intercept(w.check)})}
+		f := &fixture{
+			Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: clienttest.Intercept(w.check)}),
+		}
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		file := filepath.Join(t.TempDir(), "token")
 		write := func(text string, age time.Duration) {

@@ -133,7 +133,9 @@ func TestMembershipUpdateDuringDial(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var active atomic.Int64
 		c := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1, Server: []grpc.ServerOption{
-			grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
+			grpc.ChainStreamInterceptor(func(
+				srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler,
+			) error {
 				if strings.HasSuffix(info.FullMethod, "OpenSession") {
 					active.Add(1)
 					defer active.Add(-1)
@@ -148,11 +150,14 @@ func TestMembershipUpdateDuringDial(t *testing.T) {
 			c.Version = 7
 			c.Mu.Unlock()
 			c.Nodes[0].Push(&kvdv1.Topology{Members: c.Nodes[0].MemberList(), MembersVersion: 7})
-			require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond, "the client opened a second session")
+			require.Never(t, func() bool { return active.Load() > 1 }, 50*time.Millisecond, time.Millisecond,
+				"the client opened a second session")
 		}}
 		f.c = f.dial(t, hooked, nil)
 		f.ready(t)
-		require.Never(t, func() bool { return active.Load() != 1 }, 300*time.Millisecond, 10*time.Millisecond, "the client must hold exactly one session")
+		require.Never(t, func() bool {
+			return active.Load() != 1
+		}, 300*time.Millisecond, 10*time.Millisecond, "the client must hold exactly one session")
 	})
 }
 
@@ -162,8 +167,11 @@ func TestDialSkipsHungEndpoint(t *testing.T) {
 		cluster := clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1})
 		silent := listen(t, func(net.Conn) {})
 		c, err := Dial(context.Background(), Config{
-			Endpoints: []string{silent, cluster.Nodes[0].Addr}, ConnectTimeout: time.Hour, DialTimeout: time.Hour, ClusterID: cluster.ClusterID(),
-			Dialer: clienttest.Network.Dial,
+			Endpoints:      []string{silent, cluster.Nodes[0].Addr},
+			ConnectTimeout: time.Hour,
+			DialTimeout:    time.Hour,
+			ClusterID:      cluster.ClusterID(),
+			Dialer:         clienttest.Network.Dial,
 		})
 		require.NoError(t, err)
 		require.Equal(t, []uint64{1}, c.known())
@@ -224,12 +232,16 @@ func TestDialRetries(t *testing.T) {
 	} {
 		runVirtual(t, name, func(t *testing.T) {
 			resume := time.Now().Add(3 * time.Second)
-			cluster := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: clienttest.Intercept(func(context.Context) error {
-				if time.Now().Before(resume) {
-					return fault(resume)
-				}
-				return nil
-			})})
+			cluster := clienttest.NewCluster(t, clienttest.Options{
+				Nodes:  3,
+				Shards: 1,
+				Server: clienttest.Intercept(func(context.Context) error {
+					if time.Now().Before(resume) {
+						return fault(resume)
+					}
+					return nil
+				}),
+			})
 			errs := make([]error, 30)
 			var wg sync.WaitGroup
 			for i := range errs {

@@ -178,8 +178,13 @@ func startNode(stores ...origin.Store) (endpoint string, stop func()) {
 	dir, err := os.MkdirTemp("", "kvd-example")
 	check(err)
 	node, err := server.Start(context.Background(), server.Config{
-		DataDir: dir, ListenAddr: "127.0.0.1:0", Shards: 1, Stores: stores,
-		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
+		DataDir:     dir,
+		ListenAddr:  "127.0.0.1:0",
+		Shards:      1,
+		Stores:      stores,
+		ArenaBytes:  64 << 20,
+		MinFreeDisk: 1,
+		Logger:      slog.New(slog.DiscardHandler),
 	})
 	check(err)
 	return node.Address(), func() {

@@ -109,12 +109,13 @@ func TestGetManyIntoBufferResized(t *testing.T) {
 				f.Locked(func() { f.ObjectAt(1, "a")[session.MinDirectRead/2] ^= 1 }) // simulate reuse of the old value's memory
 				f.Put("a", values[0])
 			})
-			f = start(t, clienttest.Options{}, netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
-				if clienttest.ReadBytes(b.Reads) >= session.MinDirectRead {
-					resize()
-				}
-				done(exec())
-			}}, nil)
+			f = start(t, clienttest.Options{},
+				netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
+					if clienttest.ReadBytes(b.Reads) >= session.MinDirectRead {
+						resize()
+					}
+					done(exec())
+				}}, nil)
 			f.Put("a", strings.Repeat("x", session.MinDirectRead))
 			f.Put("b", values[1])
 			f.wantAbsent(t, "c") // makes the client cache the shard's route
@@ -132,11 +133,12 @@ func TestGetManyIntoBufferResized(t *testing.T) {
 func TestGetManyIntoBufferStalled(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var stalled atomic.Pointer[rdma.Batch]
-		f := start(t, clienttest.Options{}, netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
-			if clienttest.ReadBytes(b.Reads) < 2*session.MinDirectRead || !stalled.CompareAndSwap(nil, b) {
-				go done(exec())
-			}
-		}}, nil)
+		f := start(t, clienttest.Options{},
+			netOptions{run: func(_ *clienttest.Node, b *rdma.Batch, exec func() error, done func(error)) {
+				if clienttest.ReadBytes(b.Reads) < 2*session.MinDirectRead || !stalled.CompareAndSwap(nil, b) {
+					go done(exec())
+				}
+			}}, nil)
 		f.Put(theKey, strings.Repeat("x", session.MinDirectRead))
 		f.want(t, theKey, strings.Repeat("x", session.MinDirectRead))
 		f.Locked(func() {
@@ -145,7 +147,8 @@ func TestGetManyIntoBufferStalled(t *testing.T) {
 			}
 		})
 		began := time.Now()
-		results := f.c.GetMany(ctxFor(t, time.Second), Items([]byte(theKey), []byte(theKey)), make([]byte, 2*session.MinDirectRead))
+		results := f.c.GetMany(ctxFor(t, time.Second), Items([]byte(theKey), []byte(theKey)),
+			make([]byte, 2*session.MinDirectRead))
 		require.ErrorIs(t, results[0].Err, context.DeadlineExceeded)
 		require.True(t, stalled.Load().Completed())
 		require.LessOrEqual(t, time.Since(began), time.Second+session.AttemptTimeout)

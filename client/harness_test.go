@@ -120,7 +120,9 @@ func ctxFor(t testing.TB, d time.Duration) context.Context {
 const theKey = "the key"
 
 // errSessionClosed ends a session as if the node had closed it.
-var errSessionClosed = &conn.Error{Class: ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED}}
+var errSessionClosed = &conn.Error{
+	Class: ErrUnavailable, Detail: &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_SESSION_CLOSED},
+}
 
 // prefer makes reads of shard 1 that need no quorum try the given nodes, in that order.
 func (f *fixture) prefer(nodes ...uint64) {

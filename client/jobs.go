@@ -53,13 +53,26 @@ func jobOf(j *kvdv1.Job) Job {
 	}
 	p := j.GetProgress()
 	return Job{
-		ID: fmt.Sprintf("%016x", j.GetId()), Kind: strings.ToLower(strings.TrimPrefix(j.GetKind().String(), "KIND_")),
-		Prefix: string(j.GetPrefix()), Node: j.GetNode(), Err: revision.JobError(j), Revision: p.GetRevision(),
-		Started: object.Time(j.GetStartedUnixMs()), Finished: object.Time(j.GetFinishedUnixMs()),
-		Objects: p.GetObjects(), Bytes: p.GetBytes(), Skipped: p.GetSkipped(), SkippedExample: p.GetSkippedExample(),
-		Added: p.GetAdded(), Changed: p.GetChanged(), Removed: p.GetRemoved(),
-		TotalObjects: p.GetTotalObjects(), TotalBytes: p.GetTotalBytes(), Failed: p.GetFailed(),
-		FetchedBytes: p.GetFetchedBytes(), CachedBytes: p.GetCachedBytes(),
+		ID:             fmt.Sprintf("%016x", j.GetId()),
+		Kind:           strings.ToLower(strings.TrimPrefix(j.GetKind().String(), "KIND_")),
+		Prefix:         string(j.GetPrefix()),
+		Node:           j.GetNode(),
+		Err:            revision.JobError(j),
+		Revision:       p.GetRevision(),
+		Started:        object.Time(j.GetStartedUnixMs()),
+		Finished:       object.Time(j.GetFinishedUnixMs()),
+		Objects:        p.GetObjects(),
+		Bytes:          p.GetBytes(),
+		Skipped:        p.GetSkipped(),
+		SkippedExample: p.GetSkippedExample(),
+		Added:          p.GetAdded(),
+		Changed:        p.GetChanged(),
+		Removed:        p.GetRemoved(),
+		TotalObjects:   p.GetTotalObjects(),
+		TotalBytes:     p.GetTotalBytes(),
+		Failed:         p.GetFailed(),
+		FetchedBytes:   p.GetFetchedBytes(),
+		CachedBytes:    p.GetCachedBytes(),
 	}
 }
 
@@ -92,7 +105,8 @@ type RefreshOptions struct {
 //
 // It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
-	job, err := c.runJob(ctx, "refresh", &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: prefix, Force: opts.Force}, opts.Progress)
+	job, err := c.runJob(ctx, "refresh", &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: prefix, Force: opts.Force},
+		opts.Progress)
 	if err != nil {
 		return job, err
 	}

@@ -40,7 +40,9 @@ func TestStaleLeaderHint(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var hangs atomic.Bool
 		f := start(t, clienttest.Options{Server: []grpc.ServerOption{
-			grpc.ChainStreamInterceptor(func(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler) error {
+			grpc.ChainStreamInterceptor(func(
+				srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, h grpc.StreamHandler,
+			) error {
 				if n, ok := srv.(*clienttest.Node); ok && n.ID == 2 && strings.HasSuffix(info.FullMethod, "/Write") {
 					st = hangingStream{st, &hangs}
 				}
@@ -167,7 +169,9 @@ func TestLeaderAddressReused(t *testing.T) {
 		l, err := clienttest.Network.Listen("tcp", f.Nodes[0].Addr)
 		require.NoError(t, err)
 		foreign := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
-			return clienttest.FailWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})
+			return clienttest.FailWith(codes.FailedPrecondition, &kvdv1.ErrorDetail{
+				Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
+			})
 		}))
 		go func() { _ = foreign.Serve(l) }()
 		defer foreign.Stop()

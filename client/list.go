@@ -78,7 +78,13 @@ func (c *Client) Revalidating() *Client {
 // list passes items to yield until that returns false.
 func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(Item, error) bool) error {
 	left := cmp.Or(o.limit, math.MaxInt)
-	query := object.Query{Prefix: prefix, StartAfter: o.startAfter, Delimiter: o.delimiter, Limit: o.limit, Stale: o.consistency == Stale}
+	query := object.Query{
+		Prefix:     prefix,
+		StartAfter: o.startAfter,
+		Delimiter:  o.delimiter,
+		Limit:      o.limit,
+		Stale:      o.consistency == Stale,
+	}
 	query.Skipped = o.skipped
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
@@ -143,9 +149,16 @@ func nextBatch(items []Item) []Item {
 
 func itemOf(it object.Item) Item {
 	return Item{
-		Key: it.Key, Version: it.Version, Size: it.Size, IsPrefix: it.IsPrefix,
-		Expires: object.Time(it.Expiry), ModTime: object.Time(it.ModTime), ETag: it.ETag, Handle: it.Handle,
-		Dirty: it.Dirty, WriteOrder: it.WriteOrder,
+		Key:        it.Key,
+		Version:    it.Version,
+		Size:       it.Size,
+		IsPrefix:   it.IsPrefix,
+		Expires:    object.Time(it.Expiry),
+		ModTime:    object.Time(it.ModTime),
+		ETag:       it.ETag,
+		Handle:     it.Handle,
+		Dirty:      it.Dirty,
+		WriteOrder: it.WriteOrder,
 	}
 }
 

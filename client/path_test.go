@@ -29,7 +29,10 @@ type twoPaths struct {
 }
 
 func startTwoPaths(t *testing.T, prepare func(*twoPaths), edit func(*Config)) *twoPaths {
-	f := &twoPaths{fixture: &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4})}, log: &clienttest.LogBuffer{}}
+	f := &twoPaths{
+		fixture: &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4})},
+		log:     &clienttest.LogBuffer{},
+	}
 	f.fast = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 	f.slow = &clienttest.Net{Cluster: f.Cluster, Transport: "other", Query: true}
 	if prepare != nil {
@@ -183,9 +186,14 @@ func TestRequireRDMA(t *testing.T) {
 			"no device": {func(_ *Config, n *clienttest.Net) {
 				n.Down = fmt.Errorf("%w: no device on this host", rdma.ErrUnsupported)
 			}, ErrNoRDMA, []string{"fake: ", "no device on this host"}},
-			"no provider":       {func(c *Config, _ *clienttest.Net) { c.Providers = c.Providers[1:] }, ErrInvalid, []string{"RDMA is required"}},
+			"no provider": {func(c *Config, _ *clienttest.Net) {
+				c.Providers = c.Providers[1:]
+			}, ErrInvalid, []string{"RDMA is required"}},
 			"another transport": {func(c *Config, _ *clienttest.Net) { c.Transport = "tcp" }, ErrInvalid, []string{`"tcp"`}},
-			"plain text":        {func(c *Config, _ *clienttest.Net) { c.RequireTLS, c.TLS = true, testTLS() }, ErrNoRDMA, []string{"AllowPlaintextReads"}},
+			"plain text": {func(c *Config, _ *clienttest.Net) {
+				c.RequireTLS = true
+				c.TLS = testTLS()
+			}, ErrNoRDMA, []string{"AllowPlaintextReads"}},
 		} {
 			_, err := dial(f.edit)
 			require.ErrorIs(t, err, f.err, name)
@@ -220,9 +228,13 @@ func TestLossUnderLoad(t *testing.T) {
 	})
 	require.NoError(t, err)
 	t.Cleanup(fabric.Close)
-	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4, Targets: func(n *clienttest.Node) []rdma.Provider {
-		return []rdma.Provider{fabric.Host(fmt.Sprint("node ", n.ID)), tcp.Provider{}}
-	}})}
+	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{
+		Nodes:  3,
+		Shards: 4,
+		Targets: func(n *clienttest.Node) []rdma.Provider {
+			return []rdma.Provider{fabric.Host(fmt.Sprint("node ", n.ID)), tcp.Provider{}}
+		},
+	})}
 	f.c = f.dial(t, fabric.Host("client"), func(c *Config) { c.Providers = append(c.Providers, tcp.Provider{}) })
 	f.ready(t)
 	p := &twoPaths{fixture: f}
@@ -277,7 +289,8 @@ func TestLossUnderLoad(t *testing.T) {
 	close(stop)
 	all.Wait()
 	s := f.c.Stats()
-	t.Logf("gets %v, transport fallbacks %v, gRPC fallbacks %v, retries %v", s.Gets, s.TransportFallbacks, s.Fallbacks, s.Retries)
+	t.Logf("gets %v, transport fallbacks %v, gRPC fallbacks %v, retries %v",
+		s.Gets, s.TransportFallbacks, s.Fallbacks, s.Retries)
 	require.GreaterOrEqual(t, s.fallbacks("simnic", "connection_lost"), uint64(3))
 	require.NotZero(t, s.gets(Linearizable, "tcp"))
 	require.NotZero(t, s.gets(Linearizable, "simnic"))
@@ -295,7 +308,10 @@ func TestSessionReopened(t *testing.T) {
 		f.want(t, theKey, "1")
 		reopened := func(old *session.Session) *session.Session {
 			var s *session.Session
-			testutil.Eventually(t, "a new session", func() bool { s = f.c.cluster.Members.Session(1); return s != nil && s != old })
+			testutil.Eventually(t, "a new session", func() bool {
+				s = f.c.cluster.Members.Session(1)
+				return s != nil && s != old
+			})
 			return s
 		}
 		old := f.c.cluster.Members.Session(1)

@@ -254,7 +254,8 @@ func (c *Client) Listings(ctx context.Context, opts ...ReadOption) ([]ListingInf
 	catalog, err := c.catalog(ctx, "list prefixes", c.readOptions(opts).Consistency)
 	var infos []ListingInfo
 	for _, l := range catalog.GetListings() {
-		infos = append(infos, ListingInfo{Prefix: string(l.GetPrefix()), Listed: object.Time(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
+		infos = append(infos,
+			ListingInfo{Prefix: string(l.GetPrefix()), Listed: object.Time(l.GetStartedUnixMs()), Skipped: l.GetSkipped()})
 	}
 	return infos, err
 }
@@ -312,7 +313,9 @@ func (c *Client) DeleteTag(ctx context.Context, name string) error {
 // tagRequest replaces invalid UTF-8, which gRPC cannot send, so that the node rejects the name.
 func (c *Client) tagRequest(name, revision string) *kvdv1.TagRequest {
 	return &kvdv1.TagRequest{
-		NamespaceId: c.cluster.Namespace().ID, Name: strings.ToValidUTF8(name, "?"), Revision: strings.ToValidUTF8(revision, "?"),
+		NamespaceId: c.cluster.Namespace().ID,
+		Name:        strings.ToValidUTF8(name, "?"),
+		Revision:    strings.ToValidUTF8(revision, "?"),
 	}
 }
 
@@ -324,7 +327,9 @@ func (c *Client) catalog(ctx context.Context, op string, consistency read.Consis
 	return origin.Catalog(ctx, consistency)
 }
 
-func (c *Client) changeCatalog(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
+func (c *Client) changeCatalog(
+	ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error,
+) error {
 	origin, err := c.objects.Origin(op)
 	if err != nil {
 		return err

@@ -24,7 +24,9 @@ import (
 )
 
 // realTransports returns constructors for each transport's server and client providers.
-func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
+func realTransports(
+	t testing.TB,
+) map[string]func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
 	return map[string]func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider){
 		"shm": func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
 			dir := t.TempDir()
@@ -37,8 +39,12 @@ func realTransports(t testing.TB) map[string]func(t testing.TB) (func(n *clientt
 		},
 		"simnic": func(t testing.TB) (func(n *clienttest.Node) []rdma.Provider, rdma.Provider) {
 			fabric, err := simnic.New(simnic.Config{
-				Seed: testutil.Seed(t), Delay: simnic.Range{Max: 20 * time.Microsecond}, Return: simnic.Range{Max: 20 * time.Microsecond},
-				TearOneIn: 2, Pause: simnic.Range{Max: 20 * time.Microsecond}, LoseOneIn: 2000,
+				Seed:      testutil.Seed(t),
+				Delay:     simnic.Range{Max: 20 * time.Microsecond},
+				Return:    simnic.Range{Max: 20 * time.Microsecond},
+				TearOneIn: 2,
+				Pause:     simnic.Range{Max: 20 * time.Microsecond},
+				LoseOneIn: 2000,
 			})
 			require.NoError(t, err)
 			t.Cleanup(fabric.Close)
@@ -124,7 +130,9 @@ func BenchmarkGet(b *testing.B) {
 	for _, name := range []string{"shm", "tcp"} {
 		for _, consistency := range []Consistency{Linearizable, Stale} {
 			for _, callers := range []int{1, 16, 64} {
-				b.Run(fmt.Sprintf("%s/%v/%d", name, consistency, callers), func(b *testing.B) { benchmarkGet(b, name, consistency, callers) })
+				b.Run(fmt.Sprintf("%s/%v/%d", name, consistency, callers), func(b *testing.B) {
+					benchmarkGet(b, name, consistency, callers)
+				})
 			}
 		}
 	}

@@ -93,7 +93,10 @@ func run(ctx context.Context, s settings) (err error) {
 	defer s3.Close()
 	s3.SetFaults(likeS3)
 	cluster, err := devcluster.Start(ctx, devcluster.Config{
-		Binary: s.kvd, Dir: dir, Nodes: nodes, Hosts: s.hosts,
+		Binary: s.kvd,
+		Dir:    dir,
+		Nodes:  nodes,
+		Hosts:  s.hosts,
 		Args: []string{
 			"--shm-dir", filepath.Join(dir, "shm"),
 			"--store", datasetName + "=" + s3.BucketURL(datasetName),
@@ -111,7 +114,8 @@ func run(ctx context.Context, s settings) (err error) {
 		return err
 	}
 	defer func() { _ = reader.Close() }()
-	writer, err := openNamespace(ctx, cfg, admin.NamespaceSpec{Name: checkpointsName, Origin: checkpointsName, Writable: true})
+	writer, err := openNamespace(ctx, cfg,
+		admin.NamespaceSpec{Name: checkpointsName, Origin: checkpointsName, Writable: true})
 	if err != nil {
 		return err
 	}
@@ -121,8 +125,14 @@ func run(ctx context.Context, s settings) (err error) {
 		return err
 	}
 	st := &story{
-		out: os.Stdout, counters: s.counters, s3: s3, victim: cluster.Node(1),
-		data: data, reader: reader, writer: writer, saved: saved,
+		out:      os.Stdout,
+		counters: s.counters,
+		s3:       s3,
+		victim:   cluster.Node(1),
+		data:     data,
+		reader:   reader,
+		writer:   writer,
+		saved:    saved,
 	}
 	return st.tell(ctx)
 }

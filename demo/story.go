@@ -115,7 +115,8 @@ func (s *story) epoch(ctx context.Context, step string, read batchReader) error 
 	}
 	s.print(step, start, humanize.Comma(s.s3.Counts().Gets-gets)+" requests to the bucket")
 	if stats := s.reader.Stats().Sub(before); s.counters && stats.ChunkBytes > 0 {
-		fmt.Fprintf(s.out, "      chunks: %+v\n      %d one-sided READs, %d index queries, %d of %d bytes over gRPC, retries: %v\n",
+		fmt.Fprintf(s.out,
+			"      chunks: %+v\n      %d one-sided READs, %d index queries, %d of %d bytes over gRPC, retries: %v\n",
 			stats.Chunks, stats.TotalReads(), stats.Queries, stats.ChunkRPCBytes, stats.ChunkBytes, stats.Retries)
 	}
 	return nil

@@ -41,7 +41,8 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 		}
 	}
 	if broken && !p.chaos {
-		return p, fmt.Errorf("%s was built without the chaos tag, which is required to enable deliberately broken variants", p.kvd)
+		return p, fmt.Errorf("%s was built without the chaos tag, which is required to enable deliberately broken variants",
+			p.kvd)
 	}
 	if broken && !chaos.Enabled {
 		p.worker = filepath.Join(dir, "jepsen")

@@ -41,7 +41,8 @@ func (r *run) mountOrigin() error {
 			if err != nil {
 				return err
 			}
-			r.origins[n.ID] = s3test.Serve(l, map[string]s3test.Bucket{"origin": mountedBucket{s3test.Dir(r.origin().Files()), dir}})
+			r.origins[n.ID] = s3test.Serve(l,
+				map[string]s3test.Bucket{"origin": mountedBucket{s3test.Dir(r.origin().Files()), dir}})
 			url = r.origins[n.ID].BucketURL("origin")
 		}
 		n.AddFlags("--store", worker.CacheName+"="+url)

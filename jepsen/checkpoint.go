@@ -34,7 +34,15 @@ func (r *run) serveBucket() error {
 			return
 		}
 		now := worker.Now()
-		op := &history.Op{ID: r.ids.next(), Process: -1, Kind: history.Arrive, Key: key, Call: now, Return: now, Outcome: history.OK}
+		op := &history.Op{
+			ID:      r.ids.next(),
+			Process: -1,
+			Kind:    history.Arrive,
+			Key:     key,
+			Call:    now,
+			Return:  now,
+			Outcome: history.OK,
+		}
 		if obj, ok := bucket.Get(key); ok {
 			op.Got, op.Corruption = worker.Identify(obj.Bytes())
 		}

@@ -60,24 +60,40 @@ var controls = []control{
 	{variant: "old-term-acknowledged", workload: "register", nemesis: "isolate-leader,one-way,halves", transport: "mixed"},
 	{variant: "config-ignored", sim: true},
 	{variant: "empty-replica-votes", sim: true},
-	{variant: "overwrite-reversed", workload: "register", nemesis: "none", transport: "shm",
+	{
+		variant:   "overwrite-reversed",
+		workload:  "register",
+		nemesis:   "none",
+		transport: "shm",
 		set: func(f *flags) {
 			f.shards = 4
 			f.keys = 4
 			f.rate = 0
 			f.maxSize = 256
-		}},
-	{variant: "evict-unmarked", workload: "register", nemesis: "none", transport: "shm",
+		},
+	},
+	{
+		variant:   "evict-unmarked",
+		workload:  "register",
+		nemesis:   "none",
+		transport: "shm",
 		set: func(f *flags) {
 			f.arena = "4MiB"
 			f.keys = 400
 			f.rate = 0
-		}},
-	{variant: "layout-gen-ignored", workload: "register", nemesis: "grow", transport: "shm", set: func(f *flags) {
-		f.shards = 1
-		f.rate = 0
-		f.maxSize = 256
-	}},
+		},
+	},
+	{
+		variant:   "layout-gen-ignored",
+		workload:  "register",
+		nemesis:   "grow",
+		transport: "shm",
+		set: func(f *flags) {
+			f.shards = 1
+			f.rate = 0
+			f.maxSize = 256
+		},
+	},
 	{variant: "bucket-sum-ignored", sim: true},
 	{variant: "unfenced", sim: true},
 	{variant: "reference-ignored", sim: true},
@@ -149,7 +165,8 @@ func (f *flags) runControls(cmd *cobra.Command) error {
 func (c controlResult) within(took time.Duration) controlResult {
 	c.took = took
 	if c.err == nil && took > controlLimit {
-		c.err = fmt.Errorf("the injected bug was caught by %s, but only after %.0f s: want at most %.0f s", c.by, took.Seconds(), controlLimit.Seconds())
+		c.err = fmt.Errorf("the injected bug was caught by %s, but only after %.0f s: want at most %.0f s",
+			c.by, took.Seconds(), controlLimit.Seconds())
 	}
 	return c
 }
@@ -204,7 +221,8 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 		case err != nil:
 			got.err = err
 		case !timeForAnotherRun(time.Since(began), time.Since(last)):
-			got.err = fmt.Errorf("no violation was found in %.0f s, the last verdict was %s", time.Since(began).Seconds(), o.r.Verdict)
+			got.err = fmt.Errorf("no violation was found in %.0f s, the last verdict was %s",
+				time.Since(began).Seconds(), o.r.Verdict)
 		default:
 			continue
 		}
@@ -228,7 +246,8 @@ var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$
 
 // bySim runs the simulator until a seed exposes the injected bug.
 func (c control) bySim(ctx context.Context) controlResult {
-	args := []string{"test", "-tags", "chaos", "-count=1", module + "internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
+	args := []string{"test", "-tags", "chaos", "-count=1", module +
+		"internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
 	got := controlResult{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}
 	ctx, cancel := context.WithTimeout(ctx, 2*controlLimit)
 	defer cancel()

@@ -23,7 +23,8 @@ func TestEveryVariantHasAControl(t *testing.T) {
 	slices.Sort(names)
 	require.Equal(t, variants, names)
 	for _, c := range controls {
-		require.NotEqual(t, c.workload != "", c.sim || c.test != "", "%s must use a workload, the simulator or a unit test", c.variant)
+		require.NotEqual(t, c.workload != "", c.sim || c.test != "", "%s must use a workload, the simulator or a unit test",
+			c.variant)
 		if c.workload == "" {
 			continue
 		}

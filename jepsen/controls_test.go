@@ -21,7 +21,8 @@ func TestControlRequiresViolation(t *testing.T) {
 		runs     int // 0 means until the time limit
 	}{
 		{"violation", []check.Verdict{check.Violation}, "register, stop over shm: lost", "", 1},
-		{"later", []check.Verdict{check.Broken, check.Undecided, check.Pass, check.Violation}, "register, stop over shm: lost", "", 4},
+		{"later", []check.Verdict{check.Broken, check.Undecided, check.Pass, check.Violation},
+			"register, stop over shm: lost", "", 4},
 		{"pass", []check.Verdict{check.Pass}, "", "the last verdict was PASS", 0},
 		{"broken", []check.Verdict{check.Broken}, "", "the last verdict was BROKEN", 0},
 		{"unknown", []check.Verdict{check.Undecided}, "", "the last verdict was UNKNOWN", 0},
@@ -60,20 +61,25 @@ func TestControlRequiresViolation(t *testing.T) {
 
 func TestControlIgnoresArtifactErrors(t *testing.T) {
 	r := &check.Report{Verdict: check.Violation, Findings: []check.Finding{{Kind: "lost"}}}
-	got := (control{workload: "once"}).byRun(&flags{}, func() (*outcome, error) { return &outcome{r: r}, errors.New("disk full") })
+	got := (control{workload: "once"}).byRun(&flags{}, func() (*outcome, error) {
+		return &outcome{r: r}, errors.New("disk full")
+	})
 	require.NoError(t, got.err)
 	require.Contains(t, got.by, "lost")
 }
 
 func TestParseSimOutput(t *testing.T) {
 	c := control{variant: "config-ignored"}
-	got := c.parseSimOutput(controlResult{}, "=== RUN\nconfig-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: key-17: no order] []\nPASS\n", nil)
+	got := c.parseSimOutput(controlResult{}, "=== RUN\nconfig-ignored: caught by seed 36, the 36. "+
+		"seed, after 5.9s: VIOLATION [linearizability: key-17: no order] []\nPASS\n", nil)
 	require.NoError(t, got.err)
 	require.Equal(t, "internal/test/sim seed 36: linearizability", got.by)
 	for out, err := range map[string]error{
 		"PASS\n": nil,
-		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n":                       nil,
-		"config-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: k] []\nFAIL": errors.New("exit 1"),
+		"retry-twice: caught by seed 1, the 1. seed, after 1s: VIOLATION [once: k] []\n": nil,
+		"config-ignored: caught by seed 36, the 36. seed, after 5.9s: VIOLATION [linearizability: k] []\nFAIL": errors.New(
+			"exit 1",
+		),
 	} {
 		got := c.parseSimOutput(controlResult{}, out, err)
 		require.Error(t, got.err, out)

@@ -27,7 +27,8 @@ var programs = sync.OnceValues(func() (dir string, err error) {
 		return "", err
 	}
 	cleanup = func() { _ = os.RemoveAll(dir) }
-	cmd := exec.Command("go", "build", "-buildvcs=false", "-tags", "chaos", "-o", dir+string(filepath.Separator), "github.com/kvd-io/kvd/jepsen", "github.com/kvd-io/kvd/cmd/kvd")
+	cmd := exec.Command("go", "build", "-buildvcs=false", "-tags", "chaos",
+		"-o", dir+string(filepath.Separator), "github.com/kvd-io/kvd/jepsen", "github.com/kvd-io/kvd/cmd/kvd")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("%w: %s", err, out)
 	}
@@ -47,7 +48,8 @@ func runOnLoopback(t *testing.T, bin, kvd string, args ...string) (out, errOut, 
 	dir := t.TempDir()
 	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute) // guards against a hang
 	defer cancel()
-	cmd := exec.CommandContext(ctx, bin, append([]string{"--net", "loopback", "--workload", "register", "--shards", "4", "--rate", "200",
+	cmd := exec.CommandContext(ctx, bin, append([]string{"--net", "loopback", "--workload", "register",
+		"--shards", "4", "--rate", "200",
 		"--kvd-bin", kvd, "--artifacts", dir}, args...)...)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
@@ -76,7 +78,8 @@ func TestLoopbackRun(t *testing.T) {
 // by one does not count as a crash.
 func TestDiskFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
-	_, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "disk", "--time", "30s", "--seed", "2", "--until-seen", "2m")
+	_, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "disk", "--time", "30s", "--seed", "2",
+		"--until-seen", "2m")
 	seen := map[string]bool{}
 	for _, f := range h.Faults {
 		seen[f.Kind] = seen[f.Kind] || f.Seen
@@ -106,7 +109,8 @@ func TestMembershipFaultsAreSeen(t *testing.T) {
 // the run with --until-seen because replica moves are slow on a busy host.
 func TestMaintenanceFaultsAreSeen(t *testing.T) {
 	bin, kvd := build(t)
-	out, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "rolling-restart,drain,replace", "--time", "45s", "--seed", "2",
+	out, errOut, _, h := runOnLoopback(t, bin, kvd, "--nemesis", "rolling-restart,drain,replace",
+		"--time", "45s", "--seed", "2",
 		"--until-seen", "4m", "--check-timeout", "2m")
 	require.True(t, strings.HasPrefix(out, "PASS"), "%s%s", out, errOut)
 	seen := map[string]bool{}
@@ -139,7 +143,8 @@ func TestInterrupt(t *testing.T) {
 	bin, kvd := build(t)
 	dir := t.TempDir()
 	data := t.TempDir()
-	cmd := exec.Command(bin, "--net", "loopback", "--nemesis", "kill", "--time", "10m", "--shards", "4", "--rate", "100", "--kvd-bin", kvd,
+	cmd := exec.Command(bin, "--net", "loopback", "--nemesis", "kill", "--time", "10m", "--shards", "4",
+		"--rate", "100", "--kvd-bin", kvd,
 		"--artifacts", dir, "--data-dir", data)
 	var out, errOut bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errOut
@@ -170,8 +175,16 @@ func TestCutsAreDirectional(t *testing.T) {
 	if err := env.CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
 	}
-	e, err := env.New(env.Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1,
-		Clients: []string{"c"}, Namespaces: true})
+	e, err := env.New(env.Config{
+		Binary:     "/bin/false",
+		Self:       "/bin/false",
+		DataDir:    t.TempDir(),
+		LogDir:     t.TempDir(),
+		Nodes:      3,
+		Shards:     1,
+		Clients:    []string{"c"},
+		Namespaces: true,
+	})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, e.Close()) }()
 	require.NoError(t, e.VerifyCuts())

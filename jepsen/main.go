@@ -136,16 +136,21 @@ func newCommand() *cobra.Command {
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.StringVar(&f.workload, "workload", "register", "workloads to run in sequence: a subset of "+strings.Join(workload.Names(), ",")+", or all")
-	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, drive, origin, upload, network, membership, damage, or a subset of "+strings.Join(nemesis.Kinds(), ","))
+	fs.StringVar(&f.workload, "workload",
+		"register", "workloads to run in sequence: a subset of "+strings.Join(workload.Names(), ",")+", or all")
+	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, drive, "+
+		"origin, upload, network, membership, damage, or a subset of "+strings.Join(nemesis.Kinds(), ","))
 	fs.DurationVar(&f.length, "time", 60*time.Second, "duration of the run for each workload and transport")
-	fs.DurationVar(&f.untilSeen, "until-seen", 0, "extend the run up to this total duration until every kind of fault has had an observable effect")
+	fs.DurationVar(&f.untilSeen, "until-seen", 0,
+		"extend the run up to this total duration until every kind of fault has had an observable effect")
 	fs.Float64Var(&f.tempo, "tempo", 1, "divide fault durations and the pauses between faults by this factor")
-	fs.StringVar(&f.transport, "transport", "mixed", "read transport: shm, tcp, mixed (shm, tcp and grpc together), all (those three in sequence), or verbs (requires an RDMA device)")
+	fs.StringVar(&f.transport, "transport", "mixed", "read transport: shm, tcp, mixed (shm, "+
+		"tcp and grpc together), all (those three in sequence), or verbs (requires an RDMA device)")
 	fs.Uint64Var(&f.seed, "seed", 1, "random seed for faults and operations")
 	fs.IntVar(&f.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.IntVar(&f.replication, "replication", 0, "replicas per shard: 1, 3 or 5 (default: the number of nodes, at most 5)")
-	fs.IntVar(&f.shards, "shards", 0, "number of shards (default: 32; 8 with membership or damage faults; 4 for the list and set workloads)")
+	fs.IntVar(&f.shards, "shards", 0,
+		"number of shards (default: 32; 8 with membership or damage faults; 4 for the list and set workloads)")
 	fs.IntVar(&f.concurrency, "concurrency", 12, "number of logical client processes, each with one operation in flight")
 	fs.Float64Var(&f.rate, "rate", 400, "total operations per second (0 for no limit)")
 	fs.IntVar(&f.keys, "keys", 16, "number of active keys (the set, list and lock workloads use about a quarter as many)")
@@ -153,17 +158,25 @@ func newCommand() *cobra.Command {
 	fs.IntVar(&f.maxSize, "max-size", 65536, "maximum value size in bytes; large values make torn reads more likely")
 	fs.DurationVar(&f.opTimeout, "op-timeout", 3*time.Second, "timeout for each operation")
 	fs.StringVar(&f.arena, "arena-size", "64MiB", "arena size per node; a small arena causes constant eviction")
-	fs.StringVar(&f.network, "net", "auto", "network mode: auto, namespaces (requires root, ip and nft) or loopback (no network faults)")
-	fs.StringSliceVar(&f.addresses, "addresses", nil, "local addresses to use instead of loopback, one per node; with --transport verbs, use the RDMA device's addresses")
-	fs.StringSliceVar(&f.nodeFlags, "node-flags", nil, "extra flags for every node, such as --tick=200ms; these override the harness's flags")
-	fs.StringVar(&f.kvdBin, "kvd-bin", "", "path to the kvd binary (default: build from source with the chaos tag, for disk and clock faults)")
-	fs.StringVar(&f.upgradeFrom, "upgrade-from", "", "older kvd binary for the upgrade fault; must have the chaos tag if and only if --kvd-bin does")
-	fs.StringVar(&f.artifacts, "artifacts", filepath.Join("artifacts", "jepsen"), "parent directory for each run's history, logs and reports")
+	fs.StringVar(&f.network, "net", "auto",
+		"network mode: auto, namespaces (requires root, ip and nft) or loopback (no network faults)")
+	fs.StringSliceVar(&f.addresses, "addresses", nil,
+		"local addresses to use instead of loopback, one per node; with --transport verbs, use the RDMA device's addresses")
+	fs.StringSliceVar(&f.nodeFlags, "node-flags", nil,
+		"extra flags for every node, such as --tick=200ms; these override the harness's flags")
+	fs.StringVar(&f.kvdBin, "kvd-bin", "",
+		"path to the kvd binary (default: build from source with the chaos tag, for disk and clock faults)")
+	fs.StringVar(&f.upgradeFrom, "upgrade-from", "",
+		"older kvd binary for the upgrade fault; must have the chaos tag if and only if --kvd-bin does")
+	fs.StringVar(&f.artifacts, "artifacts", filepath.Join("artifacts", "jepsen"),
+		"parent directory for each run's history, logs and reports")
 	fs.StringVar(&f.dataDir, "data-dir", "", "parent directory for node data (default: the temporary directory)")
 	fs.BoolVar(&f.keepData, "keep-data", false, "do not remove the nodes' data")
 	fs.StringVar(&f.analyze, "analyze", "", "check a saved history file instead of running a cluster")
-	fs.DurationVar(&f.checkTimeout, "check-timeout", 60*time.Second, "time limit for checking one key; exceeding it gives the verdict UNKNOWN")
-	fs.StringVar(&f.control, "control", "", "verify that deliberately broken variants of kvd are caught: all, or a subset of "+strings.Join(controlNames(), ","))
+	fs.DurationVar(&f.checkTimeout, "check-timeout", 60*time.Second,
+		"time limit for checking one key; exceeding it gives the verdict UNKNOWN")
+	fs.StringVar(&f.control, "control", "",
+		"verify that deliberately broken variants of kvd are caught: all, or a subset of "+strings.Join(controlNames(), ","))
 	fs.BoolVar(&f.plan, "plan", false, "print the fault schedule for the seed and exit")
 	cmd.MarkFlagsMutuallyExclusive("analyze", "control", "plan")
 	cmd.AddCommand(newWorker(), newBallast())
@@ -195,8 +208,10 @@ func (f *flags) validate() error {
 	if n := f.replicas(); !slices.Contains([]int{1, 3, 5}, n) || n > f.nodes {
 		bad("--replication %d: must be 1, 3 or 5 and at most --nodes (%d)", n, f.nodes)
 	}
-	if f.shards < 0 || f.concurrency < 1 || f.keys < 1 || !(f.rate >= 0) || math.IsInf(f.rate, 0) || f.length <= 0 || f.opTimeout <= 0 || f.untilSeen < 0 {
-		bad("--concurrency, --keys, --time and --op-timeout must be positive; --shards, --rate and --until-seen must be finite and not negative")
+	if f.shards < 0 || f.concurrency < 1 || f.keys < 1 || !(f.rate >= 0) || math.IsInf(f.rate, 0) ||
+		f.length <= 0 || f.opTimeout <= 0 || f.untilSeen < 0 {
+		bad("--concurrency, --keys, --time and --op-timeout must be positive; --shards, " +
+			"--rate and --until-seen must be finite and not negative")
 	}
 	if f.minSize < worker.MinSize || f.maxSize < f.minSize || f.maxSize > 1<<20 {
 		bad("--min-size %d, --max-size %d: want %d <= min <= max <= 1 MiB", f.minSize, f.maxSize, worker.MinSize)
@@ -218,7 +233,13 @@ func (f *flags) replicas() int { return cmp.Or(f.replication, min(f.nodes, 5)) }
 
 func (f *flags) settings() workload.Settings {
 	return workload.Settings{
-		Keys: f.keys, Processes: f.concurrency, Nodes: f.nodes, MinSize: f.minSize, MaxSize: f.maxSize, OpsPerKey: 200, UnknownsPerKey: 5,
+		Keys:           f.keys,
+		Processes:      f.concurrency,
+		Nodes:          f.nodes,
+		MinSize:        f.minSize,
+		MaxSize:        f.maxSize,
+		OpsPerKey:      200,
+		UnknownsPerKey: 5,
 	}
 }
 
@@ -301,7 +322,9 @@ func (f *flags) printPlan(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	r := &run{f: f, kinds: kinds, logf: func(format string, args ...any) { fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...) }}
+	r := &run{f: f, kinds: kinds, logf: func(format string, args ...any) {
+		fmt.Fprintf(cmd.ErrOrStderr(), format+"\n", args...)
+	}}
 	r.skipByFlags()
 	if err := r.checkFaultsRemain(); err != nil {
 		return err
@@ -327,7 +350,10 @@ func planText(lanes nemesis.Lanes) string {
 
 func newWorker() *cobra.Command {
 	return &cobra.Command{
-		Use: "worker", Short: "Run a client worker (internal)", Hidden: true, Args: cobra.NoArgs,
+		Use:    "worker",
+		Short:  "Run a client worker (internal)",
+		Hidden: true,
+		Args:   cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return worker.Serve(cmd.Context(), os.Stdin, os.Stdout, newLogger(os.Stderr))
 		},
@@ -336,7 +362,10 @@ func newWorker() *cobra.Command {
 
 func newBallast() *cobra.Command {
 	return &cobra.Command{
-		Use: "ballast PROCS BYTES", Short: "Exhaust a cgroup's memory (internal)", Hidden: true, Args: cobra.ExactArgs(2),
+		Use:    "ballast PROCS BYTES",
+		Short:  "Exhaust a cgroup's memory (internal)",
+		Hidden: true,
+		Args:   cobra.ExactArgs(2),
 		RunE: func(_ *cobra.Command, args []string) error {
 			n, err := strconv.ParseInt(args[1], 10, 64)
 			if err != nil {

@@ -51,7 +51,12 @@ func analyze(t *testing.T, path string) (line string, err error) {
 func saved(t *testing.T, change func(h *history.Header, ops []*history.Op, end *history.End)) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "history.jsonl")
-	header := history.Header{Workload: "register", Nemesis: "none", Seed: 3, Settings: map[string]string{"transport": "shm"}}
+	header := history.Header{
+		Workload: "register",
+		Nemesis:  "none",
+		Seed:     3,
+		Settings: map[string]string{"transport": "shm"},
+	}
 	ops := []*history.Op{
 		{ID: 1, Kind: history.Put, Key: "k", Value: 1, Call: 1, Return: 2, Outcome: history.OK, Version: 10, Shard: 1},
 		{ID: 2, Kind: history.Get, Key: "k", Call: 3, Return: 4, Outcome: history.OK, Got: 1, Version: 10, Shard: 1},
@@ -87,17 +92,27 @@ func TestVerdictsAndExitCodes(t *testing.T) {
 		code    int
 		message string
 	}{
-		"violation": {func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].Outcome = history.Absent }, check.Violation, exitViolation, "linearizability"},
-		"nothing":   {func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[1].Outcome = history.Fail }, check.Broken, exitBroken, "nothing was tested"},
-		"not shm":   {func(_ *history.Header, _ []*history.Op, end *history.End) { end.Gets = map[string]uint64{"grpc": 1} }, check.Broken, exitBroken, "over shm"},
+		"violation": {func(_ *history.Header, ops []*history.Op, _ *history.End) {
+			ops[1].Outcome = history.Absent
+		}, check.Violation, exitViolation, "linearizability"},
+		"nothing": {func(_ *history.Header, ops []*history.Op, _ *history.End) {
+			ops[1].Outcome = history.Fail
+		}, check.Broken, exitBroken, "nothing was tested"},
+		"not shm": {func(_ *history.Header, _ []*history.Op, end *history.End) {
+			end.Gets = map[string]uint64{"grpc": 1}
+		}, check.Broken, exitBroken, "over shm"},
 		"not verbs": {func(h *history.Header, _ []*history.Op, end *history.End) {
 			h.Settings["transport"], end.Gets = "verbs", map[string]uint64{"tcp": 1, "grpc": 1}
 		}, check.Broken, exitBroken, "over verbs"},
-		"no progress": {func(_ *history.Header, _ []*history.Op, end *history.End) { end.Progress = "stuck" }, check.Broken, exitBroken, "no progress"},
+		"no progress": {func(_ *history.Header, _ []*history.Op, end *history.End) {
+			end.Progress = "stuck"
+		}, check.Broken, exitBroken, "no progress"},
 		"no fault": {func(h *history.Header, _ []*history.Op, _ *history.End) {
 			h.Schedule = []json.RawMessage{[]byte(`{"kind":"kill"}`)}
 		}, check.Broken, exitBroken, "no fault was observed"},
-		"no fault planned": {func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "all" }, check.Broken, exitBroken, "no fault was observed"},
+		"no fault planned": {func(h *history.Header, _ []*history.Op, _ *history.End) {
+			h.Nemesis = "all"
+		}, check.Broken, exitBroken, "no fault was observed"},
 		"skipped fault": {func(h *history.Header, _ []*history.Op, _ *history.End) {
 			h.Nemesis, h.Skipped = "kill,halves", []string{"halves"}
 		}, check.Broken, exitBroken, "nemesis kill,halves (without halves: unsupported here)"},
@@ -122,7 +137,8 @@ func TestArtifactWriteFailure(t *testing.T) {
 		} {
 			path := saved(t, change)
 			dir := filepath.Dir(path)
-			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700)) // a directory makes the file write fail, even for root
+			// a directory makes the file write fail, even for root
+			require.NoError(t, os.Mkdir(filepath.Join(dir, missing), 0o700))
 			line, err := analyze(t, path)
 			require.Contains(t, line, string(want))
 			require.ErrorContains(t, err, missing)
@@ -160,8 +176,10 @@ func TestSuiteArtifactWriteFailure(t *testing.T) {
 // and that a truncated one is BROKEN.
 func TestAnalyzeDamagedHistories(t *testing.T) {
 	for name, change := range map[string]func(h *history.Header, ops []*history.Op, end *history.End){
-		`workload "bank"`:     func(h *history.Header, _ []*history.Op, _ *history.End) { h.Workload = "bank" },
-		`transport "pigeon"`:  func(h *history.Header, _ []*history.Op, _ *history.End) { h.Settings["transport"] = "pigeon" },
+		`workload "bank"`: func(h *history.Header, _ []*history.Op, _ *history.End) { h.Workload = "bank" },
+		`transport "pigeon"`: func(h *history.Header, _ []*history.Op, _ *history.End) {
+			h.Settings["transport"] = "pigeon"
+		},
 		`transport ""`:        func(h *history.Header, _ []*history.Op, _ *history.End) { h.Settings = nil },
 		`fault "rain"`:        func(h *history.Header, _ []*history.Op, _ *history.End) { h.Nemesis = "rain" },
 		"is before call time": func(_ *history.Header, ops []*history.Op, _ *history.End) { ops[0].Call = 9 },
@@ -199,7 +217,9 @@ func (panicWriter) Write([]byte) (int, error) { panic("boom") }
 // TestPanic checks that a panic is converted to an error. An unrecovered panic exits with code 2,
 // which is also the exit code for the UNKNOWN verdict.
 func TestPanic(t *testing.T) {
-	for _, args := range [][]string{{"--analyze", saved(t, func(*history.Header, []*history.Op, *history.End) {})}, {"--plan"}} {
+	for _, args := range [][]string{
+		{"--analyze", saved(t, func(*history.Header, []*history.Op, *history.End) {})}, {"--plan"},
+	} {
 		cmd := newCommand()
 		cmd.SetOut(panicWriter{})
 		cmd.SetErr(panicWriter{})
@@ -225,7 +245,9 @@ func TestGoroutinePanic(t *testing.T) {
 }
 
 func TestFaultsThatWereNotSeen(t *testing.T) {
-	h := &history.History{Header: history.Header{Schedule: []json.RawMessage{[]byte(`{"kind":"kill"}`), []byte(`{"kind":"stop"}`), []byte(`{"kind":"oom"}`)}}}
+	h := &history.History{Header: history.Header{
+		Schedule: []json.RawMessage{[]byte(`{"kind":"kill"}`), []byte(`{"kind":"stop"}`), []byte(`{"kind":"oom"}`)},
+	}}
 	h.Faults = []history.Fault{{Kind: "kill", Seen: true}, {Kind: "kill"}, {Kind: "stop"}, {Kind: "stop"}, {Kind: "oom"}}
 	require.Equal(t, []string{"fault stop was injected 2 times but had no observable effect"}, neverSeen(h))
 	h.Faults[2].Interrupted = true
@@ -247,10 +269,20 @@ func TestRunsWithoutFaults(t *testing.T) {
 		{"kill,halves,fail-sync", time.Minute, "", []string{"fail-sync", "halves"}},
 		{"kill", 2 * time.Second, "--time 2s: too short", nil},
 		{"halves,kill", 2 * time.Second, "too short", []string{"halves"}},
-		{"network", time.Minute, "--nemesis network", []string{"bridge", "client-leader", "flap", "halves", "isolate-leader", "one-way", "ring"}},
+		{"network", time.Minute, "--nemesis network", []string{
+			"bridge", "client-leader", "flap", "halves", "isolate-leader", "one-way", "ring",
+		}},
 	} {
 		for seed := range uint64(50) {
-			f := &flags{workload: "register", nemesis: c.nemesis, length: c.length, tempo: 1, nodes: 3, seed: seed, programs: &binaries{}}
+			f := &flags{
+				workload: "register",
+				nemesis:  c.nemesis,
+				length:   c.length,
+				tempo:    1,
+				nodes:    3,
+				seed:     seed,
+				programs: &binaries{},
+			}
 			r, err := f.newRun(func(string, ...any) {})
 			require.NoError(t, err)
 			r.env = &env.Env{}
@@ -285,7 +317,15 @@ func TestPlanIsPortable(t *testing.T) {
 			"bare":    {false, &env.Env{NoCgroups: os.ErrPermission}, []string{"oom", "disk", "network"}},
 			"cgroups": {true, &env.Env{}, []string{"network"}},
 		} {
-			f := &flags{workload: "register", nemesis: "all", length: 40 * time.Second, tempo: 1, nodes: 3, seed: seed, programs: &binaries{chaos: place.chaos}}
+			f := &flags{
+				workload: "register",
+				nemesis:  "all",
+				length:   40 * time.Second,
+				tempo:    1,
+				nodes:    3,
+				seed:     seed,
+				programs: &binaries{chaos: place.chaos},
+			}
 			r, err := f.newRun(func(string, ...any) {})
 			require.NoError(t, err)
 			r.env = place.env
@@ -310,15 +350,27 @@ func TestFaultsBySize(t *testing.T) {
 		nodes, replication int
 		skipped            []string
 	}{
-		{1, 0, []string{"isolate-leader", "replace", "transfer"}}, {3, 1, []string{"replace", "transfer"}}, {3, 3, nil}, {7, 0, nil},
+		{1, 0, []string{"isolate-leader", "replace", "transfer"}}, {3, 1, []string{"replace", "transfer"}},
+		{3, 3, nil}, {7, 0, nil},
 	} {
-		f := &flags{workload: "register", nemesis: "kill,replace,transfer,isolate-leader", length: time.Minute, nodes: c.nodes, replication: c.replication, programs: &binaries{}}
+		f := &flags{
+			workload:    "register",
+			nemesis:     "kill,replace,transfer,isolate-leader",
+			length:      time.Minute,
+			nodes:       c.nodes,
+			replication: c.replication,
+			programs:    &binaries{},
+		}
 		r, err := f.newRun(func(string, ...any) {})
 		require.NoError(t, err)
 		r.skipByFlags()
 		require.Equal(t, c.skipped, r.skipped)
 	}
-	require.Equal(t, []int{1, 3, 5, 5}, []int{(&flags{nodes: 1}).replicas(), (&flags{nodes: 3}).replicas(), (&flags{nodes: 5}).replicas(), (&flags{nodes: 7}).replicas()})
+	require.Equal(t, []int{1, 3, 5, 5},
+		[]int{
+			(&flags{nodes: 1}).replicas(), (&flags{nodes: 3}).replicas(), (&flags{nodes: 5}).replicas(),
+			(&flags{nodes: 7}).replicas(),
+		})
 	require.Equal(t, 1, (&flags{nodes: 7, replication: 1}).replicas())
 }
 
@@ -351,9 +403,12 @@ func TestControlTimeLimit(t *testing.T) {
 func TestBadFlags(t *testing.T) {
 	good := saved(t, func(*history.Header, []*history.Op, *history.End) {})
 	for _, args := range [][]string{
-		{"--workload", "bank"}, {"--nemesis", "rain"}, {"--transport", "pigeon"}, {"--nodes", "4"}, {"--nodes", "3", "--replication", "5"}, {"--replication", "2"}, {"--keys", "0"},
-		{"--time", "0s"}, {"--min-size", "1"}, {"--net", "moon"}, {"--rate", "-1"}, {"--rate", "NaN"}, {"--rate", "Inf"}, {"--analyze", "/does/not/exist"},
-		{"--plan", "--time", "2s"}, {"--plan", "--nemesis", "upgrade"}, {"--analyze", good, "--control", "all"}, {"--analyze", good, "--plan"}, {"--control", "all", "--plan"},
+		{"--workload", "bank"}, {"--nemesis", "rain"}, {"--transport", "pigeon"}, {"--nodes", "4"},
+		{"--nodes", "3", "--replication", "5"}, {"--replication", "2"}, {"--keys", "0"},
+		{"--time", "0s"}, {"--min-size", "1"}, {"--net", "moon"}, {"--rate", "-1"}, {"--rate", "NaN"},
+		{"--rate", "Inf"}, {"--analyze", "/does/not/exist"},
+		{"--plan", "--time", "2s"}, {"--plan", "--nemesis", "upgrade"}, {"--analyze", good, "--control", "all"},
+		{"--analyze", good, "--plan"}, {"--control", "all", "--plan"},
 		{"--addresses", "10.0.0.1,10.0.0.2"}, {"--addresses", "10.0.0.1,10.0.0.2,10.0.0.3", "--net", "namespaces"},
 	} {
 		cmd := newCommand()
@@ -384,7 +439,9 @@ func TestWorstVerdict(t *testing.T) {
 	rows := func(vs ...check.Verdict) []*outcome {
 		var out []*outcome
 		for _, v := range vs {
-			out = append(out, &outcome{&history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}}}, &check.Report{Verdict: v, Operations: 5}})
+			out = append(out, &outcome{
+				&history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}}}, &check.Report{Verdict: v, Operations: 5},
+			})
 		}
 		return out
 	}
@@ -393,7 +450,9 @@ func TestWorstVerdict(t *testing.T) {
 	require.Equal(t, verdictError{check.Undecided}, worst(rows(check.Undecided, check.Broken)))
 	require.Equal(t, verdictError{check.Violation}, worst(rows(check.Undecided, check.Violation, check.Pass)))
 	require.Equal(t, []string{"stop"}, unseen([]*outcome{
-		{h: &history.History{Faults: []history.Fault{{Kind: "kill", Seen: true}, {Kind: "stop"}, {Kind: "oom", Interrupted: true}}}},
+		{h: &history.History{
+			Faults: []history.Fault{{Kind: "kill", Seen: true}, {Kind: "stop"}, {Kind: "oom", Interrupted: true}},
+		}},
 		{h: &history.History{Faults: []history.Fault{{Kind: "kill"}}}},
 	}))
 	text := summaryTable(rows(check.Pass, check.Undecided))

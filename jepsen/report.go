@@ -46,7 +46,8 @@ func coverage(h *history.History) func(*check.Report) []string {
 		if stored == 0 || read == 0 {
 			out = append(out, fmt.Sprintf("%d writes and %d reads succeeded: nothing was tested", stored, read))
 		} else if completed*100 < len(h.Ops)*minCompletedPercent {
-			out = append(out, fmt.Sprintf("only %d of %d operations completed, want at least %d%%", completed, len(h.Ops), minCompletedPercent))
+			out = append(out,
+				fmt.Sprintf("only %d of %d operations completed, want at least %d%%", completed, len(h.Ops), minCompletedPercent))
 		}
 		for _, what := range essential[h.Header.Workload] {
 			if done[what] == 0 {

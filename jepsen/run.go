@@ -9,7 +9,6 @@ import (
 	"io"
 	"io/fs"
 	"log/slog"
-	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,7 +16,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -138,11 +136,23 @@ func (r *run) prepare(ctx context.Context) error {
 	}
 	r.skipByFlags()
 	cfg := env.Config{
-		Spare:     slices.ContainsFunc(r.kinds, nemesis.NeedsSpare),
-		OldBinary: f.upgradeFrom, Binary: f.programs.kvd, Self: f.programs.worker, Chaos: f.programs.chaos, Broken: f.broken, DataDir: r.data, LogDir: r.dir, Nodes: f.nodes, Shards: f.shards,
-		Namespaces: namespaces, Addrs: f.addresses, Clients: []string{"local", "remote"}, NodeArgs: map[uint64][]string{},
+		Spare:      slices.ContainsFunc(r.kinds, nemesis.NeedsSpare),
+		OldBinary:  f.upgradeFrom,
+		Binary:     f.programs.kvd,
+		Self:       f.programs.worker,
+		Chaos:      f.programs.chaos,
+		Broken:     f.broken,
+		DataDir:    r.data,
+		LogDir:     r.dir,
+		Nodes:      f.nodes,
+		Shards:     f.shards,
+		Namespaces: namespaces,
+		Addrs:      f.addresses,
+		Clients:    []string{"local", "remote"},
+		NodeArgs:   map[uint64][]string{},
 		Args: []string{
-			"--tick", "50ms", "--arena-size", f.arena, "--max-region-size", "2MiB", "--block-cache-size", "16MiB", "--min-free-disk", nemesis.MinFreeDisk,
+			"--tick", "50ms", "--arena-size", f.arena, "--max-region-size", "2MiB", "--block-cache-size", "16MiB",
+			"--min-free-disk", nemesis.MinFreeDisk,
 			"--replication", strconv.Itoa(f.replicas()),
 		},
 	}
@@ -187,7 +197,9 @@ func (r *run) makeDirs() error {
 	}
 	stamp := time.Now().Format("0102-150405")
 	var err error
-	if r.dir, err = newDir(filepath.Join(r.f.artifacts, fmt.Sprintf("%s-%s-%d-%s", r.f.workload, r.f.transport, r.f.seed, stamp))); err != nil {
+	r.dir, err = newDir(filepath.Join(r.f.artifacts,
+		fmt.Sprintf("%s-%s-%d-%s", r.f.workload, r.f.transport, r.f.seed, stamp)))
+	if err != nil {
 		return err
 	}
 	parent := cmp.Or(r.f.dataDir, os.TempDir())
@@ -287,7 +299,8 @@ func (r *run) planFaults() error {
 		left += len(r.lanes[i])
 	}
 	if len(r.kinds) > 0 && left == 0 {
-		return fmt.Errorf("--seed %d, --time %v: this environment supports none of the scheduled faults (see --plan); increase --time or change --seed or --nemesis", r.f.seed, r.f.length)
+		return fmt.Errorf("--seed %d, --time %v: this environment supports none of the scheduled faults (see --plan); "+
+			"increase --time or change --seed or --nemesis", r.f.seed, r.f.length)
 	}
 	return nil
 }
@@ -295,7 +308,8 @@ func (r *run) planFaults() error {
 // checkFaultsRemain returns an error if every requested fault kind was skipped.
 func (r *run) checkFaultsRemain() error {
 	if len(r.kinds) == 0 && len(r.skipped) > 0 {
-		return fmt.Errorf("--nemesis %s: this environment supports none of these faults; choose others or use --nemesis none", r.f.nemesis)
+		return fmt.Errorf("--nemesis %s: this environment supports none of these faults; choose others or use --nemesis none",
+			r.f.nemesis)
 	}
 	return nil
 }
@@ -307,19 +321,31 @@ func (f *flags) longest() time.Duration { return max(f.length, f.untilSeen) }
 func (f *flags) planned(kinds []string) (nemesis.Lanes, error) {
 	lanes := nemesis.Plan(f.seed, kinds, f.longest(), f.nodes, f.tempo)
 	if len(kinds) > 0 && len(slices.Concat(lanes[:]...)) == 0 {
-		return lanes, fmt.Errorf("--time %v: too short for any fault of --nemesis %s: want at least %v, or --nemesis none", f.length, f.nemesis, nemesis.MinDuration(f.tempo))
+		return lanes, fmt.Errorf("--time %v: too short for any fault of --nemesis %s: want at least %v, or --nemesis none",
+			f.length, f.nemesis, nemesis.MinDuration(f.tempo))
 	}
 	return lanes, nil
 }
 
 func (r *run) header(namespaces bool) history.Header {
 	f := r.f
-	h := history.Header{Workload: f.workload, Nemesis: f.nemesis, Skipped: r.skipped, Seed: f.seed, Settings: map[string]string{
-		"transport": f.transport, "time": f.length.String(), "until-seen": f.untilSeen.String(), "tempo": strconv.FormatFloat(f.tempo, 'g', -1, 64), "nodes": strconv.Itoa(f.nodes), "replication": strconv.Itoa(f.replicas()), "shards": strconv.Itoa(f.shards),
-		"concurrency": strconv.Itoa(f.concurrency), "rate": strconv.FormatFloat(f.rate, 'g', -1, 64), "keys": strconv.Itoa(f.keys),
-		"min-size": strconv.Itoa(f.minSize), "max-size": strconv.Itoa(f.maxSize), "op-timeout": f.opTimeout.String(), "arena-size": f.arena,
-		"namespaces": strconv.FormatBool(namespaces), "addresses": strings.Join(f.addresses, ","), "node-flags": strings.Join(f.nodeFlags, ","),
-	}}
+	h := history.Header{
+		Workload: f.workload,
+		Nemesis:  f.nemesis,
+		Skipped:  r.skipped,
+		Seed:     f.seed,
+		Settings: map[string]string{
+			"transport": f.transport, "time": f.length.String(), "until-seen": f.untilSeen.String(),
+			"tempo": strconv.FormatFloat(f.tempo, 'g', -1, 64), "nodes": strconv.Itoa(f.nodes),
+			"replication": strconv.Itoa(f.replicas()), "shards": strconv.Itoa(f.shards),
+			"concurrency": strconv.Itoa(f.concurrency), "rate": strconv.FormatFloat(f.rate, 'g', -1, 64),
+			"keys":     strconv.Itoa(f.keys),
+			"min-size": strconv.Itoa(f.minSize), "max-size": strconv.Itoa(f.maxSize),
+			"op-timeout": f.opTimeout.String(), "arena-size": f.arena,
+			"namespaces": strconv.FormatBool(namespaces), "addresses": strings.Join(f.addresses, ","),
+			"node-flags": strings.Join(f.nodeFlags, ","),
+		},
+	}
 	if f.broken != "" {
 		h.Settings["broken"] = f.broken
 	}
@@ -384,7 +410,8 @@ func (r *run) startCluster(ctx context.Context) error {
 		})
 	}
 	err := r.startClients(ctx)
-	if cause := context.Cause(ctx); err != nil && cause != nil && !errors.Is(cause, context.DeadlineExceeded) && !errors.Is(cause, context.Canceled) {
+	cause := context.Cause(ctx)
+	if err != nil && cause != nil && !errors.Is(cause, context.DeadlineExceeded) && !errors.Is(cause, context.Canceled) {
 		return fmt.Errorf("failed to start the cluster: %w", cause) // report why ctx was canceled; err is only a symptom
 	}
 	return err
@@ -428,9 +455,15 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	}
 	cmd.Stderr = logFile
 	cfg := worker.Config{
-		Name: host, Endpoints: r.env.Endpoints(), Clients: clients, Origin: r.origin(), WriteBack: r.f.writesBack(),
-		CallTimeout: r.f.opTimeout, DialTimeout: startTimeout,
-		CAFile: r.env.Credentials.CAFile(), RootToken: r.env.Credentials.RootToken,
+		Name:        host,
+		Endpoints:   r.env.Endpoints(),
+		Clients:     clients,
+		Origin:      r.origin(),
+		WriteBack:   r.f.writesBack(),
+		CallTimeout: r.f.opTimeout,
+		DialTimeout: startTimeout,
+		CAFile:      r.env.Credentials.CAFile(),
+		RootToken:   r.env.Credentials.RootToken,
 	}
 	if r.f.transport == verbs {
 		// Software RDMA on an emulated CPU is slow to connect and to read.
@@ -482,7 +515,8 @@ func checkCaughtUp(st *worker.Status, goal map[uint32]uint64, nodes int) error {
 	}
 	for _, rep := range st.Replicas {
 		if rep.Applied < goal[rep.Shard] {
-			return fmt.Errorf("node %d has applied the log of shard %d up to index %d, want %d", rep.Node, rep.Shard, rep.Applied, goal[rep.Shard])
+			return fmt.Errorf("node %d has applied the log of shard %d up to index %d, want %d",
+				rep.Node, rep.Shard, rep.Applied, goal[rep.Shard])
 		}
 	}
 	return nil
@@ -502,7 +536,7 @@ func (r *run) clientProgress(ctx context.Context, c clientRef) error {
 			if err != nil {
 				return err
 			}
-			if get.Outcome == history.OK && get.Got == n+1 || r.f.broken != "" {
+			if (get.Outcome == history.OK && get.Got == n+1) || r.f.broken != "" {
 				done[put.Shard] = true
 				continue
 			}
@@ -533,7 +567,13 @@ func (r *run) execute(ctx context.Context) *history.End {
 		goal.record(f)
 	}
 	n := &nemesis.Runner{
-		Env: r.env, Ctl: r.ctl, Record: record, Logf: r.logf, Shards: r.f.shards, Gets: r.gets, Origins: r.origins,
+		Env:     r.env,
+		Ctl:     r.ctl,
+		Record:  record,
+		Logf:    r.logf,
+		Shards:  r.f.shards,
+		Gets:    r.gets,
+		Origins: r.origins,
 	}
 	if r.f.testsChunks() {
 		n.InlineLimit = largeInlineLimit
@@ -560,7 +600,9 @@ func (r *run) execute(ctx context.Context) *history.End {
 	}
 	heal, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	if err := errors.Join(herr, r.env.VerifyCuts(), n.Settle(heal), r.awaitProgress(heal), r.awaitNodes(heal), r.flush(heal, procs[0])); err != nil {
+	err := errors.Join(herr, r.env.VerifyCuts(), n.Settle(heal), r.awaitProgress(heal), r.awaitNodes(heal),
+		r.flush(heal, procs[0]))
+	if err != nil {
 		end.Progress = err.Error()
 	} else {
 		took := time.Since(began)
@@ -627,113 +669,6 @@ func (r *run) collectStats(end *history.End) {
 			end.Counts["retry: "+why] += k
 		}
 	}
-}
-
-// process is a logical Jepsen process. It issues one operation at a time through an SDK client.
-type process struct {
-	r      *run
-	client clientRef
-	state  workload.Process
-	pace   time.Duration
-}
-
-func (r *run) processes() []*process {
-	var out []*process
-	for i := range r.f.concurrency {
-		p := &process{r: r, client: r.clients[i%len(r.clients)]}
-		p.state = workload.Process{ID: i, Rng: rand.New(rand.NewPCG(r.f.seed, uint64(1000+i)))}
-		if rate := r.opsPerSecond(); rate > 0 {
-			p.pace = time.Duration(float64(r.f.concurrency) / rate * float64(time.Second))
-		}
-		out = append(out, p)
-	}
-	return out
-}
-
-func (p *process) loop(ctx context.Context) {
-	next := time.Now()
-	for ctx.Err() == nil {
-		p.do(p.r.load.Next(&p.state), true)
-		// A process that falls behind its target rate skips the operations it missed, to avoid
-		// bursts.
-		next = next.Add(time.Duration((0.5 + p.state.Rng.Float64()) * float64(p.pace)))
-		wait := time.Until(next)
-		if wait <= 0 {
-			next = time.Now()
-			continue
-		}
-		t := time.NewTimer(wait)
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			t.Stop()
-		}
-	}
-}
-
-// do runs one operation, records it, and returns what was recorded.
-func (p *process) do(op *history.Op, learn bool) *history.Op {
-	op.ID = p.r.ids.next()
-	op.Process = p.state.ID
-	op.Client = p.client.name
-	op.Transport = p.client.transport
-	called := worker.Now()
-	done, err := p.client.w.Run(p.client.index, op)
-	if err != nil { // the worker died, so the outcome is unknown
-		op.Call = called
-		op.Return = worker.Now()
-		op.Outcome = history.Fail
-		op.Err = err.Error()
-		if op.Kind.Writes() {
-			op.Outcome = history.Unknown
-		}
-		done = op
-	}
-	p.r.rec.Op(done)
-	if learn {
-		p.r.load.Done(&p.state, done)
-	}
-	if done.Outcome == history.Unknown {
-		// Continue under a new process ID. A write with an unknown outcome stays pending forever,
-		// and each ID may have only one pending operation.
-		p.state.ID += p.r.f.concurrency
-	}
-	return done
-}
-
-// finalTries is the number of attempts for each final read.
-const finalTries = 5
-
-// finalReads reads every key from the healed cluster to detect lost writes. A read that never
-// succeeds is an error, because it could hide a loss.
-func (r *run) finalReads(procs []*process) error {
-	var wg sync.WaitGroup
-	var failed atomic.Pointer[history.Op]
-	for i, ops := range r.load.Final(len(procs)) {
-		wg.Go(func() {
-			for _, op := range ops {
-				for try := 1; ; try++ {
-					again := *op // the history takes ownership of op
-					done := procs[i].do(op, false)
-					if done.Outcome != history.Fail {
-						break
-					}
-					// Once any read has exhausted its attempts, the run is invalid, so stop
-					// retrying the others.
-					if try == finalTries || failed.Load() != nil {
-						failed.CompareAndSwap(nil, done)
-						break
-					}
-					op = &again
-				}
-			}
-		})
-	}
-	wg.Wait()
-	if op := failed.Load(); op != nil {
-		return fmt.Errorf("cannot rule out data loss: final %s of %s by %s failed after %d attempts: %s", op.Kind, op.Key, op.Client, finalTries, op.Err)
-	}
-	return nil
 }
 
 // close stops the workers and nodes and removes their data.

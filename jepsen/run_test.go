@@ -36,8 +36,24 @@ func TestNodeThatDiesAtStart(t *testing.T) {
 	// The node exits immediately and the worker never becomes ready.
 	dies := script("kvd", "echo bad flag --bogus; exit 4")
 	waits := script("worker", "exec cat 3>&1 >&2")
-	f := &flags{workload: "register", nemesis: "none", transport: "mixed", length: time.Second, nodes: 3, shards: 1, concurrency: 1, keys: 1, minSize: 16, maxSize: 16,
-		opTimeout: time.Second, network: "loopback", arena: "64MiB", artifacts: dir, dataDir: t.TempDir(), programs: &binaries{kvd: dies, worker: waits}}
+	f := &flags{
+		workload:    "register",
+		nemesis:     "none",
+		transport:   "mixed",
+		length:      time.Second,
+		nodes:       3,
+		shards:      1,
+		concurrency: 1,
+		keys:        1,
+		minSize:     16,
+		maxSize:     16,
+		opTimeout:   time.Second,
+		network:     "loopback",
+		arena:       "64MiB",
+		artifacts:   dir,
+		dataDir:     t.TempDir(),
+		programs:    &binaries{kvd: dies, worker: waits},
+	}
 	r, err := f.newRun(func(string, ...any) {})
 	require.NoError(t, err)
 	began := time.Now()
@@ -91,7 +107,12 @@ func TestArtifactDirsAreUnique(t *testing.T) {
 	_, err := newDir(filepath.Join(name, "not", "there"))
 	require.ErrorIs(t, err, os.ErrNotExist)
 
-	f := &flags{workload: "register", transport: "shm", artifacts: filepath.Join(t.TempDir(), "new", "one"), dataDir: t.TempDir()}
+	f := &flags{
+		workload:  "register",
+		transport: "shm",
+		artifacts: filepath.Join(t.TempDir(), "new", "one"),
+		dataDir:   t.TempDir(),
+	}
 	seen := map[string]bool{}
 	for range 3 {
 		r := &run{f: f}
@@ -170,7 +191,8 @@ func fakeWorker(mode string) {
 			switch {
 			case mode == "stuck" && strings.HasPrefix(op.Key, "probe/"):
 				op.Outcome, op.Err = history.Fail, "no leader"
-			case healed && !strings.HasPrefix(op.Key, "probe/") && (mode == "unreadable" || mode == "flaky" && refused[op.Key] < finalTries-1):
+			case healed && !strings.HasPrefix(op.Key, "probe/") &&
+				(mode == "unreadable" || (mode == "flaky" && refused[op.Key] < finalTries-1)):
 				refused[op.Key]++
 				op.Outcome, op.Err = history.Fail, "timeout"
 			case op.Kind == history.Put:
@@ -221,14 +243,34 @@ func runFake(t *testing.T, mode string) fakeRun {
 			cancel() // do not wait for progress that cannot happen
 		}
 	}
-	f := &flags{workload: "register", nemesis: "none", transport: "shm", length: time.Second, seed: 3, nodes: 3, shards: 1,
-		concurrency: 3, rate: 300, keys: 4, minSize: 16, maxSize: 64}
+	f := &flags{
+		workload:    "register",
+		nemesis:     "none",
+		transport:   "shm",
+		length:      time.Second,
+		seed:        3,
+		nodes:       3,
+		shards:      1,
+		concurrency: 3,
+		rate:        300,
+		keys:        4,
+		minSize:     16,
+		maxSize:     64,
+	}
 	if stalls {
 		f.length /= 5 // a short run suffices, because no operation has to succeed
 	}
 	r, err := f.newRun(logf)
 	require.NoError(t, err)
-	r.env, err = env.New(env.Config{Binary: bin, Self: bin, DataDir: dir, LogDir: dir, Nodes: 3, Shards: 1, Clients: []string{"local"}})
+	r.env, err = env.New(env.Config{
+		Binary:  bin,
+		Self:    bin,
+		DataDir: dir,
+		LogDir:  dir,
+		Nodes:   3,
+		Shards:  1,
+		Clients: []string{"local"},
+	})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, r.close()) }()
 	for _, n := range r.env.Nodes {

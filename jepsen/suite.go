@@ -110,7 +110,8 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 	if ctx.Err() != nil && len(rows) < all {
 		errs = append(errs, fmt.Errorf("%w: interrupted after %d of %d runs", verdictError{check.Broken}, len(rows), all))
 	} else if kinds := unseen(rows); len(rows) > 1 && len(kinds) > 0 {
-		errs = append(errs, fmt.Errorf("%w: injected faults had no observable effect in any run: %s", verdictError{check.Broken}, strings.Join(kinds, ", ")))
+		errs = append(errs, fmt.Errorf("%w: injected faults had no observable effect in any run: %s",
+			verdictError{check.Broken}, strings.Join(kinds, ", ")))
 	}
 	if err := worst(rows); err != nil {
 		errs = append([]error{err}, errs...)
@@ -179,7 +180,10 @@ func summaryTable(rows []*outcome) string {
 		unknowns = unknowns + unknown
 		keys = keys + o.r.Keys
 		faults = faults + seen
-		t.AppendRow(table.Row{o.h.Header.Workload, o.h.Header.Settings["transport"], o.h.Header.Seed, o.r.Operations, unknown, o.r.Keys, seen, o.r.Verdict})
+		t.AppendRow(table.Row{
+			o.h.Header.Workload, o.h.Header.Settings["transport"], o.h.Header.Seed, o.r.Operations, unknown,
+			o.r.Keys, seen, o.r.Verdict,
+		})
 	}
 	t.AppendFooter(table.Row{"all", "", "", ops, unknowns, keys, faults, ""})
 	var names []string

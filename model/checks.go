@@ -28,7 +28,11 @@ func variant(name, description string, more ...string) check {
 
 var checks = []check{
 	{name: "as-is", description: "2 terms, 1 write, 1 crash", defs: bounds("TERMS=2 WRITES=1 CRASHES=1")},
-	{name: "requests-early", description: "like as-is; vote requests are sent before the term is durable", defs: bounds("TERMS=2 WRITES=1 CRASHES=1 REQUEST_BEFORE_SYNC")},
+	{
+		name:        "requests-early",
+		description: "like as-is; vote requests are sent before the term is durable",
+		defs:        bounds("TERMS=2 WRITES=1 CRASHES=1 REQUEST_BEFORE_SYNC"),
+	},
 
 	variant("NOT_CONFIRMED", "an object is accepted without a quorum check of the leader's term"),
 	variant("ONE_SHORT", "the quorum check uses one voter fewer than a quorum"),
@@ -47,9 +51,37 @@ var checks = []check{
 	variant("SHOWN_UNCOMMITTED", "an entry is published before it is committed"),
 	variant("CONFIG_NOT_CHECKED", "config_id is not rechecked while a voter is replaced", "RECONFIG", "CRASHES=0"),
 
-	{name: "two-writes", description: "2 terms, 2 writes, no crash", defs: bounds("TERMS=2 WRITES=2 CRASHES=0"), full: true},
-	{name: "two-crashes", description: "2 terms, 1 write, 2 crashes", defs: bounds("TERMS=2 WRITES=1 CRASHES=2"), full: true},
-	{name: "three-terms", description: "3 terms, 2 writes, 1 crash", defs: bounds("TERMS=3 WRITES=2 CRASHES=1"), sample: true, full: true},
-	{name: "five-voters", description: "5 voters, 2 terms, 2 writes, 1 crash", defs: bounds("N=5 TERMS=2 WRITES=2 CRASHES=1"), sample: true, full: true},
-	{name: "reconfiguration", description: "a voter replaced by joint consensus, 2 terms, 1 write, 1 crash", defs: bounds("RECONFIG TERMS=2 WRITES=1 CRASHES=1"), sample: true, full: true},
+	{
+		name:        "two-writes",
+		description: "2 terms, 2 writes, no crash",
+		defs:        bounds("TERMS=2 WRITES=2 CRASHES=0"),
+		full:        true,
+	},
+	{
+		name:        "two-crashes",
+		description: "2 terms, 1 write, 2 crashes",
+		defs:        bounds("TERMS=2 WRITES=1 CRASHES=2"),
+		full:        true,
+	},
+	{
+		name:        "three-terms",
+		description: "3 terms, 2 writes, 1 crash",
+		defs:        bounds("TERMS=3 WRITES=2 CRASHES=1"),
+		sample:      true,
+		full:        true,
+	},
+	{
+		name:        "five-voters",
+		description: "5 voters, 2 terms, 2 writes, 1 crash",
+		defs:        bounds("N=5 TERMS=2 WRITES=2 CRASHES=1"),
+		sample:      true,
+		full:        true,
+	},
+	{
+		name:        "reconfiguration",
+		description: "a voter replaced by joint consensus, 2 terms, 1 write, 1 crash",
+		defs:        bounds("RECONFIG TERMS=2 WRITES=1 CRASHES=1"),
+		sample:      true,
+		full:        true,
+	},
 }

@@ -46,7 +46,8 @@ func (r result) line(c check) string {
 func (r result) verify(c check) error {
 	switch {
 	case c.broken && r.violation == "":
-		return fmt.Errorf("%s: no counterexample in %.0f states: the model does not detect this bug (%s)", c.name, r.states, c.description)
+		return fmt.Errorf("%s: no counterexample in %.0f states: the model does not detect this bug (%s)",
+			c.name, r.states, c.description)
 	case !c.broken && r.violation != "":
 		return fmt.Errorf("%s: %s; for the counterexample, run: go run ./model -only %s -trace", c.name, r.violation, c.name)
 	case !c.broken && !c.sample && !r.complete:
@@ -120,7 +121,8 @@ func command(ctx context.Context, dir, name string, args ...string) (string, err
 	var out bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &out
 	if err := cmd.Run(); err != nil {
-		return out.String(), fmt.Errorf("model: %s %s: %w: %s", filepath.Base(name), strings.Join(args, " "), err, out.String())
+		return out.String(), fmt.Errorf("model: %s %s: %w: %s",
+			filepath.Base(name), strings.Join(args, " "), err, out.String())
 	}
 	return out.String(), nil
 }
@@ -164,7 +166,8 @@ func parse(out string) (result, error) {
 		return result{}, fmt.Errorf("inconsistent verifier output: %v errors, violation %q", errors, r.violation)
 	}
 	// Any failure other than an assertion, such as an index out of range, is a bug in the model.
-	if r.violation != "" && (!strings.HasPrefix(r.violation, "assertion violated (") && !strings.HasPrefix(r.violation, "assertion violated !")) {
+	if r.violation != "" &&
+		(!strings.HasPrefix(r.violation, "assertion violated (") && !strings.HasPrefix(r.violation, "assertion violated !")) {
 		return result{}, fmt.Errorf("bug in the model: %s", r.violation)
 	}
 	r.complete = !strings.Contains(out, "Search not completed") && !strings.Contains(out, "max search depth too small")

@@ -32,7 +32,8 @@ pan: elapsed time 0 seconds
 func TestParse(t *testing.T) {
 	r, err := parse(good)
 	require.NoError(t, err)
-	require.Equal(t, result{complete: true, states: 1789051, depth: 107, memoryMB: 355.905, took: 20200 * time.Millisecond}, r)
+	require.Equal(t,
+		result{complete: true, states: 1789051, depth: 107, memoryMB: 355.905, took: 20200 * time.Millisecond}, r)
 	r, err = parse(bad)
 	require.NoError(t, err)
 	require.Equal(t, "assertion violated (getIndex>=getFloor)", r.violation)
@@ -41,9 +42,11 @@ func TestParse(t *testing.T) {
 	for name, text := range map[string]string{
 		"nothing":               "",
 		"error without message": regexp.MustCompile("(?m)^pan:1.*$").ReplaceAllString(bad, ""),
-		"out of bounds":         regexp.MustCompile(`violated \(.*\) \(`).ReplaceAllString(bad, "violated - invalid array index ("),
-		"deadlock":              regexp.MustCompile(`assertion .*\) \(`).ReplaceAllString(bad, "invalid end state ("),
-		"no count":              regexp.MustCompile("(?m)^.*stored$").ReplaceAllString(good, ""),
+		"out of bounds": regexp.MustCompile(`violated \(.*\) \(`).ReplaceAllString(
+			bad, "violated - invalid array index (",
+		),
+		"deadlock": regexp.MustCompile(`assertion .*\) \(`).ReplaceAllString(bad, "invalid end state ("),
+		"no count": regexp.MustCompile("(?m)^.*stored$").ReplaceAllString(good, ""),
 	} {
 		_, err := parse(text)
 		require.Error(t, err, name)

@@ -182,7 +182,8 @@ func (g *Group) applyRun(b *appliedBatch, from, to int) error {
 			continue // a new leader's no-op or a rejected configuration change
 		}
 		if len(e.GetData()) < headerBytes {
-			return fmt.Errorf("raft: group %d: entry %d has %d bytes, too few for its %d-byte header", g.id, e.GetIndex(), len(e.GetData()), headerBytes)
+			return fmt.Errorf("raft: group %d: entry %d has %d bytes, too few for its %d-byte header",
+				g.id, e.GetIndex(), len(e.GetData()), headerBytes)
 		}
 		run = append(run, Entry{Index: e.GetIndex(), Term: e.GetTerm(), Data: e.GetData()[headerBytes:]})
 		at = append(at, i)
@@ -314,7 +315,8 @@ func (g *Group) installSnapshot(w *logWork) {
 	g.h.log.Info("raft: installing snapshot", "group", uint64(g.id), "index", meta.GetIndex(), "term", meta.GetTerm())
 	st, err := g.sm.InstallSnapshot(meta, w.snap.GetData())
 	if err == nil && (st.Index != meta.GetIndex() || st.Term != meta.GetTerm()) {
-		err = fmt.Errorf("installed state is at index %d term %d, want index %d term %d", st.Index, st.Term, meta.GetIndex(), meta.GetTerm())
+		err = fmt.Errorf("installed state is at index %d term %d, want index %d term %d",
+			st.Index, st.Term, meta.GetIndex(), meta.GetTerm())
 	}
 	if err != nil {
 		g.h.fail(g, fmt.Errorf("raft: group %d: install the snapshot at index %d: %w", g.id, meta.GetIndex(), err))

@@ -87,7 +87,7 @@ func (g *Group) readsForFollowerLocked() bool {
 func (g *Group) repeatsProbeLocked() (probing bool) {
 	if from := g.mu.core.heartbeatFrom; from != 0 {
 		g.core.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
-			probing = probing || id == from && pr.State == tracker.StateProbe
+			probing = probing || (id == from && pr.State == tracker.StateProbe)
 		})
 	}
 	return probing

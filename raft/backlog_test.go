@@ -24,7 +24,7 @@ func TestBacklogLimit(t *testing.T) {
 			for i := range 20 {
 				w := leader.propose(GroupID(i%2), value)
 				for len(m.net) > 0 || leader.write() || leader.apply() || fast.write() || fast.apply() ||
-					stalled != "write" && slow.write() {
+					(stalled != "write" && slow.write()) {
 					if len(m.net) > 0 {
 						m.deliver(0)
 					}

@@ -127,8 +127,14 @@ func startLive(t testing.TB, nodes, groups int, conf func(*Config), disk func(*m
 		if disk != nil {
 			disk(c.logs[n])
 		}
-		cfg := Config{NodeID: n, Log: c.logs[n], Transport: loopbackTransport{c.loop, n}, TickInterval: 20 * time.Millisecond, ElectionTicks: 50,
-			Logger: slog.New(slog.DiscardHandler)}
+		cfg := Config{
+			NodeID:        n,
+			Log:           c.logs[n],
+			Transport:     loopbackTransport{c.loop, n},
+			TickInterval:  20 * time.Millisecond,
+			ElectionTicks: 50,
+			Logger:        slog.New(slog.DiscardHandler),
+		}
 		if conf != nil {
 			conf(&cfg)
 		}

@@ -56,7 +56,8 @@ func afterConfChange(conf *raftpb.ConfState, cc *raftpb.ConfChangeV2) (*raftpb.C
 		return nil, err
 	}
 	switch t := cc.GetTransition(); t {
-	case raftpb.ConfChangeTransitionAuto, raftpb.ConfChangeTransitionJointImplicit, raftpb.ConfChangeTransitionJointExplicit:
+	case raftpb.ConfChangeTransitionAuto, raftpb.ConfChangeTransitionJointImplicit,
+		raftpb.ConfChangeTransitionJointExplicit:
 	default:
 		return nil, fmt.Errorf("unknown joint consensus transition type %d", t)
 	}

@@ -120,7 +120,8 @@ func TestCommitIsPiggybacked(t *testing.T) {
 	require.Equal(t, before, m.nodes[2].group(0).Status().Applied)
 	m.nodes[1].propose(1, "b")
 	run()
-	require.Equal(t, before+1, m.nodes[2].group(0).Status().Applied, "the commit should be piggybacked on the other group's append")
+	require.Equal(t, before+1, m.nodes[2].group(0).Status().Applied,
+		"the commit should be piggybacked on the other group's append")
 	// Each of the two followers received two appends and one commit notification.
 	require.Equal(t, 6, sent[raftpb.MsgApp])
 	before = m.nodes[2].group(1).Status().Applied
@@ -129,7 +130,8 @@ func TestCommitIsPiggybacked(t *testing.T) {
 		m.nodes[1].propose(0, "c")
 		run()
 	}
-	require.Equal(t, 2*10+2, sent[raftpb.MsgApp], "want one append per follower and write, plus one commit notification each")
+	require.Equal(t, 2*10+2, sent[raftpb.MsgApp],
+		"want one append per follower and write, plus one commit notification each")
 	require.LessOrEqual(t, sent[raftpb.MsgAppResp], 2*10+2)
 	require.Equal(t, before+1, m.nodes[2].group(1).Status().Applied)
 }

@@ -36,7 +36,7 @@ func TestReplicaInDoubtAsksItsPeers(t *testing.T) {
 	require.Zero(t, m.leader(), "node 2 must not be elected, nor node 3")
 
 	require.NoError(t, m.nodes[1].start())
-	m.cut = func(p packet) bool { return p.from == 1 && p.to == 2 || p.from == 2 && p.to == 1 }
+	m.cut = func(p packet) bool { return (p.from == 1 && p.to == 2) || (p.from == 2 && p.to == 1) }
 	m.ticks(100)
 	require.EqualValues(t, 1, m.leader())
 	require.False(t, m.nodes[3].group(0).Status().InDoubt)

@@ -459,7 +459,8 @@ func checkEnvelope(self NodeID, gm GroupMessage) error {
 	case m == nil:
 		return errNilMessage
 	case m.GetTo() != uint64(self):
-		return fmt.Errorf("%v from node %d is addressed to node %d, but this is node %d", m.GetType(), m.GetFrom(), m.GetTo(), self)
+		return fmt.Errorf("%v from node %d is addressed to node %d, but this is node %d",
+			m.GetType(), m.GetFrom(), m.GetTo(), self)
 	case m.GetFrom() == 0 || m.GetFrom() == uint64(self) || m.GetFrom() >= maxNodeID:
 		return fmt.Errorf("%v has invalid sender %d", m.GetType(), m.GetFrom())
 	case !peerMessage(m.GetType()):

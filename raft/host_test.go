@@ -73,7 +73,13 @@ func (a preVoteCounter) Send(_ NodeID, msgs []GroupMessage) {
 func TestTicksComeFromTheClock(t *testing.T) {
 	clk := clock.NewManual(time.Unix(0, 0))
 	tr := preVoteCounter{loopbackTransport{newLoopback(), 1}, &atomic.Int64{}}
-	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: tr, Clock: clk, Logger: slog.New(slog.DiscardHandler)})
+	h, err := NewHost(Config{
+		NodeID:    1,
+		Log:       newMemLog(),
+		Transport: tr,
+		Clock:     clk,
+		Logger:    slog.New(slog.DiscardHandler),
+	})
 	require.NoError(t, err)
 	_, err = h.AddGroup(GroupConfig{ID: 1, StateMachine: newMachine(1, 1, 2, 3)})
 	require.NoError(t, err)
@@ -90,7 +96,13 @@ func TestTicksComeFromTheClock(t *testing.T) {
 func TestSoleVoterLeadsImmediately(t *testing.T) {
 	clk := clock.NewManual(time.Unix(0, 0))
 	tr := preVoteCounter{loopbackTransport{newLoopback(), 1}, &atomic.Int64{}}
-	h, err := NewHost(Config{NodeID: 1, Log: newMemLog(), Transport: tr, Clock: clk, Logger: slog.New(slog.DiscardHandler)})
+	h, err := NewHost(Config{
+		NodeID:    1,
+		Log:       newMemLog(),
+		Transport: tr,
+		Clock:     clk,
+		Logger:    slog.New(slog.DiscardHandler),
+	})
 	require.NoError(t, err)
 	open := func(sm *machine) *Group {
 		g, err := h.AddGroup(GroupConfig{ID: sm.group, StateMachine: sm})
@@ -220,7 +232,8 @@ func TestOverload(t *testing.T) {
 	m := newManual(t, 3, 1, func(c *Config) { c.MaxUncommittedBytes = 100; c.MaxMessageBytes = 100 })
 	m.elect(1, 0)
 	n := m.nodes[1]
-	a, b := n.propose(0, "0123456789012345678901234567890123456789"), n.propose(0, "0123456789012345678901234567890123456789")
+	a, b := n.propose(0, "0123456789012345678901234567890123456789"),
+		n.propose(0, "0123456789012345678901234567890123456789")
 	require.ErrorIs(t, (<-b.done).err, ErrOverloaded)
 	m.settle()
 	require.NoError(t, (<-a.done).err)
@@ -253,7 +266,12 @@ func TestInboxIsBounded(t *testing.T) {
 	n := m.nodes[1]
 	g := n.group(0)
 	require.True(t, g.turn.acquire()) // keep the inbox from being processed
-	msg := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(5))}
+	msg := &raftpb.Message{
+		Type: raftpb.MsgHeartbeat.Enum(),
+		From: new(uint64(2)),
+		To:   new(uint64(1)),
+		Term: new(uint64(5)),
+	}
 	for range 5 {
 		n.host.Step([]GroupMessage{{Message: msg}})
 	}
@@ -616,7 +634,10 @@ func TestRemoveGroupWhileASnapshotFails(t *testing.T) {
 		m.hold.Store(&hold)
 		st := lead.Status()
 		g.Step(&raftpb.Message{
-			Type: raftpb.MsgSnap.Enum(), From: new(uint64(lead.h.cfg.NodeID)), To: new(uint64(to)), Term: new(st.Term),
+			Type: raftpb.MsgSnap.Enum(),
+			From: new(uint64(lead.h.cfg.NodeID)),
+			To:   new(uint64(to)),
+			Term: new(st.Term),
 			Snapshot: &raftpb.Snapshot{Data: []byte("malformed"), Metadata: &raftpb.SnapshotMetadata{
 				Index: new(uint64(1000)), Term: new(st.Term), ConfState: st.Conf,
 			}},
@@ -668,7 +689,9 @@ func TestFollowerStall(t *testing.T) {
 		}
 		c.logs[slow].gate.Store(nil)
 		open()
-		testutil.Eventually(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+		testutil.Eventually(t, "follower to catch up", func() bool {
+			return c.group(slow, 0).Status().Applied >= lead.Status().Commit
+		})
 	})
 }
 

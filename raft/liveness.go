@@ -130,7 +130,7 @@ func (o *outages) affect(g *Group) bool {
 		return false
 	}
 	bad := func(n NodeID) bool {
-		return slices.Contains(o.silent, n) || seen != o.boots && o.live.bootedSince(n, seen)
+		return slices.Contains(o.silent, n) || (seen != o.boots && o.live.bootedSince(n, seen))
 	}
 	found := false
 	if r := g.role.Load(); r.Leading {

@@ -170,7 +170,9 @@ func (m *machine) encode() (meta *raftpb.SnapshotMetadata, data []byte) {
 	if err != nil {
 		panic(err)
 	}
-	return &raftpb.SnapshotMetadata{Index: new(m.live.Index), Term: new(m.live.Term), ConfState: proto.Clone(m.live.Conf).(*raftpb.ConfState)}, data
+	return &raftpb.SnapshotMetadata{
+		Index: new(m.live.Index), Term: new(m.live.Term), ConfState: proto.Clone(m.live.Conf).(*raftpb.ConfState),
+	}, data
 }
 
 func (m *machine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byte) (AppliedState, error) {

@@ -73,7 +73,13 @@ func newSeededManual(t testing.TB, seed uint64, nodes, groups int, conf func(*Co
 	crand.Reader = rand.NewChaCha8(key)
 	t.Cleanup(func() { crand.Reader = old })
 
-	m := &manualCluster{t: t, nodes: map[NodeID]*manualNode{}, conf: conf, clock: clock.NewManual(time.Unix(0, 0)), leaders: map[GroupID]map[uint64]NodeID{}}
+	m := &manualCluster{
+		t:       t,
+		nodes:   map[NodeID]*manualNode{},
+		conf:    conf,
+		clock:   clock.NewManual(time.Unix(0, 0)),
+		leaders: map[GroupID]map[uint64]NodeID{},
+	}
 	var voters []uint64
 	for i := range nodes {
 		voters = append(voters, uint64(i+1))
@@ -106,9 +112,13 @@ func (n *manualNode) record(s string) { n.m.trace = append(n.m.trace, fmt.Sprint
 func (n *manualNode) start() error {
 	n.runs++
 	cfg := Config{
-		NodeID: n.id, Log: n.log, Transport: manualTransport{n}, Clock: n.m.clock, Logger: slog.New(slog.DiscardHandler),
-		Seed:  n.runs<<32 | uint64(n.id)<<16,
-		Hooks: Hooks{OnFatal: func(_ GroupID, err error) { n.fatalErr = err }},
+		NodeID:    n.id,
+		Log:       n.log,
+		Transport: manualTransport{n},
+		Clock:     n.m.clock,
+		Logger:    slog.New(slog.DiscardHandler),
+		Seed:      n.runs<<32 | uint64(n.id)<<16,
+		Hooks:     Hooks{OnFatal: func(_ GroupID, err error) { n.fatalErr = err }},
 	}
 	if n.m.conf != nil {
 		n.m.conf(&cfg)
@@ -145,7 +155,8 @@ func (e manualTransport) Send(to NodeID, msgs []GroupMessage) {
 		e.n.checkSend(gm)
 		m := gm.Message
 		e.n.record(fmt.Sprintf("g%d send %s%s", gm.Group, describe(m), describeMark(gm)))
-		e.n.m.net = append(e.n.m.net, packet{from: e.n.id, to: to, gm: GroupMessage{gm.Group, proto.Clone(m).(*raftpb.Message), gm.Quiesce}})
+		e.n.m.net = append(e.n.m.net,
+			packet{from: e.n.id, to: to, gm: GroupMessage{gm.Group, proto.Clone(m).(*raftpb.Message), gm.Quiesce}})
 	}
 }
 
@@ -207,7 +218,8 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 	leads := m.GetType() == raftpb.MsgApp || m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgSnap
 	// A leader may reject a delayed vote request from its own term.
 	refuses := m.GetType() == raftpb.MsgVoteResp && m.GetReject() && m.GetTerm() == sm.serving
-	if !leads && !refuses && sm.serving != 0 && m.GetType() != raftpb.MsgTimeoutNow && m.GetType() != raftpb.MsgAppResp && m.GetTerm() >= sm.serving {
+	if !leads && !refuses && sm.serving != 0 && m.GetType() != raftpb.MsgTimeoutNow &&
+		m.GetType() != raftpb.MsgAppResp && m.GetTerm() >= sm.serving {
 		n.m.violationf("node %d group %d sends %s while it serves term %d", n.id, gm.Group, describe(m), sm.serving)
 	}
 	// An acknowledged term, vote or entry must be durable.
@@ -218,14 +230,16 @@ func (n *manualNode) checkSend(gm GroupMessage) {
 	switch m.GetType() {
 	case raftpb.MsgAppResp:
 		if !m.GetReject() && (m.GetIndex() > d.last() || m.GetTerm() > d.hard.GetTerm()) {
-			n.m.violationf("node %d group %d sends %s but its disk ends at %d in term %d", n.id, gm.Group, describe(m), d.last(), d.hard.GetTerm())
+			n.m.violationf("node %d group %d sends %s but its disk ends at %d in term %d",
+				n.id, gm.Group, describe(m), d.last(), d.hard.GetTerm())
 		}
 	case raftpb.MsgVoteResp:
 		// A vote must be durable before it is sent, unless a later term is durable. A later term
 		// also prevents the node from voting twice in the message's term.
 		later := d.hard.GetTerm() > m.GetTerm()
 		if !m.GetReject() && !later && (d.hard.GetTerm() != m.GetTerm() || d.hard.GetVote() != m.GetTo()) {
-			n.m.violationf("node %d group %d sends %s but its disk has term %d vote %d", n.id, gm.Group, describe(m), d.hard.GetTerm(), d.hard.GetVote())
+			n.m.violationf("node %d group %d sends %s but its disk has term %d vote %d",
+				n.id, gm.Group, describe(m), d.hard.GetTerm(), d.hard.GetVote())
 		}
 	}
 	if leads {

@@ -131,7 +131,8 @@ func (b *memBatch) add(g GroupID, desc string, do func(*memGroupLog) error) erro
 
 func (b *memBatch) Append(g GroupID, entries []*raftpb.Entry) error {
 	first, last := entries[0].GetIndex(), entries[len(entries)-1].GetIndex()
-	return b.add(g, fmt.Sprintf("append [%d,%d] term %d", first, last, entries[len(entries)-1].GetTerm()), func(s *memGroupLog) error {
+	return b.add(g, fmt.Sprintf("append [%d,%d] term %d",
+		first, last, entries[len(entries)-1].GetTerm()), func(s *memGroupLog) error {
 		if first <= s.truncated || first > s.last()+1 {
 			return fmt.Errorf("log holds (%d,%d]", s.truncated, s.last())
 		}
@@ -141,7 +142,8 @@ func (b *memBatch) Append(g GroupID, entries []*raftpb.Entry) error {
 }
 
 func (b *memBatch) SetHardState(g GroupID, hs *raftpb.HardState) error {
-	return b.add(g, fmt.Sprintf("hard term %d vote %d commit %d", hs.GetTerm(), hs.GetVote(), hs.GetCommit()), func(s *memGroupLog) error {
+	return b.add(g, fmt.Sprintf("hard term %d vote %d commit %d",
+		hs.GetTerm(), hs.GetVote(), hs.GetCommit()), func(s *memGroupLog) error {
 		s.hard = proto.Clone(hs).(*raftpb.HardState)
 		return nil
 	})

@@ -84,7 +84,12 @@ func TestStepDrainsInbox(t *testing.T) {
 	n := m.nodes[2]
 	g := n.group(0)
 	beat := func(to uint64) GroupMessage {
-		return GroupMessage{Group: 0, Message: &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(to), Term: new(g.Status().Term)}}
+		return GroupMessage{Group: 0, Message: &raftpb.Message{
+			Type: raftpb.MsgHeartbeat.Enum(),
+			From: new(uint64(1)),
+			To:   new(to),
+			Term: new(g.Status().Term),
+		}}
 	}
 	require.True(t, g.turn.acquire()) // simulate another goroutine processing the group
 	between = func() {

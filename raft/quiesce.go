@@ -124,7 +124,8 @@ func (g *Group) idleLocked() bool {
 	}
 	// A fully applied log implies that no proposal is in flight and the leader's no-op has
 	// committed.
-	if g.applied.Load() != c.last || len(g.mu.transfers) > 0 || g.core.BasicStatus().LeadTransferee != 0 || g.config.Load().autoLeaves() {
+	if g.applied.Load() != c.last || len(g.mu.transfers) > 0 || g.core.BasicStatus().LeadTransferee != 0 ||
+		g.config.Load().autoLeaves() {
 		return false
 	}
 	idle := true
@@ -192,7 +193,9 @@ func (g *Group) agreesLocked() bool {
 // eachOther calls f for every member except self. In a joint configuration it may visit a node
 // twice.
 func (c *config) eachOther(self NodeID, f func(NodeID)) {
-	for _, ids := range [...][]uint64{c.conf.GetVoters(), c.conf.GetVotersOutgoing(), c.conf.GetLearners(), c.conf.GetLearnersNext()} {
+	for _, ids := range [...][]uint64{
+		c.conf.GetVoters(), c.conf.GetVotersOutgoing(), c.conf.GetLearners(), c.conf.GetLearnersNext(),
+	} {
 		for _, id := range ids {
 			if NodeID(id) != self {
 				f(NodeID(id))

@@ -290,7 +290,9 @@ func TestQuiescedPartitions(t *testing.T) {
 		{"one direction of one link", cuts(1, 2), []NodeID{1, 2, 3}, map[NodeID]NodeID{1: 2, 2: 1}},
 		{"node cannot receive", cuts(0, 1), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
 		{"node cannot send", cuts(1, 0), []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
-		{"node isolated", func(p packet) bool { return p.from == 1 || p.to == 1 }, []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
+		{"node isolated", func(p packet) bool {
+			return p.from == 1 || p.to == 1
+		}, []NodeID{2, 3}, map[NodeID]NodeID{2: 1, 3: 1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := startIdle(t, 3, nil)
@@ -581,7 +583,11 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 	st := n.group(0).Status()
 	step := func(typ raftpb.MessageType, from NodeID, term, commit, mark uint64) bool {
 		n.host.Step([]GroupMessage{{Group: 0, Quiesce: mark, Message: &raftpb.Message{
-			Type: typ.Enum(), From: new(uint64(from)), To: new(uint64(2)), Term: &term, Commit: &commit,
+			Type:   typ.Enum(),
+			From:   new(uint64(from)),
+			To:     new(uint64(2)),
+			Term:   &term,
+			Commit: &commit,
 		}}})
 		m.net = nil
 		return n.group(0).Status().Quiesced
@@ -597,8 +603,14 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 
 	// Append an uncommitted entry.
 	n.host.Step([]GroupMessage{{Group: 0, Message: &raftpb.Message{
-		Type: raftpb.MsgApp.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: &st.Term, Commit: &st.Commit,
-		Index: &st.LastIndex, LogTerm: &st.Term, Entries: []*raftpb.Entry{{Index: new(st.LastIndex + 1), Term: &st.Term}},
+		Type:    raftpb.MsgApp.Enum(),
+		From:    new(uint64(1)),
+		To:      new(uint64(2)),
+		Term:    &st.Term,
+		Commit:  &st.Commit,
+		Index:   &st.LastIndex,
+		LogTerm: &st.Term,
+		Entries: []*raftpb.Entry{{Index: new(st.LastIndex + 1), Term: &st.Term}},
 	}}})
 	for n.write() {
 	}
@@ -610,7 +622,11 @@ func TestQuiesceMarksAreChecked(t *testing.T) {
 	// A candidate stays awake even if it has just received a valid offer to quiesce.
 	g := n.group(0)
 	require.True(t, g.inbox.addMessage(GroupMessage{Quiesce: st.LastIndex + 1, Message: &raftpb.Message{
-		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: &st.Term, Commit: new(st.LastIndex + 1),
+		Type:   raftpb.MsgHeartbeat.Enum(),
+		From:   new(uint64(1)),
+		To:     new(uint64(2)),
+		Term:   &st.Term,
+		Commit: new(st.LastIndex + 1),
 	}}, 1))
 	g.inbox.addOp(func(g *Group) { _ = g.core.Campaign() })
 	g.kick()

@@ -21,8 +21,13 @@ func TestSnapshotIsInstalledOrDropped(t *testing.T) {
 		data, err := json.Marshal(machineState{Index: index, Term: term, ConfigID: 1, Conf: conf})
 		require.NoError(t, err)
 		return GroupMessage{Group: 0, Message: &raftpb.Message{
-			Type: raftpb.MsgSnap.Enum(), From: new(uint64(1)), To: new(uint64(4)), Term: new(term),
-			Snapshot: &raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{Index: new(index), Term: new(term), ConfState: conf}},
+			Type: raftpb.MsgSnap.Enum(),
+			From: new(uint64(1)),
+			To:   new(uint64(4)),
+			Term: new(term),
+			Snapshot: &raftpb.Snapshot{
+				Data: data, Metadata: &raftpb.SnapshotMetadata{Index: new(index), Term: new(term), ConfState: conf},
+			},
 		}}
 	}
 	for _, step := range []struct {

@@ -169,7 +169,8 @@ func (s *script) net(d *datadriven.TestData, from, to NodeID, typ string) string
 			if p.beat != nil {
 				s.m.trace = append(s.m.trace, fmt.Sprintf("%d %s->%d", p.from, p.kind(), p.to))
 			} else {
-				s.m.trace = append(s.m.trace, fmt.Sprintf("%d g%d %s%s", p.from, p.gm.Group, describe(p.gm.Message), describeMark(p.gm)))
+				s.m.trace = append(s.m.trace,
+					fmt.Sprintf("%d g%d %s%s", p.from, p.gm.Group, describe(p.gm.Message), describeMark(p.gm)))
 			}
 			i++
 		}
@@ -203,7 +204,8 @@ func (s *script) step(d *datadriven.TestData, n *manualNode, g GroupID) string {
 	before := n.host.Stats()
 	n.host.Step([]GroupMessage{{Group: g, Message: m}})
 	after := n.host.Stats()
-	return fmt.Sprintf("dropped: invalid %d, no group %d\n", after.DroppedInvalid-before.DroppedInvalid, after.DroppedNoGroup-before.DroppedNoGroup)
+	return fmt.Sprintf("dropped: invalid %d, no group %d\n",
+		after.DroppedInvalid-before.DroppedInvalid, after.DroppedNoGroup-before.DroppedNoGroup)
 }
 
 func (s *script) result(id string) string {
@@ -262,8 +264,10 @@ func (s *script) status() string {
 		for _, g := range s.m.groups {
 			st := n.group(g).Status()
 			sm := n.sms[g]
-			fmt.Fprintf(&b, "%d g%d lead %d term %d leading %t commit %d applied %d log [%d,%d] config %d %v published term %d serving %d config %d\n",
-				id, g, st.Leader, st.Term, st.Leading, st.Commit, st.Applied, st.FirstIndex, st.LastIndex, st.ConfigID, st.Conf.GetVoters(),
+			fmt.Fprintf(&b, "%d g%d lead %d term %d leading %t commit %d applied %d log [%d,%d] config %d "+
+				"%v published term %d serving %d config %d\n",
+				id, g, st.Leader, st.Term, st.Leading, st.Commit, st.Applied, st.FirstIndex, st.LastIndex,
+				st.ConfigID, st.Conf.GetVoters(),
 				sm.term, sm.serving, sm.configID)
 		}
 	}

@@ -228,7 +228,7 @@ func (s *sim) deliverSome() {
 		}
 		p := s.m.net[i]
 		switch r := s.rnd.IntN(100); {
-		case s.cut[[2]NodeID{p.from, p.to}] || s.faulty && r < 3:
+		case s.cut[[2]NodeID{p.from, p.to}] || (s.faulty && r < 3):
 			s.m.drop(i)
 		case s.faulty && r < 6 && p.done == nil:
 			s.m.net = append(s.m.net, p)
@@ -367,7 +367,8 @@ func (s *sim) collect() {
 			if o.err == nil {
 				s.served++
 				if o.index < r.from {
-					s.m.violationf("group %d: a read at node %d got index %d, but %d was acknowledged before it began", r.g, r.node, o.index, r.from)
+					s.m.violationf("group %d: a read at node %d got index %d, but %d was acknowledged before it began",
+						r.g, r.node, o.index, r.from)
 				}
 				if have := s.m.nodes[r.node].sms[r.g].live.Index; have < o.index {
 					s.m.violationf("group %d: a read at node %d got index %d, but the state is at %d", r.g, r.node, o.index, have)
@@ -401,7 +402,7 @@ func (s *sim) checkConfirmedRead(l *manualNode, g GroupID) {
 		return 2*n > len(voters)
 	}
 	conf := sm.live.Conf
-	if !confirms(conf.GetVoters()) || len(conf.GetVotersOutgoing()) > 0 && !confirms(conf.GetVotersOutgoing()) {
+	if !confirms(conf.GetVoters()) || (len(conf.GetVotersOutgoing()) > 0 && !confirms(conf.GetVotersOutgoing())) {
 		return
 	}
 	if sm.live.Index < s.maxAcked[g] {
@@ -508,7 +509,8 @@ func (s *sim) report() {
 		cuts += st.Truncations
 		wakes += st.Wakes
 	}
-	s.t.Logf("proposals %d, acknowledged %d, reads %d, leaders %d; since the last restart: snapshots %d, elections won %d, truncations %d, wakes %d; removed %v",
+	s.t.Logf("proposals %d, acknowledged %d, reads %d, leaders %d; since the last restart: "+
+		"snapshots %d, elections won %d, truncations %d, wakes %d; removed %v",
 		s.n, s.answered, s.served, len(s.m.leaders[0]), snaps, terms, cuts, wakes, s.removed)
 	require.NotZero(s.t, s.answered)
 }

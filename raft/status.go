@@ -48,9 +48,17 @@ func (g *Group) Status() Status {
 	r := g.role.Load()
 	conf := g.config.Load()
 	s := Status{
-		ID: g.id, Quiesced: g.quiesced.Load() != 0, Leader: r.Leader, Term: r.Term, Leading: r.Leading,
-		Commit: g.commit.Load(), Applied: g.applied.Load(), InDoubt: g.inDoubt.Load(),
-		ConfigID: conf.id, Conf: conf.conf, ConfigSince: conf.since,
+		ID:          g.id,
+		Quiesced:    g.quiesced.Load() != 0,
+		Leader:      r.Leader,
+		Term:        r.Term,
+		Leading:     r.Leading,
+		Commit:      g.commit.Load(),
+		Applied:     g.applied.Load(),
+		InDoubt:     g.inDoubt.Load(),
+		ConfigID:    conf.id,
+		Conf:        conf.conf,
+		ConfigSince: conf.since,
 	}
 	s.FirstIndex, s.LastIndex = g.storage.bounds()
 	if reason := g.halted.Load(); reason != nil {

@@ -71,7 +71,8 @@ func (s *coreStorage) Entries(lo, hi, maxBytes uint64) ([]*raftpb.Entry, error) 
 		return nil, etcdraft.ErrCompacted
 	}
 	if err == nil {
-		err = fmt.Errorf("raft: log of group %d is missing entry %d; it should hold entries [%d, %d]", s.group, lo, first, last)
+		err = fmt.Errorf("raft: log of group %d is missing entry %d; it should hold entries [%d, %d]",
+			s.group, lo, first, last)
 	}
 	return nil, logReadError{err}
 }

@@ -173,7 +173,8 @@ func (g *Group) TrimLog(index uint64) { g.trimIndex.Store(index) }
 // reads from disk, so it runs on a separate goroutine.
 func (g *Group) considerTruncation() {
 	first, last := g.storage.bounds()
-	if last-first+1 <= g.h.cfg.LogRetainEntries && max(g.logSize.keep(g.h.cfg.LogRetainBytes), g.trimIndex.Load()) < first {
+	if last-first+1 <= g.h.cfg.LogRetainEntries &&
+		max(g.logSize.keep(g.h.cfg.LogRetainBytes), g.trimIndex.Load()) < first {
 		return
 	}
 	if g.wantTruncate.CompareAndSwap(false, true) {

@@ -39,7 +39,13 @@ func TestTruncationIndex(t *testing.T) {
 		{name: "lagging follower", state: small, followers: []FollowerProgress{at(860), at(1000)}, want: 860},
 		{name: "slowest follower", state: large, followers: []FollowerProgress{at(860), at(600), at(1000)}, want: 600},
 		{name: "inactive follower", state: large, followers: []FollowerProgress{silent(860)}, want: 900},
-		{name: "follower before start of log", first: 10, state: 2000 * markBytes, followers: []FollowerProgress{at(5)}, want: 900},
+		{
+			name:      "follower before start of log",
+			first:     10,
+			state:     2000 * markBytes,
+			followers: []FollowerProgress{at(5)},
+			want:      900,
+		},
 		{name: "follower at start of log", first: 10, state: 2000 * markBytes, followers: []FollowerProgress{at(9)}, want: 9},
 		{name: "snapshot as large as log", state: large, followers: []FollowerProgress{at(550)}, want: 550},
 		{name: "snapshot smaller than log", state: large, followers: []FollowerProgress{at(549)}, want: 900},
@@ -48,15 +54,53 @@ func TestTruncationIndex(t *testing.T) {
 		{name: "follower within retention", followers: []FollowerProgress{at(950)}, want: 900},
 		{name: "low disk space", state: large, low: true, followers: []FollowerProgress{at(860)}, want: 900},
 		{name: "snapshot in flight", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 700},
-		{name: "resumable snapshot for inactive follower", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700}, want: 700},
-		{name: "new snapshot smaller than held log", state: small, followers: []FollowerProgress{at(0)}, need: &need{index: 700}, want: 900},
-		{name: "snapshot delivered", state: large, followers: []FollowerProgress{at(0)}, need: &need{index: 700, released: true}, want: 700},
-		{name: "snapshot delivered to inactive follower", state: large, followers: []FollowerProgress{silent(0)}, need: &need{index: 700, released: true}, want: 900},
-		{name: "installed", state: large, followers: []FollowerProgress{at(720)}, need: &need{index: 700, released: true}, want: 720},
-		{name: "snapshot for removed node", state: large, followers: []FollowerProgress{{Node: 3, Match: 1000, Active: true}}, need: &need{index: 700}, want: 900},
+		{
+			name:      "resumable snapshot for inactive follower",
+			state:     large,
+			followers: []FollowerProgress{silent(0)},
+			need:      &need{index: 700},
+			want:      700,
+		},
+		{
+			name:      "new snapshot smaller than held log",
+			state:     small,
+			followers: []FollowerProgress{at(0)},
+			need:      &need{index: 700},
+			want:      900,
+		},
+		{
+			name:      "snapshot delivered",
+			state:     large,
+			followers: []FollowerProgress{at(0)},
+			need:      &need{index: 700, released: true},
+			want:      700,
+		},
+		{
+			name:      "snapshot delivered to inactive follower",
+			state:     large,
+			followers: []FollowerProgress{silent(0)},
+			need:      &need{index: 700, released: true},
+			want:      900,
+		},
+		{
+			name:      "installed",
+			state:     large,
+			followers: []FollowerProgress{at(720)},
+			need:      &need{index: 700, released: true},
+			want:      720,
+		},
+		{
+			name:      "snapshot for removed node",
+			state:     large,
+			followers: []FollowerProgress{{Node: 3, Match: 1000, Active: true}},
+			need:      &need{index: 700},
+			want:      900,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			cfg := Config{LogRetainEntries: 100, LogRetainBytes: max(c.bytes, 1) * markBytes, DiskLow: func() bool { return c.low }}
+			cfg := Config{LogRetainEntries: 100, LogRetainBytes: max(c.bytes, 1) * markBytes, DiskLow: func() bool {
+				return c.low
+			}}
 			if c.bytes == 0 {
 				cfg.LogRetainBytes = 1 << 40
 			}
@@ -156,7 +200,9 @@ func TestSlowFollowerKeepsTheLog(t *testing.T) {
 				}
 				c.logs[slow].gate.Store(nil)
 				open()
-				testutil.Eventually(t, "follower to catch up", func() bool { return c.group(slow, 0).Status().Applied >= lead.Status().Commit })
+				testutil.Eventually(t, "follower to catch up", func() bool {
+					return c.group(slow, 0).Status().Applied >= lead.Status().Commit
+				})
 				if size == 1 {
 					require.NotZero(t, c.loop.hosts[slow].Stats().SnapshotsInstalled)
 					return
@@ -250,7 +296,15 @@ func TestTruncateDuringLogReset(t *testing.T) {
 		for n.work() || n.write() || n.apply() || n.sendDeferred() {
 		}
 	}
-	app := &raftpb.Message{Type: raftpb.MsgApp.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: new(uint64(5)), Index: new(uint64(1)), LogTerm: new(uint64(1)), Commit: new(uint64(1))}
+	app := &raftpb.Message{
+		Type:    raftpb.MsgApp.Enum(),
+		From:    new(uint64(1)),
+		To:      new(uint64(2)),
+		Term:    new(uint64(5)),
+		Index:   new(uint64(1)),
+		LogTerm: new(uint64(1)),
+		Commit:  new(uint64(1)),
+	}
 	for i := uint64(2); i <= 20; i++ {
 		app.Entries = append(app.Entries, &raftpb.Entry{Index: new(i), Term: new(uint64(5))})
 	}
@@ -267,8 +321,13 @@ func TestTruncateDuringLogReset(t *testing.T) {
 		}
 	}
 	n.host.Step([]GroupMessage{{Message: &raftpb.Message{
-		Type: raftpb.MsgSnap.Enum(), From: new(uint64(1)), To: new(uint64(2)), Term: new(uint64(5)),
-		Snapshot: &raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(100)), Term: new(uint64(5)), ConfState: conf}},
+		Type: raftpb.MsgSnap.Enum(),
+		From: new(uint64(1)),
+		To:   new(uint64(2)),
+		Term: new(uint64(5)),
+		Snapshot: &raftpb.Snapshot{
+			Data: data, Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(100)), Term: new(uint64(5)), ConfState: conf},
+		},
 	}}})
 	work()
 	require.NoError(t, n.fatalErr, "truncation must not stop the host")

@@ -74,7 +74,8 @@ func checkAppend(m *raftpb.Message) error {
 		case e == nil:
 			return fmt.Errorf("append from node %d: entry %d of the message is missing", m.GetFrom(), i)
 		case e.GetIndex() != index+1:
-			return fmt.Errorf("append from node %d: indexes are not consecutive: entry %d follows entry %d", m.GetFrom(), e.GetIndex(), index)
+			return fmt.Errorf("append from node %d: indexes are not consecutive: entry %d follows entry %d",
+				m.GetFrom(), e.GetIndex(), index)
 		case e.GetTerm() < term || e.GetTerm() > m.GetTerm():
 			return fmt.Errorf("append from node %d has terms out of order: entry %d has term "+
 				"%d, the previous entry has term %d and the message has term %d",
@@ -94,7 +95,7 @@ func (g *Group) checkHistoryLocked(m *raftpb.Message) error {
 	}
 	committed := g.lastCommitted()
 	check := func(index, term uint64) error {
-		if index <= committed.Index && term > committed.Term || index >= committed.Index && term < committed.Term {
+		if (index <= committed.Index && term > committed.Term) || (index >= committed.Index && term < committed.Term) {
 			return fmt.Errorf("%w: node %d committed entry %d of term %d, but its leader, node %d, has entry %d of term %d",
 				ErrDiverged, g.h.cfg.NodeID, committed.Index, committed.Term, m.GetFrom(), index, term)
 		}
@@ -135,7 +136,8 @@ func (g *Group) checkHeartbeatLocked(m *raftpb.Message) error {
 	if c.last == 0 {
 		// An uninitialized replica has lost nothing. The heartbeat was meant for an earlier replica
 		// on this node.
-		return fmt.Errorf("heartbeat from node %d commits entry %d, but the replica is not initialized", m.GetFrom(), m.GetCommit())
+		return fmt.Errorf("heartbeat from node %d commits entry %d, but the replica is not initialized",
+			m.GetFrom(), m.GetCommit())
 	}
 	return fmt.Errorf("%w: node %d, leader of group %d in term %d, reports that this node (%d) acknowledged entry %d, "+
 		"but the local log ends at %d",
@@ -147,7 +149,8 @@ func (g *Group) checkAppendRespLocked(m *raftpb.Message) error {
 	if joined := g.mu.joined[NodeID(m.GetFrom())]; m.GetTerm() == c.term && !m.GetReject() && m.GetIndex() < joined {
 		// The acknowledgment is from an earlier replica on that node. If it were accepted,
 		// etcd/raft would assume that the new replica has these entries and never send them.
-		return fmt.Errorf("stale acknowledgment from node %d: it acknowledges entry %d, but its current replica was added later, by entry %d", m.GetFrom(), m.GetIndex(), joined)
+		return fmt.Errorf("stale acknowledgment from node %d: it acknowledges entry %d, "+
+			"but its current replica was added later, by entry %d", m.GetFrom(), m.GetIndex(), joined)
 	}
 	if m.GetTerm() != c.term || m.GetReject() || m.GetIndex() <= c.last {
 		return nil

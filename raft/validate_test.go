@@ -24,7 +24,7 @@ func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	lazy := NodeID(0) // the node that does not apply entries
 	run := func(node NodeID) bool {
 		n := m.nodes[node]
-		return n.work() || n.write() || node != lazy && n.apply() || n.sendDeferred()
+		return n.work() || n.write() || (node != lazy && n.apply()) || n.sendDeferred()
 	}
 	settle := func(cut func(packet) bool) {
 		m.cut = cut
@@ -50,7 +50,7 @@ func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 		}
 	}
 	between := func(a, b NodeID) func(packet) bool {
-		return func(p packet) bool { return !(p.from == a && p.to == b || p.from == b && p.to == a) }
+		return func(p packet) bool { return !((p.from == a && p.to == b) || (p.from == b && p.to == a)) }
 	}
 	without := func(n NodeID) func(packet) bool { return func(p packet) bool { return p.from == n || p.to == n } }
 	dropAll := func(packet) bool { return true }
@@ -60,7 +60,9 @@ func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	status := func(id NodeID) Status { return m.nodes[id].group(0).Status() }
 
 	m.elect(1, 0)
-	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{Changes: []*raftpb.ConfChangeSingle{change(raftpb.ConfChangeAddLearnerNode, 4)}})
+	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{
+		Changes: []*raftpb.ConfChangeSingle{change(raftpb.ConfChangeAddLearnerNode, 4)},
+	})
 	m.settle()
 	ticks(3, nil, 1)
 	// Replace node 2 with node 4. Node 3 receives that entry and is then partitioned.
@@ -95,7 +97,7 @@ func TestRecreatedReplicaRejectsStaleSnapshot(t *testing.T) {
 	// Leave the joint configuration; node 4 misses the commit.
 	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{})
 	settle(func(p packet) bool {
-		return p.from == 3 || p.to == 3 || p.to == 4 && p.beat == nil && p.gm.Message.GetCommit() > acknowledged.index
+		return p.from == 3 || p.to == 3 || (p.to == 4 && p.beat == nil && p.gm.Message.GetCommit() > acknowledged.index)
 	})
 	require.Equal(t, acknowledged.index+1, m.applied(1))
 	require.Equal(t, joint, m.applied(4))
@@ -212,7 +214,8 @@ func TestAckFromPreviousReplicaIsIgnored(t *testing.T) {
 			}
 		}
 	}
-	t.Logf("node 4 was sent %d messages with %d entries; leader's view: %+v", packets, bytes, m.nodes[1].group(0).Status().Followers)
+	t.Logf("node 4 was sent %d messages with %d entries; leader's view: %+v",
+		packets, bytes, m.nodes[1].group(0).Status().Followers)
 	require.NoError(t, n.fatalErr)
 	require.Equal(t, m.applied(1), m.applied(4), "the new replica did not catch up")
 }
@@ -225,7 +228,12 @@ func TestEmptyReplicaDoesNotVote(t *testing.T) {
 	n := m.nodes[4]
 	ask := func(kind raftpb.MessageType) {
 		n.host.Step([]GroupMessage{{Group: 0, Message: &raftpb.Message{
-			Type: kind.Enum(), From: new(uint64(1)), To: new(uint64(4)), Term: new(uint64(9)), LogTerm: new(uint64(8)), Index: new(uint64(100)),
+			Type:    kind.Enum(),
+			From:    new(uint64(1)),
+			To:      new(uint64(4)),
+			Term:    new(uint64(9)),
+			LogTerm: new(uint64(8)),
+			Index:   new(uint64(100)),
 		}}})
 		m.net = nil
 		for n.work() || n.write() || n.apply() || n.sendDeferred() {
@@ -290,8 +298,13 @@ func craft(data []byte) *raftpb.Message {
 		raftpb.MsgPreVoteResp, raftpb.MsgSnap, raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgTimeoutNow,
 	}
 	m := &raftpb.Message{
-		Type: kinds[next()%uint64(len(kinds))].Enum(), To: new(uint64(1)), From: new(2 + next()%3),
-		Term: new(next() % 5), Index: new(next()), LogTerm: new(next() % 5), Commit: new(next()),
+		Type:    kinds[next()%uint64(len(kinds))].Enum(),
+		To:      new(uint64(1)),
+		From:    new(2 + next()%3),
+		Term:    new(next() % 5),
+		Index:   new(next()),
+		LogTerm: new(next() % 5),
+		Commit:  new(next()),
 	}
 	switch next() % 4 {
 	case 1:
@@ -319,7 +332,9 @@ func craft(data []byte) *raftpb.Message {
 			// Keep the snapshot data well formed, because in production the transport rejects
 			// malformed data before the host sees it.
 			meta := m.Snapshot.GetMetadata()
-			m.Snapshot.Data, _ = json.Marshal(machineState{Index: meta.GetIndex(), Term: meta.GetTerm(), Conf: meta.GetConfState()})
+			m.Snapshot.Data, _ = json.Marshal(machineState{
+				Index: meta.GetIndex(), Term: meta.GetTerm(), Conf: meta.GetConfState(),
+			})
 		}
 	}
 	return m
@@ -344,7 +359,12 @@ func TestDivergenceHaltsReplica(t *testing.T) {
 			m.settle()
 			g := m.nodes[NodeID(c.to)].group(0)
 			g.h.Step([]GroupMessage{{Message: &raftpb.Message{
-				Type: c.kind.Enum(), From: new(uint64(3)), To: &c.to, Term: &c.term, Index: &c.index, LogTerm: &c.logTerm,
+				Type:    c.kind.Enum(),
+				From:    new(uint64(3)),
+				To:      &c.to,
+				Term:    &c.term,
+				Index:   &c.index,
+				LogTerm: &c.logTerm,
 			}}})
 			m.settle()
 			require.ErrorIs(t, g.Status().Halted, c.want)

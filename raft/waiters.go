@@ -157,7 +157,8 @@ func (g *Group) resolveLocked(hdr []byte, e *raftpb.Entry, value any) {
 	}
 	delete(g.mu.waiters, id)
 	if w.term != e.GetTerm() {
-		w.complete(outcome{err: fmt.Errorf("%w: proposal was made in term %d, but the applied entry with its ID has term %d", ErrOutcomeUnknown, w.term, e.GetTerm())})
+		w.complete(outcome{err: fmt.Errorf("%w: proposal was made in term %d, but the applied entry with its ID has term %d",
+			ErrOutcomeUnknown, w.term, e.GetTerm())})
 		return
 	}
 	o := outcome{value: value, index: e.GetIndex()}

@@ -60,7 +60,9 @@ func TestReadWhileTheOnlyReplicaMoves(t *testing.T) {
 	m.nodes[1].proposeConf(0, change(t, "l2"))
 	m.settle()
 	m.ticks(3)
-	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(), Changes: change(t, "v2 r1").Changes})
+	m.nodes[1].proposeConf(0, &raftpb.ConfChangeV2{
+		Transition: raftpb.ConfChangeTransitionJointExplicit.Enum(), Changes: change(t, "v2 r1").Changes,
+	})
 	m.settle()
 	m.ticks(1)
 	m.nodes[1].transfer(0, 2)

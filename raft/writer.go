@@ -138,7 +138,7 @@ func (w *logWriter) step() bool {
 	w.mu.Unlock()
 	w.spare = nil
 	lazyDue := w.lazyDue.Swap(false)
-	if w.h.failed() || len(works) == 0 && (!lazyDue || len(w.lazy) == 0) {
+	if w.h.failed() || (len(works) == 0 && (!lazyDue || len(w.lazy) == 0)) {
 		return false
 	}
 	// Start timing the write before filling the batch, because Append may already block on the
@@ -277,7 +277,7 @@ func (w *logWriter) write(b *pendingBatch, work *logWork) error {
 	}
 	// A new commit index can usually be written later, but not if the entries include a
 	// configuration change: after a crash, the log must show that the previous change committed.
-	if !voted && !work.installed && !slices.ContainsFunc(work.entries, isConfChange) || w.lazy[g] == nil {
+	if (!voted && !work.installed && !slices.ContainsFunc(work.entries, isConfChange)) || w.lazy[g] == nil {
 		return nil
 	}
 	b.sync = true

@@ -104,7 +104,8 @@ func AllocMemory(name string, size uint64, opt MemoryOptions) (*Memory, error) {
 		return nil, fmt.Errorf("rdma: allocate memory %q: size must be positive", name)
 	}
 	if len(name) > maxMemoryName || strings.ContainsRune(name, 0) {
-		return nil, fmt.Errorf("rdma: invalid memory name %q: must be at most %d bytes and contain no NUL", name, maxMemoryName)
+		return nil, fmt.Errorf("rdma: invalid memory name %q: must be at most %d bytes and contain no NUL",
+			name, maxMemoryName)
 	}
 	if size > math.MaxInt/2 { // so that rounding up cannot overflow
 		return nil, fmt.Errorf("%w: %d bytes for %q exceed the address space", ErrNoMemory, size, name)

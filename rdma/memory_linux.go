@@ -84,12 +84,19 @@ func mapMemory(name string, size uint64, shareable, huge bool) (*Memory, error) 
 	// effort.
 	_ = unix.Madvise(b, unix.MADV_DONTFORK)
 	_ = unix.Madvise(b, unix.MADV_DONTDUMP)
-	return &Memory{name: name, size: size, bytes: b, fd: fd, huge: huge, unmap: func() error {
-		if err := release(unix.MunmapPtr(base, whole)); err != nil {
-			return fmt.Errorf("rdma: free memory %q: %w", name, err)
-		}
-		return nil
-	}}, nil
+	return &Memory{
+		name:  name,
+		size:  size,
+		bytes: b,
+		fd:    fd,
+		huge:  huge,
+		unmap: func() error {
+			if err := release(unix.MunmapPtr(base, whole)); err != nil {
+				return fmt.Errorf("rdma: free memory %q: %w", name, err)
+			}
+			return nil
+		},
+	}, nil
 }
 
 func makeMemfd(name string, size uint64, huge bool) (int, error) {

@@ -36,11 +36,13 @@ func TestMemorySealed(t *testing.T) {
 		require.ErrorIs(t, err, unix.EPERM, "%s: writing must fail", name)
 		require.ErrorIs(t, unix.Ftruncate(fd, 4096), unix.EPERM, "%s: shrinking the file must fail", name)
 		require.ErrorIs(t, unix.Ftruncate(fd, 1<<20), unix.EPERM, "%s: growing the file must fail", name)
-		require.ErrorIs(t, unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096), unix.EPERM, "%s: punching a hole must fail", name)
+		require.ErrorIs(t, unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096),
+			unix.EPERM, "%s: punching a hole must fail", name)
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_WRITE)
 		require.ErrorIs(t, err, unix.EPERM, "%s: adding a seal must fail", name)
 	}
-	require.ErrorIs(t, unix.Mprotect(ro, unix.PROT_READ|unix.PROT_WRITE), unix.EACCES, "making a read-only mapping writable must fail")
+	require.ErrorIs(t, unix.Mprotect(ro, unix.PROT_READ|unix.PROT_WRITE), unix.EACCES,
+		"making a read-only mapping writable must fail")
 	require.ErrorIs(t, unix.Madvise(ro, unix.MADV_REMOVE), unix.EACCES, "punching a hole through a mapping must fail")
 	require.Equal(t, "after!", string(m.Bytes()[:6]))
 

@@ -81,15 +81,31 @@ func (n *Node) metaIsCurrent() bool {
 func (n *Node) newAPI() *grpcapi.Server {
 	return grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
-			Config: n.cfg.Auth, Credentials: n.creds, Tokens: n.tokens, PeerHosts: n.members.Hosts,
-			TokensCurrent: n.metaIsCurrent, Life: n.life, Clock: n.members.Clock(),
+			Config:        n.cfg.Auth,
+			Credentials:   n.creds,
+			Tokens:        n.tokens,
+			PeerHosts:     n.members.Hosts,
+			TokensCurrent: n.metaIsCurrent,
+			Life:          n.life,
+			Clock:         n.members.Clock(),
 		},
-		Backend: n.backend.Load, Limiter: n.limiter, Members: n.members, Gossip: n.gossip,
-		Disk: n.disk, Stalls: &n.stalls, Exporter: n.export, Activity: &n.metrics.activity,
+		Backend:           n.backend.Load,
+		Limiter:           n.limiter,
+		Members:           n.members,
+		Gossip:            n.gossip,
+		Disk:              n.disk,
+		Stalls:            &n.stalls,
+		Exporter:          n.export,
+		Activity:          &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
-		Version:           n.cfg.Version, MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
-		SharedSettings: n.cfg.sharedSettings(),
-		Life:           n.life, Clock: n.cfg.Clock, Logger: n.log, Metrics: n.metrics.registry,
+		Version:           n.cfg.Version,
+		MaxInlineBytes:    n.cfg.MaxInlineBytes,
+		ArenaBytes:        n.cfg.ArenaBytes,
+		SharedSettings:    n.cfg.sharedSettings(),
+		Life:              n.life,
+		Clock:             n.cfg.Clock,
+		Logger:            n.log,
+		Metrics:           n.metrics.registry,
 	})
 }
 
@@ -114,10 +130,21 @@ func (n *Node) openServices() {
 	n.openClusterServices()
 	n.openDataServices()
 	n.backend.Store(&grpcapi.Backend{
-		KV: n.kv, Cache: n.cache, Revisions: n.revisions, WriteBack: n.writeBack,
-		Sessions: n.sessions, Topology: n.topology, Quotas: n.quotas,
-		Meta: n.metaClient, Registrar: n.registrar, Controller: n.controller,
-		Replicas: n.replicas, Snapshots: n.snapshots, Integrity: n.integrity, Host: n.host, Arena: n.arena,
+		KV:         n.kv,
+		Cache:      n.cache,
+		Revisions:  n.revisions,
+		WriteBack:  n.writeBack,
+		Sessions:   n.sessions,
+		Topology:   n.topology,
+		Quotas:     n.quotas,
+		Meta:       n.metaClient,
+		Registrar:  n.registrar,
+		Controller: n.controller,
+		Replicas:   n.replicas,
+		Snapshots:  n.snapshots,
+		Integrity:  n.integrity,
+		Host:       n.host,
+		Arena:      n.arena,
 	})
 }
 
@@ -128,7 +155,10 @@ func (n *Node) openClusterServices() {
 		Dial:   n.peers.ConnTo,
 	}
 	n.metaClient = &meta.Client{
-		Group: n.host.Group(0), Machine: n.meta, Namespaces: n.namespaces, Tokens: n.tokens,
+		Group:       n.host.Group(0),
+		Machine:     n.meta,
+		Namespaces:  n.namespaces,
+		Tokens:      n.tokens,
 		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
 		MarkOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 			if err := n.cache.MarkOrigin(ctx, ns); err != nil {
@@ -137,14 +167,28 @@ func (n *Node) openClusterServices() {
 			n.writeBack.AnnounceMark(ctx, ns)
 			return nil
 		},
-		Router: n.router, TLSEnabled: n.cfg.TLS.Enabled(), Life: n.life, Clock: n.members.Clock(), Logger: n.log,
+		Router:     n.router,
+		TLSEnabled: n.cfg.TLS.Enabled(),
+		Life:       n.life,
+		Clock:      n.members.Clock(),
+		Logger:     n.log,
 	}
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.controller = controller.New(controller.Config{
-		ReplaceAfter: n.cfg.ReplaceAfter, DisableBalancing: n.cfg.DisableBalancing,
-		Members: n.members, Dial: n.peers.ConnTo, Meta: n.metaClient, Registry: n.registry, ShardMap: n.shardMap,
-		Host: n.host, Arena: n.arena, Disk: n.disk, Replicas: n.replicas.All,
-		Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+		ReplaceAfter:     n.cfg.ReplaceAfter,
+		DisableBalancing: n.cfg.DisableBalancing,
+		Members:          n.members,
+		Dial:             n.peers.ConnTo,
+		Meta:             n.metaClient,
+		Registry:         n.registry,
+		ShardMap:         n.shardMap,
+		Host:             n.host,
+		Arena:            n.arena,
+		Disk:             n.disk,
+		Replicas:         n.replicas.All,
+		Life:             n.life,
+		Clock:            n.cfg.Clock,
+		Logger:           n.log,
 	})
 	n.members.Subscribe(n.controller.Wake)
 }
@@ -152,23 +196,32 @@ func (n *Node) openClusterServices() {
 func (n *Node) openDataServices() {
 	maxNameSize := func(ns *kvdv1.NamespaceInfo) int { return origin.Locate(n.cfg.Stores, ns.GetOrigin()).MaxNameSize() }
 	n.sessions = session.NewManager(session.Config{
-		BootID: n.bootID, HostID: n.cfg.HostID, MaxInlineBytes: n.cfg.MaxInlineBytes, ChunkGrace: n.cfg.ChunkGrace,
-		OriginTTL: n.cfg.OriginTTL,
+		BootID:         n.bootID,
+		HostID:         n.cfg.HostID,
+		MaxInlineBytes: n.cfg.MaxInlineBytes,
+		ChunkGrace:     n.cfg.ChunkGrace,
+		OriginTTL:      n.cfg.OriginTTL,
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},
 		ChunkTable:  func(namespace uint32) *kvdv1.IndexTable { return n.cache.Table(namespace) },
 		MaxNameSize: maxNameSize,
-		Members:     n.members, Namespaces: n.metaClient, Exporter: n.export, Topology: n.topology,
-		Life: n.life, Logger: n.log,
+		Members:     n.members,
+		Namespaces:  n.metaClient,
+		Exporter:    n.export,
+		Topology:    n.topology,
+		Life:        n.life,
+		Logger:      n.log,
 	})
 	n.members.OnConflict(func() { n.sessions.EvictAll("another process has this node's identity") })
 	n.metrics.registry.MustRegister(n.sessions)
 	n.kv = kv.New(kv.Config{
-		Spec: n.members.Spec(), BootID: n.bootID,
-		MaxInlineBytes: n.cfg.MaxInlineBytes, ArenaBytes: n.cfg.ArenaBytes,
-		UploadTTL: n.cfg.ChunkGrace,
-		LockTTL:   n.cfg.LockTTL,
+		Spec:           n.members.Spec(),
+		BootID:         n.bootID,
+		MaxInlineBytes: n.cfg.MaxInlineBytes,
+		ArenaBytes:     n.cfg.ArenaBytes,
+		UploadTTL:      n.cfg.ChunkGrace,
+		LockTTL:        n.cfg.LockTTL,
 		CheckQuota: func(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 			return n.quotas.Check(ns, size, replaced)
 		},
@@ -177,8 +230,14 @@ func (n *Node) openDataServices() {
 		},
 		MaxNameSize:    maxNameSize,
 		UploadsBlocked: func(namespace uint32) string { return n.writeBack.Obstacle(namespace) },
-		Replicas:       n.replicas, Namespaces: n.metaClient, Disk: n.disk, Limiter: n.limiter,
-		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
+		Replicas:       n.replicas,
+		Namespaces:     n.metaClient,
+		Disk:           n.disk,
+		Limiter:        n.limiter,
+		Life:           n.life,
+		Clock:          n.members.Clock(),
+		Logger:         n.log,
+		Metrics:        n.metrics.registry,
 	})
 	n.chunks = chunks.NewReader(chunks.Config{
 		NodeID:   n.members.NodeID(),
@@ -206,30 +265,61 @@ func (n *Node) openDataServices() {
 		UploadTTL: n.cfg.ChunkGrace,
 	}
 	n.cache = cache.New(cache.Config{
-		NodeID: n.members.NodeID(), Cluster: n.members.Spec(), Stores: n.cfg.Stores, OriginBytes: n.cfg.Memory.OriginReads(),
-		Namespaces: n.metaClient, Catalogs: catalogs, Replicas: n.kv, Arena: n.arena, Disk: n.diskCache,
-		Members: n.topology.Members, Chunks: n.chunks,
+		NodeID:         n.members.NodeID(),
+		Cluster:        n.members.Spec(),
+		Stores:         n.cfg.Stores,
+		OriginBytes:    n.cfg.Memory.OriginReads(),
+		Namespaces:     n.metaClient,
+		Catalogs:       catalogs,
+		Replicas:       n.kv,
+		Arena:          n.arena,
+		Disk:           n.diskCache,
+		Members:        n.topology.Members,
+		Chunks:         n.chunks,
 		ReserveBytes:   n.cfg.Memory.CopyReserve(),
 		FollowsOrigins: n.cfg.OriginTTL > 0,
-		Limiter:        n.limiter, Logger: n.log, Metrics: n.metrics.registry,
+		Limiter:        n.limiter,
+		Logger:         n.log,
+		Metrics:        n.metrics.registry,
 	})
 	n.revisions = revision.New(revision.Config{
-		NodeID: n.members.NodeID(), ScratchDir: n.cfg.DataDir, FollowsOrigins: n.cfg.OriginTTL > 0,
-		Namespaces: n.namespaces, Directory: n.metaClient, Catalogs: catalogs, Cache: n.cache, Chunks: n.chunks,
-		Life: n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
+		NodeID:         n.members.NodeID(),
+		ScratchDir:     n.cfg.DataDir,
+		FollowsOrigins: n.cfg.OriginTTL > 0,
+		Namespaces:     n.namespaces,
+		Directory:      n.metaClient,
+		Catalogs:       catalogs,
+		Cache:          n.cache,
+		Chunks:         n.chunks,
+		Life:           n.life,
+		Clock:          n.members.Clock(),
+		Logger:         n.log,
+		Metrics:        n.metrics.registry,
 	})
 	n.writeBack = writeback.New(writeback.Config{
-		NodeID: n.members.NodeID(), HashSeed: n.members.Spec().GetHashSeed(), RequestLifetime: n.cfg.OriginRequestLifetime,
-		Namespaces: n.namespaces, Directory: n.metaClient, Shards: n.kv, Replica: n.replicas.Get, Catalogs: catalogs, Cache: n.cache,
-		Nodes: n.connectedNodes, Dial: n.peers.ConnTo, DiskAvailable: n.disk.Available,
-		FollowsOrigins: n.cfg.OriginTTL > 0,
-		Chunks:         n.chunks,
-		Router:         n.router,
-		Health:         &n.health,
-		Latest:         n.metaClient.Latest,
-		Sightings:      writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
-		WriteThrough:   n.cfg.WriteThroughNamespace,
-		Life:           n.life, Clock: n.members.Clock(), Logger: n.log, Metrics: n.metrics.registry,
+		NodeID:          n.members.NodeID(),
+		HashSeed:        n.members.Spec().GetHashSeed(),
+		RequestLifetime: n.cfg.OriginRequestLifetime,
+		Namespaces:      n.namespaces,
+		Directory:       n.metaClient,
+		Shards:          n.kv,
+		Replica:         n.replicas.Get,
+		Catalogs:        catalogs,
+		Cache:           n.cache,
+		Nodes:           n.connectedNodes,
+		Dial:            n.peers.ConnTo,
+		DiskAvailable:   n.disk.Available,
+		FollowsOrigins:  n.cfg.OriginTTL > 0,
+		Chunks:          n.chunks,
+		Router:          n.router,
+		Health:          &n.health,
+		Latest:          n.metaClient.Latest,
+		Sightings:       writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
+		WriteThrough:    n.cfg.WriteThroughNamespace,
+		Life:            n.life,
+		Clock:           n.members.Clock(),
+		Logger:          n.log,
+		Metrics:         n.metrics.registry,
 	})
 	n.metrics.registry.MustRegister(n.writeBack)
 	cacheUsage := func(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
@@ -238,11 +328,17 @@ func (n *Node) openDataServices() {
 		u.Backlog = n.writeBack.LedBacklog(ns)
 	}
 	n.quotas = quota.New(quota.Config{
-		NodeID: n.members.NodeID(), Shards: int(n.members.Spec().GetShards()),
-		Namespaces: n.namespaces, Arena: n.arena, Replicas: n.replicas.All, Remove: n.kv.Remove,
+		NodeID:     n.members.NodeID(),
+		Shards:     int(n.members.Spec().GetShards()),
+		Namespaces: n.namespaces,
+		Arena:      n.arena,
+		Replicas:   n.replicas.All,
+		Remove:     n.kv.Remove,
 		MetaLeader: func() raft.NodeID { return n.host.Group(0).Status().Leader },
-		Dial:       n.peers.ConnTo, CacheUsage: cacheUsage,
-		Life: n.life, Clock: n.cfg.Clock,
+		Dial:       n.peers.ConnTo,
+		CacheUsage: cacheUsage,
+		Life:       n.life,
+		Clock:      n.cfg.Clock,
 	})
 	n.metrics.registry.MustRegister(n.quotas)
 	n.sweeper = sweeper.New(sweeper.RaftCluster{

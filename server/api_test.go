@@ -79,7 +79,10 @@ func TestNamespaces(t *testing.T) {
 		})
 		other := kvdv1.NewClusterClient(c.conns[(leader+1)%3])
 		r, err := other.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{
-			Name: "data", Immutable: true, DefaultTtlMs: 60_000, TwoSidedOnly: true,
+			Name:         "data",
+			Immutable:    true,
+			DefaultTtlMs: 60_000,
+			TwoSidedOnly: true,
 		})
 		require.NoError(t, err, "the request must be forwarded to the leader")
 		ns := r.GetNamespace()

@@ -102,7 +102,10 @@ func (g *authCluster) token(ttl time.Duration, grants ...string) string {
 	token := tokenOf(fmt.Sprintf("%016x", g.created), fmt.Sprint("secret ", g.created))
 	ID, sum := hashToken(g.t, token)
 	req := &kvdv1.CreateTokenRequest{
-		Id: ID, Name: fmt.Sprintf("token-%d", g.created), SecretSha256: sum, TtlMs: uint64(ttl / time.Millisecond),
+		Id:           ID,
+		Name:         fmt.Sprintf("token-%d", g.created),
+		SecretSha256: sum,
+		TtlMs:        uint64(ttl / time.Millisecond),
 	}
 	for _, text := range grants {
 		ns, rights, _ := strings.Cut(text, ":")
@@ -276,8 +279,12 @@ func TestAuthorization(t *testing.T) {
 	a := g.namespace("a")
 	g.namespace("b")
 	tokens := map[string]string{
-		whoAnonymous: "", whoGarbled: "kvd_0000000000000001_x", whoRoot: g.root, whoNode: "", whoForwards: "",
-		whoWrong: tokenOf(meta.RootTokenID, "wrong"),
+		whoAnonymous: "",
+		whoGarbled:   "kvd_0000000000000001_x",
+		whoRoot:      g.root,
+		whoNode:      "",
+		whoForwards:  "",
+		whoWrong:     tokenOf(meta.RootTokenID, "wrong"),
 	}
 	for _, grants := range []string{whoReads, whoWrites, whoAdmin, whoOtherNamespace, whoReadsAll, whoOperates} {
 		tokens[grants] = g.token(0, grants)
@@ -404,7 +411,8 @@ func callMethod(
 		_, err = uploads.ListMultiparts(ctx, &kvdv1.ListMultipartsRequest{NamespaceId: namespace, Shard: 1})
 	case kvdv1.Uploads_Renew_FullMethodName, kvdv1.Uploads_Abort_FullMethodName,
 		kvdv1.Uploads_HoldValue_FullMethodName, kvdv1.Uploads_CommitPart_FullMethodName:
-		err = conn.Invoke(ctx, method, &kvdv1.UploadRequest{NamespaceId: namespace, Key: k, Id: upload}, &kvdv1.UploadResponse{})
+		err = conn.Invoke(ctx, method, &kvdv1.UploadRequest{NamespaceId: namespace, Key: k, Id: upload},
+			&kvdv1.UploadResponse{})
 	case kvdv1.Uploads_Hold_FullMethodName:
 		_, err = uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: 1})
 	case kvdv1.Uploads_FindReleased_FullMethodName:

@@ -232,8 +232,12 @@ func TestImportCluster(t *testing.T) {
 	req := &kvdv1.ImportClusterRequest{
 		Namespaces: []*kvdv1.NamespaceInfo{
 			{
-				Id: 1, Name: meta.DefaultNamespace, OneSided: true, StorageQuotaBytes: 1 << 30,
-			}, {Id: 2, Name: "fixed", Immutable: true, OneSided: true}, {Id: 5, Name: "ttl", DefaultTtlMs: 500, MemoryQuotaBytes: 1 << 20, StorageQuotaBytes: 1 << 30, Evict: true},
+				Id:                1,
+				Name:              meta.DefaultNamespace,
+				OneSided:          true,
+				StorageQuotaBytes: 1 << 30,
+			}, {Id: 2, Name: "fixed", Immutable: true, OneSided: true},
+			{Id: 5, Name: "ttl", DefaultTtlMs: 500, MemoryQuotaBytes: 1 << 20, StorageQuotaBytes: 1 << 30, Evict: true},
 		},
 		Tokens: []*kvdv1.TokenRecord{
 			{

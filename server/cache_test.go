@@ -203,7 +203,9 @@ func (c *cacheFixture) getErr(key string) error {
 
 func TestCacheReadThrough(t *testing.T) {
 	t.Parallel()
-	c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Providers = []rdma.Provider{&tcp.Provider{ListenAddr: "127.0.0.1:0"}} })
+	c := newCacheFixture(t, 1, func(cfg *Config) {
+		cfg.Providers = []rdma.Provider{&tcp.Provider{ListenAddr: "127.0.0.1:0"}}
+	})
 	const big = 3*layout.ChunkSize + 5
 	keys := [][]byte{c.write("big", big), c.write("empty", 0), c.write("dir/small", 100)}
 
@@ -215,7 +217,8 @@ func TestCacheReadThrough(t *testing.T) {
 	require.Equal(t, randomValue(big)[layout.ChunkSize-10:][:20], part)
 	where, err := diag.Locate(c.ctx, c.sdk, keys[0])
 	require.NoError(t, err)
-	require.Equal(t, []diag.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
+	require.Equal(t,
+		[]diag.OwnerResidency{{NodeID: 1, Memory: 2, Origin: 2}}, where.Owners, "a range fetches only its chunks")
 	all, err := io.ReadAll(r)
 	require.NoError(t, err)
 	require.Equal(t, randomValue(big), all)
@@ -284,7 +287,8 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 			m, err := layout.DecodeManifest(items[1].Handle)
 			require.NoError(t, err)
 			forge(&m)
-			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err, client.ErrChanged)
+			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err,
+				client.ErrChanged)
 		}
 		require.Zero(t, c.nodes[0].diskCache.Stats().Entries, "only what the origin has is cached")
 		for _, key := range [][]byte{[]byte(layout.CatalogKey), layout.HeadKey(0, 1)} {
@@ -434,7 +438,8 @@ func TestCacheWarm(t *testing.T) {
 		time.Sleep(4 * time.Second) // the job continues without its client
 		again := c.warm(client.WarmOptions{})
 		total := int64(size)
-		require.Equal(t, []int64{100, total, total, 0}, []int64{again.Objects, again.Bytes, again.CachedBytes, again.FetchedBytes})
+		require.Equal(t, []int64{100, total, total, 0},
+			[]int64{again.Objects, again.Bytes, again.CachedBytes, again.FetchedBytes})
 
 		c.failOrigin(origin.ErrUnavailable)
 		c.stopNode(0)

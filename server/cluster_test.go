@@ -52,9 +52,14 @@ func testTick() time.Duration { return 80 * time.Millisecond }
 // testConfig returns the settings that all test nodes share, for the node at index i.
 func testConfig(t testing.TB, i int, shards uint32) Config {
 	cfg := Config{
-		DataDir: t.TempDir(), ListenAddr: freeAddrs(t, 1)[0], Shards: shards, TickInterval: testTick(),
-		ArenaBytes: 64 << 20, MinFreeDisk: 1, BootstrapTimeout: 20 * time.Second,
-		Logger: testLogger(t).With("node", i+1),
+		DataDir:          t.TempDir(),
+		ListenAddr:       freeAddrs(t, 1)[0],
+		Shards:           shards,
+		TickInterval:     testTick(),
+		ArenaBytes:       64 << 20,
+		MinFreeDisk:      1,
+		BootstrapTimeout: 20 * time.Second,
+		Logger:           testLogger(t).With("node", i+1),
 	}
 	if _, benchmark := t.(*testing.B); !benchmark {
 		cfg.FS = noSyncFS{vfs.Default}
@@ -471,7 +476,7 @@ func counted(t testing.TB, n *Node, name, label string) (sum float64) {
 			continue
 		}
 		for _, m := range f.GetMetric() {
-			if l := m.GetLabel(); label == "" || len(l) > 0 && l[0].GetValue() == label {
+			if l := m.GetLabel(); label == "" || (len(l) > 0 && l[0].GetValue() == label) {
 				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
 			}
 		}

@@ -62,7 +62,10 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 	limits := admission.DefaultLimits
 	limits.Bytes = cmp.Or(int64(cfg.Memory.Requests()), limits.Bytes)
 	n := &Node{
-		cfg: cfg, log: cfg.Logger, bootID: bootID, creds: creds,
+		cfg:     cfg,
+		log:     cfg.Logger,
+		bootID:  bootID,
+		creds:   creds,
 		life:    lifecycle.New(cfg.Logger),
 		tokens:  meta.NewTokens(creds.RootToken),
 		limiter: admission.NewLimiter(limits),
@@ -71,10 +74,19 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 	}
 	n.corruption = integrity.NewAlarm(n.life, n.metrics.registry)
 	n.members = membership.New(membership.Config{
-		BootID: bootID, Version: cfg.Version,
-		Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect, Shards: cfg.Shards, Replication: cfg.Replication,
-		Zone: cfg.Zone, Rack: cfg.Rack, Host: cfg.Host, NoZone: cfg.NoZone, NoRack: cfg.NoRack,
-		BootstrapTimeout: cfg.BootstrapTimeout, DuplicateTimeout: cfg.DuplicateTimeout,
+		BootID:           bootID,
+		Version:          cfg.Version,
+		Join:             cfg.Join,
+		BootstrapExpect:  cfg.BootstrapExpect,
+		Shards:           cfg.Shards,
+		Replication:      cfg.Replication,
+		Zone:             cfg.Zone,
+		Rack:             cfg.Rack,
+		Host:             cfg.Host,
+		NoZone:           cfg.NoZone,
+		NoRack:           cfg.NoRack,
+		BootstrapTimeout: cfg.BootstrapTimeout,
+		DuplicateTimeout: cfg.DuplicateTimeout,
 		Transport: peer.Config{
 			// Only the Raft host's messages can fail to reach a peer, so the host exists by then.
 			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
@@ -82,13 +94,21 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 			QueueBytes:    int(cfg.Memory.PeerQueues()),
 			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log,
 		},
-		Lookup: net.DefaultResolver.LookupHost, Life: n.life, Clock: cfg.Clock, Logger: n.log,
+		Lookup: net.DefaultResolver.LookupHost,
+		Life:   n.life,
+		Clock:  cfg.Clock,
+		Logger: n.log,
 	})
 	n.peers = n.members.Transport()
 	n.gossip = membership.NewGossip(n.members, cfg.Gossip)
 	n.export = session.NewExporter(session.ExporterConfig{
-		Providers: cfg.Providers, TransportsByDefault: cfg.TransportsByDefault, RequireRDMA: cfg.RequireRDMA,
-		ArenaBytes: cfg.ArenaBytes, BootID: bootID, Clock: cfg.Clock, Logger: n.log,
+		Providers:           cfg.Providers,
+		TransportsByDefault: cfg.TransportsByDefault,
+		RequireRDMA:         cfg.RequireRDMA,
+		ArenaBytes:          cfg.ArenaBytes,
+		BootID:              bootID,
+		Clock:               cfg.Clock,
+		Logger:              n.log,
 	})
 	n.api = n.newAPI()
 	return n, nil
@@ -107,14 +127,23 @@ type storageOptions struct {
 
 func (n *Node) openStorage(opts storageOptions) (err error) {
 	n.engine, err = engine.Open(engine.Config{
-		Dir: n.cfg.DataDir, FS: n.cfg.FS, CacheBytes: n.cfg.CacheBytes, Logger: n.log,
-		MemTableBytes: n.cfg.Memory.MemTable, LogCacheBytes: int64(n.cfg.Memory.LogCache()),
-		OnSync: n.metrics.onSync, OnCorruption: n.corruption.Raise, KeepIncoming: true,
-		MinPayloadBytes: opts.minPayloadBytes, SegmentBytes: opts.segmentBytes,
+		Dir:             n.cfg.DataDir,
+		FS:              n.cfg.FS,
+		CacheBytes:      n.cfg.CacheBytes,
+		Logger:          n.log,
+		MemTableBytes:   n.cfg.Memory.MemTable,
+		LogCacheBytes:   int64(n.cfg.Memory.LogCache()),
+		OnSync:          n.metrics.onSync,
+		OnCorruption:    n.corruption.Raise,
+		KeepIncoming:    true,
+		MinPayloadBytes: opts.minPayloadBytes,
+		SegmentBytes:    opts.segmentBytes,
 		// Check free space whenever the value log grows, because a bulk load can fill the disk
 		// between two periodic checks.
 		OnPayloads:        n.checkDisk,
-		DisableWALPrefill: opts.disableWALPrefill, DiskSlowAfter: opts.diskSlowAfter, OnFatal: n.life.Fail,
+		DisableWALPrefill: opts.disableWALPrefill,
+		DiskSlowAfter:     opts.diskSlowAfter,
+		OnFatal:           n.life.Fail,
 		OnDiskSlow: func(path string, took time.Duration) {
 			n.log.Warn("slow disk operation", "path", path, "duration", took)
 		},
@@ -125,15 +154,23 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 	}
 	m := n.members.Spec()
 	n.arena, err = arena.New(arena.Config{
-		HashSeed: m.GetHashSeed(), BootID: n.bootID, Shards: m.GetShards(),
+		HashSeed: m.GetHashSeed(),
+		BootID:   n.bootID,
+		Shards:   m.GetShards(),
 		// A process never reuses a control record slot, so allocate extra slots for replicas that
 		// are removed from this node and later recreated.
-		Slots:      max(4096, 4*int(m.GetShards())),
-		LimitBytes: n.cfg.ArenaBytes, StagingBytes: cache.StagingBytes(n.cfg.ArenaBytes), MaxRegionBytes: n.cfg.MaxRegionBytes,
-		HugePages: n.cfg.HugePages, ReuseDelay: n.cfg.MemoryReuseDelay,
-		Name:          session.MemoryName(n.members.Self()),
-		OnRegionAdded: n.export.AddRegion, OnRegionRemoved: n.export.RemoveRegion, OnStore: opts.onStore,
-		Clock: n.cfg.Clock, Logger: n.log,
+		Slots:           max(4096, 4*int(m.GetShards())),
+		LimitBytes:      n.cfg.ArenaBytes,
+		StagingBytes:    cache.StagingBytes(n.cfg.ArenaBytes),
+		MaxRegionBytes:  n.cfg.MaxRegionBytes,
+		HugePages:       n.cfg.HugePages,
+		ReuseDelay:      n.cfg.MemoryReuseDelay,
+		Name:            session.MemoryName(n.members.Self()),
+		OnRegionAdded:   n.export.AddRegion,
+		OnRegionRemoved: n.export.RemoveRegion,
+		OnStore:         opts.onStore,
+		Clock:           n.cfg.Clock,
+		Logger:          n.log,
 	})
 	if err != nil {
 		return err
@@ -199,18 +236,31 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	n.registry = meta.NewRegistry(n.members.Update)
 	n.shardMap = meta.NewShardMap(n.members.Spec(), placementChanged.Notify)
 	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
-		Namespaces: n.namespaces, Tokens: n.tokens, Registry: n.registry, Shards: n.shardMap, Store: n.engine.Group(0),
+		Namespaces: n.namespaces,
+		Tokens:     n.tokens,
+		Registry:   n.registry,
+		Shards:     n.shardMap,
+		Store:      n.engine.Group(0),
 	})
 	n.replicas, err = replica.Open(replica.Config{
-		FS: n.cfg.FS, Dir: n.cfg.DataDir,
-		Identity: n.members.Identity(), Engine: n.engine, Arena: n.arena, Host: n.host, Meta: n.meta,
+		FS:           n.cfg.FS,
+		Dir:          n.cfg.DataDir,
+		Identity:     n.members.Identity(),
+		Engine:       n.engine,
+		Arena:        n.arena,
+		Host:         n.host,
+		Meta:         n.meta,
 		OnChange:     routesChanged.Notify,
 		OnUnreadable: n.corruption.Raise,
 		OnRemove: func() {
 			n.snapshots.Sweep()
 			n.integrity.ForgetRemoved()
 		},
-		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+		Members: n.members,
+		Disk:    n.disk,
+		Life:    n.life,
+		Clock:   n.cfg.Clock,
+		Logger:  n.log,
 	})
 	if err != nil {
 		return err
@@ -219,14 +269,28 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	n.reconciler = replica.NewReconciler(n.replicas, n.shardMap, n.peers, placementChanged)
 	n.topology = session.NewTopology(n.members, n.replicas, n.shardMap, routesChanged)
 	n.snapshots = snapshot.Open(snapshot.Config{
-		Rate: n.cfg.SnapshotRate, Engine: n.engine, Conn: n.peers.ConnTo, Registerer: n.metrics.registry,
-		Lookup:  func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return n.replicas.Group(id) },
-		Members: n.members, Disk: n.disk, Life: n.life, Clock: n.cfg.Clock, Logger: n.log,
+		Rate:       n.cfg.SnapshotRate,
+		Engine:     n.engine,
+		Conn:       n.peers.ConnTo,
+		Registerer: n.metrics.registry,
+		Lookup:     func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return n.replicas.Group(id) },
+		Members:    n.members,
+		Disk:       n.disk,
+		Life:       n.life,
+		Clock:      n.cfg.Clock,
+		Logger:     n.log,
 	})
 	n.integrity, err = integrity.Open(integrity.Config{
-		FS: n.cfg.FS, Dir: n.cfg.DataDir, Engine: n.engine, Alarm: n.corruption,
-		Members: n.members, Replicas: n.replicas, Dial: n.peers.ConnTo,
-		Life: n.life, Logger: n.log, Metrics: n.metrics.registry,
+		FS:       n.cfg.FS,
+		Dir:      n.cfg.DataDir,
+		Engine:   n.engine,
+		Alarm:    n.corruption,
+		Members:  n.members,
+		Replicas: n.replicas,
+		Dial:     n.peers.ConnTo,
+		Life:     n.life,
+		Logger:   n.log,
+		Metrics:  n.metrics.registry,
 	})
 	return err
 }

@@ -222,7 +222,10 @@ func (c Config) withDefaults() Config {
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	arenaConfig := arena.Config{
-		Shards: c.Shards, LimitBytes: c.ArenaBytes, MaxRegionBytes: c.MaxRegionBytes, ReuseDelay: c.MemoryReuseDelay,
+		Shards:         c.Shards,
+		LimitBytes:     c.ArenaBytes,
+		MaxRegionBytes: c.MaxRegionBytes,
+		ReuseDelay:     c.MemoryReuseDelay,
 	}
 	return configError(cmp.Or(c.validateNode(), c.validateLimits(),
 		c.Auth.Validate(c.TLS, max(c.BootstrapExpect, len(c.Join))), arenaConfig.Validate()))
@@ -258,7 +261,7 @@ func (c Config) validateNode() error {
 		return errors.New("--bootstrap-expect requires --join with the addresses of the nodes")
 	case c.DataDir == "":
 		return errors.New("--data-dir is required")
-	case c.NoZone && c.Zone != "" || c.NoRack && c.Rack != "":
+	case (c.NoZone && c.Zone != "") || (c.NoRack && c.Rack != ""):
 		return errors.New("cannot both set and clear the zone or rack")
 	}
 	for _, addr := range c.Join {

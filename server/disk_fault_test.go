@@ -65,7 +65,8 @@ func TestDiskFaultFailedSync(t *testing.T) {
 	for i := range 20 {
 		g, err := c.get(fmt.Sprint("key-", i))
 		require.NoError(t, err)
-		require.True(t, string(g.GetValue()) == "before" || i == 0 && string(g.GetValue()) == "after", "key-%d is %q", i, g.GetValue())
+		require.True(t, string(g.GetValue()) == "before" || (i == 0 && string(g.GetValue()) == "after"), "key-%d is %q",
+			i, g.GetValue())
 	}
 }
 

@@ -28,7 +28,8 @@ type hostileClient struct {
 func oneOf[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }
 
 func (c *hostileClient) number() uint64 {
-	return oneOf[uint64](c.Rand, 0, 1, 1, 1, 2, 1000, math.MaxInt32, math.MaxUint32, 1<<60, math.MaxInt64, 1<<63, math.MaxUint64)
+	return oneOf[uint64](c.Rand, 0, 1, 1, 1, 2, 1000, math.MaxInt32, math.MaxUint32, 1<<60, math.MaxInt64,
+		1<<63, math.MaxUint64)
 }
 
 func (c *hostileClient) id() []byte { return oneOf(c.Rand, c.ids[max(len(c.ids)-6, 0):]...) }
@@ -38,7 +39,12 @@ func (c *hostileClient) manifest() []byte {
 	if c.IntN(3) == 0 {
 		m.Size, m.ChunkSize = 0, 0
 		for range 1 + c.IntN(3) {
-			e := layout.Extent{ID: layout.ValueID(c.id()), Length: int64(c.number()), ChunkSize: 1000, UploadSize: int64(c.number())}
+			e := layout.Extent{
+				ID:         layout.ValueID(c.id()),
+				Length:     int64(c.number()),
+				ChunkSize:  1000,
+				UploadSize: int64(c.number()),
+			}
 			m.Extents = append(m.Extents, e)
 			m.Size += e.Length
 		}
@@ -93,9 +99,9 @@ func (c *hostileClient) message(d protoreflect.MessageDescriptor) *dynamicpb.Mes
 	m := dynamicpb.NewMessage(d)
 	for i := range d.Fields().Len() {
 		f := d.Fields().Get(i)
-		optional := f.Name() == "part_of" || f.Message() != nil && f.Name() != "part"
+		optional := f.Name() == "part_of" || (f.Message() != nil && f.Name() != "part")
 		switch {
-		case f.IsMap() || optional && c.IntN(3) > 0:
+		case f.IsMap() || (optional && c.IntN(3) > 0):
 		case f.IsList():
 			for range c.IntN(3) {
 				m.Mutable(f).List().Append(c.value(f))
@@ -121,11 +127,15 @@ func TestHostileRequests(t *testing.T) {
 		require.NoError(t, err)
 		shard := g.nodes[0].replicas.Get(1)
 		usage := shard.Usage(theirs)
-		c := &hostileClient{Rand: rand.New(rand.NewPCG(seed, 0)), namespace: g.namespace("mine"), ids: [][]byte{{3: 1, 15: 0}}}
+		c := &hostileClient{
+			Rand: rand.New(rand.NewPCG(seed, 0)), namespace: g.namespace("mine"), ids: [][]byte{{3: 1, 15: 0}},
+		}
 		ctx := as(t.Context(), g.token(0, "mine:read,write"))
 
 		var methods []protoreflect.MethodDescriptor
-		for _, file := range []protoreflect.FileDescriptor{kvdv1.File_kvd_v1_kv_proto, kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_operator_proto} {
+		for _, file := range []protoreflect.FileDescriptor{
+			kvdv1.File_kvd_v1_kv_proto, kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_operator_proto,
+		} {
 			all := file.Services().Get(0).Methods()
 			for i := range all.Len() {
 				if m := all.Get(i); !m.IsStreamingClient() && !m.IsStreamingServer() {

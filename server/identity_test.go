@@ -35,7 +35,9 @@ func (w *writableFixture) holdUploads() (release func()) {
 
 func TestTouchChangesOnlyTheTime(t *testing.T) {
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
-		values := map[string][]byte{"theirs": randomValue(10), "inline": randomValue(600 << 10), "large": randomValue(2 << 20)}
+		values := map[string][]byte{
+			"theirs": randomValue(10), "inline": randomValue(600 << 10), "large": randomValue(2 << 20),
+		}
 		w.write("theirs", 10)
 		w.store("inline", values["inline"], client.ContentType("a/b"))
 		w.store("large", values["large"])

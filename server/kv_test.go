@@ -190,7 +190,11 @@ func TestExpiryAndPages(t *testing.T) {
 		var after []byte
 		for {
 			r, err := kv.List(ctx, &kvdv1.ListRequest{
-				NamespaceId: 1, Shards: []uint32{1}, Prefix: []byte("key-"), Limit: 4, StartAfter: after,
+				NamespaceId: 1,
+				Shards:      []uint32{1},
+				Prefix:      []byte("key-"),
+				Limit:       4,
+				StartAfter:  after,
 			})
 			require.NoError(t, err)
 			for _, it := range r.GetItems() {

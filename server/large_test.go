@@ -32,7 +32,9 @@ type largeFixture struct {
 	key []byte
 }
 
-func withLargeValues(t *testing.T, nodes int, f func(*testing.T, context.Context, *largeFixture), change ...func(*Config)) {
+func withLargeValues(
+	t *testing.T, nodes int, f func(*testing.T, context.Context, *largeFixture), change ...func(*Config),
+) {
 	virtual(t, func(t *testing.T) {
 		c := &largeFixture{key: []byte("key")}
 		c.testCluster = startCluster(t, nodes, 3, append(change, func(cfg *Config) {
@@ -104,7 +106,11 @@ func TestLargeValueReads(t *testing.T) {
 			info, err := c.sdk.Stat(ctx, c.key)
 			require.NoError(t, err)
 			require.Equal(t, client.Info{
-				Size: int64(size), Version: version, Digest: layout.Digest(want), ModTime: info.ModTime, ETag: info.ETag,
+				Size:    int64(size),
+				Version: version,
+				Digest:  layout.Digest(want),
+				ModTime: info.ModTime,
+				ETag:    info.ETag,
 			}, info)
 
 			v, err := c.sdk.GetInto(ctx, c.key, buf)

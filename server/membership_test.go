@@ -195,7 +195,10 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 		}
 		secret := func(s string) Config {
 			return Config{Auth: AuthConfig{
-				Mode: AuthTokens, RootTokenFile: root, PeerSecretFile: secretFile(t, s), AllowPlaintext: true,
+				Mode:           AuthTokens,
+				RootTokenFile:  root,
+				PeerSecretFile: secretFile(t, s),
+				AllowPlaintext: true,
 			}}
 		}
 		for _, tc := range []struct {

@@ -107,8 +107,15 @@ type statsCollector struct {
 // registerStats registers a statsCollector. Storage and the Raft host must be open.
 func (n *Node) registerStats() {
 	n.metrics.registry.MustRegister(&statsCollector{
-		life: n.life, replicas: n.replicas.All, host: n.host, shards: n.members.Spec().GetShards(),
-		arena: n.arena, arenaLimit: n.cfg.ArenaBytes, engine: n.engine, disk: n.disk, tls: n.creds.TLS,
+		life:       n.life,
+		replicas:   n.replicas.All,
+		host:       n.host,
+		shards:     n.members.Spec().GetShards(),
+		arena:      n.arena,
+		arenaLimit: n.cfg.ArenaBytes,
+		engine:     n.engine,
+		disk:       n.disk,
+		tls:        n.creds.TLS,
 	})
 }
 

@@ -124,7 +124,8 @@ func metricType(name string) string {
 	switch {
 	case strings.HasSuffix(name, "_total"):
 		return "counter"
-	case strings.HasSuffix(name, "_seconds") && !strings.HasSuffix(name, "_timestamp_seconds") && !strings.HasSuffix(name, "_age_seconds"):
+	case strings.HasSuffix(name, "_seconds") && !strings.HasSuffix(name, "_timestamp_seconds") &&
+		!strings.HasSuffix(name, "_age_seconds"):
 		return "histogram"
 	}
 	return "gauge"

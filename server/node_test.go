@@ -152,7 +152,7 @@ func TestStopDuringWrites(t *testing.T) {
 						}
 						continue
 					}
-					if status.Code(err) != codes.Unavailable || early && len(status.Convert(err).Details()) == 0 {
+					if status.Code(err) != codes.Unavailable || (early && len(status.Convert(err).Details()) == 0) {
 						return fmt.Errorf("put %d: %w", i, err)
 					}
 					return nil
@@ -193,8 +193,12 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	rpcErr := make(chan error, 1)
 	go func() {
 		_, err := kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-			From: c.nodes[0].members.Self(), ToIncarnation: c.nodes[0].members.Node(2).GetIncarnation(),
-			Shard: 4, Term: 1000, ConfigId: 1000, Create: true,
+			From:          c.nodes[0].members.Self(),
+			ToIncarnation: c.nodes[0].members.Node(2).GetIncarnation(),
+			Shard:         4,
+			Term:          1000,
+			ConfigId:      1000,
+			Create:        true,
 		})
 		rpcErr <- err
 	}()

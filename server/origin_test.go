@@ -108,7 +108,8 @@ func TestOriginFailsOnOneNode(t *testing.T) {
 				f.ctx = ctx
 				keys, _ := f.writeSamples(30)
 				f.faults[2].Store(&fault)
-				for _, prefix := range []string{"t", "tr", "tra", "trai", "train", "train/", "train/0", "train/00"} { // on various nodes
+				for _, prefix := range []string{"t", "tr", "tra", "trai", "train", "train/", "train/0", "train/00"} {
+					// on various nodes
 					for _, err := range f.sick.List(ctx, []byte(prefix), client.Limit(1)) {
 						require.NoError(t, err)
 					}

@@ -55,7 +55,9 @@ func (c countingConn) Read(p []byte) (int, error) {
 func TestSmallRangesInMemory(t *testing.T) {
 	t.Parallel()
 	const size, reads = 3*layout.ChunkSize + 5000, 100
-	c := newCacheFixture(t, 1, func(cfg *Config) { cfg.Providers = []rdma.Provider{&tcp.Provider{ListenAddr: "127.0.0.1:0"}} })
+	c := newCacheFixture(t, 1, func(cfg *Config) {
+		cfg.Providers = []rdma.Provider{&tcp.Provider{ListenAddr: "127.0.0.1:0"}}
+	})
 	key, want := c.write("big", size), randomValue(size)
 	c.epoch(c.sdk, key)
 	_, err := c.dial("default").Put(c.ctx, key, want)
@@ -63,7 +65,9 @@ func TestSmallRangesInMemory(t *testing.T) {
 
 	for _, namespace := range []string{"default", "data"} {
 		cl := c.dial(namespace)
-		eventually(t, "small reads are one-sided", func() bool { return readSmallRanges(t, cl, key, want, 10).Chunks.Memory == 0 })
+		eventually(t, "small reads are one-sided", func() bool {
+			return readSmallRanges(t, cl, key, want, 10).Chunks.Memory == 0
+		})
 		s := readSmallRanges(t, cl, key, want, reads)
 		require.Equal(t, client.ChunkStats{OneSided: s.Chunks.OneSided}, s.Chunks)
 		require.Less(t, s.ChunkBytes, uint64(reads*smallReadCost))

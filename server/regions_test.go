@@ -31,7 +31,10 @@ func TestReadsLoadRegions(t *testing.T) {
 	}).nodes[0]
 	dial := func(transport string) *client.Client {
 		c, err := client.Dial(t.Context(), client.Config{
-			Endpoints: []string{node.Address()}, Providers: providers, Transport: transport, HostID: "here",
+			Endpoints: []string{node.Address()},
+			Providers: providers,
+			Transport: transport,
+			HostID:    "here",
 		})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, c.Close()) })
@@ -87,7 +90,11 @@ func benchmarkConnect(b *testing.B, p rdma.Provider, regions int) {
 	}
 	connect := func() {
 		c, err := client.Dial(b.Context(), client.Config{
-			Endpoints: []string{node.Address()}, Providers: providers, HostID: "here", ConnectTimeout: time.Minute, DialTimeout: time.Minute,
+			Endpoints:      []string{node.Address()},
+			Providers:      providers,
+			HostID:         "here",
+			ConnectTimeout: time.Minute,
+			DialTimeout:    time.Minute,
 		})
 		require.NoError(b, err)
 		require.Equal(b, p.Name(), c.Stats().Peers[0].Transport)

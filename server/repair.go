@@ -46,7 +46,8 @@ func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 	if cfg.Auth.Mode == AuthTokens { // the tokens are on the disk, so callers cannot be checked
 		dir = "its data directory"
 	}
-	message := fmt.Sprintf("the disk of %s is full; free %s or enlarge it, and the node resumes by itself", dir, humanize.IBytes(needed))
+	message := fmt.Sprintf("the disk of %s is full; free %s or enlarge it, and the node resumes by itself",
+		dir, humanize.IBytes(needed))
 	return grpcapi.ServeFullDisk(l, creds.Transport(), message), nil
 }
 
@@ -79,7 +80,11 @@ func (n *Node) join(ctx context.Context) error {
 
 func (n *Node) runCleaner(ctx context.Context) {
 	repair.Cleaner{
-		Self: n.members.Self(), Shards: n.members.Spec().GetShards(),
-		Members: n.controller.Members, Available: n.disk.Available, Clock: n.cfg.Clock, Logger: n.log,
+		Self:      n.members.Self(),
+		Shards:    n.members.Spec().GetShards(),
+		Members:   n.controller.Members,
+		Available: n.disk.Available,
+		Clock:     n.cfg.Clock,
+		Logger:    n.log,
 	}.Run(ctx, n.dir.Quarantined())
 }

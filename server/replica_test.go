@@ -225,7 +225,8 @@ func TestDrainWithUnreachableNode(t *testing.T) {
 			replicas := 0
 			for _, n := range c.nodes {
 				for _, sh := range n.localShards() {
-					if st := sh.Raft.Status(); len(st.Conf.GetVoters()) != 3 || len(st.Conf.GetVotersOutgoing())+len(st.Conf.GetLearners()) > 0 {
+					st := sh.Raft.Status()
+					if len(st.Conf.GetVoters()) != 3 || len(st.Conf.GetVotersOutgoing())+len(st.Conf.GetLearners()) > 0 {
 						return false
 					}
 					replicas++
@@ -287,8 +288,12 @@ func TestReadEvictedValues(t *testing.T) {
 // recreateReplica sends the request by which a leader replaces a replica with an empty one.
 func recreateReplica(ctx context.Context, from, to *Node, shard uint32, term uint64) error {
 	_, err := to.replicas.Replica(ctx, &kvdv1.ReplicaRequest{
-		From: from.members.Self(), ToIncarnation: to.members.Self().GetIncarnation(),
-		Shard: shard, Term: term, ConfigId: 1, Create: true,
+		From:          from.members.Self(),
+		ToIncarnation: to.members.Self().GetIncarnation(),
+		Shard:         shard,
+		Term:          term,
+		ConfigId:      1,
+		Create:        true,
 	})
 	return err
 }

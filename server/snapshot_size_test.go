@@ -173,12 +173,23 @@ func sizeCore(t *testing.T, id uint64, dir string, index uint64, bytes int64, ch
 	require.NoError(t, e.Close())
 	cfg := CoreConfig{
 		Config: Config{
-			DataDir: dir, FS: vfs.Default, ListenAddr: "127.0.0.1:1",
-			ArenaBytes: 32 << 20, MaxRegionBytes: 4 << 20, CacheBytes: 8 << 20, MinFreeDisk: 1,
-			SnapshotRate: sizeRate, Logger: slog.New(slog.DiscardHandler),
+			DataDir:        dir,
+			FS:             vfs.Default,
+			ListenAddr:     "127.0.0.1:1",
+			ArenaBytes:     32 << 20,
+			MaxRegionBytes: 4 << 20,
+			CacheBytes:     8 << 20,
+			MinFreeDisk:    1,
+			SnapshotRate:   sizeRate,
+			Logger:         slog.New(slog.DiscardHandler),
 		},
-		NodeID: id, Spec: m, Reopened: true, BootID: id + 1, Seed: id + 1,
-		Send: func(raft.NodeID, []raft.GroupMessage) {}, SendHeartbeat: func(raft.NodeID, raft.NodeHeartbeat) {},
+		NodeID:        id,
+		Spec:          m,
+		Reopened:      true,
+		BootID:        id + 1,
+		Seed:          id + 1,
+		Send:          func(raft.NodeID, []raft.GroupMessage) {},
+		SendHeartbeat: func(raft.NodeID, raft.NodeHeartbeat) {},
 	}
 	change(&cfg)
 	c, err := OpenCore(cfg)
@@ -247,7 +258,10 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 	end := watchPeaks(src)
 	began := time.Now()
 	m := &raftpb.Message{
-		Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(5),
+		Type: raftpb.MessageType_MsgSnap.Enum(),
+		From: proto.Uint64(1),
+		To:   proto.Uint64(2),
+		Term: proto.Uint64(5),
 	}
 	done := make(chan bool, 1)
 	c.n.snapshots.SendSnapshot(2, 1, m, func(ok bool) { done <- ok })

@@ -429,7 +429,8 @@ func TestFetchAuthorizesEachRequest(t *testing.T) {
 		stream, err := kvdv1.NewCacheClient(g.conns[0]).Fetch(as(t.Context(), g.token(0, "a:read")))
 		require.NoError(t, err)
 		fetch := func(namespace uint32) error {
-			require.NoError(t, stream.Send(&kvdv1.FetchRequest{NamespaceId: namespace, Mode: kvdv1.FetchRequest_MODE_READ_REPLICATED}))
+			require.NoError(t,
+				stream.Send(&kvdv1.FetchRequest{NamespaceId: namespace, Mode: kvdv1.FetchRequest_MODE_READ_REPLICATED}))
 			_, err := stream.Recv()
 			return err
 		}
@@ -488,7 +489,8 @@ func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
 			require.NoError(t, err)
 			d := &faultyDriver{Driver: files}
 			drivers = append(drivers, d)
-			cfg.Stores = append(cfg.Stores, origin.Store{Name: "own", Open: func(string) (origin.Driver, error) { return d, nil }})
+			cfg.Stores = append(cfg.Stores,
+				origin.Store{Name: "own", Open: func(string) (origin.Driver, error) { return d, nil }})
 		})
 	}
 }

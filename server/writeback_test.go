@@ -49,7 +49,9 @@ func (d refusingDriver) Put(ctx context.Context, w origin.Write, data *origin.Pa
 	return d.Driver.Put(ctx, w, data)
 }
 
-func (d refusingDriver) PutPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
+func (d refusingDriver) PutPart(
+	ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload,
+) (string, error) {
 	if err := d.refuse(); err != nil {
 		return "", err
 	}
@@ -57,7 +59,9 @@ func (d refusingDriver) PutPart(ctx context.Context, u origin.Upload, p origin.P
 	return d.Driver.PutPart(ctx, u, p, data)
 }
 
-func (d refusingDriver) CopyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+func (d refusingDriver) CopyParts(
+	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
+) ([]origin.Part, error) {
 	if err := d.refuse(); err != nil {
 		return nil, err
 	}
@@ -96,7 +100,8 @@ func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64, change ...fu
 			f(&cfg.Stores[len(cfg.Stores)-1])
 		}
 	})
-	_, err := w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})
+	_, err := w.admin.CreateNamespace(w.ctx,
+		admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})
 	require.NoError(t, err)
 	w.runs = w.dial("runs")
 	return w
@@ -168,7 +173,8 @@ func (w *writableFixture) requireOrigin(want map[string][]byte) {
 func (w *writableFixture) record(key string) (m layout.Manifest, found bool) {
 	ns := w.nodes[0].namespaces.ByName("runs")
 	stored := layout.WrittenKey(ns.GetId(), []byte(key))
-	resp, err := w.nodes[w.leaderOf(w.shardOf(stored))].kv.ReadRecord(w.ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: stored})
+	resp, err := w.nodes[w.leaderOf(w.shardOf(stored))].kv.ReadRecord(w.ctx,
+		&kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: stored})
 	require.NoError(w.t, err)
 	m, _ = layout.DecodeManifest(resp.GetManifest())
 	return m, resp.GetFound()
@@ -257,7 +263,8 @@ func TestWritesOverlayTheOrigin(t *testing.T) {
 			require.Equal(t, []string{"half/", "kept", "new/", "replaced*"}, w.names("", client.Delimiter([]byte("/"))))
 			require.Equal(t, []string{"half/b*"}, w.names("", client.Limit(1)))
 			require.Equal(t, []string{"replaced*"}, w.names("", client.StartAfter([]byte("new/a"))))
-			results := w.runs.GetMany(w.ctx, client.Items([]byte("replaced"), []byte("gone/a"), []byte("kept"), nil), make([]byte, 13))
+			results := w.runs.GetMany(w.ctx, client.Items([]byte("replaced"), []byte("gone/a"), []byte("kept"), nil),
+				make([]byte, 13))
 			require.Equal(t, "new", string(results[0].Value.Data))
 			require.ErrorIs(t, results[1].Err, client.ErrNotFound)
 			require.Equal(t, randomValue(10), results[2].Value.Data)
@@ -275,7 +282,9 @@ func TestWritesOverlayTheOrigin(t *testing.T) {
 			w.flush()
 			w.remove("kept")
 			w.flush()
-			w.requireOrigin(map[string][]byte{"half/b": append(randomValue(10), '+'), "new/a": []byte("a"), "replaced": []byte("new")})
+			w.requireOrigin(map[string][]byte{
+				"half/b": append(randomValue(10), '+'), "new/a": []byte("a"), "replaced": []byte("new"),
+			})
 
 			// A refresh shows outside changes to clean keys. It does not take our deletes for a lost mount.
 			w.write("replaced", 20)
@@ -386,7 +395,9 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		defer cancel()
 		require.ErrorIs(t, w.runs.Flush(brief, nil, nil), client.ErrOriginUnavailable)
 
-		for cause, want := range map[error]error{origin.ErrDenied: client.ErrOriginDenied, origin.ErrFull: client.ErrOriginFull} {
+		for cause, want := range map[error]error{
+			origin.ErrDenied: client.ErrOriginDenied, origin.ErrFull: client.ErrOriginFull,
+		} {
 			w.refusal.Store(&cause)
 			require.ErrorIs(t, w.runs.Flush(w.ctx, nil, nil), want)
 		}
@@ -411,7 +422,9 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		id := w.nodes[0].namespaces.ByName("runs").GetId()
 		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
 		within(t, time.Minute, "the queue to be deleted", func() bool {
-			return !slices.ContainsFunc(w.nodes[leader].replicas.All(), func(r *replica.Replica) bool { return r.Usage(id) != fsm.Usage{} })
+			return !slices.ContainsFunc(w.nodes[leader].replicas.All(), func(r *replica.Replica) bool {
+				return r.Usage(id) != fsm.Usage{}
+			})
 		})
 	})
 }

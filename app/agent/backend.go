@@ -111,8 +111,13 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 func startBackend(s settings, name string) *backend {
 	ctx, cancel := context.WithCancel(context.Background())
 	b := &backend{
-		id: rand.Text(), settings: s, logs: make(logQueue, maxQueuedLogs),
-		meters: newMeterSet(monotonic), cancel: cancel, ready: make(chan struct{}), done: make(chan struct{}),
+		id:       rand.Text(),
+		settings: s,
+		logs:     make(logQueue, maxQueuedLogs),
+		meters:   newMeterSet(monotonic),
+		cancel:   cancel,
+		ready:    make(chan struct{}),
+		done:     make(chan struct{}),
 	}
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
 	go func() {

@@ -187,7 +187,8 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
 	c.resp.Result = map[string]any{
-		"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin(), "writes_back": c.client.WritesBack(),
+		"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin(),
+		"writes_back": c.client.WritesBack(),
 	}
 	return nil
 }

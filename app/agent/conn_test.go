@@ -69,19 +69,25 @@ func seedRequests(listed client.Item, revision string) [][]byte {
 	}
 	record := slices.Concat(binary.BigEndian.AppendUint16(nil, uint16(len(listed.Handle))), listed.Handle, listed.Key)
 	return [][]byte{
-		mapped(encodeRequest(opPut, "", `{"ttl":0,"metadata":{"a":"b"}}`, "d/a", "value"), encodeRequest(opGet, "", "", "d/a", "d/b")),
+		mapped(encodeRequest(opPut, "", `{"ttl":0,"metadata":{"a":"b"}}`, "d/a", "value"),
+			encodeRequest(opGet, "", "", "d/a", "d/b")),
 		mapped(encodeRequest(opGet, revision, "", "d/a"), encodeRequest(opStat, "", "", "d/a")),
 		mapped(encodeRequest(opGetListed, "", "", string(record))),
 		mapped(encodeRequest(opGetAt, revision, "", "d/", string(make([]byte, 16)))),
-		mapped(encodeRequest(opOpen, "", "1", "d/a"), encodeRequest(opRead, "", `{"handle":1,"offset":1,"size":2}`), encodeRequest(opClose, "", "1")),
+		mapped(encodeRequest(opOpen, "", "1", "d/a"), encodeRequest(opRead, "", `{"handle":1,"offset":1,"size":2}`),
+			encodeRequest(opClose, "", "1")),
 		mapped(encodeRequest(opMeter, "", `{"job":"j","rank":1,"thread":2}`), mapped(), encodeRequest(opStats, "", "")),
 		mapped(encodeRequest(opCreate, "", "{}", "w"), encodeRequest(opWrite, "", "4"), encodeRequest(opCommit, "", "")),
 		mapped(encodeRequest(opAppend, "", "{}", "w"), encodeRequest(opWrite, "", "4")),
-		slices.Concat(encodeRequest(opCopy, "", `{"rename":true}`, "w", "x"), encodeRequest(opDelete, "", `{"if_version":3}`, "x")),
-		slices.Concat(encodeRequest(opList, "", `{"limit":5}`, "d", "", "/"), encodeRequest(opList, revision, `{"keys_only":true}`, "d/")),
+		slices.Concat(encodeRequest(opCopy, "", `{"rename":true}`, "w", "x"),
+			encodeRequest(opDelete, "", `{"if_version":3}`, "x")),
+		slices.Concat(encodeRequest(opList, "", `{"limit":5}`, "d", "", "/"),
+			encodeRequest(opList, revision, `{"keys_only":true}`, "d/")),
 		slices.Concat(encodeRequest(opListing, "", "", "d/", "d/b"), encodeRequest(opDiff, "", "", revision, "", "d")),
-		slices.Concat(encodeRequest(opTag, "", "", "t", revision), encodeRequest(opResolve, "", "", "t"), encodeRequest(opDeleteTag, "", "", "t")),
-		slices.Concat(encodeRequest(opJob, "", `{"kind":"refresh","wait":1000000000}`, "d/"), encodeRequest(opRevisions, "", "")),
+		slices.Concat(encodeRequest(opTag, "", "", "t", revision), encodeRequest(opResolve, "", "", "t"),
+			encodeRequest(opDeleteTag, "", "", "t")),
+		slices.Concat(encodeRequest(opJob, "", `{"kind":"refresh","wait":1000000000}`, "d/"),
+			encodeRequest(opRevisions, "", "")),
 		encodeRequest(opJob, "", `{"kind":"warm","bytes_per_second":1000000}`, "d/"),
 	}
 }
@@ -129,8 +135,13 @@ func startNode(t testing.TB) string {
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "d", "a"), []byte("value"), 0o644))
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "d", "b"), make([]byte, 2<<20), 0o644))
 	node, err := server.Start(context.Background(), server.Config{
-		DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", Shards: 1, Stores: []origin.Store{origin.DirStore("files", dir)},
-		ArenaBytes: 64 << 20, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
+		DataDir:     t.TempDir(),
+		ListenAddr:  "127.0.0.1:0",
+		Shards:      1,
+		Stores:      []origin.Store{origin.DirStore("files", dir)},
+		ArenaBytes:  64 << 20,
+		MinFreeDisk: 1,
+		Logger:      slog.New(slog.DiscardHandler),
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, node.Stop(context.Background())) })

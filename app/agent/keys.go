@@ -103,7 +103,9 @@ func (q *request) writeOptions() ([]client.WriteOption, error) {
 		attributes
 	}
 	err := q.decodeArgs(&args)
-	opts := []client.WriteOption{client.TTL(args.TTL), client.ContentType(args.ContentType), client.Metadata(args.Metadata)}
+	opts := []client.WriteOption{
+		client.TTL(args.TTL), client.ContentType(args.ContentType), client.Metadata(args.Metadata),
+	}
 	if args.IfVersion != nil {
 		opts = append(opts, client.IfVersion(*args.IfVersion))
 	}
@@ -176,7 +178,13 @@ func (r *response) appendInfo(key []byte, info client.Info) {
 		encoded, _ = json.Marshal(attributes{info.ContentType, info.Metadata}) // strings always encode
 	}
 	r.appendItem(client.Item{
-		Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag, Dirty: info.Dirty,
+		Key:     key,
+		Size:    info.Size,
+		Version: info.Version,
+		Expires: info.Expires,
+		ModTime: info.ModTime,
+		ETag:    info.ETag,
+		Dirty:   info.Dirty,
 	}, encoded)
 }
 

@@ -102,7 +102,8 @@ type prefixListing struct {
 // because a dataset names the same listing in each of its requests.
 func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing, error) {
 	last := c.lastListing
-	if last.Listing != nil && last.prefix == string(prefix) && last.Revision() != "" && last.Revision() == c.client.Revision() {
+	if last.Listing != nil && last.prefix == string(prefix) && last.Revision() != "" &&
+		last.Revision() == c.client.Revision() {
 		return last.Listing, nil
 	}
 	listing, err := c.client.Listing(ctx, prefix, client.WithConsistency(c.req.consistency))
@@ -125,7 +126,9 @@ type watchdog struct {
 
 // watchListing returns a context that ends once neither the watchdog's items nor a job that lists
 // the prefix have advanced for one to two times the timeout. The caller must stop the watchdog.
-func watchListing(ctx context.Context, c *client.Client, prefix string, timeout time.Duration) (context.Context, *watchdog) {
+func watchListing(
+	ctx context.Context, c *client.Client, prefix string, timeout time.Duration,
+) (context.Context, *watchdog) {
 	w := &watchdog{}
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	go func() {

@@ -26,9 +26,16 @@ type content struct {
 
 func randomContent(rng *rand.Rand) content {
 	c := content{cluster: &kvdv1.BackupCluster{
-		ClusterId: "c0ffee", HashSeed: rng.Uint64(), Shards: 1 + rng.Uint32N(5), Index: 9, Term: 2, Version: "test",
+		ClusterId:  "c0ffee",
+		HashSeed:   rng.Uint64(),
+		Shards:     1 + rng.Uint32N(5),
+		Index:      9,
+		Term:       2,
+		Version:    "test",
 		Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "default", OneSided: true}, {Id: 2, Name: "fixed", Immutable: true}},
-		Tokens:     []*kvdv1.TokenRecord{{Info: &kvdv1.TokenInfo{Id: "0123456789abcdef", Name: "t"}, SecretSha256: make([]byte, 32)}},
+		Tokens: []*kvdv1.TokenRecord{
+			{Info: &kvdv1.TokenInfo{Id: "0123456789abcdef", Name: "t"}, SecretSha256: make([]byte, 32)},
+		},
 	}}
 	for n := range c.cluster.GetShards() {
 		s := &kvdv1.BackupShard{Shard: n + 1, Index: rng.Uint64N(1000), Term: rng.Uint64N(9)}
@@ -44,7 +51,12 @@ func randomContent(rng *rand.Rand) content {
 							value[i] = byte(rng.Uint32())
 						}
 					}
-					it := &kvdv1.BackupItem{NamespaceId: ns, Key: fmt.Appendf(nil, "key/%06d", serial), Value: value, ExpiresUnixMs: rng.Int64N(3)}
+					it := &kvdv1.BackupItem{
+						NamespaceId:   ns,
+						Key:           fmt.Appendf(nil, "key/%06d", serial),
+						Value:         value,
+						ExpiresUnixMs: rng.Int64N(3),
+					}
 					serial++
 					s.Keys++
 					s.Bytes += ItemBytes(it)
@@ -224,13 +236,16 @@ func TestInvalidContent(t *testing.T) {
 			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b"), item(1, "a")}), x.EndShard())
 		}},
 		{"duplicate key across records", "follows key", func(x *Writer) error {
-			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b")}), x.Items([]*kvdv1.BackupItem{item(1, "b")}), x.EndShard())
+			return errors.Join(x.BeginShard(shard(1, 2)), x.Items([]*kvdv1.BackupItem{item(1, "b")}),
+				x.Items([]*kvdv1.BackupItem{item(1, "b")}), x.EndShard())
 		}},
 		{"empty key", "0 bytes", func(x *Writer) error {
-			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 1}), x.Items([]*kvdv1.BackupItem{item(1, "")}), x.EndShard())
+			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 1}),
+				x.Items([]*kvdv1.BackupItem{item(1, "")}), x.EndShard())
 		}},
 		{"long key", "4097 bytes", func(x *Writer) error {
-			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 4098}), x.Items([]*kvdv1.BackupItem{item(1, strings.Repeat("k", 4097))}), x.EndShard())
+			return errors.Join(x.BeginShard(&kvdv1.BackupShard{Shard: 1, Keys: 1, Bytes: 4098}),
+				x.Items([]*kvdv1.BackupItem{item(1, strings.Repeat("k", 4097))}), x.EndShard())
 		}},
 		{"repeated shard", "shard 2 is invalid or repeated", func(x *Writer) error {
 			return errors.Join(x.BeginShard(shard(2, 0)), x.EndShard(), x.BeginShard(shard(2, 0)), x.EndShard())
@@ -309,7 +324,9 @@ func FuzzReader(f *testing.F) {
 		c := content{cluster: &kvdv1.BackupCluster{Shards: 1, Namespaces: []*kvdv1.NamespaceInfo{{Id: 1, Name: "d"}}}}
 		var page []*kvdv1.BackupItem
 		for i := range n {
-			page = append(page, &kvdv1.BackupItem{NamespaceId: 1, Key: []byte{byte('a' + i)}, Value: bytes.Repeat([]byte("v"), 30*i)})
+			page = append(page, &kvdv1.BackupItem{
+				NamespaceId: 1, Key: []byte{byte('a' + i)}, Value: bytes.Repeat([]byte("v"), 30*i),
+			})
 		}
 		if n > 0 {
 			c.pages = [][][]*kvdv1.BackupItem{{page}}
@@ -326,7 +343,8 @@ func FuzzReader(f *testing.F) {
 			r := bytes.NewReader(b)
 			s, err := Verify(r, nil)
 			if err != nil {
-				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, ErrNewer) && !errors.Is(err, ErrTruncated) && !errors.Is(err, ErrCorrupt) {
+				if !errors.Is(err, ErrNotBackup) && !errors.Is(err, ErrNewer) && !errors.Is(err, ErrTruncated) &&
+					!errors.Is(err, ErrCorrupt) {
 					t.Fatalf("unclassified error: %v", err)
 				}
 				continue

@@ -231,7 +231,9 @@ func (x *Reader) decode(k kind, raw []byte, sum uint64) (r Record, err error) {
 		}
 		t := x.total
 		if !proto.Equal(r.Finish, &kvdv1.BackupEnd{Shards: t.shards, Keys: t.keys, Bytes: t.bytes, Checksum: sum}) {
-			return r, corruptf("read %d shards, %d keys and %d bytes with checksum %016x, expected %d, %d, %d and %016x", t.shards, t.keys, t.bytes, sum, r.Finish.GetShards(), r.Finish.GetKeys(), r.Finish.GetBytes(), r.Finish.GetChecksum())
+			return r, corruptf("read %d shards, %d keys and %d bytes with checksum %016x, expected %d, %d, %d and %016x",
+				t.shards, t.keys, t.bytes, sum, r.Finish.GetShards(), r.Finish.GetKeys(), r.Finish.GetBytes(),
+				r.Finish.GetChecksum())
 		}
 		x.done = true
 		return r, nil
@@ -279,7 +281,7 @@ func (x *Reader) items(items []*kvdv1.BackupItem, large bool) error {
 			return corruptf("invalid key length: %d bytes", len(key))
 		case it.GetExpiresUnixMs() < 0:
 			return corruptf("key %q has invalid expiration time %d", key, it.GetExpiresUnixMs())
-		case ns < x.lastNS || ns == x.lastNS && bytes.Compare(key, x.lastKey) <= 0:
+		case ns < x.lastNS || (ns == x.lastNS && bytes.Compare(key, x.lastKey) <= 0):
 			return corruptf("out of order: key %q in namespace %d follows key %q in namespace %d", key, ns, x.lastKey, x.lastNS)
 		}
 		x.lastNS, x.lastKey = ns, key
@@ -291,7 +293,8 @@ func (x *Reader) items(items []*kvdv1.BackupItem, large bool) error {
 
 func (x *Reader) end(s *kvdv1.BackupShard) error {
 	if !proto.Equal(s, x.shard) || x.got.keys != s.GetKeys() || x.got.bytes != s.GetBytes() {
-		return corruptf("shard %d: read %d keys (%d bytes), expected %d (%d bytes)", x.shard.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
+		return corruptf("shard %d: read %d keys (%d bytes), expected %d (%d bytes)",
+			x.shard.GetShard(), x.got.keys, x.got.bytes, s.GetKeys(), s.GetBytes())
 	}
 	x.shard = nil
 	x.total.shards++

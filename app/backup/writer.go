@@ -104,7 +104,9 @@ func (x *Writer) Namespaces(c *kvdv1.BackupCluster) error {
 		return nil
 	}
 	x.state.names = len(c.GetNamespaces())
-	return x.record(kindNamespaces, &kvdv1.BackupCluster{Index: c.GetIndex(), Term: c.GetTerm(), Namespaces: c.GetNamespaces()})
+	return x.record(kindNamespaces, &kvdv1.BackupCluster{
+		Index: c.GetIndex(), Term: c.GetTerm(), Namespaces: c.GetNamespaces(),
+	})
 }
 
 // BeginShard starts a shard's section of the file. The argument gives the numbers of keys and bytes

@@ -45,7 +45,8 @@ func diagnose(r *Report) []doctor.Finding {
 	}
 	findings := []doctor.Finding{}
 	for _, c := range causes {
-		findings = append(findings, doctor.Finding{Level: c.level, Area: describePaths(paths[c]), Message: c.message, Remedy: c.remedy})
+		findings = append(findings,
+			doctor.Finding{Level: c.level, Area: describePaths(paths[c]), Message: c.message, Remedy: c.remedy})
 	}
 	if r.CleanupError != "" {
 		findings = append(findings, doctor.Finding{
@@ -93,7 +94,8 @@ func (r *Report) explain(result *Result) []cause {
 }
 
 func (r *Report) explainFailure(result *Result) cause {
-	if result.Port != "" && r.any(func(o *Result) bool { return o.NodeID == result.NodeID && len(o.Rails) > 0 && o.Error == "" }) {
+	if result.Port != "" &&
+		r.any(func(o *Result) bool { return o.NodeID == result.NodeID && len(o.Rails) > 0 && o.Error == "" }) {
 		return problem("the rail does not work, although another rail reaches the node",
 			"check the link state, address, route and MTU at both ends; see the error above")
 	}
@@ -104,10 +106,12 @@ func (r *Report) explainFailure(result *Result) cause {
 func (r *Report) explainTransport(result *Result) cause {
 	switch {
 	case result.Transport == transportShm:
-		return notice("the node is on this host, so clients read it through shared memory; the result is the speed of a memory copy",
+		return notice(
+			"the node is on this host, so clients read it through shared memory; the result is the speed of a memory copy",
 			"run kvctl bench on another host to measure the network")
 	case len(r.Ports) > 0:
-		return problem("clients read over TCP although this host has an RDMA device", "run kvctl doctor to see why RDMA is not used")
+		return problem("clients read over TCP although this host has an RDMA device",
+			"run kvctl doctor to see why RDMA is not used")
 	case result.Counters.sum(retransmissionCounters) > 0:
 		return notice("measured over TCP, not RDMA, and TCP on this host saw lost or reordered segments",
 			"if the bandwidth is too low, check the switch for drops")
@@ -128,11 +132,13 @@ func (r *Report) explainShortfall(result *Result) cause {
 		return notice("other traffic shares the port", "measure again while no job runs on this host")
 	case result.Counters.sum(retransmissionCounters) > 0:
 		return problem("packets were lost and retransmitted",
-			"on RoCE, check that the nodes' --rdma-traffic-class selects the lossless queue and that PFC or ECN is enabled on every switch")
+			"on RoCE, check that the nodes' --rdma-traffic-class selects the lossless queue and that PFC "+
+				"or ECN is enabled on every switch")
 	case result.Counters.sum(congestionCounters) > 0:
 		return problem("the network is congested", "look for an oversubscribed uplink, or for rails that cross the spine")
 	case r.anyPort(result, func(p Port) bool { return p.PCIeBitsPerSecond > 0 && p.PCIeBitsPerSecond < railSpeed*9/10 }):
-		return problem("the device's PCIe link is slower than its port", "compare LnkSta with LnkCap in lspci -vv, and check the slot")
+		return problem("the device's PCIe link is slower than its port",
+			"compare LnkSta with LnkCap in lspci -vv, and check the slot")
 	case r.anyPort(result, func(p Port) bool { return p.MTU < 1024 }):
 		return problem("the port's MTU is small", "raise the MTU of the interface and the switches to at least 4200")
 	case result.Port == "" && r.portsReachLinkSpeed(result):
@@ -146,7 +152,8 @@ func (r *Report) explainShortfall(result *Result) cause {
 			"check the rail's switch, and the NUMA node of its devices")
 	}
 	return problem("a host setting, because no counter shows a network fault",
-		"check IOMMU passthrough, PCIe ACS and relaxed ordering on both hosts and the pause counters in ethtool -S, and compare with ib_read_bw")
+		"check IOMMU passthrough, PCIe ACS and relaxed ordering on both hosts and the pause counters in ethtool -S, "+
+			"and compare with ib_read_bw")
 }
 
 func fast(r *Result) bool {

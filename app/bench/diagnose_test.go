@@ -19,13 +19,21 @@ func healthyReport() *Report {
 	var rails []rdma.Rail
 	for _, device := range []string{"mlx5_0", "mlx5_1"} {
 		r.Ports = append(r.Ports, Port{Device: device, Number: 1, MTU: 4096, PCIeBitsPerSecond: 435e9})
-		rails = append(rails, rdma.Rail{Device: device, Port: 1, RemoteDevice: device, RemotePort: 1, BitsPerSecond: linkSpeed})
+		rails = append(rails,
+			rdma.Rail{Device: device, Port: 1, RemoteDevice: device, RemotePort: 1, BitsPerSecond: linkSpeed})
 	}
 	add := func(node uint64, port string, rails []rdma.Rail) {
 		link := uint64(len(rails)) * linkSpeed
 		r.Results = append(r.Results, Result{
-			NodeID: node, Port: port, Transport: "verbs", Rails: rails, DataBytes: 1 << 26, ReceivedBytes: 1 << 30,
-			BitsPerSecond: link * 9 / 10, LinkBitsPerSecond: link, Counters: Counters{"port_rcv_data": 1 << 28},
+			NodeID:            node,
+			Port:              port,
+			Transport:         "verbs",
+			Rails:             rails,
+			DataBytes:         1 << 26,
+			ReceivedBytes:     1 << 30,
+			BitsPerSecond:     link * 9 / 10,
+			LinkBitsPerSecond: link,
+			Counters:          Counters{"port_rcv_data": 1 << 28},
 		})
 	}
 	for _, node := range []uint64{1, 2} {
@@ -59,10 +67,14 @@ func TestDiagnose(t *testing.T) {
 		"congestion":    {counted("np_ecn_marked_roce_packets", 9), doctor.Problem, "node 1 via mlx5_0:1", "congested"},
 		"bad cable":     {counted("symbol_error", 1), doctor.Problem, "node 1 via mlx5_0:1", "corrupted"},
 		"other traffic": {counted("port_rcv_data", 1<<28), doctor.Notice, "node 1 via mlx5_0:1", "other traffic"},
-		"slow node":     {func(r *Report) { slow(r, 3, 4, 5) }, doctor.Problem, "node 2 via mlx5_0:1, mlx5_1:1", "the node or its link"},
-		"slow rail":     {func(r *Report) { slow(r, 2, 5) }, doctor.Problem, "nodes 1, 2 via mlx5_1:1", "this rail"},
-		"slow sum":      {func(r *Report) { slow(r, 0, 3) }, doctor.Notice, "nodes 1, 2", "limits their sum"},
-		"all slow":      {func(r *Report) { slow(r, 0, 1, 2, 3, 4, 5) }, doctor.Problem, "nodes 1, 2 via mlx5_0:1, mlx5_1:1", "host setting"},
+		"slow node": {func(r *Report) {
+			slow(r, 3, 4, 5)
+		}, doctor.Problem, "node 2 via mlx5_0:1, mlx5_1:1", "the node or its link"},
+		"slow rail": {func(r *Report) { slow(r, 2, 5) }, doctor.Problem, "nodes 1, 2 via mlx5_1:1", "this rail"},
+		"slow sum":  {func(r *Report) { slow(r, 0, 3) }, doctor.Notice, "nodes 1, 2", "limits their sum"},
+		"all slow": {func(r *Report) {
+			slow(r, 0, 1, 2, 3, 4, 5)
+		}, doctor.Problem, "nodes 1, 2 via mlx5_0:1, mlx5_1:1", "host setting"},
 		"narrow slot": {func(r *Report) {
 			slow(r, 1, 4)
 			r.Ports[0].PCIeBitsPerSecond /= 2
@@ -71,7 +83,9 @@ func TestDiagnose(t *testing.T) {
 			slow(r, 1)
 			r.Results[1].BufferError = "out of memory"
 		}, doctor.Problem, "node 1 via mlx5_0:1", "register"},
-		"dead rail": {func(r *Report) { r.Results[2].Error = "timeout" }, doctor.Problem, "node 1 via mlx5_1:1", "another rail reaches"},
+		"dead rail": {func(r *Report) {
+			r.Results[2].Error = "timeout"
+		}, doctor.Problem, "node 1 via mlx5_1:1", "another rail reaches"},
 		"fallback": {func(r *Report) {
 			r.Results[0].Transport = transportTCP
 			r.Results[0].Rails = nil

@@ -53,7 +53,9 @@ func (r *Result) row() table.Row {
 		retransmits = fmt.Sprint(r.Counters.sum(retransmissionCounters))
 		congestion = fmt.Sprint(r.Counters.sum(congestionCounters))
 	}
-	return table.Row{r.NodeID, r.path(), formatLatency(r.P50), formatLatency(r.P99), bandwidth, ofLink, retransmits, congestion}
+	return table.Row{
+		r.NodeID, r.path(), formatLatency(r.P50), formatLatency(r.P99), bandwidth, ofLink, retransmits, congestion,
+	}
 }
 
 // path describes what was measured: a single rail, or the transport of a default client.

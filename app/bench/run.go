@@ -162,7 +162,8 @@ func (r *run) measurePort(ctx context.Context, devices verbs.Provider, port Port
 	c, err := client.Dial(ctx, cfg)
 	if err != nil {
 		for _, n := range r.nodes {
-			r.report.Results = append(r.report.Results, Result{NodeID: n.NodeID, Address: n.Address, Port: port.String(), Error: err.Error()})
+			r.report.Results = append(r.report.Results,
+				Result{NodeID: n.NodeID, Address: n.Address, Port: port.String(), Error: err.Error()})
 		}
 		return
 	}

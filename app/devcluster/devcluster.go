@@ -162,7 +162,11 @@ func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
 		scheme = "https"
 	}
 	n := &Node{
-		ID: id, cfg: &c.cfg, Address: a.grpc, TCP: a.tcp, Metrics: fmt.Sprintf("%s://%s/metrics", scheme, a.metrics),
+		ID:      id,
+		cfg:     &c.cfg,
+		Address: a.grpc,
+		TCP:     a.tcp,
+		Metrics: fmt.Sprintf("%s://%s/metrics", scheme, a.metrics),
 		DataDir: dataDir(c.cfg.Dir, id),
 		LogFile: filepath.Join(c.cfg.Dir, fmt.Sprintf("node%d.log", id)),
 	}

@@ -29,7 +29,14 @@ func (r *Report) AddCluster(ctx context.Context, cfg client.Config, reads int, r
 	// With RequireRDMA, Dial would fail on a host without RDMA. The report covers that as a
 	// finding, and the other transports should still be probed.
 	cfg.RequireRDMA = false
-	c := &Cluster{Endpoints: cfg.Endpoints, Namespace: cfg.Namespace, TLS: cfg.TLS != nil, Token: cfg.Token != "" || cfg.TokenFile != "", ReadsMeasured: reads, Nodes: []Node{}}
+	c := &Cluster{
+		Endpoints:     cfg.Endpoints,
+		Namespace:     cfg.Namespace,
+		TLS:           cfg.TLS != nil,
+		Token:         cfg.Token != "" || cfg.TokenFile != "",
+		ReadsMeasured: reads,
+		Nodes:         []Node{},
+	}
 	r.Cluster = c
 	defer r.evaluate(req)
 	cl, err := client.Dial(ctx, cfg)
@@ -45,15 +52,30 @@ func (r *Report) AddCluster(ctx context.Context, cfg client.Config, reads int, r
 }
 
 func nodeOf(e diag.NodeProbe) Node {
-	n := Node{ID: e.NodeID, Address: e.Address, SameHost: e.SameHost, Transport: e.Transport, Reason: e.Reason, Paths: []Path{}}
+	n := Node{
+		ID:        e.NodeID,
+		Address:   e.Address,
+		SameHost:  e.SameHost,
+		Transport: e.Transport,
+		Reason:    e.Reason,
+		Paths:     []Path{},
+	}
 	if e.Err != nil {
 		n.Error = e.Err.Error()
 	}
 	for _, t := range e.Results {
 		path := Path{
-			Transport: t.Transport, Usable: t.Usable, Reason: t.Reason, Detail: t.Detail, Confidential: t.Confidential,
-			ConnectNS: t.Connect.Nanoseconds(), Reads: t.Reads, ReadBytes: t.Bytes, P50NS: t.P50.Nanoseconds(), P99NS: t.P99.Nanoseconds(),
-			Rails: t.Rails,
+			Transport:    t.Transport,
+			Usable:       t.Usable,
+			Reason:       t.Reason,
+			Detail:       t.Detail,
+			Confidential: t.Confidential,
+			ConnectNS:    t.Connect.Nanoseconds(),
+			Reads:        t.Reads,
+			ReadBytes:    t.Bytes,
+			P50NS:        t.P50.Nanoseconds(),
+			P99NS:        t.P99.Nanoseconds(),
+			Rails:        t.Rails,
 		}
 		if t.RailErr != nil {
 			path.RailError = t.RailErr.Error()

@@ -52,7 +52,8 @@ func hasDevice(h Host, v verbs.Report) bool { return len(h.Devices) > 0 || len(v
 func (out *findings) devices(h Host, v verbs.Report, req Requirements) {
 	if v.Usable {
 		for _, p := range v.Problems {
-			out.add(Problem, "devices", "correct the KVD_RDMA_* variables, the node's --rdma-* flags or the device configuration", "%s", p)
+			out.add(Problem, "devices",
+				"correct the KVD_RDMA_* variables, the node's --rdma-* flags or the device configuration", "%s", p)
 		}
 		return
 	}
@@ -63,7 +64,8 @@ func (out *findings) devices(h Host, v verbs.Report, req Requirements) {
 	names := strings.Join(deviceNames(h, v), ", ")
 	switch {
 	case !builtWithVerbs(v):
-		out.add(Problem, "libraries", "install the rdma-core headers (Debian: libibverbs-dev librdmacm-dev) and run make build with cgo enabled",
+		out.add(Problem, "libraries",
+			"install the rdma-core headers (Debian: libibverbs-dev librdmacm-dev) and run make build with cgo enabled",
 			"this host has %s, but this program cannot use it: %s", names, v.Build)
 		return
 	case missing(v, "libibverbs") != "":
@@ -74,7 +76,8 @@ func (out *findings) devices(h Host, v verbs.Report, req Requirements) {
 	if out.deviceFiles(h, names) {
 		return
 	}
-	out.add(Problem, "devices", "see the verdict for each device and port in kvctl doctor", "this host has %s, but RDMA is unavailable: %s", names, strings.TrimPrefix(v.Verdict, "not used: "))
+	out.add(Problem, "devices", "see the verdict for each device and port in kvctl doctor",
+		"this host has %s, but RDMA is unavailable: %s", names, strings.TrimPrefix(v.Verdict, "not used: "))
 }
 
 func (out *findings) noDevice(h Host, req Requirements) {
@@ -93,7 +96,8 @@ func (out *findings) noDevice(h Host, req Requirements) {
 		if h.Container != "" {
 			advice += " on the host and expose the device to this container"
 		}
-		out.add(level, "devices", advice, "the adapter at PCI %s may support RDMA, but the kernel has no RDMA device for it", a.Address)
+		out.add(level, "devices", advice, "the adapter at PCI %s may support RDMA, but the kernel has no RDMA device for it",
+			a.Address)
 		return
 	}
 	advice := "to try software RDMA, run: rdma link add rxe0 type rxe netdev eth0"
@@ -122,11 +126,14 @@ func (out *findings) deviceFiles(h Host, names string) bool {
 	if len(uverbs) == 0 {
 		switch {
 		case h.Container != "":
-			out.add(Problem, "devices", "expose the devices to the container: "+containerHint(h.Container), "the kernel has %s, but this container has no /dev/infiniband/uverbs*", names)
+			out.add(Problem, "devices", "expose the devices to the container: "+containerHint(h.Container),
+				"the kernel has %s, but this container has no /dev/infiniband/uverbs*", names)
 		case !loaded(h, "ib_uverbs"):
-			out.add(Problem, "devices", "run modprobe ib_uverbs and add the module to /etc/modules-load.d", "the kernel has %s, but the module ib_uverbs is not loaded: there is no /dev/infiniband/uverbs*", names)
+			out.add(Problem, "devices", "run modprobe ib_uverbs and add the module to /etc/modules-load.d",
+				"the kernel has %s, but the module ib_uverbs is not loaded: there is no /dev/infiniband/uverbs*", names)
 		default:
-			out.add(Problem, "devices", "start udev, or create the device files listed in /sys/class/infiniband_verbs", "the kernel has %s, but there is no /dev/infiniband/uverbs*", names)
+			out.add(Problem, "devices", "start udev, or create the device files listed in /sys/class/infiniband_verbs",
+				"the kernel has %s, but there is no /dev/infiniband/uverbs*", names)
 		}
 		return true
 	}
@@ -136,7 +143,8 @@ func (out *findings) deviceFiles(h Host, names string) bool {
 		}
 	}
 	f := uverbs[0]
-	out.add(Problem, "devices", "grant user "+fmt.Sprint(h.UID)+" read and write access with a udev rule or group membership; in a container, also check the device cgroup",
+	out.add(Problem, "devices", "grant user "+fmt.Sprint(h.UID)+
+		" read and write access with a udev rule or group membership; in a container, also check the device cgroup",
 		"%s (%s) cannot be opened by user %d: %s", f.Path, f.Mode, h.UID, f.Problem)
 	return true
 }
@@ -187,10 +195,12 @@ func (out *findings) ports(h Host, v verbs.Report) {
 			continue
 		}
 		if n := d.Limits.ReadsServed; n > 0 && n < 4 {
-			out.add(Notice, "device "+d.Name, "no action needed; this is a device limit", "the device serves %d READs at a time per queue pair; full throughput needs 16", n)
+			out.add(Notice, "device "+d.Name, "no action needed; this is a device limit",
+				"the device serves %d READs at a time per queue pair; full throughput needs 16", n)
 		}
 		if isRemoteNUMA(h, d.NUMANode) {
-			out.add(Notice, "device "+d.Name, fmt.Sprintf("bind the process with numactl --cpunodebind=%d --membind=%d", d.NUMANode, d.NUMANode),
+			out.add(Notice, "device "+d.Name,
+				fmt.Sprintf("bind the process with numactl --cpunodebind=%d --membind=%d", d.NUMANode, d.NUMANode),
 				"the device is on NUMA node %d, which is outside this process's CPU affinity", d.NUMANode)
 		}
 		for _, p := range d.Ports {
@@ -200,14 +210,18 @@ func (out *findings) ports(h Host, v verbs.Report) {
 		}
 	}
 	if len(h.CgroupRDMA) > 0 {
-		out.add(Notice, "devices", "raise the cgroup's rdma.max if creating queue pairs or registering memory fails", "the cgroup limits RDMA: %s", strings.Join(h.CgroupRDMA, "; "))
+		out.add(Notice, "devices", "raise the cgroup's rdma.max if creating queue pairs or registering memory fails",
+			"the cgroup limits RDMA: %s", strings.Join(h.CgroupRDMA, "; "))
 	}
 }
 
 // unused reports why a device is not used. This is only a notice because it is often intentional.
 func (out *findings) unused(h Host, d verbs.Device) {
-	if d.Transport == "iwarp" && !slices.ContainsFunc(h.DeviceFiles, func(f DeviceFile) bool { return strings.HasSuffix(f.Path, "rdma_cm") && f.Problem == "" }) {
-		out.add(Notice, "device "+d.Name, "run modprobe rdma_ucm and make /dev/infiniband/rdma_cm accessible", "this iWARP device needs /dev/infiniband/rdma_cm: %s", d.Verdict)
+	if d.Transport == "iwarp" && !slices.ContainsFunc(h.DeviceFiles, func(f DeviceFile) bool {
+		return strings.HasSuffix(f.Path, "rdma_cm") && f.Problem == ""
+	}) {
+		out.add(Notice, "device "+d.Name, "run modprobe rdma_ucm and make /dev/infiniband/rdma_cm accessible",
+			"this iWARP device needs /dev/infiniband/rdma_cm: %s", d.Verdict)
 		return
 	}
 	message := d.Verdict
@@ -241,7 +255,8 @@ func (out *findings) ethernet(h Host, d verbs.Device, p verbs.Port) {
 		}
 		mtu := interfaceMTU(h, g.Netdev)
 		if d.Transport != "iwarp" && p.MTU > 0 && p.MTU < min(p.MaxMTU, 4096) && mtu > 0 && mtu < jumboMTU {
-			out.add(Notice, area, fmt.Sprintf("set the MTU of %s and of the switches to %d or more (ip link set %s mtu 9000)", g.Netdev, jumboMTU, g.Netdev),
+			out.add(Notice, area, fmt.Sprintf("set the MTU of %s and of the switches to %d or more (ip link set %s mtu 9000)",
+				g.Netdev, jumboMTU, g.Netdev),
 				"the path MTU is %d, because the MTU of %s is %d", p.MTU, g.Netdev, mtu)
 		}
 		return
@@ -267,22 +282,26 @@ func (out *findings) memlock(h Host, v verbs.Report, req Requirements) {
 			iwarp = iwarp || d.Transport == "iwarp"
 		}
 	}
-	if soft < 0 || h.IPCLock && !iwarp || used == 0 {
+	if soft < 0 || (h.IPCLock && !iwarp) || used == 0 {
 		return
 	}
-	advice := "raise the limit with ulimit -l or systemd's LimitMEMLOCK (for the container runtime in Kubernetes), or grant CAP_IPC_LOCK"
+	advice := "raise the limit with ulimit -l or systemd's LimitMEMLOCK (for the container runtime in Kubernetes), " +
+		"or grant CAP_IPC_LOCK"
 	need := req.ArenaBytes * uint64(used)
 	switch {
 	case req.ArenaBytes == 0 && soft < 16<<20:
-		out.add(Notice, "memory", advice, "RLIMIT_MEMLOCK is %s, enough for a few client connections but not for a node", humanize.IBytes(uint64(soft)))
+		out.add(Notice, "memory", advice, "RLIMIT_MEMLOCK is %s, enough for a few client connections but not for a node",
+			humanize.IBytes(uint64(soft)))
 	case need > uint64(soft):
-		out.add(Problem, "memory", advice, "RLIMIT_MEMLOCK is %s, but %s are needed (arena size %s, device count %d)", humanize.IBytes(uint64(soft)), humanize.IBytes(need), humanize.IBytes(req.ArenaBytes), used)
+		out.add(Problem, "memory", advice, "RLIMIT_MEMLOCK is %s, but %s are needed (arena size %s, device count %d)",
+			humanize.IBytes(uint64(soft)), humanize.IBytes(need), humanize.IBytes(req.ArenaBytes), used)
 	}
 }
 
 func (out *findings) arena(h Host, req Requirements) {
 	if h.MemoryBytes > 0 && req.ArenaBytes > h.MemoryBytes {
-		out.add(Problem, "memory", "give the node a smaller --memory", "an arena of %s does not fit in this host's %s of memory",
+		out.add(Problem, "memory", "give the node a smaller --memory",
+			"an arena of %s does not fit in this host's %s of memory",
 			humanize.IBytes(req.ArenaBytes), humanize.IBytes(h.MemoryBytes))
 	}
 }
@@ -296,7 +315,8 @@ func (out *findings) hugePages(h Host, req Requirements) {
 			return
 		}
 	}
-	out.add(Notice, "memory", "reserve huge pages with sysctl vm.nr_hugepages=N, or request hugepages-2Mi in Kubernetes", "huge pages were requested but none is free; regular pages will be used")
+	out.add(Notice, "memory", "reserve huge pages with sysctl vm.nr_hugepages=N, or request hugepages-2Mi in Kubernetes",
+		"huge pages were requested but none is free; regular pages will be used")
 }
 
 // isBenign reports whether a probe's reason code means success or an inapplicable transport.
@@ -306,9 +326,11 @@ func isBenign(reason string) bool {
 
 func (out *findings) cluster(h Host, v verbs.Report, c *Cluster, req Requirements) {
 	if c.Error != "" {
-		advice := "check that the nodes are running and that --endpoints and --ca are correct; use --local to skip the cluster"
+		advice := "check that the nodes are running and that --endpoints and --ca are correct; " +
+			"use --local to skip the cluster"
 		if c.Denied {
-			advice = "pass a token with read permission (--token-file) or the cluster's CA (--ca); use --local to skip the cluster"
+			advice = "pass a token with read permission (--token-file) or the cluster's CA (--ca); " +
+				"use --local to skip the cluster"
 		}
 		out.add(Problem, "cluster", advice, "failed to connect to the cluster: %s", c.Error)
 	}
@@ -331,21 +353,26 @@ func (out *findings) node(h Host, v verbs.Report, n Node, req Requirements) {
 	for i, p := range n.Paths {
 		switch {
 		case p.RailError != "":
-			out.add(Problem, area, remedy(p, h), "%d rails work, but others failed: %s", len(p.Rails), strings.ReplaceAll(p.RailError, "\n", "; "))
+			out.add(Problem, area, remedy(p, h), "%d rails work, but others failed: %s",
+				len(p.Rails), strings.ReplaceAll(p.RailError, "\n", "; "))
 		case isBenign(p.Reason):
 		case p.Reason == "unsupported" && p.Transport == "verbs" && !hasDevice(h, v) && !req.RequireRDMA:
 			// The missing device was already reported for the host.
 		case chosen >= 0 && i > chosen && p.Transport != "grpc":
-			out.add(Notice, area, remedy(p, h), "transport %s is unavailable as a fallback for %s: %s", p.Transport, n.Transport, p.Detail)
+			out.add(Notice, area, remedy(p, h), "transport %s is unavailable as a fallback for %s: %s",
+				p.Transport, n.Transport, p.Detail)
 		default:
 			out.add(Problem, area, remedy(p, h), "transport %s failed: %s", p.Transport, p.Detail)
 		}
 	}
 	if req.RequireRDMA && n.Transport != "verbs" && len(*out) == before {
-		out.add(Problem, area, "give the node an RDMA device and include verbs in its --transports", "reads use %s (%s), but RDMA is required", n.Transport, n.Reason)
+		out.add(Problem, area, "give the node an RDMA device and include verbs in its --transports",
+			"reads use %s (%s), but RDMA is required", n.Transport, n.Reason)
 	}
-	if n.Transport == "grpc" && len(*out) == before && !slices.ContainsFunc(n.Paths, func(p Path) bool { return p.Reason == "two_sided" }) {
-		out.add(Notice, area, "enable another transport on the node (--transports) or the client (--transport auto)", "reads use gRPC, the slowest transport: %s", n.Reason)
+	if n.Transport == "grpc" && len(*out) == before &&
+		!slices.ContainsFunc(n.Paths, func(p Path) bool { return p.Reason == "two_sided" }) {
+		out.add(Notice, area, "enable another transport on the node (--transports) or the client (--transport auto)",
+			"reads use gRPC, the slowest transport: %s", n.Reason)
 	}
 	out.speed(area, n, chosen)
 }
@@ -359,8 +386,10 @@ func (out *findings) speed(area string, n Node, chosen int) {
 	selected := n.Paths[chosen]
 	for _, p := range n.Paths[chosen+1:] {
 		if p.Usable && p.Transport != "grpc" && p.P50NS*3 < selected.P50NS*2 {
-			out.add(Notice, area, "measure again on an idle host, or use --transport "+p.Transport+" (software RDMA is no faster than tcp)",
-				"median READ latency over %s is %s, but %s is faster at %s", selected.Transport, time.Duration(selected.P50NS), p.Transport, time.Duration(p.P50NS))
+			out.add(Notice, area,
+				"measure again on an idle host, or use --transport "+p.Transport+" (software RDMA is no faster than tcp)",
+				"median READ latency over %s is %s, but %s is faster at %s",
+				selected.Transport, time.Duration(selected.P50NS), p.Transport, time.Duration(p.P50NS))
 			return
 		}
 	}
@@ -397,5 +426,5 @@ func loopback(address string) bool {
 		return false
 	}
 	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
+	return host == "localhost" || (ip != nil && ip.IsLoopback())
 }

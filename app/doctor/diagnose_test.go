@@ -13,23 +13,51 @@ var (
 	libraries = []verbs.Library{{Name: "libibverbs.so.1", Found: true}, {Name: "librdmacm.so.1", Found: true}}
 
 	bare = func() (Host, verbs.Report) {
-		return Host{Kernel: "6.1"}, verbs.Report{Build: "built with verbs", Libraries: libraries, Verdict: "not used: this host has no RDMA device"}
+		return Host{Kernel: "6.1"}, verbs.Report{
+			Build: "built with verbs", Libraries: libraries, Verdict: "not used: this host has no RDMA device",
+		}
 	}
 	// roce is a host with one working RoCE port.
 	roce = func() (Host, verbs.Report) {
 		h := Host{
-			Kernel: "6.1", UID: 1000, Devices: []string{"mlx5_0"}, DeviceFiles: []DeviceFile{{Path: "/dev/infiniband/uverbs0", Mode: "crw-rw-rw-"}},
-			Modules: []Module{{"ib_uverbs", true}, {"rdma_ucm", true}}, NUMA: []NUMANode{{0, "0-3", true}, {1, "4-7", false}},
-			Interfaces: []Interface{{"eth0", 9000}},
+			Kernel:      "6.1",
+			UID:         1000,
+			Devices:     []string{"mlx5_0"},
+			DeviceFiles: []DeviceFile{{Path: "/dev/infiniband/uverbs0", Mode: "crw-rw-rw-"}},
+			Modules:     []Module{{"ib_uverbs", true}, {"rdma_ucm", true}},
+			NUMA:        []NUMANode{{0, "0-3", true}, {1, "4-7", false}},
+			Interfaces:  []Interface{{"eth0", 9000}},
 		}
 		v := verbs.Report{
-			Build: "built with verbs", Libraries: libraries, Usable: true, Verdict: "used: mlx5_0 port 1",
-			Memlock: verbs.Memlock{Soft: -1, Hard: -1},
+			Build:     "built with verbs",
+			Libraries: libraries,
+			Usable:    true,
+			Verdict:   "used: mlx5_0 port 1",
+			Memlock:   verbs.Memlock{Soft: -1, Hard: -1},
 			Devices: []verbs.Device{{
-				Name: "mlx5_0", Transport: "ib", Used: true, NUMANode: 0, Verdict: "used", Limits: verbs.Limits{ReadsServed: 16, ReadsOutbound: 16},
+				Name:      "mlx5_0",
+				Transport: "ib",
+				Used:      true,
+				NUMANode:  0,
+				Verdict:   "used",
+				Limits:    verbs.Limits{ReadsServed: 16, ReadsOutbound: 16},
 				Ports: []verbs.Port{{
-					Number: 1, State: "active", LinkLayer: "Ethernet", MTU: 4096, MaxMTU: 4096, BitsPerSecond: 100e9, Used: true,
-					GIDs: []verbs.GID{{Index: 3, Address: "10.0.0.1", Type: "RoCE v2", Netdev: "eth0", Rank: 1, Used: true, Verdict: "RoCE v2, routable"}},
+					Number:        1,
+					State:         "active",
+					LinkLayer:     "Ethernet",
+					MTU:           4096,
+					MaxMTU:        4096,
+					BitsPerSecond: 100e9,
+					Used:          true,
+					GIDs: []verbs.GID{{
+						Index:   3,
+						Address: "10.0.0.1",
+						Type:    "RoCE v2",
+						Netdev:  "eth0",
+						Rank:    1,
+						Used:    true,
+						Verdict: "RoCE v2, routable",
+					}},
 				}},
 			}},
 		}
@@ -59,26 +87,36 @@ func TestDiagnoseHost(t *testing.T) {
 		req    Requirements
 		want   []want
 	}{
-		"no device":           {base: bare, want: []want{{Notice, "devices", "no RDMA device", "rdma link add"}}},
-		"no device, required": {base: bare, req: Requirements{RequireRDMA: true}, want: []want{{Problem, "devices", "no RDMA device", "rdma link add"}}},
+		"no device": {base: bare, want: []want{{Notice, "devices", "no RDMA device", "rdma link add"}}},
+		"no device, required": {
+			base: bare,
+			req:  Requirements{RequireRDMA: true},
+			want: []want{{Problem, "devices", "no RDMA device", "rdma link add"}},
+		},
 		"no device in a container": {
 			base: bare, change: func(h *Host, _ *verbs.Report) { h.Container = "kubernetes" },
 			want: []want{{Notice, "devices", "no RDMA device", "device plugin"}},
 		},
 		"adapter without driver": {
-			base: bare, change: func(h *Host, _ *verbs.Report) { h.Adapters = []Adapter{{Address: "0000:81:00.0", Vendor: "15b3"}} },
+			base: bare, change: func(h *Host, _ *verbs.Report) {
+				h.Adapters = []Adapter{{Address: "0000:81:00.0", Vendor: "15b3"}}
+			},
 			want: []want{{Notice, "devices", "PCI 0000:81:00.0", "modprobe mlx5_ib ib_uverbs"}},
 		},
 		"healthy": {base: roce},
 		"arena larger than the host": {
-			base: roce, change: func(h *Host, _ *verbs.Report) { h.MemoryBytes = 64 << 30 }, req: Requirements{ArenaBytes: 1 << 40},
+			base: roce, change: func(h *Host, _ *verbs.Report) {
+				h.MemoryBytes = 64 << 30
+			}, req: Requirements{ArenaBytes: 1 << 40},
 			want: []want{{Problem, "memory", "does not fit in this host's 64 GiB", "--memory"}},
 		},
 		"no headers at build": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
 			change: func(_ *Host, v *verbs.Report) {
 				v.Build = "built without cgo"
-				v.Libraries = []verbs.Library{{Name: "libibverbs.so.1", Problem: v.Build}, {Name: "librdmacm.so.1", Problem: v.Build}}
+				v.Libraries = []verbs.Library{
+					{Name: "libibverbs.so.1", Problem: v.Build}, {Name: "librdmacm.so.1", Problem: v.Build},
+				}
 			},
 			want: []want{{Problem, "libraries", "mlx5_0, but this program cannot use it: built without cgo", "libibverbs-dev"}},
 		},
@@ -116,7 +154,9 @@ func TestDiagnoseHost(t *testing.T) {
 			change: func(h *Host, _ *verbs.Report) {
 				h.DeviceFiles[0].Mode, h.DeviceFiles[0].Problem = "crw-------", "permission denied"
 			},
-			want: []want{{Problem, "devices", "uverbs0 (crw-------) cannot be opened by user 1000: permission denied", "udev rule"}},
+			want: []want{
+				{Problem, "devices", "uverbs0 (crw-------) cannot be opened by user 1000: permission denied", "udev rule"},
+			},
 		},
 		"port down": {
 			base: func() (Host, verbs.Report) { return broken(roce()) },
@@ -133,14 +173,17 @@ func TestDiagnoseHost(t *testing.T) {
 		"one of two devices unused": {
 			base: roce,
 			change: func(_ *Host, v *verbs.Report) {
-				v.Devices = append(v.Devices, verbs.Device{Name: "mlx5_1", Verdict: "no port can be used", Ports: []verbs.Port{{Number: 1, Verdict: "it is down"}}})
+				v.Devices = append(v.Devices, verbs.Device{
+					Name: "mlx5_1", Verdict: "no port can be used", Ports: []verbs.Port{{Number: 1, Verdict: "it is down"}},
+				})
 			},
 			want: []want{{Notice, "device mlx5_1", "no port can be used; port 1: it is down", "no action needed"}},
 		},
 		"iWARP without rdma_cm": {
 			base: roce,
 			change: func(_ *Host, v *verbs.Report) {
-				v.Devices = append(v.Devices, verbs.Device{Name: "siw0", Transport: "iwarp", Verdict: "iWARP connects by rdma_cm only"})
+				v.Devices = append(v.Devices,
+					verbs.Device{Name: "siw0", Transport: "iwarp", Verdict: "iWARP connects by rdma_cm only"})
 			},
 			want: []want{{Notice, "device siw0", "needs /dev/infiniband/rdma_cm", "modprobe rdma_ucm"}},
 		},
@@ -148,8 +191,10 @@ func TestDiagnoseHost(t *testing.T) {
 			base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = 1 },
 			want: []want{{Notice, "device mlx5_0", "NUMA node 1", "--cpunodebind=1"}},
 		},
-		"NUMA unknown":   {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = -1 }},
-		"low READ depth": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].Limits.ReadsServed = 1 }, want: []want{{Notice, "device mlx5_0", "1 READs at a time", ""}}},
+		"NUMA unknown": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Devices[0].NUMANode = -1 }},
+		"low READ depth": {base: roce, change: func(_ *Host, v *verbs.Report) {
+			v.Devices[0].Limits.ReadsServed = 1
+		}, want: []want{{Notice, "device mlx5_0", "1 READs at a time", ""}}},
 		"no jumbo frames": {
 			base: roce,
 			change: func(h *Host, v *verbs.Report) {
@@ -157,7 +202,10 @@ func TestDiagnoseHost(t *testing.T) {
 			},
 			want: []want{{Notice, "device mlx5_0 port 1", "path MTU is 1024, because the MTU of eth0 is 1500", "mtu 9000"}},
 		},
-		"MTU ignored for iWARP": {base: roce, change: func(h *Host, v *verbs.Report) { h.Interfaces[0].MTU = 1500; iwarp(v) }},
+		"MTU ignored for iWARP": {base: roce, change: func(h *Host, v *verbs.Report) {
+			h.Interfaces[0].MTU = 1500
+			iwarp(v)
+		}},
 		"GID is link-local": {
 			base: roce,
 			change: func(_ *Host, v *verbs.Report) {
@@ -171,10 +219,14 @@ func TestDiagnoseHost(t *testing.T) {
 			want: []want{{Notice, "memory", "8.0 MiB", "ulimit -l"}},
 		},
 		"memlock of a node": {
-			base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 1 << 30 }, req: Requirements{ArenaBytes: 16 << 30},
+			base: roce, change: func(_ *Host, v *verbs.Report) {
+				v.Memlock.Soft = 1 << 30
+			}, req: Requirements{ArenaBytes: 16 << 30},
 			want: []want{{Problem, "memory", "is 1.0 GiB, but 16 GiB are needed", "LimitMEMLOCK"}},
 		},
-		"memlock suffices": {base: roce, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 16 << 30 }, req: Requirements{ArenaBytes: 16 << 30}},
+		"memlock suffices": {base: roce, change: func(_ *Host, v *verbs.Report) {
+			v.Memlock.Soft = 16 << 30
+		}, req: Requirements{ArenaBytes: 16 << 30}},
 		"memlock times devices": {
 			base: roce, req: Requirements{ArenaBytes: 16 << 30},
 			change: func(_ *Host, v *verbs.Report) {
@@ -183,15 +235,35 @@ func TestDiagnoseHost(t *testing.T) {
 			},
 			want: []want{{Problem, "memory", "32 GiB are needed (arena size 16 GiB, device count 2)", ""}},
 		},
-		"CAP_IPC_LOCK":             {base: roce, req: Requirements{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true }},
-		"CAP_IPC_LOCK with iWARP":  {base: roce, req: Requirements{ArenaBytes: 16 << 30}, change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) }, want: []want{{Problem, "memory", "16 GiB are needed", ""}}},
-		"memlock without a device": {base: bare, req: Requirements{ArenaBytes: 16 << 30}, change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 }, want: []want{{Notice, "devices", "no RDMA device", ""}}},
+		"CAP_IPC_LOCK": {
+			base:   roce,
+			req:    Requirements{ArenaBytes: 16 << 30},
+			change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true },
+		},
+		"CAP_IPC_LOCK with iWARP": {
+			base:   roce,
+			req:    Requirements{ArenaBytes: 16 << 30},
+			change: func(h *Host, v *verbs.Report) { v.Memlock.Soft, h.IPCLock = 8<<20, true; iwarp(v) },
+			want:   []want{{Problem, "memory", "16 GiB are needed", ""}},
+		},
+		"memlock without a device": {
+			base:   bare,
+			req:    Requirements{ArenaBytes: 16 << 30},
+			change: func(_ *Host, v *verbs.Report) { v.Memlock.Soft = 8 << 20 },
+			want:   []want{{Notice, "devices", "no RDMA device", ""}},
+		},
 		"no huge pages": {
-			base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}} },
+			base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
+				h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8}}
+			},
 			want: []want{{Notice, "memory", "none is free", "vm.nr_hugepages"}},
 		},
-		"huge pages":    {base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) { h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}} }},
-		"cgroup limits": {base: roce, change: func(h *Host, _ *verbs.Report) { h.CgroupRDMA = []string{"mlx5_0 hca_handle=2 hca_object=max"} }, want: []want{{Notice, "devices", "hca_handle=2", "rdma.max"}}},
+		"huge pages": {base: roce, req: Requirements{HugePages: true}, change: func(h *Host, _ *verbs.Report) {
+			h.HugePages = []HugePages{{Bytes: 2 << 20, Total: 8, Free: 1}}
+		}},
+		"cgroup limits": {base: roce, change: func(h *Host, _ *verbs.Report) {
+			h.CgroupRDMA = []string{"mlx5_0 hca_handle=2 hca_object=max"}
+		}, want: []want{{Notice, "devices", "hca_handle=2", "rdma.max"}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h, v := c.base()
@@ -218,12 +290,18 @@ func mustFind(t *testing.T, wanted []want, got []Finding) {
 
 func TestDiagnoseCluster(t *testing.T) {
 	good := func() Node {
-		return Node{ID: 2, Address: "10.0.0.2:7400", Transport: "verbs", Reason: "shm: another host", Paths: []Path{
-			{Transport: "shm", Reason: "another_host"},
-			{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3000},
-			{Transport: "tcp", Usable: true, Reason: "none", P50NS: 40_000},
-			{Transport: "grpc", Usable: true, Reason: "none", P50NS: 300_000},
-		}}
+		return Node{
+			ID:        2,
+			Address:   "10.0.0.2:7400",
+			Transport: "verbs",
+			Reason:    "shm: another host",
+			Paths: []Path{
+				{Transport: "shm", Reason: "another_host"},
+				{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3000},
+				{Transport: "tcp", Usable: true, Reason: "none", P50NS: 40_000},
+				{Transport: "grpc", Usable: true, Reason: "none", P50NS: 300_000},
+			},
+		}
 	}
 	for name, c := range map[string]struct {
 		base   func() (Host, verbs.Report)
@@ -231,9 +309,14 @@ func TestDiagnoseCluster(t *testing.T) {
 		req    Requirements
 		want   []want
 	}{
-		"healthy":          {change: func(*Cluster, *Node) {}},
-		"no cluster":       {change: func(c *Cluster, _ *Node) { c.Error, c.Nodes = "connection refused", nil }, want: []want{{Problem, "cluster", "connection refused", "--endpoints"}}},
-		"node unreachable": {change: func(_ *Cluster, n *Node) { *n = Node{ID: 2, Address: n.Address, Error: "timeout"} }, want: []want{{Problem, "node 2", "timeout", "10.0.0.2:7400"}}},
+		"healthy": {change: func(*Cluster, *Node) {}},
+		"no cluster": {change: func(c *Cluster, _ *Node) {
+			c.Error = "connection refused"
+			c.Nodes = nil
+		}, want: []want{{Problem, "cluster", "connection refused", "--endpoints"}}},
+		"node unreachable": {change: func(_ *Cluster, n *Node) {
+			*n = Node{ID: 2, Address: n.Address, Error: "timeout"}
+		}, want: []want{{Problem, "node 2", "timeout", "10.0.0.2:7400"}}},
 		"no device here": {
 			base: bare,
 			change: func(_ *Cluster, n *Node) {
@@ -301,9 +384,14 @@ func TestDiagnoseCluster(t *testing.T) {
 			want:   []want{{Notice, "node 2", "verbs is 90µs, but tcp is faster at 40µs", "--transport tcp"}},
 		},
 		"slightly slower than the fallback": {change: func(_ *Cluster, n *Node) { n.Paths[1].P50NS = 50_000 }},
-		"token in the clear":                {change: func(c *Cluster, _ *Node) { c.Token = true }, want: []want{{Problem, "cluster", "token", "TLS"}}},
-		"token under TLS":                   {change: func(c *Cluster, _ *Node) { c.Token, c.TLS = true, true }},
-		"token in the clear, this host":     {change: func(c *Cluster, n *Node) { c.Token, n.Address = true, "127.0.0.1:7400" }},
+		"token in the clear": {change: func(c *Cluster, _ *Node) {
+			c.Token = true
+		}, want: []want{{Problem, "cluster", "token", "TLS"}}},
+		"token under TLS": {change: func(c *Cluster, _ *Node) { c.Token, c.TLS = true, true }},
+		"token in the clear, this host": {change: func(c *Cluster, n *Node) {
+			c.Token = true
+			n.Address = "127.0.0.1:7400"
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			base := c.base

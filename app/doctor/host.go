@@ -34,7 +34,8 @@ func thisHost() hostView {
 
 // modules lists the kernel modules to check for. Device drivers may also be built in.
 var modules = []string{
-	"ib_core", "ib_uverbs", "rdma_cm", "rdma_ucm", "mlx5_ib", "mlx4_ib", "irdma", "bnxt_re", "qedr", "iw_cxgb4", "hns_roce", "erdma", "efa",
+	"ib_core", "ib_uverbs", "rdma_cm", "rdma_ucm", "mlx5_ib", "mlx4_ib", "irdma", "bnxt_re", "qedr",
+	"iw_cxgb4", "hns_roce", "erdma", "efa",
 	"rdma_rxe", "siw",
 }
 
@@ -51,8 +52,12 @@ const (
 // collect gathers facts about the host, leaving unavailable ones empty.
 func (s hostView) collect() Host {
 	h := Host{
-		Kernel: s.text("proc/sys/kernel/osrelease"), ID: s.hostID, UID: s.uid, Container: s.container(),
-		Devices: s.names("sys/class/infiniband"), THP: chosen(s.text("sys/kernel/mm/transparent_hugepage/enabled")),
+		Kernel:    s.text("proc/sys/kernel/osrelease"),
+		ID:        s.hostID,
+		UID:       s.uid,
+		Container: s.container(),
+		Devices:   s.names("sys/class/infiniband"),
+		THP:       chosen(s.text("sys/kernel/mm/transparent_hugepage/enabled")),
 		THPShared: chosen(s.text("sys/kernel/mm/transparent_hugepage/shmem_enabled")),
 	}
 	caps, _ := strconv.ParseUint(field(s.text("proc/self/status"), "CapEff"), 16, 64)
@@ -237,7 +242,9 @@ func (s hostView) hugePages() []HugePages {
 			continue
 		}
 		at := path.Join("sys/kernel/mm/hugepages", name)
-		out = append(out, HugePages{Bytes: kb << 10, Total: number(path.Join(at, "nr_hugepages")), Free: number(path.Join(at, "free_hugepages"))})
+		out = append(out, HugePages{
+			Bytes: kb << 10, Total: number(path.Join(at, "nr_hugepages")), Free: number(path.Join(at, "free_hugepages")),
+		})
 	}
 	slices.SortFunc(out, func(a, b HugePages) int { return int(a.Bytes>>10) - int(b.Bytes>>10) })
 	return out

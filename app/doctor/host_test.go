@@ -21,15 +21,18 @@ func files(content map[string]string) fstest.MapFS {
 }
 
 func fakeHostView(root fs.FS) hostView {
-	return hostView{root: root, access: func(string) error { return nil }, env: func(string) string { return "" }, uid: 1000, hostID: "host/1"}
+	return hostView{root: root, access: func(string) error {
+		return nil
+	}, env: func(string) string { return "" }, uid: 1000, hostID: "host/1"}
 }
 
 func TestCollect(t *testing.T) {
 	root := files(map[string]string{
-		"proc/sys/kernel/osrelease":                                  "6.1.0-18-amd64\n",
-		"proc/self/status":                                           "Name:\tkvd\nCapEff:\t0000000000004000\nCpus_allowed_list:\t4-5\n",
-		"proc/self/cgroup":                                           "0::/system.slice/kvd.service\n",
-		"sys/fs/cgroup/system.slice/kvd.service/rdma.max":            "mlx5_0 hca_handle=2 hca_object=2000\nmlx5_1 hca_handle=max hca_object=max\n",
+		"proc/sys/kernel/osrelease": "6.1.0-18-amd64\n",
+		"proc/self/status":          "Name:\tkvd\nCapEff:\t0000000000004000\nCpus_allowed_list:\t4-5\n",
+		"proc/self/cgroup":          "0::/system.slice/kvd.service\n",
+		"sys/fs/cgroup/system.slice/kvd.service/rdma.max": "mlx5_0 hca_handle=2 " +
+			"hca_object=2000\nmlx5_1 hca_handle=max hca_object=max\n",
 		"sys/class/infiniband/mlx5_0/node_type":                      "1: CA",
 		"dev/infiniband/uverbs0":                                     "",
 		"dev/infiniband/umad0":                                       "",
@@ -78,7 +81,8 @@ func TestCollect(t *testing.T) {
 	require.Empty(t, h.DeviceFiles[0].Problem)
 	require.Equal(t, "permission denied", h.DeviceFiles[1].Problem)
 	require.Equal(t, []Module{{"ib_uverbs", true}, {"rdma_ucm", false}, {"mlx5_ib", true}}, h.Modules)
-	require.Equal(t, []Adapter{{"0000:81:00.0", "15b3", "mlx5_core", "mlx5_0"}, {"0000:82:00.0", "1077", "", ""}}, h.Adapters)
+	require.Equal(t,
+		[]Adapter{{"0000:81:00.0", "15b3", "mlx5_core", "mlx5_0"}, {"0000:82:00.0", "1077", "", ""}}, h.Adapters)
 	require.Equal(t, []string{"mlx5_0 hca_handle=2 hca_object=2000"}, h.CgroupRDMA)
 	require.Equal(t, "madvise", h.THP)
 	require.Equal(t, "never", h.THPShared)

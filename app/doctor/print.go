@@ -169,7 +169,8 @@ func (p printer) rdma(r *Report) {
 	if len(v.Devices) == 0 {
 		return
 	}
-	devices := p.table("device", "used", "kind", "driver", "firmware", "NUMA", "queue pairs", "regions", "READs in/out", "verdict")
+	devices := p.table("device", "used", "kind", "driver", "firmware", "NUMA", "queue pairs",
+		"regions", "READs in/out", "verdict")
 	ports := p.table("device", "port", "used", "state", "link", "rate", "MTU", "LID", "verdict")
 	gids := p.table("device", "port", "index", "GID", "type", "interface", "rank", "used", "verdict")
 	wrapColumns(devices, 10)
@@ -181,12 +182,18 @@ func (p printer) rdma(r *Report) {
 		if d.NUMANode >= 0 {
 			numa = strconv.Itoa(d.NUMANode)
 		}
-		devices.AppendRow(table.Row{d.Name, yesNo(d.Used), d.Transport, d.Driver, d.Firmware, numa, d.Limits.QueuePairs, d.Limits.Regions,
+		devices.AppendRow(table.Row{d.Name, yesNo(d.Used), d.Transport, d.Driver, d.Firmware, numa,
+			d.Limits.QueuePairs, d.Limits.Regions,
 			fmt.Sprintf("%d/%d", d.Limits.ReadsServed, d.Limits.ReadsOutbound), d.Verdict})
 		for _, port := range d.Ports {
-			ports.AppendRow(table.Row{d.Name, port.Number, yesNo(port.Used), port.State + ", " + port.PhysicalState, port.LinkLayer, rate(port), fmt.Sprintf("%d of %d", port.MTU, port.MaxMTU), port.LID, port.Verdict})
+			ports.AppendRow(table.Row{
+				d.Name, port.Number, yesNo(port.Used), port.State + ", " + port.PhysicalState, port.LinkLayer,
+				rate(port), fmt.Sprintf("%d of %d", port.MTU, port.MaxMTU), port.LID, port.Verdict,
+			})
 			for _, g := range port.GIDs {
-				gids.AppendRow(table.Row{d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yesNo(g.Used), g.Verdict})
+				gids.AppendRow(table.Row{
+					d.Name, port.Number, g.Index, g.Address, g.Type, g.Netdev, g.Rank, yesNo(g.Used), g.Verdict,
+				})
 				rows++
 			}
 		}
@@ -212,7 +219,8 @@ func (p printer) cluster(c *Cluster) {
 		p.line("%s", c.Error)
 		return
 	}
-	t := p.table("node", "address", "same host", "transport", "usable", "READ p50", "p99", "connect", "confidential", "detail")
+	t := p.table("node", "address", "same host", "transport", "usable", "READ p50",
+		"p99", "connect", "confidential", "detail")
 	wrapColumns(t, 10)
 	for i, n := range c.Nodes {
 		if i > 0 {
@@ -233,7 +241,8 @@ func (p printer) cluster(c *Cluster) {
 			for _, r := range path.Rails {
 				why = strings.TrimSpace(fmt.Sprintf("%s\nrail %s:%d to %s:%d", why, r.Device, r.Port, r.RemoteDevice, r.RemotePort))
 			}
-			t.AppendRow(table.Row{n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable), formatLatency(path.P50NS), formatLatency(path.P99NS), formatLatency(path.ConnectNS), yesNo(path.Confidential), why})
+			t.AppendRow(table.Row{n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable), formatLatency(
+				path.P50NS), formatLatency(path.P99NS), formatLatency(path.ConnectNS), yesNo(path.Confidential), why})
 		}
 	}
 	t.Render()

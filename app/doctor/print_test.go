@@ -15,14 +15,30 @@ import (
 func fullReport() Report {
 	h, v := roce()
 	v.Devices[0].NUMANode = 1
-	r := Report{Version: "v1", Host: h, RDMA: v, Cluster: &Cluster{Endpoints: []string{"10.0.0.2:7400"}, Namespace: "default", ReadsMeasured: 300, Nodes: []Node{
-		{ID: 2, Address: "10.0.0.2:7400", Transport: "verbs", Reason: "preferred", Paths: []Path{
-			{Transport: "shm", Reason: "another_host", Detail: "another host"},
-			{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3210, P99NS: 5000, ConnectNS: 1_500_000},
-			{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"},
-		}},
-		{ID: 3, Address: "10.0.0.3:7400", Error: "request timed out"},
-	}}}
+	r := Report{
+		Version: "v1",
+		Host:    h,
+		RDMA:    v,
+		Cluster: &Cluster{
+			Endpoints:     []string{"10.0.0.2:7400"},
+			Namespace:     "default",
+			ReadsMeasured: 300,
+			Nodes: []Node{
+				{
+					ID:        2,
+					Address:   "10.0.0.2:7400",
+					Transport: "verbs",
+					Reason:    "preferred",
+					Paths: []Path{
+						{Transport: "shm", Reason: "another_host", Detail: "another host"},
+						{Transport: "verbs", Usable: true, Reason: "none", P50NS: 3210, P99NS: 5000, ConnectNS: 1_500_000},
+						{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"},
+					},
+				},
+				{ID: 3, Address: "10.0.0.3:7400", Error: "request timed out"},
+			},
+		},
+	}
 	r.evaluate(Requirements{})
 	return r
 }

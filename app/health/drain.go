@@ -50,7 +50,9 @@ func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 				what = fmt.Sprintf("no other voter (%s) can become leader", formatNodes(others))
 			}
 		default:
-			stay := slices.DeleteFunc(slices.Clone(others), func(id uint64) bool { return shedsReplicas(c.members[id].GetNode()) })
+			stay := slices.DeleteFunc(slices.Clone(others), func(id uint64) bool {
+				return shedsReplicas(c.members[id].GetNode())
+			})
 			free := 0
 			for id := range c.members {
 				if id != node && !slices.Contains(others, id) && c.ineligible(id) == "" {
@@ -60,14 +62,16 @@ func (c *checker) drainBlocker(node uint64) (reason, remedy string) {
 			if len(stay)+free >= int(replication) {
 				continue
 			}
-			what = fmt.Sprintf("cannot place %d replicas on only %s", replication, count(uint64(len(stay)+free), "eligible node"))
+			what = fmt.Sprintf("cannot place %d replicas on only %s",
+				replication, count(uint64(len(stay)+free), "eligible node"))
 		}
 		blocked[what] = append(blocked[what], shard)
 		noTarget = noTarget || spareVoters(r, c.reachable()) >= 0
 	}
 	n := c.nodes[node]
 	unreachable := n == nil || n.Err != nil
-	if missing := c.missingShards(); unreachable && len(missing) > 0 && c.members[node].GetReplicas() > 0 && !record.GetLeadersOnly() {
+	missing := c.missingShards()
+	if unreachable && len(missing) > 0 && c.members[node].GetReplicas() > 0 && !record.GetLeadersOnly() {
 		blocked["no reachable replica to copy from"] = missing
 		noSource = true
 	}
@@ -149,7 +153,8 @@ func (c *checker) reachable() (nodes []uint64) {
 // leads reports whether the given node considers itself the leader of the shard.
 func (c *checker) leads(node uint64, shard uint32) bool {
 	n := c.nodes[node]
-	return n != nil && slices.ContainsFunc(n.Replicas, func(r *kvdv1.ShardReplica) bool { return r.GetShard() == shard && r.GetLeading() })
+	return n != nil &&
+		slices.ContainsFunc(n.Replicas, func(r *kvdv1.ShardReplica) bool { return r.GetShard() == shard && r.GetLeading() })
 }
 
 // shedsReplicas reports whether the node is giving up its replicas, not just its leadership of
@@ -186,7 +191,9 @@ func (c *checker) ineligible(id uint64) string {
 // allReadOnly reports whether every reachable node is low on disk space, in which case the
 // scheduler ignores disk space.
 func (c *checker) allReadOnly() bool {
-	return !slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool { return n.Err == nil && !n.Status.GetReadOnly() })
+	return !slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool {
+		return n.Err == nil && !n.Status.GetReadOnly()
+	})
 }
 
 // ineligibleNodes returns why other nodes cannot take over from the given node, and the remedies.
@@ -221,7 +228,8 @@ func (c *checker) checkDrained(node uint64) {
 	level, text := Degraded, ""
 	switch lost, catchingUp := QuorumWithout(c.cluster, node); {
 	case len(lost) > 0:
-		text = "but not safe to stop: " + FormatShards(lost) + " would lose quorum; start the other voters and undo the drain of any that have restarted"
+		text = "but not safe to stop: " + FormatShards(lost) +
+			" would lose quorum; start the other voters and undo the drain of any that have restarted"
 	case len(catchingUp) > 0:
 		text = "but not safe to stop until other voters of " + FormatShards(catchingUp) + " have received a snapshot"
 	default:
@@ -290,7 +298,8 @@ func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint3
 // needsSnapshot reports whether replica r is too far behind to catch up from the leader's log. It
 // also compares log indexes, because a new leader does not yet know its followers' progress.
 func needsSnapshot(leader *kvdv1.ShardReplica, node uint64, r *kvdv1.ShardReplica) bool {
-	return r.GetLastIndex()+1 < leader.GetFirstIndex() || slices.ContainsFunc(leader.GetFollowers(), func(o *kvdv1.ReplicaProgress) bool {
-		return o.GetNodeId() == node && o.GetSnapshot()
-	})
+	return r.GetLastIndex()+1 < leader.GetFirstIndex() ||
+		slices.ContainsFunc(leader.GetFollowers(), func(o *kvdv1.ReplicaProgress) bool {
+			return o.GetNodeId() == node && o.GetSnapshot()
+		})
 }

@@ -21,10 +21,17 @@ func TestDrainBlocker(t *testing.T) {
 	}{
 		{"target available", func(s *fixture) { s.join(4) }, nil, ""},
 		{"no target", func(*fixture) {}, []string{
-			"shards 1-4: cannot place 3 replicas on only 2 eligible nodes; add a node (kvd start --join), or undo the drain (kvctl drain 3 --undo)",
+			"shards 1-4: cannot place 3 replicas on only 2 eligible nodes; add a node (kvd start --join), " +
+				"or undo the drain (kvctl drain 3 --undo)",
 		}, "wait"},
-		{"target unreachable", func(s *fixture) { s.join(4); s.kill(4) }, []string{"2 eligible nodes (node 4 is unreachable); start node 4, add a node"}, ""},
-		{"target disk full", func(s *fixture) { s.join(4); fillDisk(s, 4) }, []string{"(node 4 is low on disk space); free disk space on node 4, add"}, ""},
+		{"target unreachable", func(s *fixture) {
+			s.join(4)
+			s.kill(4)
+		}, []string{"2 eligible nodes (node 4 is unreachable); start node 4, add a node"}, ""},
+		{"target disk full", func(s *fixture) {
+			s.join(4)
+			fillDisk(s, 4)
+		}, []string{"(node 4 is low on disk space); free disk space on node 4, add"}, ""},
 		{"all disks full", func(s *fixture) {
 			s.join(4)
 			for id := range uint64(4) {
@@ -38,8 +45,15 @@ func TestDrainBlocker(t *testing.T) {
 			s.join(4)
 			s.member(4).Node.State, s.member(4).Node.LeadersOnly = draining, true
 		}, []string{"(node 4 is draining its leaders); undo the drain of node 4"}, ""},
-		{"target removed", func(s *fixture) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_REMOVED; s.kill(4) }, []string{"2 eligible nodes; add"}, "node 4"},
-		{"target joining", func(s *fixture) { s.join(4); s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_JOINING }, nil, ""},
+		{"target removed", func(s *fixture) {
+			s.join(4)
+			s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_REMOVED
+			s.kill(4)
+		}, []string{"2 eligible nodes; add"}, "node 4"},
+		{"target joining", func(s *fixture) {
+			s.join(4)
+			s.member(4).Node.State = kvdv1.NodeState_NODE_STATE_JOINING
+		}, nil, ""},
 		{"some shards blocked", func(s *fixture) {
 			s.join(4)
 			for _, n := range s.Nodes[:3] {
@@ -48,7 +62,8 @@ func TestDrainBlocker(t *testing.T) {
 				}
 			}
 			s.kill(2)
-		}, []string{"shards 1, 2: cannot place 3 replicas on only 2 eligible nodes (node 2 is unreachable); start node 2"}, "shards 1-4"},
+		}, []string{"shards 1, 2: cannot place 3 replicas on only 2 eligible nodes (node 2 is unreachable); start node 2"},
+			"shards 1-4"},
 		{"replication factor 1", func(s *fixture) {
 			for i := range s.Nodes {
 				s.Nodes[i].Status.Replication = 1
@@ -60,20 +75,30 @@ func TestDrainBlocker(t *testing.T) {
 			}
 		}, nil, ""},
 		{"no quorum", func(s *fixture) { s.join(4); s.kill(1); s.kill(2) }, []string{
-			"shards 1-4: a move requires a quorum of voters 1-3 (node 1 is unreachable, node 2 is unreachable); start node 1, start node 2",
+			"shards 1-4: a move requires a quorum of voters 1-3 (node 1 is unreachable, " +
+				"node 2 is unreachable); start node 1, start node 2",
 		}, ""},
-		{"decommission cannot be undone", func(s *fixture) { s.member(3).Node.State = leaving }, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
-		{"decommissioning a lost node", func(s *fixture) { s.member(3).Node.State = leaving; s.kill(3) }, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
+		{"decommission cannot be undone", func(s *fixture) {
+			s.member(3).Node.State = leaving
+		}, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
+		{"decommissioning a lost node", func(s *fixture) {
+			s.member(3).Node.State = leaving
+			s.kill(3)
+		}, []string{"2 eligible nodes; add a node (kvd start --join)"}, "undo"},
 		{"source and another voter unreachable", func(s *fixture) { s.join(4); s.kill(2); s.kill(3) }, []string{
-			"shards 1-4: a move requires a quorum of voters 1-3 (node 3 is unreachable, node 2 is unreachable); start node 3, start node 2, or undo the drain",
+			"shards 1-4: a move requires a quorum of voters 1-3 (node 3 is unreachable, " +
+				"node 2 is unreachable); start node 3, start node 2, or undo the drain",
 		}, ""},
 		{"unreachable source has the only replica", func(s *fixture) {
 			s.join(4)
 			s.kill(3)
 			for i := range s.Nodes {
-				s.Nodes[i].Replicas = slices.DeleteFunc(s.Nodes[i].Replicas, func(r *kvdv1.ShardReplica) bool { return r.GetShard() == 2 })
+				s.Nodes[i].Replicas = slices.DeleteFunc(s.Nodes[i].Replicas, func(r *kvdv1.ShardReplica) bool {
+					return r.GetShard() == 2
+				})
 			}
-		}, []string{"still has 4 replicas", "shard 2: no reachable replica to copy from (node 3 is unreachable); start node 3, or undo the drain"}, "join"},
+		}, []string{"still has 4 replicas", "shard 2: no reachable replica to copy from (node 3 is unreachable); " +
+			"start node 3, or undo the drain"}, "join"},
 		{"lost decommissioning node has the only replica", func(s *fixture) {
 			s.join(4)
 			s.member(3).Node.State = leaving
@@ -93,7 +118,8 @@ func TestDrainBlocker(t *testing.T) {
 			s.member(3).Node.LeadersOnly = true
 			fillDisk(s, 1)
 			s.member(2).Node.State, s.member(2).Node.LeadersOnly = draining, true
-		}, []string{"shard 3: no other voter (nodes 1, 2) can become leader (node 1 is low on disk space, node 2 is draining its leaders); free disk space"}, ""},
+		}, []string{"shard 3: no other voter (nodes 1, 2) can become leader (node 1 is low on disk space, " +
+			"node 2 is draining its leaders); free disk space"}, ""},
 		{"leaders only, single voter", func(s *fixture) {
 			s.member(3).Node.LeadersOnly = true
 			r := s.leading(3)

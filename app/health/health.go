@@ -141,8 +141,12 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		l.MoveTime = DefaultLimits.MoveTime
 	}
 	c := &checker{
-		cluster: s, limits: l, members: map[uint64]*kvdv1.MemberStatus{}, nodes: map[uint64]*admin.NodeReport{}, merged: map[string]int{},
-		report: Report{ClusterID: s.ClusterID, Reasons: []Reason{}},
+		cluster: s,
+		limits:  l,
+		members: map[uint64]*kvdv1.MemberStatus{},
+		nodes:   map[uint64]*admin.NodeReport{},
+		merged:  map[string]int{},
+		report:  Report{ClusterID: s.ClusterID, Reasons: []Reason{}},
 	}
 	views := []View{}
 	for _, m := range s.Members {
@@ -197,7 +201,8 @@ func (c *checker) addShard(level Verdict, code Code, shard uint32, nodes []uint6
 		return
 	}
 	c.merged[key] = len(c.report.Reasons)
-	c.report.Reasons = append(c.report.Reasons, Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
+	c.report.Reasons = append(c.report.Reasons,
+		Reason{Level: level, Code: code, Nodes: nodes, Shards: []uint32{shard}, Text: text})
 }
 
 // finish adds the shard lists to the reasons that addShard merged, sets the verdict and sorts the

@@ -54,7 +54,11 @@ func (s *fixture) progress(shard uint32, node uint64) *kvdv1.ReplicaProgress {
 // kill makes a node unreachable from both the health check and its peers.
 func (s *fixture) kill(id uint64) {
 	n := s.node(id)
-	*n = admin.NodeReport{NodeID: id, Address: n.Address, Err: fmt.Errorf("node at %s cannot be reached: dial tcp %[1]s: connect: connection refused", n.Address)}
+	*n = admin.NodeReport{
+		NodeID:  id,
+		Address: n.Address,
+		Err:     fmt.Errorf("node at %s cannot be reached: dial tcp %[1]s: connect: connection refused", n.Address),
+	}
 	if id <= uint64(len(s.Members)) {
 		s.member(id).Live = false
 	}
@@ -111,12 +115,24 @@ func healthyCluster() *fixture {
 	voters := []uint64{1, 2, 3}
 	for _, id := range voters {
 		n := admin.NodeReport{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
-			ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"},
-			ShardCount: 4, Replication: 3, TargetReplication: 3,
+			ClusterId:         "c",
+			NodeId:            id,
+			Version:           "1.0",
+			StartedUnixMs:     start,
+			Transports:        []string{"shm", "tcp"},
+			ShardCount:        4,
+			Replication:       3,
+			TargetReplication: 3,
 		}}
 		for shard := range uint32(5) {
 			r := &kvdv1.ShardReplica{
-				Shard: shard, Term: 7, LeaderNode: leaderOf(shard), Voters: slices.Clone(voters), Applied: 50_000, Commit: 50_000, ConfigId: 1,
+				Shard:       shard,
+				Term:        7,
+				LeaderNode:  leaderOf(shard),
+				Voters:      slices.Clone(voters),
+				Applied:     50_000,
+				Commit:      50_000,
+				ConfigId:    1,
 				ConfigAgeMs: uint64(time.Hour.Milliseconds()),
 			}
 			if leaderOf(shard) == id {
@@ -126,7 +142,11 @@ func healthyCluster() *fixture {
 		}
 		s.Nodes = append(s.Nodes, n)
 		s.Members = append(s.Members, &kvdv1.MemberStatus{
-			Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true, Voter: true, Replicas: 4, Leaders: 1,
+			Node:     &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE},
+			Live:     true,
+			Voter:    true,
+			Replicas: 4,
+			Leaders:  1,
 		})
 	}
 	return s
@@ -134,10 +154,23 @@ func healthyCluster() *fixture {
 
 // join adds an active node with no replicas.
 func (s *fixture) join(id uint64) *admin.NodeReport {
-	s.Nodes = append(s.Nodes, admin.NodeReport{NodeID: id, Address: fmt.Sprintf("10.0.0.%d:7400", id), Status: &kvdv1.StatusResponse{
-		ClusterId: "c", NodeId: id, Version: "1.0", StartedUnixMs: start, Transports: []string{"shm", "tcp"}, ShardCount: 4, Replication: 3, TargetReplication: 3,
-	}})
-	s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true})
+	s.Nodes = append(s.Nodes, admin.NodeReport{
+		NodeID:  id,
+		Address: fmt.Sprintf("10.0.0.%d:7400", id),
+		Status: &kvdv1.StatusResponse{
+			ClusterId:         "c",
+			NodeId:            id,
+			Version:           "1.0",
+			StartedUnixMs:     start,
+			Transports:        []string{"shm", "tcp"},
+			ShardCount:        4,
+			Replication:       3,
+			TargetReplication: 3,
+		},
+	})
+	s.Members = append(s.Members, &kvdv1.MemberStatus{
+		Node: &kvdv1.NodeRecord{NodeId: id, State: kvdv1.NodeState_NODE_STATE_ACTIVE}, Live: true,
+	})
 	return s.node(id)
 }
 
@@ -154,11 +187,16 @@ func TestCheck(t *testing.T) {
 	minute := uint64(time.Minute.Milliseconds())
 	gossip := func(of uint64, state kvdv1.LivenessState) *kvdv1.LivenessResponse {
 		return &kvdv1.LivenessResponse{Enabled: true, Nodes: []*kvdv1.NodeLiveness{{
-			NodeId: of, State: state, SinceUnixMs: now.Add(-35 * time.Second).UnixMilli(), LastSeenUnixMs: now.Add(-50 * time.Second).UnixMilli(),
+			NodeId:         of,
+			State:          state,
+			SinceUnixMs:    now.Add(-35 * time.Second).UnixMilli(),
+			LastSeenUnixMs: now.Add(-50 * time.Second).UnixMilli(),
 		}}}
 	}
 	observe := func(s *fixture, observer, of uint64, state kvdv1.LivenessState, ago time.Duration) {
-		s.node(observer).Gossip.Nodes = append(s.node(observer).Gossip.Nodes, &kvdv1.NodeLiveness{NodeId: of, State: state, SinceUnixMs: now.Add(-ago).UnixMilli()})
+		s.node(observer).Gossip.Nodes = append(s.node(observer).Gossip.Nodes, &kvdv1.NodeLiveness{
+			NodeId: of, State: state, SinceUnixMs: now.Add(-ago).UnixMilli(),
+		})
 	}
 	// gossips enables gossip on all nodes. In each pair, the first node sees the second as alive.
 	gossips := func(s *fixture, pairs ...[2]uint64) {
@@ -190,8 +228,12 @@ func TestCheck(t *testing.T) {
 			s.kill(3)
 			s.lead(1, 3, 1, 2, 3)
 		}, Degraded, []want{
-			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"node 3 at 10.0.0.3:7400 is unreachable (connection refused); gossip status: dead for 35s; start it"}},
-			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, []string{"(node 1) has lost contact with node 3 (voters 1-3)"}},
+			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{
+				"node 3 at 10.0.0.3:7400 is unreachable (connection refused); gossip status: dead for 35s; start it",
+			}},
+			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, []string{
+				"(node 1) has lost contact with node 3 (voters 1-3)",
+			}},
 			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{2}, []string{"shard 2: ", "node 2"}},
 		}},
 		{"two nodes down before the leader steps down", func(s *fixture) {
@@ -199,7 +241,9 @@ func TestCheck(t *testing.T) {
 			s.kill(3)
 			s.Members, s.MembersErr = nil, errors.New("members: no leader")
 		}, Unavailable, []want{
-			{Unavailable, NoQuorum, []uint64{2, 3}, []uint32{1, 4}, []string{"shards 1, 4: the leader (node 1) has lost contact with nodes 2, 3 (voters 1-3)", "start nodes 2, 3"}},
+			{Unavailable, NoQuorum, []uint64{2, 3}, []uint32{1, 4}, []string{
+				"shards 1, 4: the leader (node 1) has lost contact with nodes 2, 3 (voters 1-3)", "start nodes 2, 3",
+			}},
 			{Unavailable, NoQuorum, []uint64{2, 3}, []uint32{2, 3}, []string{"(voters 1-3; reachable: node 1)"}},
 			{Degraded, NodeUnreachable, []uint64{2}, nil, []string{"node 2"}},
 			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"node 3"}},
@@ -213,14 +257,17 @@ func TestCheck(t *testing.T) {
 			s.Members, s.MembersErr = nil, errors.New("unreachable")
 		}, Unavailable, []want{
 			{Unavailable, ClusterUnreachable, nil, nil, []string{"3 addresses", "--endpoints"}},
-			{Degraded, NodeUnreachable, []uint64{1}, nil, nil}, {Degraded, NodeUnreachable, []uint64{2}, nil, nil}, {Degraded, NodeUnreachable, []uint64{3}, nil, nil},
+			{Degraded, NodeUnreachable, []uint64{1}, nil, nil}, {Degraded, NodeUnreachable, []uint64{2}, nil, nil},
+			{Degraded, NodeUnreachable, []uint64{3}, nil, nil},
 		}},
 		{"election in progress", func(s *fixture) {
 			for id := range uint64(3) {
 				r := s.replica(id+1, 2)
 				r.Leading, r.LeaderNode, r.ServedTerm, r.Followers = false, 0, 0, nil
 			}
-		}, Unavailable, []want{{Unavailable, NoLeader, nil, []uint32{2}, []string{"shard 2: ", "reachable: nodes 1-3", "retry"}}}},
+		}, Unavailable, []want{
+			{Unavailable, NoLeader, nil, []uint32{2}, []string{"shard 2: ", "reachable: nodes 1-3", "retry"}},
+		}},
 		{"leader unreachable", func(s *fixture) {
 			s.node(3).Err, s.node(3).Status, s.node(3).Replicas = errors.New("timeout"), nil, nil
 		}, Unavailable, []want{
@@ -254,7 +301,9 @@ func TestCheck(t *testing.T) {
 			r := s.leading(2)
 			makeLeader(r, 2, []uint64{1, 2, 3, 4, 5})
 			s.progress(2, 3).Active = false
-		}, Degraded, []want{{Degraded, ReplicaInactive, []uint64{3}, []uint32{2}, []string{"(node 2) has lost contact with node 3"}}}},
+		}, Degraded, []want{
+			{Degraded, ReplicaInactive, []uint64{3}, []uint32{2}, []string{"(node 2) has lost contact with node 3"}},
+		}},
 		{"half of a joint configuration has no quorum", func(s *fixture) {
 			r := s.leading(2)
 			r.VotersOutgoing = []uint64{2, 4, 5}
@@ -262,7 +311,9 @@ func TestCheck(t *testing.T) {
 		{"under-replicated past the limit", func(s *fixture) {
 			s.leading(1).Voters = []uint64{1}
 			s.leading(1).Followers = nil
-		}, Degraded, []want{{Degraded, UnderReplicated, nil, []uint32{1}, []string{"node 1, expected 3", "rebalance --dry-run"}}}},
+		}, Degraded, []want{
+			{Degraded, UnderReplicated, nil, []uint32{1}, []string{"node 1, expected 3", "rebalance --dry-run"}},
+		}},
 		{"under-replicated within the limit", func(s *fixture) {
 			r := s.leading(1)
 			r.Voters, r.Followers, r.ConfigAgeMs = []uint64{1}, nil, minute
@@ -272,7 +323,10 @@ func TestCheck(t *testing.T) {
 				s.Nodes[i].Status.TargetReplication = 5
 			}
 			s.Placement = []string{"replication 5 requires 5 active nodes: add nodes"}
-		}, Degraded, []want{{Degraded, UnderReplicated, nil, nil, []string{"3 of the configured 5", "--join"}}, {Info, Placement, nil, nil, []string{"add nodes"}}}},
+		}, Degraded, []want{
+			{Degraded, UnderReplicated, nil, nil, []string{"3 of the configured 5", "--join"}},
+			{Info, Placement, nil, nil, []string{"add nodes"}},
+		}},
 		{"no placement advice during a join", func(s *fixture) {
 			s.member(3).Node.State = kvdv1.NodeState_NODE_STATE_JOINING
 			s.Placement = []string{"add nodes"}
@@ -280,7 +334,9 @@ func TestCheck(t *testing.T) {
 		{"meta group under-replicated", func(s *fixture) { s.leading(0).Voters = []uint64{1, 2} }, Degraded,
 			[]want{{Degraded, UnderReplicated, nil, []uint32{0}, nil}}},
 		{"node being rebuilt", func(s *fixture) {
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 9, ReplacedBy: 3, Damage: "bad checksum"}})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{
+				Node: &kvdv1.NodeRecord{NodeId: 9, ReplacedBy: 3, Damage: "bad checksum"},
+			})
 		}, Degraded, []want{{Degraded, NodeRebuilding, []uint64{9}, nil, []string{"bad checksum"}}}},
 		{"moves in progress", func(s *fixture) {
 			r := s.leading(1)
@@ -289,18 +345,30 @@ func TestCheck(t *testing.T) {
 			r = s.leading(2)
 			r.VotersOutgoing, r.Voters, r.ConfigAgeMs = []uint64{1, 2, 3}, []uint64{1, 2, 4}, minute
 			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{NodeId: 4, Match: r.Applied, Active: true})
-		}, Healthy, []want{{Info, Moving, nil, []uint32{1}, []string{"node 4"}}, {Info, Moving, nil, []uint32{2}, []string{"from 1-3 to 1, 2, 4"}}}},
+		}, Healthy, []want{
+			{Info, Moving, nil, []uint32{1}, []string{"node 4"}},
+			{Info, Moving, nil, []uint32{2}, []string{"from 1-3 to 1, 2, 4"}},
+		}},
 		{"move stuck", func(s *fixture) { s.leading(1).Learners, s.leading(4).Learners = []uint64{4}, []uint64{4} }, Degraded,
 			[]want{{Degraded, MoveStuck, nil, []uint32{1, 4}, []string{"shards 1, 4: ", "more than 10m0s"}}}},
 		{"meta group learners are not moves", func(s *fixture) { s.leading(0).Learners = []uint64{4, 5} }, Healthy, nil},
-		{"meta group stuck in a joint configuration", func(s *fixture) { s.leading(0).VotersOutgoing = []uint64{1, 2, 3} }, Degraded, []want{{Degraded, MoveStuck, nil, []uint32{0}, nil}}},
+		{"meta group stuck in a joint configuration", func(s *fixture) {
+			s.leading(0).VotersOutgoing = []uint64{1, 2, 3}
+		}, Degraded, []want{{Degraded, MoveStuck, nil, []uint32{0}, nil}}},
 		{"replication lag", func(s *fixture) {
 			s.progress(1, 2).Match = 50_000 - 10_001
 			s.progress(4, 2).Match, s.progress(2, 3).Match = 20_000, 50_000-10_000
 			s.replica(3, 2).Applied = 50_000 - 10_000
-		}, Degraded, []want{{Degraded, ReplicaLagging, []uint64{2}, []uint32{1, 4}, []string{"30000 log entries (shard 4; limit 10000)"}}}},
-		{"apply lag", func(s *fixture) { s.replica(2, 1).Applied = 1 }, Degraded, []want{{Degraded, ReplicaLagging, []uint64{2}, []uint32{1}, []string{"49999"}}}},
-		{"voter receiving a snapshot", func(s *fixture) { s.progress(1, 3).Snapshot, s.progress(1, 3).Match = true, 0 }, Degraded,
+		}, Degraded, []want{
+			{Degraded, ReplicaLagging, []uint64{2}, []uint32{1, 4}, []string{"30000 log entries (shard 4; limit 10000)"}},
+		}},
+		{"apply lag", func(s *fixture) {
+			s.replica(2, 1).Applied = 1
+		}, Degraded, []want{{Degraded, ReplicaLagging, []uint64{2}, []uint32{1}, []string{"49999"}}}},
+		{"voter receiving a snapshot", func(s *fixture) {
+			s.progress(1, 3).Snapshot = true
+			s.progress(1, 3).Match = 0
+		}, Degraded,
 			[]want{{Degraded, ReplicaLagging, []uint64{3}, []uint32{1}, []string{"snapshot"}}}},
 		{"no room for a snapshot", func(s *fixture) {
 			s.progress(1, 3).Snapshot = true
@@ -309,7 +377,9 @@ func TestCheck(t *testing.T) {
 		{"no room for a rebuild", func(s *fixture) {
 			s.join(4).Status.NoRoomReason = "enlarge /d"
 			s.member(3).Node.ReplacedBy = 4
-		}, Degraded, []want{{Degraded, NoRoom, []uint64{4}, nil, []string{"enlarge /d"}}, {Degraded, NodeRebuilding, []uint64{3}, nil, nil}}},
+		}, Degraded, []want{
+			{Degraded, NoRoom, []uint64{4}, nil, []string{"enlarge /d"}}, {Degraded, NodeRebuilding, []uint64{3}, nil, nil},
+		}},
 		{"no room and no need for it", func(s *fixture) { s.node(3).Status.NoRoomReason = "enlarge /d" },
 			Healthy, []want{{Info, NoRoom, []uint64{3}, nil, []string{"enlarge /d"}}}},
 		{"leader low on disk space", func(s *fixture) {
@@ -324,11 +394,15 @@ func TestCheck(t *testing.T) {
 			s.kill(3)
 			s.lead(1, 3, 1, 2, 3)
 			n := s.node(3)
-			n.Err, n.Status, n.Starting, n.ReplicasErr = nil, &kvdv1.StatusResponse{NodeId: 3, Version: "1.0", StartedUnixMs: now.Add(-4 * time.Second).UnixMilli()}, true, errors.New("starting")
+			n.Err = nil
+			n.Status = &kvdv1.StatusResponse{NodeId: 3, Version: "1.0", StartedUnixMs: now.Add(-4 * time.Second).UnixMilli()}
+			n.Starting = true
+			n.ReplicasErr = errors.New("starting")
 			s.member(3).Live = true
 		}, Degraded, []want{
 			{Degraded, NodeStarting, []uint64{3}, nil, []string{"4s ago"}},
-			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, nil}, {Degraded, QuorumAtRisk, []uint64{3}, []uint32{2}, nil},
+			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, nil}, {Degraded, QuorumAtRisk,
+				[]uint64{3}, []uint32{2}, nil},
 		}},
 		{"only node starting", func(s *fixture) {
 			s.Nodes = s.Nodes[:1]
@@ -345,22 +419,38 @@ func TestCheck(t *testing.T) {
 			n.Replicas, n.ReplicasErr = nil, errors.New("timeout")
 		}, Degraded, []want{{Degraded, ReplicasUnknown, []uint64{3}, nil, []string{"(timeout)"}}}},
 		{"node joining", func(s *fixture) {
-			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_JOINING, now.Add(-time.Minute).UnixMilli()
+			s.member(3).Node.State = kvdv1.NodeState_NODE_STATE_JOINING
+			s.member(3).Node.SinceUnixMs = now.Add(-time.Minute).UnixMilli()
 		}, Healthy, []want{{Info, NodeJoining, []uint64{3}, nil, []string{"1m0s", "wait"}}}},
 		{"joining node does not know its ID", func(s *fixture) {
-			s.Nodes = append(s.Nodes, admin.NodeReport{Address: "10.0.0.4:7400", Status: &kvdv1.StatusResponse{Version: "1.0"}, Starting: true, ReplicasErr: errors.New("starting")})
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, Address: "10.0.0.4:7400", State: kvdv1.NodeState_NODE_STATE_JOINING}})
+			s.Nodes = append(s.Nodes, admin.NodeReport{
+				Address:     "10.0.0.4:7400",
+				Status:      &kvdv1.StatusResponse{Version: "1.0"},
+				Starting:    true,
+				ReplicasErr: errors.New("starting"),
+			})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{
+				Node: &kvdv1.NodeRecord{NodeId: 4, Address: "10.0.0.4:7400", State: kvdv1.NodeState_NODE_STATE_JOINING},
+			})
 		}, Healthy, []want{{Info, NodeJoining, []uint64{4}, nil, []string{"node 4 at 10.0.0.4:7400"}}}},
 		{"joining node not registered yet", func(s *fixture) {
-			s.Nodes = append(s.Nodes, admin.NodeReport{Address: "10.0.0.4:7400", Status: &kvdv1.StatusResponse{Version: "1.0"}, Starting: true, ReplicasErr: errors.New("starting")})
+			s.Nodes = append(s.Nodes, admin.NodeReport{
+				Address:     "10.0.0.4:7400",
+				Status:      &kvdv1.StatusResponse{Version: "1.0"},
+				Starting:    true,
+				ReplicasErr: errors.New("starting"),
+			})
 		}, Healthy, []want{{Info, NodeJoining, nil, nil, []string{"the node at 10.0.0.4:7400"}}}},
 		{"join past the limit", func(s *fixture) {
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_JOINING, start
 		}, Degraded, []want{{Degraded, NodeJoining, []uint64{3}, nil, []string{"10m0s", "log"}}}},
 		{"drain within the limit", func(s *fixture) {
 			s.join(4)
-			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_DRAINING, now.Add(-time.Minute).UnixMilli()
-		}, Healthy, []want{{Info, NodeDraining, []uint64{3}, nil, []string{"for 1m0s and still has 4 replicas, 1 leader", "wait"}}}},
+			s.member(3).Node.State = kvdv1.NodeState_NODE_STATE_DRAINING
+			s.member(3).Node.SinceUnixMs = now.Add(-time.Minute).UnixMilli()
+		}, Healthy, []want{
+			{Info, NodeDraining, []uint64{3}, nil, []string{"for 1m0s and still has 4 replicas, 1 leader", "wait"}},
+		}},
 		{"drain past the limit", func(s *fixture) {
 			s.join(4)
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_DRAINING, start
@@ -376,7 +466,10 @@ func TestCheck(t *testing.T) {
 		{"leaders-only drain of two nodes", func(s *fixture) {
 			for _, id := range []uint64{2, 3} {
 				m := s.member(id)
-				m.Node.State, m.Node.SinceUnixMs, m.Node.LeadersOnly, m.Leaders = kvdv1.NodeState_NODE_STATE_DRAINING, start, true, 0
+				m.Node.State = kvdv1.NodeState_NODE_STATE_DRAINING
+				m.Node.SinceUnixMs = start
+				m.Node.LeadersOnly = true
+				m.Leaders = 0
 			}
 		}, Degraded, []want{
 			{Degraded, NodeDraining, []uint64{2}, nil, []string{"not safe to stop", "undo the drain"}},
@@ -384,7 +477,9 @@ func TestCheck(t *testing.T) {
 		}},
 		{"node stopped during its drain", func(s *fixture) {
 			s.Nodes = append(s.Nodes, admin.NodeReport{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")})
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}, Replicas: 1})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{
+				Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}, Replicas: 1,
+			})
 		}, Degraded, []want{{Degraded, NodeUnreachable, []uint64{4}, nil, []string{"start it"}}}},
 		{"decommission blocked", func(s *fixture) {
 			s.member(3).Node.State, s.member(3).Node.SinceUnixMs = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, start
@@ -392,17 +487,25 @@ func TestCheck(t *testing.T) {
 		{"a drained node was stopped", func(s *fixture) {
 			n := admin.NodeReport{NodeID: 4, Address: "10.0.0.4:7400", Err: errors.New("refused")}
 			s.Nodes = append(s.Nodes, n)
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING}})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{
+				Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_DRAINING},
+			})
 		}, Healthy, []want{{Info, NodeUnreachable, []uint64{4}, nil, []string{"drained"}}}},
 		{"removed node ignored", func(s *fixture) {
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_REMOVED}})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{
+				Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_REMOVED},
+			})
 		}, Healthy, nil},
 		{"member without an address", func(s *fixture) {
-			s.Members = append(s.Members, &kvdv1.MemberStatus{Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_ACTIVE}})
+			s.Members = append(s.Members, &kvdv1.MemberStatus{
+				Node: &kvdv1.NodeRecord{NodeId: 4, State: kvdv1.NodeState_NODE_STATE_ACTIVE},
+			})
 		}, Degraded, []want{{Degraded, NodeUnreachable, []uint64{4}, nil, []string{"address"}}}},
 		{"an endpoint is wrong", func(s *fixture) {
 			s.Nodes = append(s.Nodes, admin.NodeReport{Address: "10.0.0.9:1", Err: errors.New("refused")})
-		}, Healthy, []want{{Info, EndpointUnknown, nil, nil, []string{"10.0.0.9:1 is unreachable (refused)", "--endpoints"}}}},
+		}, Healthy, []want{
+			{Info, EndpointUnknown, nil, nil, []string{"10.0.0.9:1 is unreachable (refused)", "--endpoints"}},
+		}},
 		{"node disconnected from the meta group leader", func(s *fixture) { s.member(2).Live = false }, Degraded,
 			[]want{{Degraded, NodeDisconnected, []uint64{2}, nil, []string{"node 2 at 10.0.0.2:7400"}}}},
 		{"gossip disabled on one node", func(s *fixture) {
@@ -419,9 +522,12 @@ func TestCheck(t *testing.T) {
 			s.member(3).Live, s.member(3).LastSeenAgoMs = true, new(uint64(4_400))
 		}, Degraded, []want{
 			{Degraded, NodeUnreachable, []uint64{3}, nil, []string{"last seen by the cluster 4.4s ago"}},
-			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, nil}, {Degraded, QuorumAtRisk, []uint64{3}, []uint32{2}, nil},
+			{Degraded, QuorumAtRisk, []uint64{3}, []uint32{0, 1, 3, 4}, nil}, {Degraded, QuorumAtRisk,
+				[]uint64{3}, []uint32{2}, nil},
 		}},
-		{"gossip suspects a reachable node", func(s *fixture) { s.node(1).Gossip = gossip(2, kvdv1.LivenessState_LIVENESS_STATE_SUSPECT) }, Healthy,
+		{"gossip suspects a reachable node", func(s *fixture) {
+			s.node(1).Gossip = gossip(2, kvdv1.LivenessState_LIVENESS_STATE_SUSPECT)
+		}, Healthy,
 			[]want{{Info, GossipSuspect, []uint64{2}, nil, []string{"node 1 reports: suspect for 35s"}}}},
 		{"gossip key mismatch", func(s *fixture) { gossips(s, [2]uint64{1, 2}, [2]uint64{2, 1}) }, Healthy, []want{
 			{Info, GossipIsolated, []uint64{3}, nil, []string{"exchanged no gossip"}},
@@ -458,14 +564,21 @@ func TestCheck(t *testing.T) {
 		{"upgrade in progress", func(s *fixture) {
 			s.node(3).Status.Version, s.node(3).Status.StartedUnixMs = "1.1", now.Add(-time.Minute).UnixMilli()
 		}, Healthy, []want{{Info, VersionSkew, nil, nil, []string{"1.0 on nodes 1, 2; 1.1 on node 3", "1m0s ago"}}}},
-		{"upgrade past the limit", func(s *fixture) { s.node(3).Status.Version = "1.1" }, Degraded, []want{{Degraded, VersionSkew, nil, nil, []string{"1h0m0s ago", "upgrade"}}}},
+		{"upgrade past the limit", func(s *fixture) {
+			s.node(3).Status.Version = "1.1"
+		}, Degraded, []want{{Degraded, VersionSkew, nil, nil, []string{"1h0m0s ago", "upgrade"}}}},
 		{"a node has different settings", func(s *fixture) {
 			for id, auth := range map[uint64]string{1: "tokens", 2: "tokens", 3: "off"} {
 				s.node(id).Status.SharedSettings = map[string]string{"auth": auth, "store": "datasets"}
 			}
 		}, Degraded, []want{{Degraded, SettingsDiffer, nil, nil, []string{"--auth", "off on node 3; tokens on nodes 1, 2"}}}},
 		{"periodic refresh failed", func(s *fixture) {
-			failed := &kvdv1.ListingStatus{Namespace: "data", RefreshEveryMs: 1000, FailedPrefix: []byte("t/"), RefreshError: "access denied"}
+			failed := &kvdv1.ListingStatus{
+				Namespace:      "data",
+				RefreshEveryMs: 1000,
+				FailedPrefix:   []byte("t/"),
+				RefreshError:   "access denied",
+			}
 			s.node(1).Listings = []*kvdv1.ListingStatus{failed}
 			s.node(2).Listings = []*kvdv1.ListingStatus{failed}
 		}, Degraded, []want{{Degraded, RefreshFailed, nil, nil, []string{"access denied", `kvctl -n data refresh "t/"`}}}},
@@ -518,7 +631,8 @@ func TestCheck(t *testing.T) {
 			require.Len(t, r.Reasons, len(c.reasons), strings.Join(texts, "\n"))
 			for i, w := range c.reasons {
 				got := r.Reasons[i]
-				require.Equal(t, []any{w.level, w.code, w.nodes, w.shards}, []any{got.Level, got.Code, got.Nodes, got.Shards}, texts[i])
+				require.Equal(t, []any{w.level, w.code, w.nodes, w.shards},
+					[]any{got.Level, got.Code, got.Nodes, got.Shards}, texts[i])
 				require.Contains(t, string(documented), "`"+string(got.Code)+"`")
 				for _, word := range w.contains {
 					require.Contains(t, got.Text, word)
@@ -565,8 +679,15 @@ func TestHints(t *testing.T) {
 	alive, dead := kvdv1.LivenessState_LIVENESS_STATE_ALIVE, kvdv1.LivenessState_LIVENESS_STATE_DEAD
 	hints := Hints(
 		View{Observer: 9},
-		view(1, &kvdv1.NodeLiveness{NodeId: 1, State: alive, LastSeenUnixMs: at(99)}, &kvdv1.NodeLiveness{NodeId: 2, State: dead, SinceUnixMs: at(20), LastSeenUnixMs: at(5)}, &kvdv1.NodeLiveness{NodeId: 4}),
-		view(3, &kvdv1.NodeLiveness{NodeId: 1, State: alive, LastSeenUnixMs: at(7)}, &kvdv1.NodeLiveness{NodeId: 2, State: alive, LastSeenUnixMs: at(4)}, &kvdv1.NodeLiveness{NodeId: 3, State: alive, LastSeenUnixMs: at(9)}),
+		view(1, &kvdv1.NodeLiveness{NodeId: 1, State: alive, LastSeenUnixMs: at(99)}, &kvdv1.NodeLiveness{
+			NodeId:         2,
+			State:          dead,
+			SinceUnixMs:    at(20),
+			LastSeenUnixMs: at(5),
+		}, &kvdv1.NodeLiveness{NodeId: 4}),
+		view(3, &kvdv1.NodeLiveness{NodeId: 1, State: alive, LastSeenUnixMs: at(7)}, &kvdv1.NodeLiveness{
+			NodeId: 2, State: alive, LastSeenUnixMs: at(4),
+		}, &kvdv1.NodeLiveness{NodeId: 3, State: alive, LastSeenUnixMs: at(9)}),
 	)
 	require.Equal(t, uint64(3), hints[1].Observer, "a peer's view overrides the node's own")
 	require.Equal(t, "alive", hints[1].StateName())

@@ -14,7 +14,8 @@ const maxStalledShare = 1.0 / 3
 func (c *checker) checkHost(st *kvdv1.StatusResponse, subject string, nodes []uint64) {
 	if share := st.GetStalledShare(); share > maxStalledShare {
 		c.add(Degraded, NodeSlow, nodes, fmt.Sprintf(
-			"%s has run only %.0f%% of the time in the last seconds; check its CPU limit, swapping and the other load on its host, or move its work away with kvctl drain %d",
+			"%s has run only %.0f%% of the time in the last seconds; check its CPU limit, "+
+				"swapping and the other load on its host, or move its work away with kvctl drain %d",
 			subject, 100*(1-share), st.GetNodeId()))
 	}
 	if skew := time.Duration(st.GetClockSkewMs()) * time.Millisecond; skew != 0 {

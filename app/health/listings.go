@@ -37,11 +37,13 @@ func (c *checker) checkListing(l *kvdv1.ListingStatus) {
 			level = Info // whoever asked for the refresh has seen the error
 		}
 		c.add(level, RefreshFailed, nil, fmt.Sprintf(
-			"namespace %s serves a listing from %s ago, because its refresh failed (%s); to try again, run kvctl -n %[1]s refresh %[4]q",
+			"namespace %s serves a listing from %s ago, because its refresh failed (%s); to try again, "+
+				"run kvctl -n %[1]s refresh %[4]q",
 			l.GetNamespace(), formatDuration(age), l.GetRefreshError(), l.GetFailedPrefix()))
 	case period > 0 && age > max(overduePeriods*period, minOverdueAge):
 		c.add(Degraded, ListingOverdue, nil, fmt.Sprintf(
-			"namespace %s serves a listing from %s ago, but should refresh every %s; see kvctl -n %[1]s jobs, or raise --refresh-every",
+			"namespace %s serves a listing from %s ago, but should refresh every %s; see kvctl -n %[1]s jobs, "+
+				"or raise --refresh-every",
 			l.GetNamespace(), formatDuration(age), formatDuration(period)))
 	}
 }

@@ -55,7 +55,8 @@ func (c *checker) checkNodes() {
 		case c.nodes[r.GetNodeId()] == nil:
 			c.report.Nodes++
 			c.add(Degraded, NodeUnreachable, []uint64{r.GetNodeId()}, fmt.Sprintf(
-				"node %d is a member, but no reachable node knows its address; start it and check that it can reach its peers", r.GetNodeId()))
+				"node %d is a member, but no reachable node knows its address; start it and check that it can reach its peers",
+				r.GetNodeId()))
 		}
 	}
 }
@@ -86,13 +87,15 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
 		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		level = Info
-		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
+		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, "+
+			"or remove it with kvctl decommission %d", n.NodeID, n.NodeID)
 	}
 	text := fmt.Sprintf("%s is unreachable (%s)%s; %s", subject, shortError(n), c.peerView(n.NodeID, m), remedy)
 	c.add(level, NodeUnreachable, nodes, text)
 	// Operators remove a lost node by decommissioning it, so even an unreachable node can have a
 	// drain in progress. Report that drain if it is blocked or overdue.
-	if level != Info && (state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
+	if level != Info &&
+		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		if reason, _ := c.drainBlocker(n.NodeID); reason != "" || c.overdue(m) {
 			c.checkLifecycle(n.NodeID)
 		}
@@ -102,7 +105,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 // overdue reports whether m has been joining or draining for longer than the limit.
 func (c *checker) overdue(m *kvdv1.MemberStatus) bool {
 	r := m.GetNode()
-	if r.GetSinceUnixMs() == 0 || r.GetLeadersOnly() && m.GetLeaders() == 0 {
+	if r.GetSinceUnixMs() == 0 || (r.GetLeadersOnly() && m.GetLeaders() == 0) {
 		return false
 	}
 	return c.cluster.At.Sub(time.UnixMilli(r.GetSinceUnixMs())) > c.limits.MoveTime
@@ -154,18 +157,22 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 	switch {
 	case st.GetDamage() != "":
 		c.add(Degraded, NodeDamaged, id, fmt.Sprintf(
-			"%s has damaged data (%s); it is rebuilt automatically once the other nodes have a quorum without it; if they cannot form one, see docs/guides/integrity.md", subject, st.GetDamage()))
+			"%s has damaged data (%s); it is rebuilt automatically once the other nodes have a quorum without it; "+
+				"if they cannot form one, see docs/guides/integrity.md", subject, st.GetDamage()))
 		return
-	case n.ReplicasErr != nil && (n.NodeID == 0 || n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING):
-		c.add(Info, NodeJoining, id, fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", subject))
+	case n.ReplicasErr != nil && (n.NodeID == 0 || (n.Starting && state == kvdv1.NodeState_NODE_STATE_JOINING)):
+		c.add(Info, NodeJoining, id,
+			fmt.Sprintf("%s is running but has not joined yet; check its log if this persists", subject))
 		return
-	case n.Starting || n.ReplicasErr == nil && st.GetShardCount() == 0 && len(st.GetShards()) == 0:
+	case n.Starting || (n.ReplicasErr == nil && st.GetShardCount() == 0 && len(st.GetShards()) == 0):
 		up := c.cluster.At.Sub(time.UnixMilli(st.GetStartedUnixMs()))
 		c.add(Degraded, NodeStarting, id, fmt.Sprintf(
-			"%s started %s ago and is not serving yet; wait for it to load its data, and check its log if this persists", subject, formatDuration(up)))
+			"%s started %s ago and is not serving yet; wait for it to load its data, and check its log if this persists",
+			subject, formatDuration(up)))
 	case n.ReplicasErr != nil:
 		c.add(Degraded, ReplicasUnknown, id, fmt.Sprintf(
-			"%s is reachable but failed to report its replicas (%v); check its load and log, or raise --connect-timeout", subject, n.ReplicasErr))
+			"%s is reachable but failed to report its replicas (%v); check its load and log, or raise --connect-timeout",
+			subject, n.ReplicasErr))
 	}
 	if st.GetReadOnly() {
 		c.checkReadOnly(n, subject)
@@ -181,12 +188,16 @@ func (c *checker) checkReachable(n admin.NodeReport) {
 		c.add(Degraded, NodeDisconnected, id, fmt.Sprintf(
 			"%s is reachable but not connected to the meta group leader; check the network and its advertised address", subject))
 	}
-	if h, ok := c.hints[n.NodeID]; ok && (h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
+	h, ok := c.hints[n.NodeID]
+	if ok &&
+		(h.State == kvdv1.LivenessState_LIVENESS_STATE_SUSPECT || h.State == kvdv1.LivenessState_LIVENESS_STATE_DEAD) {
 		c.add(Info, GossipSuspect, id, fmt.Sprintf(
-			"%s is reachable, but gossip on node %d reports: %s; if this persists, allow UDP and TCP to its --gossip-listen address", subject, h.Observer, c.formatHint(h)))
+			"%s is reachable, but gossip on node %d reports: %s; if this persists, "+
+				"allow UDP and TCP to its --gossip-listen address", subject, h.Observer, c.formatHint(h)))
 	} else if what := c.gossipIsolation(n); what != "" {
 		c.add(Info, GossipIsolated, id, fmt.Sprintf(
-			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address", subject, formatDuration(gossipGracePeriod), what))
+			"%s is reachable, but for more than %s it has %s; allow UDP and TCP to its --gossip-listen address",
+			subject, formatDuration(gossipGracePeriod), what))
 	}
 }
 
@@ -197,7 +208,8 @@ const gossipGracePeriod = time.Minute
 // if it works. It ignores nodes that started within the grace period.
 func (c *checker) gossipIsolation(n admin.NodeReport) string {
 	settled := func(n admin.NodeReport) bool {
-		return n.Err == nil && n.NodeID != 0 && n.Gossip != nil && c.cluster.At.Sub(time.UnixMilli(n.Status.GetStartedUnixMs())) > gossipGracePeriod
+		return n.Err == nil && n.NodeID != 0 && n.Gossip != nil &&
+			c.cluster.At.Sub(time.UnixMilli(n.Status.GetStartedUnixMs())) > gossipGracePeriod
 	}
 	if !settled(n) {
 		return ""
@@ -211,7 +223,7 @@ func (c *checker) gossipIsolation(n admin.NodeReport) string {
 		}
 	}
 	switch {
-	case !others || delivers && receives:
+	case !others || (delivers && receives):
 		return ""
 	case delivers:
 		return "received no gossip from its peers"
@@ -253,7 +265,8 @@ func (c *checker) checkReadOnly(n admin.NodeReport, subject string) {
 		c.add(Degraded, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is read-only but leads no shards: %s", subject, reason))
 		return
 	}
-	c.add(Unavailable, ReadOnly, []uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", subject, FormatShards(leads), reason), leads...)
+	c.add(Unavailable, ReadOnly,
+		[]uint64{n.NodeID}, fmt.Sprintf("%s is rejecting writes to %s: %s", subject, FormatShards(leads), reason), leads...)
 }
 
 // checkRoom reports a node whose disk cannot take a replica. That degrades the cluster only if the
@@ -340,7 +353,8 @@ func (c *checker) checkLifecycle(node uint64) {
 func (c *checker) checkMembers() {
 	if c.cluster.MembersErr != nil {
 		c.add(Degraded, MembersUnknown, nil, fmt.Sprintf(
-			"failed to list members (%v); check that a majority of the meta group's voters are running and connected", c.cluster.MembersErr))
+			"failed to list members (%v); check that a majority of the meta group's voters are running and connected",
+			c.cluster.MembersErr))
 	}
 	// Skip placement problems while a node is joining. The placement planner does not count that
 	// node yet, so it would wrongly advise the operator to add a node.
@@ -392,7 +406,8 @@ func (c *checker) checkUniformity() {
 		}
 	}
 	if len(versions) > 1 {
-		c.add(level, VersionSkew, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; finish the rolling upgrade", formatGroups(versions), formatDuration(ago)))
+		c.add(level, VersionSkew, nil, fmt.Sprintf("nodes run different versions (%s) and the last restart was %s ago; "+
+			"finish the rolling upgrade", formatGroups(versions), formatDuration(ago)))
 	}
 	slices.Sort(served)
 	for _, t := range slices.Compact(served) {
@@ -403,7 +418,8 @@ func (c *checker) checkUniformity() {
 		}
 	}
 	if len(transports) > 0 {
-		c.add(Info, TransportMissing, nil, fmt.Sprintf("some nodes do not serve every transport (missing: %s), so clients fall back to slower ones; run kvctl doctor on those hosts", formatGroups(transports)))
+		c.add(Info, TransportMissing, nil, fmt.Sprintf("some nodes do not serve every transport (missing: "+
+			"%s), so clients fall back to slower ones; run kvctl doctor on those hosts", formatGroups(transports)))
 	}
 }
 

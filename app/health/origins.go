@@ -37,8 +37,9 @@ func (c *checker) checkOrigins() {
 		if len(g.nodes) == c.report.Reachable {
 			effect = "only cached objects can be read"
 		}
-		c.add(Degraded, OriginFailing, g.nodes, fmt.Sprintf("origin %s of namespace %s has been failing on %s for %s, so %s: %s",
-			g.fault.GetOrigin(), namespace, formatNodes(g.nodes),
-			formatDuration(time.Duration(g.fault.GetDurationMs())*time.Millisecond), effect, g.fault.GetCause()))
+		c.add(Degraded, OriginFailing, g.nodes,
+			fmt.Sprintf("origin %s of namespace %s has been failing on %s for %s, so %s: %s",
+				g.fault.GetOrigin(), namespace, formatNodes(g.nodes),
+				formatDuration(time.Duration(g.fault.GetDurationMs())*time.Millisecond), effect, g.fault.GetCause()))
 	}
 }

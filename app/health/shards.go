@@ -25,7 +25,7 @@ func (c *checker) checkShards() {
 	complete := false // whether any node reported its replicas
 	for _, n := range c.cluster.Nodes {
 		last = max(last, n.Status.GetShardCount())
-		complete = complete || n.Err == nil && n.ReplicasErr == nil
+		complete = complete || (n.Err == nil && n.ReplicasErr == nil)
 		replication = max(replication, n.Status.GetReplication())
 		wanted = max(wanted, n.Status.GetTargetReplication())
 		for _, r := range n.Replicas {
@@ -35,12 +35,14 @@ func (c *checker) checkShards() {
 	}
 	c.report.Shards = int(last)
 	if !complete {
-		c.add(Unavailable, NoReplica, nil, "shard state is unknown because no node reported its replicas; resolve the node problems first")
+		c.add(Unavailable, NoReplica, nil,
+			"shard state is unknown because no node reported its replicas; resolve the node problems first")
 		return
 	}
 	behind := map[uint64]*nodeLag{}
 	for shard := range last + 1 {
-		if c.checkDivergence(shard, byShard[shard]) && c.checkShard(shard, byShard[shard], replication, behind) && shard != 0 {
+		if c.checkDivergence(shard, byShard[shard]) && c.checkShard(shard, byShard[shard], replication, behind) &&
+			shard != 0 {
 			c.report.Serving++
 		}
 	}
@@ -52,7 +54,8 @@ func (c *checker) checkShards() {
 			level = Info // a single node is not expected to tolerate failures
 		}
 		c.add(level, UnderReplicated, nil, fmt.Sprintf(
-			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join", replication, wanted))
+			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join",
+			replication, wanted))
 	}
 }
 
@@ -64,7 +67,8 @@ func (c *checker) checkShardCount() {
 		return
 	}
 	c.add(Info, TooFewShards, nil, fmt.Sprintf(
-		"the cluster has more nodes (%d) than shards (%d), so some nodes lead no shard and serve no large replicated values; "+
+		"the cluster has more nodes (%d) than shards (%d), "+
+			"so some nodes lead no shard and serve no large replicated values; "+
 			"cache namespaces are not affected; to use all nodes, restore a backup into a new cluster started with --shards %d",
 		nodes, shards, 4*nodes))
 }
@@ -98,7 +102,8 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 		level, _ = outageImpact(shard)
 	}
 	c.addShard(level, Diverged, shard, halted, fmt.Sprintf(
-		"replicas hold different data and are halted on %s; choose the copy to keep as described in docs/guides/integrity.md", formatNodes(halted)))
+		"replicas hold different data and are halted on %s; choose the copy to keep as described in docs/guides/integrity.md",
+		formatNodes(halted)))
 	return quorum
 }
 
@@ -106,7 +111,8 @@ func (c *checker) checkDivergence(shard uint32, all []replica) bool {
 func (c *checker) checkShard(shard uint32, all []replica, replication uint32, behind map[uint64]*nodeLag) bool {
 	level, impact := outageImpact(shard)
 	if len(all) == 0 {
-		c.addShard(level, NoReplica, shard, nil, fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", impact))
+		c.addShard(level, NoReplica, shard, nil,
+			fmt.Sprintf("no reachable node has a replica; %s; start the unreachable nodes", impact))
 		return false
 	}
 	best := slices.MaxFunc(all, func(a, b replica) int {
@@ -116,7 +122,8 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 			}
 			return 0
 		}
-		return cmp.Or(cmp.Compare(a.GetTerm(), b.GetTerm()), cmp.Compare(leads(a), leads(b)), cmp.Compare(a.GetConfigId(), b.GetConfigId()), cmp.Compare(a.GetApplied(), b.GetApplied()))
+		return cmp.Or(cmp.Compare(a.GetTerm(), b.GetTerm()), cmp.Compare(leads(a), leads(b)),
+			cmp.Compare(a.GetConfigId(), b.GetConfigId()), cmp.Compare(a.GetApplied(), b.GetApplied()))
 	})
 	if !best.GetLeading() {
 		c.reportNoLeader(shard, best, all)
@@ -137,30 +144,35 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 		if down := c.stopped(missing); len(down) > 0 {
 			remedy = fmt.Sprintf("start %s or %s", formatNodes(down), remedy)
 		}
-		c.addShard(level, NoQuorum, shard, missing, fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; %s",
-			best.node, formatNodes(missing), ranges(voters), impact, remedy))
+		c.addShard(level, NoQuorum, shard, missing,
+			fmt.Sprintf("the leader (node %d) has lost contact with %s (voters %s) and has no quorum; %s; %s",
+				best.node, formatNodes(missing), ranges(voters), impact, remedy))
 		return false
 	case shard != 0 && best.GetServedTerm() != best.GetTerm():
-		c.addShard(level, NotServing, shard, []uint64{best.node}, fmt.Sprintf("node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
+		c.addShard(level, NotServing, shard, []uint64{best.node}, fmt.Sprintf(
+			"node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
 		return false
 	case spare == 0 && len(voters) > 1 && len(missing) > 0:
 		remedy := "start or decommission"
 		if len(missing) == 1 && c.members[missing[0]].GetNode().GetReplacedBy() != 0 {
 			remedy = "wait for the rebuild of"
 		}
-		c.addShard(Degraded, QuorumAtRisk, shard, missing, fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); %s %s",
-			best.node, formatNodes(missing), ranges(voters), remedy, formatNodes(missing)))
+		c.addShard(Degraded, QuorumAtRisk, shard, missing,
+			fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); %s %s",
+				best.node, formatNodes(missing), ranges(voters), remedy, formatNodes(missing)))
 	default:
 		for _, id := range missing {
 			if n := c.nodes[id]; n != nil && n.Err == nil {
-				c.addShard(Degraded, ReplicaInactive, shard, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact with node %d, which is running; check the network between them and the log of node %d", best.node, id, id))
+				c.addShard(Degraded, ReplicaInactive, shard, []uint64{id}, fmt.Sprintf("the leader (node %d) has lost contact "+
+					"with node %d, which is running; check the network between them and the log of node %d", best.node, id, id))
 			}
 		}
 	}
 	if shard != 0 {
 		c.checkConfiguration(shard, best)
 	} else if len(best.GetVotersOutgoing()) > 0 {
-		c.reportMove(shard, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
+		c.reportMove(shard, best,
+			fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	}
 	c.checkVoters(shard, best, replication)
 	c.checkLag(shard, best, all, active, behind)
@@ -187,12 +199,14 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 		if down := c.stopped(absent); len(down) > 0 {
 			remedy = fmt.Sprintf("start %s, or %s if the data is lost", formatNodes(down), remedy)
 		}
-		c.addShard(level, LogInDoubt, shard, inDoubt, fmt.Sprintf("no leader, because %s could not read the last write to the log and must hear from %s before voting; %s; %s",
+		c.addShard(level, LogInDoubt, shard, inDoubt, fmt.Sprintf(
+			"no leader, because %s could not read the last write to the log and must hear from %s before voting; %s; %s",
 			formatNodes(inDoubt), formatNodes(absent), impact, remedy))
 		return
 	}
 	if named := best.GetLeaderNode(); slices.Contains(absent, named) && !c.lost(named) {
-		c.addShard(level, NoLeader, shard, absent, fmt.Sprintf("the leader according to %s is node %d, which is unreachable; %s; wait for voters %s to elect a new leader, start node %d or check the network",
+		c.addShard(level, NoLeader, shard, absent, fmt.Sprintf("the leader according to %s is node %d, "+
+			"which is unreachable; %s; wait for voters %s to elect a new leader, start node %d or check the network",
 			formatNodes(nodesOf(all)), named, impact, ranges(voters), named))
 		return
 	}
@@ -211,7 +225,8 @@ func (c *checker) reportNoLeader(shard uint32, best replica, all []replica) {
 			ranges(voters), formatNodes(reachable), impact, remedy))
 		return
 	}
-	c.addShard(level, NoLeader, shard, nil, fmt.Sprintf("no leader despite a quorum (voters %s; reachable: %s); %s; retry in a few seconds, then check the network and the node logs",
+	c.addShard(level, NoLeader, shard, nil, fmt.Sprintf("no leader despite a quorum (voters %s; "+
+		"reachable: %s); %s; retry in a few seconds, then check the network and the node logs",
 		ranges(voters), formatNodes(reachable), impact))
 }
 
@@ -252,7 +267,8 @@ func (c *checker) lost(node uint64) bool {
 func (c *checker) checkConfiguration(shard uint32, best replica) {
 	switch {
 	case len(best.GetVotersOutgoing()) > 0:
-		c.reportMove(shard, best, fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
+		c.reportMove(shard, best,
+			fmt.Sprintf("changing voters from %s to %s", ranges(best.GetVotersOutgoing()), ranges(best.GetVoters())))
 	case len(best.GetLearners()) > 0:
 		what := fmt.Sprintf("adding a replica on %s", formatNodes(best.GetLearners()))
 		c.reportMove(shard, best, what)
@@ -277,9 +293,11 @@ func (c *checker) checkVoters(shard uint32, best replica, replication uint32) {
 	}
 	remedy := "replicas are being added automatically"
 	if c.age(best) > c.limits.MoveTime {
-		remedy = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details", formatDuration(c.limits.MoveTime))
+		remedy = fmt.Sprintf("no change for more than %s; run kvctl rebalance --dry-run for details",
+			formatDuration(c.limits.MoveTime))
 	}
-	c.addShard(Degraded, UnderReplicated, shard, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s", formatNodes(voters), count(uint64(replication), "voter"), remedy))
+	c.addShard(Degraded, UnderReplicated, shard, nil, fmt.Sprintf("under-replicated: voters on %s, expected %s; %s",
+		formatNodes(voters), count(uint64(replication), "voter"), remedy))
 }
 
 func (c *checker) age(best replica) time.Duration {
@@ -290,7 +308,8 @@ func (c *checker) age(best replica) time.Duration {
 // Limits.MoveTime.
 func (c *checker) reportMove(shard uint32, best replica, what string) {
 	if c.age(best) > c.limits.MoveTime {
-		c.addShard(Degraded, MoveStuck, shard, nil, fmt.Sprintf("%s has taken more than %s; check that the target nodes are running and have disk space, and see kvctl shards for progress",
+		c.addShard(Degraded, MoveStuck, shard, nil, fmt.Sprintf("%s has taken more than %s; "+
+			"check that the target nodes are running and have disk space, and see kvctl shards for progress",
 			what, formatDuration(c.limits.MoveTime)))
 		return
 	}
@@ -352,11 +371,13 @@ func (c *checker) reportLagging(behind map[uint64]*nodeLag) {
 	for _, id := range nodes {
 		l := behind[id]
 		if len(l.shards) > 0 {
-			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d is behind in %s by up to %d log entries (%s; limit %d); check its disk, CPU and network if this persists",
+			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf(
+				"node %d is behind in %s by up to %d log entries (%s; limit %d); check its disk, CPU and network if this persists",
 				id, FormatShards(l.shards), l.worst, FormatShards([]uint32{l.at}), c.limits.LagEntries), l.shards...)
 		}
 		if len(l.snapshot) > 0 {
-			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d is catching up on %s from a snapshot; wait for it to finish before stopping another node", id, FormatShards(l.snapshot)), l.snapshot...)
+			c.add(Degraded, ReplicaLagging, []uint64{id}, fmt.Sprintf("node %d is catching up on %s from a snapshot; "+
+				"wait for it to finish before stopping another node", id, FormatShards(l.snapshot)), l.snapshot...)
 		}
 	}
 }

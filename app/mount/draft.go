@@ -112,7 +112,7 @@ func (d *draft) begin(appending bool) error {
 	case ifUnchanged:
 		// A rename or a new modification time changes the version but not the contents.
 		current, err := d.tree.revalidating().stat(d.key)
-		if errors.Is(err, client.ErrNotFound) || err == nil && current.ETag != d.original.ETag {
+		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != d.original.ETag) {
 			return errOvertaken
 		}
 		if err != nil {
@@ -255,7 +255,8 @@ func (d *draft) checkHoles() error {
 		}
 	}
 	if holes > d.spooled.area.limit {
-		return fmt.Errorf("%w: the file has %d bytes of holes, which would be stored as zeros; raise --spool-size to allow that",
+		return fmt.Errorf(
+			"%w: the file has %d bytes of holes, which would be stored as zeros; raise --spool-size to allow that",
 			syscall.EFBIG, holes)
 	}
 	return nil

@@ -97,7 +97,8 @@ func (fs *fileSystem) status(op string, n *inode, err error) fuse.Status {
 		return fuse.OK
 	}
 	errno := errnoOf(err)
-	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG || errors.Is(err, errLookUpAgain)
+	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG ||
+		errors.Is(err, errLookUpAgain)
 	if !routine && fs.logBudget.Allow() {
 		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", err)
 	}
@@ -204,8 +205,12 @@ func (fs *fileSystem) refreshAttr(n *inode) error {
 func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
 	n := fs.inodes.snapshot(node)
 	*out = fuse.Attr{
-		Ino: n.number, Size: uint64(n.size), Blocks: uint64(n.size+511) / 512, Blksize: preferredIO,
-		Mode: modeOf(n.attr), Owner: fuse.Owner{Uid: fs.cfg.UID, Gid: fs.cfg.GID},
+		Ino:     n.number,
+		Size:    uint64(n.size),
+		Blocks:  uint64(n.size+511) / 512,
+		Blksize: preferredIO,
+		Mode:    modeOf(n.attr),
+		Owner:   fuse.Owner{Uid: fs.cfg.UID, Gid: fs.cfg.GID},
 	}
 	// For a directory, one link tells programs such as find that the count is unknown.
 	if !n.unlinked {
@@ -283,14 +288,22 @@ func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
 func (fs *fileSystem) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
 	const blockSize, blocks, files = 4096, 1 << 38, 1 << 40
 	*out = fuse.StatfsOut{
-		Bsize: blockSize, Frsize: blockSize, Blocks: blocks, Bfree: blocks, Bavail: blocks,
-		Files: files, Ffree: files, NameLen: maxName,
+		Bsize:   blockSize,
+		Frsize:  blockSize,
+		Blocks:  blocks,
+		Bfree:   blocks,
+		Bavail:  blocks,
+		Files:   files,
+		Ffree:   files,
+		NameLen: maxName,
 	}
 	return fuse.OK
 }
 
 // Ioctl reveals the address of the mount's private node.
-func (fs *fileSystem) Ioctl(_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte) fuse.Status {
+func (fs *fileSystem) Ioctl(
+	_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte,
+) fuse.Status {
 	if in.Cmd != control.Ioctl || fs.cfg.Control == nil {
 		return fuse.Status(syscall.ENOTTY)
 	}

@@ -14,7 +14,9 @@ import (
 // errLinkName refuses a file that would come back as a symbolic link with another name.
 var errLinkName = fmt.Errorf("keys that end in %s stand for symbolic links; choose another name", linkSuffix)
 
-func (fs *fileSystem) Symlink(_ <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
+func (fs *fileSystem) Symlink(
+	_ <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut,
+) fuse.Status {
 	fs.renaming.RLock()
 	defer fs.renaming.RUnlock()
 	l := link{fs.inodes.get(in.NodeId), name}

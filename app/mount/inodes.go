@@ -80,8 +80,13 @@ func newInodeTable(prefix string) *inodeTable {
 	now := time.Now().UnixMilli()
 	root := &inode{id: rootID, number: rootID, attr: attr{isDir: true, modTime: now}}
 	return &inodeTable{
-		prefix: prefix, started: now, lastID: rootID, created: time.Now(),
-		byID: map[uint64]*inode{rootID: root}, byLink: map[link]*inode{}, dirty: map[*inode]bool{},
+		prefix:  prefix,
+		started: now,
+		lastID:  rootID,
+		created: time.Now(),
+		byID:    map[uint64]*inode{rootID: root},
+		byLink:  map[link]*inode{},
+		dirty:   map[*inode]bool{},
 	}
 }
 

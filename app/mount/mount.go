@@ -192,7 +192,8 @@ func (fs *fileSystem) check(point Point) error {
 	}
 	fs.prepareForOutage(fs.inodes.get(rootID))
 	if point.Covers(fs.cfg.SpoolDir) {
-		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir", fs.cfg.SpoolDir)
+		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
+			fs.cfg.SpoolDir)
 	}
 	f, err := fs.spool.createFile()
 	if err != nil {

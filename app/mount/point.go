@@ -199,7 +199,8 @@ func checkDevice() error {
 	case errors.Is(err, os.ErrPermission):
 		return fmt.Errorf("FUSE is not available: %w; run as root, or ask for access to the device", err)
 	}
-	return fmt.Errorf("FUSE is not available: %w; run modprobe fuse, or start the container with --device %s --cap-add SYS_ADMIN", err, device)
+	return fmt.Errorf("FUSE is not available: %w; run modprobe fuse, "+
+		"or start the container with --device %s --cap-add SYS_ADMIN", err, device)
 }
 
 // String returns the absolute path.

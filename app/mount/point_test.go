@@ -14,7 +14,9 @@ func TestPointCovers(t *testing.T) {
 	require.NoError(t, os.Symlink("point/inside", "link"))
 	p, err := resolve("point")
 	require.NoError(t, err)
-	for path, want := range map[string]bool{"point": true, "point/inside": true, "link": true, "pointless": false, ".": false} {
+	for path, want := range map[string]bool{
+		"point": true, "point/inside": true, "link": true, "pointless": false, ".": false,
+	} {
 		require.Equal(t, want, p.Covers(path), path)
 	}
 }

@@ -194,7 +194,9 @@ func (t tree) dirTime(dir string) (int64, error) {
 		}
 		items = append(items, nested...)
 	}
-	newest := slices.MaxFunc(append(items, client.Item{}), func(a, b client.Item) int { return a.ModTime.Compare(b.ModTime) })
+	newest := slices.MaxFunc(append(items, client.Item{}), func(a, b client.Item) int {
+		return a.ModTime.Compare(b.ModTime)
+	})
 	return itemAttr(newest).modTime, nil
 }
 
@@ -255,7 +257,7 @@ func (t tree) listKeys(dir string, opts ...client.ListOption) ([]client.Item, er
 // holdsOnly reports whether dir contains nothing but the given key or subdirectory, if that.
 func (t tree) holdsOnly(dir, key string) (bool, error) {
 	items, err := t.list(dir, "", 2)
-	return len(items) == 0 || len(items) == 1 && string(items[0].Key) == key, err
+	return len(items) == 0 || (len(items) == 1 && string(items[0].Key) == key), err
 }
 
 // mark writes a directory's marker. It returns client.ErrConflict if there is one already.

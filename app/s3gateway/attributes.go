@@ -114,7 +114,9 @@ func setEncryptionHeaders(c fiber.Ctx, info client.Info) {
 
 // withoutChunkEncoding removes the encoding that describes the request rather than the object.
 func withoutChunkEncoding(header string) string {
-	encodings := slices.DeleteFunc(strings.Split(header, ","), func(e string) bool { return strings.TrimSpace(e) == "aws-chunked" })
+	encodings := slices.DeleteFunc(strings.Split(header, ","), func(e string) bool {
+		return strings.TrimSpace(e) == "aws-chunked"
+	})
 	return strings.TrimSpace(strings.Join(encodings, ","))
 }
 

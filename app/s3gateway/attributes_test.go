@@ -155,7 +155,9 @@ func TestRenameCopiesInsideTheBucket(t *testing.T) {
 		dir := fmt.Sprint(canCopy, "/")
 		c.objects.PutWithHeader(dir+"a", data, taggedAttributes())
 		before := c.origin.Counts()
-		_, err := e.CopyObject(ctx, &s3.CopyObjectInput{Bucket: new("runs"), Key: new(dir + "b"), CopySource: new("runs/" + dir + "a")})
+		_, err := e.CopyObject(ctx, &s3.CopyObjectInput{
+			Bucket: new("runs"), Key: new(dir + "b"), CopySource: new("runs/" + dir + "a"),
+		})
 		require.NoError(t, err)
 		_, err = sdk.Rename(ctx, []byte(dir+"a"), []byte(dir+"c"))
 		require.NoError(t, err)

@@ -27,7 +27,9 @@ func (bucketBackend) GetObjectLockConfiguration(context.Context, string) ([]byte
 	return nil, s3err.GetAPIError(s3err.ErrObjectLockConfigurationNotFound)
 }
 
-func (bucketBackend) ListBuckets(ctx context.Context, in s3response.ListBucketsInput) (s3response.ListAllMyBucketsResult, error) {
+func (bucketBackend) ListBuckets(
+	ctx context.Context, in s3response.ListBucketsInput,
+) (s3response.ListAllMyBucketsResult, error) {
 	r := requestOf(ctx)
 	out := s3response.ListAllMyBucketsResult{Owner: s3response.CanonicalUser{ID: in.Owner}, Prefix: in.Prefix}
 	namespaces, err := r.clients.namespaces(r.ctx, r.token)
@@ -80,7 +82,8 @@ func createBucket(_ api, c fiber.Ctx) (*controllers.Response, error) {
 	case err == nil:
 		return nil, s3err.GetBucketErr(s3err.ErrBucketAlreadyOwnedByYou, name)
 	case errors.Is(err, client.ErrUnknownNamespace):
-		return nil, apiError(http.StatusNotImplemented, "NotImplemented", "Buckets are namespaces; create one with kvctl namespace create.")
+		return nil, apiError(http.StatusNotImplemented, "NotImplemented",
+			"Buckets are namespaces; create one with kvctl namespace create.")
 	}
 	return nil, err
 }

@@ -66,7 +66,8 @@ func NewKeyring(tokenText, gatewayKey string) (*Keyring, error) {
 		return k, nil
 	}
 	if len(gatewayKey) < minGatewayKeyBytes {
-		return nil, fmt.Errorf("the gateway key is shorter than %d bytes; create one with: openssl rand -hex 32", minGatewayKeyBytes)
+		return nil, fmt.Errorf("the gateway key is shorter than %d bytes; create one with: openssl rand -hex 32",
+			minGatewayKeyBytes)
 	}
 	block, err := aes.NewCipher(derive([]byte(gatewayKey), "access key"))
 	if err != nil {
@@ -92,7 +93,8 @@ func (k *Keyring) Credentials() (Credentials, bool) {
 	}
 	// The secret is sealed in binary so that the result fits in the 128 characters that AWS allows.
 	sealed := k.sealer.Seal(nil, nil, append(k.token.secret[:], k.token.id...), nil)
-	return Credentials{AccessKey: sealedPrefix + sealedEncoding.EncodeToString(sealed), SecretKey: k.token.secretKey()}, true
+	return Credentials{AccessKey: sealedPrefix +
+		sealedEncoding.EncodeToString(sealed), SecretKey: k.token.secretKey()}, true
 }
 
 // find returns the token and the secret key that belong to an access key.
@@ -223,7 +225,8 @@ func decodeUnverified(c fiber.Ctx, op *operation) error {
 	case utils.IsUnsignedStreamingPayload(payload):
 		body, err = decodeChunks(c, body)
 	case utils.IsStreamingPayload(payload):
-		err = apiError(http.StatusForbidden, "InvalidAccessKeyId", "Signed chunks require the credentials that kvd-s3 printed.")
+		err = apiError(http.StatusForbidden, "InvalidAccessKeyId",
+			"Signed chunks require the credentials that kvd-s3 printed.")
 	case c.Get("Content-Length") == "":
 		err = s3err.GetAPIError(s3err.ErrMissingContentLength)
 	case !utils.IsUnsignedPaylod(payload):

@@ -44,7 +44,9 @@ func TestSharedGateway(t *testing.T) {
 	requireCode(t, "AccessDenied", job.put("default", "key", nil))
 	_, err = job.get("store", "key")
 	requireCode(t, "AccessDenied", err)
-	_, err = job.CopyObject(ctx, &s3.CopyObjectInput{Bucket: aws.String("mine"), Key: aws.String("stolen"), CopySource: aws.String("store/key")})
+	_, err = job.CopyObject(ctx, &s3.CopyObjectInput{
+		Bucket: aws.String("mine"), Key: aws.String("stolen"), CopySource: aws.String("store/key"),
+	})
 	requireCode(t, "AccessDenied", err)
 	buckets, err := job.ListBuckets(ctx, nil)
 	require.NoError(t, err)
@@ -58,14 +60,18 @@ func TestSharedGateway(t *testing.T) {
 		requireCode(t, "InvalidAccessKeyId", err)
 	}
 
-	presigned, err := s3.NewPresignClient(job.Client).PresignGetObject(ctx, &s3.GetObjectInput{Bucket: aws.String("mine"), Key: aws.String("key")})
+	presigned, err := s3.NewPresignClient(job.Client).PresignGetObject(ctx, &s3.GetObjectInput{
+		Bucket: aws.String("mine"), Key: aws.String("key"),
+	})
 	require.NoError(t, err)
 	require.NotContains(t, presigned.URL, text[len(text)-64:])
 	link, err := http.NewRequestWithContext(ctx, "GET", presigned.URL, nil)
 	require.NoError(t, err)
 
 	// A link that allows one upload cannot be turned into a copy.
-	upload, err := s3.NewPresignClient(root.Client).PresignPutObject(ctx, &s3.PutObjectInput{Bucket: aws.String("mine"), Key: aws.String("stolen")})
+	upload, err := s3.NewPresignClient(root.Client).PresignPutObject(ctx, &s3.PutObjectInput{
+		Bucket: aws.String("mine"), Key: aws.String("stolen"),
+	})
 	require.NoError(t, err)
 	altered, err := http.NewRequestWithContext(ctx, "PUT", upload.URL, nil)
 	require.NoError(t, err)
@@ -76,7 +82,9 @@ func TestSharedGateway(t *testing.T) {
 	// Revocation ends all access, including to what the gateway has cached.
 	view := "/cache--at-" + refresh.Revision
 	requests := []*http.Request{link}
-	for _, path := range []string{"/", "/mine", "/mine/key", "/mine?location", "/cache", "/cache/key", view, view + "/key"} {
+	for _, path := range []string{
+		"/", "/mine", "/mine/key", "/mine?location", "/cache", "/cache/key", view, view + "/key",
+	} {
 		requests = append(requests, job.request(time.Now(), "GET", path, nil))
 	}
 	requests = append(requests, job.request(time.Now(), "HEAD", view+"/key", nil))
@@ -98,7 +106,8 @@ func TestOpenGatewayAcceptsAnyCredentials(t *testing.T) {
 	e := startCluster(t, false).serve(t, Config{})
 	stranger := e.as(Credentials{"AKIAEXAMPLE", "unknown"})
 	require.NoError(t, stranger.put("store", "key", []byte("value")))
-	_, body := send(t, stranger.request(time.Now(), "PUT", "/store/key", []byte("other"), "X-Amz-Content-Sha256", strings.Repeat("0", 64)))
+	_, body := send(t,
+		stranger.request(time.Now(), "PUT", "/store/key", []byte("other"), "X-Amz-Content-Sha256", strings.Repeat("0", 64)))
 	require.Contains(t, body, codeElement("XAmzContentSHA256Mismatch"))
 	e.requireObject("store", "key", []byte("value"))
 }
@@ -129,7 +138,9 @@ func TestOpenGatewayOfSecuredCluster(t *testing.T) {
 }
 
 func TestNewKeyringRejects(t *testing.T) {
-	for _, c := range [][2]string{{"secret", ""}, {"kvd__" + strings.Repeat("0", 64), ""}, {"kvd_root_00", ""}, {"", "password"}} {
+	for _, c := range [][2]string{
+		{"secret", ""}, {"kvd__" + strings.Repeat("0", 64), ""}, {"kvd_root_00", ""}, {"", "password"},
+	} {
 		_, err := NewKeyring(c[0], c[1])
 		require.Error(t, err, c)
 	}

@@ -15,7 +15,8 @@ var (
 	errStalled = apiError(http.StatusServiceUnavailable, "ServiceUnavailable",
 		"The cluster or the origin did not answer in time. Try again, or see kvctl health.")
 	errRequestTimeout = apiError(http.StatusBadRequest, "RequestTimeout", "The client sent nothing for too long.")
-	errIncompleteBody = apiError(http.StatusBadRequest, "IncompleteBody", "The body does not have the length that the request declares.")
+	errIncompleteBody = apiError(http.StatusBadRequest, "IncompleteBody",
+		"The body does not have the length that the request declares.")
 )
 
 // s3Errors maps the SDK's errors to S3's. The first match applies. An entry without a description

@@ -60,8 +60,12 @@ func TestObjects(t *testing.T) {
 	t.Run("attributes", func(t *testing.T) {
 		key := aws.String("attributes")
 		_, err := e.PutObject(ctx, &s3.PutObjectInput{
-			Bucket: store, Key: key, ContentType: aws.String("multipart/form-data; boundary=x"), Body: strings.NewReader("no form"),
-			ContentEncoding: aws.String("br"), Metadata: map[string]string{"label": "cat"},
+			Bucket:          store,
+			Key:             key,
+			ContentType:     aws.String("multipart/form-data; boundary=x"),
+			Body:            strings.NewReader("no form"),
+			ContentEncoding: aws.String("br"),
+			Metadata:        map[string]string{"label": "cat"},
 		})
 		require.NoError(t, err)
 		head, err := e.HeadObject(ctx, &s3.HeadObjectInput{Bucket: store, Key: key})
@@ -107,18 +111,29 @@ func TestObjects(t *testing.T) {
 		require.NoError(t, err)
 		other := c.serve(t, Config{})
 		part, err := other.UploadPart(ctx, &s3.UploadPartInput{
-			Bucket: store, Key: key, UploadId: upload.UploadId, PartNumber: aws.Int32(1), Body: bytes.NewReader(first),
+			Bucket:            store,
+			Key:               key,
+			UploadId:          upload.UploadId,
+			PartNumber:        aws.Int32(1),
+			Body:              bytes.NewReader(first),
 			ChecksumAlgorithm: types.ChecksumAlgorithmCrc32,
 		})
 		require.NoError(t, err)
 		copied, err := e.UploadPartCopy(ctx, &s3.UploadPartCopyInput{
-			Bucket: store, Key: key, UploadId: upload.UploadId, PartNumber: aws.Int32(7),
-			CopySource: aws.String("cache/second"), CopySourceRange: aws.String("bytes=3-"),
+			Bucket:          store,
+			Key:             key,
+			UploadId:        upload.UploadId,
+			PartNumber:      aws.Int32(7),
+			CopySource:      aws.String("cache/second"),
+			CopySourceRange: aws.String("bytes=3-"),
 		})
 		require.NoError(t, err)
 		want := append(first, second[3:]...)
 		complete := &s3.CompleteMultipartUploadInput{
-			Bucket: store, Key: key, UploadId: upload.UploadId, ChecksumCRC32: aws.String(crc(nil)),
+			Bucket:        store,
+			Key:           key,
+			UploadId:      upload.UploadId,
+			ChecksumCRC32: aws.String(crc(nil)),
 			MultipartUpload: &types.CompletedMultipartUpload{Parts: []types.CompletedPart{
 				{PartNumber: aws.Int32(1), ETag: part.ETag, ChecksumCRC32: part.ChecksumCRC32},
 				{PartNumber: aws.Int32(7), ETag: copied.CopyPartResult.ETag, ChecksumCRC32: aws.String(crc(second[3:]))},
@@ -139,7 +154,11 @@ func TestObjects(t *testing.T) {
 			require.NoError(t, e.put("store", key, nil))
 		}
 		require.Equal(t, []string{"l/a%01%20%2B", "l/b/", "l/c"}, e.keys(&s3.ListObjectsV2Input{
-			Bucket: store, Prefix: aws.String("l/"), Delimiter: aws.String("/"), MaxKeys: aws.Int32(1), EncodingType: types.EncodingTypeUrl,
+			Bucket:       store,
+			Prefix:       aws.String("l/"),
+			Delimiter:    aws.String("/"),
+			MaxKeys:      aws.Int32(1),
+			EncodingType: types.EncodingTypeUrl,
 		}))
 	})
 
@@ -172,7 +191,9 @@ func TestObjects(t *testing.T) {
 		require.NoError(t, e.put("again", "key", []byte("old")))
 		require.NoError(t, c.admin.DropNamespace(ctx, "again"))
 		c.create(t, admin.NamespaceSpec{Name: "again"})
-		testutil.Eventually(t, "a write to the new namespace", func() bool { return e.put("again", "key", []byte("new")) == nil })
+		testutil.Eventually(t, "a write to the new namespace", func() bool {
+			return e.put("again", "key", []byte("new")) == nil
+		})
 		e.requireObject("again", "key", []byte("new"))
 	})
 
@@ -210,15 +231,31 @@ func TestRejectedRequestsChangeNothing(t *testing.T) {
 			cut        int // bytes of the body that are not sent
 		}{
 			{name: "wrong signature", code: "SignatureDoesNotMatch", req: forger.request(now, "PUT", "/store/key", data)},
-			{name: "no keys", code: "InvalidAccessKeyId", req: e.as(Credentials{"x", ""}).request(now, "PUT", "/store/key", data)},
+			{
+				name: "no keys",
+				code: "InvalidAccessKeyId",
+				req:  e.as(Credentials{"x", ""}).request(now, "PUT", "/store/key", data),
+			},
 			{name: "unsigned", code: "AccessDenied", req: unsigned},
-			{name: "replayed later", code: "RequestTimeTooSkewed", req: e.request(now.Add(-time.Hour), "PUT", "/store/key", data)},
+			{
+				name: "replayed later",
+				code: "RequestTimeTooSkewed",
+				req:  e.request(now.Add(-time.Hour), "PUT", "/store/key", data),
+			},
 			{name: "replayed for another key", code: "SignatureDoesNotMatch", req: redirected},
-			{name: "replayed with another body", code: "XAmzContentSHA256Mismatch", req: put("X-Amz-Content-Sha256", strings.Repeat("0", 64))},
+			{
+				name: "replayed with another body",
+				code: "XAmzContentSHA256Mismatch",
+				req:  put("X-Amz-Content-Sha256", strings.Repeat("0", 64)),
+			},
 			{name: "truncated", code: "IncompleteBody", req: put(), cut: 1},
 			{name: "wrong MD5", code: "BadDigest", req: put("Content-Md5", base64.StdEncoding.EncodeToString(make([]byte, 16)))},
 			{name: "wrong CRC", code: "BadDigest", req: put("X-Amz-Checksum-Crc32", crc(nil))},
-			{name: "wrong trailer", code: "BadDigest", req: chunked(unsignedChunks, chunks, "X-Amz-Trailer", "x-amz-checksum-crc32")},
+			{
+				name: "wrong trailer",
+				code: "BadDigest",
+				req:  chunked(unsignedChunks, chunks, "X-Amz-Trailer", "x-amz-checksum-crc32"),
+			},
 			{name: "long trailer", code: "IncompleteBody", req: chunked(unsignedChunks, longTrailer)},
 			{name: "replayed with a forged last chunk", code: "IncompleteBody", req: chunked(signedChunks, forgedChunk)},
 			{name: "replayed as a copy", code: "AccessDenied", req: copying},
@@ -357,7 +394,8 @@ func TestOverload(t *testing.T) {
 	e := c.serve(t, Config{MaxRequests: 1})
 	conn, err := net.Dial("tcp", e.addr)
 	require.NoError(t, err)
-	_, err = fmt.Fprintf(conn, "PUT /store/key HTTP/1.1\r\nHost: s3\r\nContent-Length: %d\r\n\r\n%s", 4*mib, make([]byte, 2*mib))
+	_, err = fmt.Fprintf(conn, "PUT /store/key HTTP/1.1\r\nHost: s3\r\nContent-Length: %d\r\n\r\n%s",
+		4*mib, make([]byte, 2*mib))
 	require.NoError(t, err)
 	testutil.Eventually(t, "the upload to start", func() bool { return len(e.gateway.slots) == 1 })
 	_, err = e.get("store", "key")
@@ -388,5 +426,6 @@ func TestListSlowOrigin(t *testing.T) {
 	page, err := e.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: cache})
 	require.NoError(t, err)
 	require.Len(t, page.Contents, maxDirectLimit-1)
-	require.Equal(t, want[len(page.Contents):], e.keys(&s3.ListObjectsV2Input{Bucket: cache, ContinuationToken: page.NextContinuationToken}))
+	require.Equal(t, want[len(page.Contents):],
+		e.keys(&s3.ListObjectsV2Input{Bucket: cache, ContinuationToken: page.NextContinuationToken}))
 }

@@ -51,8 +51,13 @@ func startCluster(t *testing.T, tokens bool) *cluster {
 	store, err := cloud.NewStore("origin", c.origin.BucketURL("data"))
 	require.NoError(t, err)
 	cfg := server.Config{
-		DataDir: t.TempDir(), ListenAddr: "127.0.0.1:0", Shards: 2, Stores: []origin.Store{store},
-		ArenaBytes: 256 * mib, MinFreeDisk: 1, Logger: slog.New(slog.DiscardHandler),
+		DataDir:     t.TempDir(),
+		ListenAddr:  "127.0.0.1:0",
+		Shards:      2,
+		Stores:      []origin.Store{store},
+		ArenaBytes:  256 * mib,
+		MinFreeDisk: 1,
+		Logger:      slog.New(slog.DiscardHandler),
 	}
 	if tokens {
 		c.config.Token = admin.NewRootToken()
@@ -131,8 +136,11 @@ func keyring(t *testing.T, token, key string) *Keyring {
 func (e endpoint) as(c Credentials) *endpoint {
 	e.credentials = c
 	e.Client = s3.New(s3.Options{
-		BaseEndpoint: aws.String("http://" + e.addr), UsePathStyle: true, Region: Region, Retryer: aws.NopRetryer{},
-		Credentials: aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return e.aws(), nil }),
+		BaseEndpoint: aws.String("http://" + e.addr),
+		UsePathStyle: true,
+		Region:       Region,
+		Retryer:      aws.NopRetryer{},
+		Credentials:  aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return e.aws(), nil }),
 	})
 	return &e
 }
@@ -185,7 +193,8 @@ func (e *endpoint) request(at time.Time, method, path string, body []byte, heade
 		req.Header.Set(headers[i], headers[i+1])
 	}
 	signer := v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true })
-	require.NoError(e.t, signer.SignHTTP(e.t.Context(), e.aws(), req, req.Header.Get("X-Amz-Content-Sha256"), "s3", Region, at))
+	require.NoError(e.t,
+		signer.SignHTTP(e.t.Context(), e.aws(), req, req.Header.Get("X-Amz-Content-Sha256"), "s3", Region, at))
 	return req
 }
 

@@ -80,7 +80,10 @@ func (p page) entries(e keyEncoding) (objects []s3response.Object, prefixes []ty
 			continue
 		}
 		objects = append(objects, s3response.Object{
-			Key: key, Size: aws.Int64(item.Size), ETag: quote(item.ETag), LastModified: aws.Time(httpTime(item.ModTime)),
+			Key:          key,
+			Size:         aws.Int64(item.Size),
+			ETag:         quote(item.ETag),
+			LastModified: aws.Time(httpTime(item.ModTime)),
 			StorageClass: types.ObjectStorageClassStandard,
 		})
 	}
@@ -112,11 +115,17 @@ func (e keyEncoding) encode(key string) *string {
 
 func (bucketBackend) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (s3response.ListObjectsResult, error) {
 	r := requestOf(ctx)
-	p, err := r.list(*in.Bucket, listQuery{prefix: *in.Prefix, delimiter: *in.Delimiter, after: *in.Marker, limit: int(*in.MaxKeys)})
+	p, err := r.list(*in.Bucket,
+		listQuery{prefix: *in.Prefix, delimiter: *in.Delimiter, after: *in.Marker, limit: int(*in.MaxKeys)})
 	e := r.keyEncoding()
 	out := s3response.ListObjectsResult{
-		Name: in.Bucket, Prefix: e.encode(*in.Prefix), Delimiter: e.encode(*in.Delimiter), Marker: e.encode(*in.Marker),
-		MaxKeys: in.MaxKeys, IsTruncated: &p.truncated, EncodingType: types.EncodingType(e),
+		Name:         in.Bucket,
+		Prefix:       e.encode(*in.Prefix),
+		Delimiter:    e.encode(*in.Delimiter),
+		Marker:       e.encode(*in.Marker),
+		MaxKeys:      in.MaxKeys,
+		IsTruncated:  &p.truncated,
+		EncodingType: types.EncodingType(e),
 	}
 	out.Contents, out.CommonPrefixes = p.entries(e)
 	if p.truncated {
@@ -125,20 +134,31 @@ func (bucketBackend) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (
 	return out, err
 }
 
-func (bucketBackend) ListObjectsV2(ctx context.Context, in *s3.ListObjectsV2Input) (s3response.ListObjectsV2Result, error) {
+func (bucketBackend) ListObjectsV2(
+	ctx context.Context, in *s3.ListObjectsV2Input,
+) (s3response.ListObjectsV2Result, error) {
 	r := requestOf(ctx)
 	after, err := url.QueryUnescape(*in.ContinuationToken)
 	if err != nil {
 		return s3response.ListObjectsV2Result{}, s3err.GetAPIError(s3err.ErrInvalidRequest)
 	}
 	p, err := r.list(*in.Bucket, listQuery{
-		prefix: *in.Prefix, delimiter: *in.Delimiter, after: max(after, *in.StartAfter), limit: int(*in.MaxKeys),
+		prefix:    *in.Prefix,
+		delimiter: *in.Delimiter,
+		after:     max(after, *in.StartAfter),
+		limit:     int(*in.MaxKeys),
 	})
 	e := r.keyEncoding()
 	out := s3response.ListObjectsV2Result{
-		Name: in.Bucket, Prefix: e.encode(*in.Prefix), Delimiter: e.encode(*in.Delimiter), StartAfter: e.encode(*in.StartAfter),
-		ContinuationToken: backend.GetPtrFromString(*in.ContinuationToken), KeyCount: aws.Int32(int32(len(p.items))),
-		MaxKeys: in.MaxKeys, IsTruncated: &p.truncated, EncodingType: types.EncodingType(e),
+		Name:              in.Bucket,
+		Prefix:            e.encode(*in.Prefix),
+		Delimiter:         e.encode(*in.Delimiter),
+		StartAfter:        e.encode(*in.StartAfter),
+		ContinuationToken: backend.GetPtrFromString(*in.ContinuationToken),
+		KeyCount:          aws.Int32(int32(len(p.items))),
+		MaxKeys:           in.MaxKeys,
+		IsTruncated:       &p.truncated,
+		EncodingType:      types.EncodingType(e),
 	}
 	out.Contents, out.CommonPrefixes = p.entries(e)
 	if p.truncated {

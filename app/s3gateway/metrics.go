@@ -30,10 +30,11 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 			Name: "kvd_s3_request_duration_seconds", Help: "Time from a request's headers to the end of its response.",
 			Buckets: prometheus.ExponentialBuckets(100e-6, 4, 11),
 		}, []string{"operation"}),
-		inFlight:    f.NewGauge(prometheus.GaugeOpts{Name: "kvd_s3_requests_in_flight", Help: "Requests in progress."}),
-		sent:        counter("kvd_s3_sent_bytes_total", "Object data sent to clients."),
-		received:    counter("kvd_s3_received_bytes_total", "Object data received from clients."),
-		interrupted: counter("kvd_s3_interrupted_responses_total", "Responses cut short because a read from the cluster failed."),
+		inFlight: f.NewGauge(prometheus.GaugeOpts{Name: "kvd_s3_requests_in_flight", Help: "Requests in progress."}),
+		sent:     counter("kvd_s3_sent_bytes_total", "Object data sent to clients."),
+		received: counter("kvd_s3_received_bytes_total", "Object data received from clients."),
+		interrupted: counter("kvd_s3_interrupted_responses_total",
+			"Responses cut short because a read from the cluster failed."),
 	}
 }
 

@@ -71,7 +71,9 @@ func (bucketBackend) UploadPart(ctx context.Context, in *s3.UploadPartInput) (*s
 	return &s3.UploadPartOutput{ETag: quote(w.Info().ETag)}, nil
 }
 
-func (bucketBackend) UploadPartCopy(ctx context.Context, in *s3.UploadPartCopyInput) (out s3response.CopyPartResult, err error) {
+func (bucketBackend) UploadPartCopy(
+	ctx context.Context, in *s3.UploadPartCopyInput,
+) (out s3response.CopyPartResult, err error) {
 	r := requestOf(ctx)
 	w, err := r.createPart(*in.Bucket, *in.Key, *in.UploadId, *in.PartNumber)
 	if err != nil {
@@ -145,7 +147,7 @@ func parseParts(listed []types.CompletedPart) ([]client.Part, error) {
 // checksum follows from those that the request lists for them.
 func (r *request) checkAssembly(m *client.Multipart, parts []client.Part, in *s3.CompleteMultipartUploadInput) error {
 	sums, err := utils.ParseCompleteMpChecksumHeaders(r.http)
-	if err != nil || len(sums) == 0 && in.MpuObjectSize == nil {
+	if err != nil || (len(sums) == 0 && in.MpuObjectSize == nil) {
 		return err
 	}
 	stored, err := m.Parts(r.ctx)
@@ -155,7 +157,9 @@ func (r *request) checkAssembly(m *client.Multipart, parts []client.Part, in *s3
 	sizes := make([]int64, len(parts))
 	var total int64
 	for i, p := range parts {
-		j, found := slices.BinarySearchFunc(stored, p.Number, func(s client.Part, number int) int { return s.Number - number })
+		j, found := slices.BinarySearchFunc(stored, p.Number, func(s client.Part, number int) int {
+			return s.Number - number
+		})
 		if !found {
 			return s3err.GetInvalidPartErr(m.ID(), int32(p.Number), p.ETag)
 		}
@@ -186,7 +190,7 @@ func combineChecksums(algorithm types.ChecksumAlgorithm, parts []types.Completed
 	var crc string
 	for i, p := range parts {
 		sum := partChecksum(p, algorithm)
-		if !utils.IsValidChecksum(sum, algorithm) || hasComposite && composite.Process(sum) != nil {
+		if !utils.IsValidChecksum(sum, algorithm) || (hasComposite && composite.Process(sum) != nil) {
 			return nil
 		}
 		if i == 0 {
@@ -235,8 +239,12 @@ func (bucketBackend) ListParts(ctx context.Context, in *s3.ListPartsInput) (out 
 	}
 	parts, err := m.Parts(r.ctx)
 	out = s3response.ListPartsResult{
-		Bucket: *in.Bucket, Key: *in.Key, UploadID: *in.UploadId, StorageClass: types.StorageClassStandard,
-		PartNumberMarker: after, MaxParts: int(*in.MaxParts),
+		Bucket:           *in.Bucket,
+		Key:              *in.Key,
+		UploadID:         *in.UploadId,
+		StorageClass:     types.StorageClassStandard,
+		PartNumberMarker: after,
+		MaxParts:         int(*in.MaxParts),
 	}
 	for _, p := range parts {
 		if p.Number <= after {
@@ -246,7 +254,8 @@ func (bucketBackend) ListParts(ctx context.Context, in *s3.ListPartsInput) (out 
 			out.IsTruncated = true
 			break
 		}
-		out.Parts = append(out.Parts, s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quote(p.ETag), LastModified: httpTime(p.ModTime)})
+		out.Parts = append(out.Parts,
+			s3response.Part{PartNumber: p.Number, Size: p.Size, ETag: *quote(p.ETag), LastModified: httpTime(p.ModTime)})
 		out.NextPartNumberMarker = p.Number
 	}
 	return out, err
@@ -262,8 +271,12 @@ func (bucketBackend) ListMultipartUploads(
 	}
 	uploads, err := c.ListMultiparts(r.ctx, []byte(*in.Prefix))
 	out = s3response.ListMultipartUploadsResult{
-		Bucket: *in.Bucket, Prefix: *in.Prefix, Delimiter: *in.Delimiter, MaxUploads: int(*in.MaxUploads),
-		KeyMarker: *in.KeyMarker, UploadIDMarker: *in.UploadIdMarker,
+		Bucket:         *in.Bucket,
+		Prefix:         *in.Prefix,
+		Delimiter:      *in.Delimiter,
+		MaxUploads:     int(*in.MaxUploads),
+		KeyMarker:      *in.KeyMarker,
+		UploadIDMarker: *in.UploadIdMarker,
 	}
 	fillUploads(&out, uploads)
 	return out, err
@@ -283,8 +296,8 @@ func fillUploads(out *s3response.ListMultipartUploadsResult, uploads []client.Mu
 			key = out.Prefix + dir + out.Delimiter
 			id = ""
 		}
-		beforeMarker := key < out.KeyMarker || key == out.KeyMarker && (out.UploadIDMarker == "" || id == "")
-		if beforeMarker || key == lastKey && id == lastID {
+		beforeMarker := key < out.KeyMarker || (key == out.KeyMarker && (out.UploadIDMarker == "" || id == ""))
+		if beforeMarker || (key == lastKey && id == lastID) {
 			continue
 		}
 		if len(out.Uploads)+len(out.CommonPrefixes) == out.MaxUploads {
@@ -297,7 +310,10 @@ func fillUploads(out *s3response.ListMultipartUploadsResult, uploads []client.Mu
 			out.CommonPrefixes = append(out.CommonPrefixes, s3response.CommonPrefix{Prefix: key})
 		} else {
 			out.Uploads = append(out.Uploads, s3response.Upload{
-				Key: key, UploadID: id, Initiated: httpTime(u.Created), StorageClass: types.StorageClassStandard,
+				Key:          key,
+				UploadID:     id,
+				Initiated:    httpTime(u.Created),
+				StorageClass: types.StorageClassStandard,
 			})
 		}
 		lastKey = key

@@ -93,7 +93,10 @@ func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s
 		return nil, err
 	}
 	s, err := selectBytes(info, backend.PreConditions{
-		IfMatch: in.IfMatch, IfNoneMatch: in.IfNoneMatch, IfModSince: in.IfModifiedSince, IfUnmodeSince: in.IfUnmodifiedSince,
+		IfMatch:       in.IfMatch,
+		IfNoneMatch:   in.IfNoneMatch,
+		IfModSince:    in.IfModifiedSince,
+		IfUnmodeSince: in.IfUnmodifiedSince,
 	}, aws.ToString(in.Range), in.PartNumber)
 	if err != nil {
 		return nil, err
@@ -101,11 +104,21 @@ func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s
 	setEncryptionHeaders(requestOf(ctx).http, info)
 	o := describe(info, s)
 	return &s3.HeadObjectOutput{
-		AcceptRanges: o.AcceptRanges, ContentLength: o.ContentLength, ContentRange: o.ContentRange,
-		ETag: o.ETag, LastModified: o.LastModified, StorageClass: o.StorageClass, ContentType: o.ContentType, Metadata: o.Metadata,
-		CacheControl: o.CacheControl, ContentDisposition: o.ContentDisposition, ContentEncoding: o.ContentEncoding,
-		ContentLanguage: o.ContentLanguage, ExpiresString: o.ExpiresString, WebsiteRedirectLocation: o.WebsiteRedirectLocation,
-		TagCount: o.TagCount,
+		AcceptRanges:            o.AcceptRanges,
+		ContentLength:           o.ContentLength,
+		ContentRange:            o.ContentRange,
+		ETag:                    o.ETag,
+		LastModified:            o.LastModified,
+		StorageClass:            o.StorageClass,
+		ContentType:             o.ContentType,
+		Metadata:                o.Metadata,
+		CacheControl:            o.CacheControl,
+		ContentDisposition:      o.ContentDisposition,
+		ContentEncoding:         o.ContentEncoding,
+		ContentLanguage:         o.ContentLanguage,
+		ExpiresString:           o.ExpiresString,
+		WebsiteRedirectLocation: o.WebsiteRedirectLocation,
+		TagCount:                o.TagCount,
 	}, nil
 }
 
@@ -124,7 +137,10 @@ func (bucketBackend) GetObject(ctx context.Context, in *s3.GetObjectInput) (*s3.
 		return nil, err
 	}
 	s, err := selectBytes(reader.Info(), backend.PreConditions{
-		IfMatch: in.IfMatch, IfNoneMatch: in.IfNoneMatch, IfModSince: in.IfModifiedSince, IfUnmodeSince: in.IfUnmodifiedSince,
+		IfMatch:       in.IfMatch,
+		IfNoneMatch:   in.IfNoneMatch,
+		IfModSince:    in.IfModifiedSince,
+		IfUnmodeSince: in.IfUnmodifiedSince,
 	}, aws.ToString(in.Range), in.PartNumber)
 	if err != nil {
 		return nil, err
@@ -193,7 +209,8 @@ func (d *download) WriteTo(w io.Writer) (int64, error) {
 	rest, err := d.reader.WriteRange(d, d.offset+sent, d.length-sent)
 	if err != nil && d.sendErr == nil {
 		d.request.metrics.interrupted.Inc()
-		d.request.log.Warn("response interrupted", "sent_bytes", sent+rest, "error", cmp.Or(context.Cause(d.request.ctx), err))
+		d.request.log.Warn("response interrupted",
+			"sent_bytes", sent+rest, "error", cmp.Or(context.Cause(d.request.ctx), err))
 	}
 	return sent + rest, err
 }

@@ -52,8 +52,15 @@ type requestKey struct{}
 // begin attaches a request to c. The HTTP server closes it.
 func (g *Gateway) begin(c fiber.Ctx, operation string) *request {
 	r := &request{
-		http: c, conn: c.RequestCtx().Conn(), log: g.log, clients: g.clients, metrics: g.metrics,
-		operation: operation, started: time.Now(), status: http.StatusOK, stallTimeout: g.cfg.StallTimeout,
+		http:         c,
+		conn:         c.RequestCtx().Conn(),
+		log:          g.log,
+		clients:      g.clients,
+		metrics:      g.metrics,
+		operation:    operation,
+		started:      time.Now(),
+		status:       http.StatusOK,
+		stallTimeout: g.cfg.StallTimeout,
 	}
 	r.ctx, r.cancel = context.WithCancelCause(context.Background())
 	r.watchdog = time.AfterFunc(r.stallTimeout, func() { r.cancel(errStalled) })
@@ -90,7 +97,7 @@ func (r *request) Close() error {
 // bucket returns a client for a bucket, with the caller's rights. It is valid until r is closed.
 func (r *request) bucket(name string) (*client.Client, error) {
 	namespace, revision, fixed := strings.Cut(name, revisionSeparator)
-	if namespace == "" || fixed && revision == "" { // the SDK would choose a default
+	if namespace == "" || (fixed && revision == "") { // the SDK would choose a default
 		return nil, s3err.GetBucketErr(s3err.ErrInvalidBucketName, name)
 	}
 	e := r.clients.acquire(poolKey{r.token, namespace})

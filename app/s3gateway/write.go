@@ -29,7 +29,9 @@ const (
 	maxDeletes = 1000
 )
 
-func (bucketBackend) PutObject(ctx context.Context, in s3response.PutObjectInput) (out s3response.PutObjectOutput, err error) {
+func (bucketBackend) PutObject(
+	ctx context.Context, in s3response.PutObjectInput,
+) (out s3response.PutObjectOutput, err error) {
 	r := requestOf(ctx)
 	attributes, err := attributesOf(r.http, in.Metadata)
 	if err != nil {
@@ -212,7 +214,9 @@ func (r *request) copyObject(src copySource, bucket, key string, opts []client.W
 	return w.Info(), err
 }
 
-func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInput) (out s3response.CopyObjectOutput, err error) {
+func (bucketBackend) CopyObject(
+	ctx context.Context, in s3response.CopyObjectInput,
+) (out s3response.CopyObjectOutput, err error) {
 	r := requestOf(ctx)
 	src, err := r.openSource(*in.CopySource, backend.PreConditions{
 		IfMatch: in.CopySourceIfMatch, IfNoneMatch: in.CopySourceIfNoneMatch,
@@ -242,7 +246,9 @@ func (bucketBackend) CopyObject(ctx context.Context, in s3response.CopyObjectInp
 	if err != nil {
 		return out, err
 	}
-	out.CopyObjectResult = &s3response.CopyObjectResult{ETag: quote(info.ETag), LastModified: aws.Time(httpTime(time.Now()))}
+	out.CopyObjectResult = &s3response.CopyObjectResult{
+		ETag: quote(info.ETag), LastModified: aws.Time(httpTime(time.Now())),
+	}
 	return out, nil
 }
 
@@ -284,7 +290,9 @@ func ignoreNotFound(err error) error {
 	return err
 }
 
-func (bucketBackend) DeleteObjects(ctx context.Context, in *s3.DeleteObjectsInput) (out s3response.DeleteResult, err error) {
+func (bucketBackend) DeleteObjects(
+	ctx context.Context, in *s3.DeleteObjectsInput,
+) (out s3response.DeleteResult, err error) {
 	r := requestOf(ctx)
 	objects := in.Delete.Objects
 	if len(objects) > maxDeletes {

@@ -22,18 +22,31 @@ func TestWriteBack(t *testing.T) {
 	runs := new("runs")
 
 	first := randomBytes(18 * mib)
-	upload, err := e.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{Bucket: runs, Key: new("model"), ContentType: new("a/b")})
+	upload, err := e.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{
+		Bucket: runs, Key: new("model"), ContentType: new("a/b"),
+	})
 	require.NoError(t, err)
 	part, err := e.UploadPart(ctx, &s3.UploadPartInput{
-		Bucket: runs, Key: upload.Key, UploadId: upload.UploadId, PartNumber: new(int32(1)), Body: bytes.NewReader(first),
+		Bucket:     runs,
+		Key:        upload.Key,
+		UploadId:   upload.UploadId,
+		PartNumber: new(int32(1)),
+		Body:       bytes.NewReader(first),
 	})
 	require.NoError(t, err)
 	copied, err := e.UploadPartCopy(ctx, &s3.UploadPartCopyInput{
-		Bucket: runs, Key: upload.Key, UploadId: upload.UploadId, PartNumber: new(int32(2)), CopySource: new("runs/old"),
+		Bucket:     runs,
+		Key:        upload.Key,
+		UploadId:   upload.UploadId,
+		PartNumber: new(int32(2)),
+		CopySource: new("runs/old"),
 	})
 	require.NoError(t, err)
 	_, err = e.CompleteMultipartUpload(ctx, &s3.CompleteMultipartUploadInput{
-		Bucket: runs, Key: upload.Key, UploadId: upload.UploadId, MultipartUpload: &types.CompletedMultipartUpload{Parts: []types.CompletedPart{
+		Bucket:   runs,
+		Key:      upload.Key,
+		UploadId: upload.UploadId,
+		MultipartUpload: &types.CompletedMultipartUpload{Parts: []types.CompletedPart{
 			{PartNumber: new(int32(1)), ETag: part.ETag}, {PartNumber: new(int32(2)), ETag: copied.CopyPartResult.ETag},
 		}},
 	})

@@ -47,7 +47,10 @@ func (c *snapshotCache) get(ctx context.Context, n Node) (*snapshot, error) {
 // collect queries all members. It checks their health exactly as kvctl does.
 func collect(ctx context.Context, n Node) (*snapshot, error) {
 	a, err := admin.Dial(client.Config{
-		Endpoints: []string{n.Address()}, ClusterID: n.ClusterID(), Connect: n.Connect, ConnectTimeout: nodeTimeout,
+		Endpoints:      []string{n.Address()},
+		ClusterID:      n.ClusterID(),
+		Connect:        n.Connect,
+		ConnectTimeout: nodeTimeout,
 	})
 	if err != nil {
 		return nil, err

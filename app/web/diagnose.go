@@ -137,7 +137,8 @@ func diagnoseNamespace(ns *namespaceView) []finding {
 			"Objects that are not cached may be unreadable. Run kvctl get on one to see the origin's error.")}
 	case ns.originBlocked >= blockedOrigin:
 		return []finding{newFinding(health.Degraded, "origin_blocked", name+" is blocked on origin "+ns.Origin,
-			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.", ns.originBlocked))}
+			fmt.Sprintf("A request has had no answer for %.0f s. Check the origin and the nodes' route to it.",
+				ns.originBlocked))}
 	case len(ns.jobs) > 0:
 		var all []finding
 		for _, job := range ns.jobs {

@@ -98,9 +98,13 @@ type namespaceView struct {
 
 func newNamespaceView(info *kvdv1.NamespaceInfo, nodes []*kvdv1.ActivityResponse) *namespaceView {
 	ns := &namespaceView{
-		Name: info.GetName(), Origin: info.GetOrigin(), History: map[flow][]float32{}, Rates: map[flow]float64{},
-		MemoryQuota: info.GetMemoryQuotaBytes() * uint64(len(nodes)), StorageQuota: info.GetStorageQuotaBytes(),
-		jobs: newJobViews(info.GetName(), nodes),
+		Name:         info.GetName(),
+		Origin:       info.GetOrigin(),
+		History:      map[flow][]float32{},
+		Rates:        map[flow]float64{},
+		MemoryQuota:  info.GetMemoryQuotaBytes() * uint64(len(nodes)),
+		StorageQuota: info.GetStorageQuotaBytes(),
+		jobs:         newJobViews(info.GetName(), nodes),
 	}
 	for _, node := range nodes {
 		clients, fallbacks := 0, 0
@@ -188,9 +192,14 @@ type nodeView struct {
 
 func newNodeView(r admin.NodeReport, activity *kvdv1.ActivityResponse) nodeView {
 	n := nodeView{
-		ID: r.NodeID, Address: r.Address, Level: health.Healthy, State: "serving",
-		Version: r.Status.GetVersion(), Transports: r.Status.GetTransports(),
-		Memory: r.Status.GetArena().GetUsedBytes(), MemoryLimit: r.Status.GetArena().GetLimitBytes(),
+		ID:          r.NodeID,
+		Address:     r.Address,
+		Level:       health.Healthy,
+		State:       "serving",
+		Version:     r.Status.GetVersion(),
+		Transports:  r.Status.GetTransports(),
+		Memory:      r.Status.GetArena().GetUsedBytes(),
+		MemoryLimit: r.Status.GetArena().GetLimitBytes(),
 	}
 	switch {
 	case r.Err != nil:

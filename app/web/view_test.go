@@ -25,7 +25,11 @@ func twoNodes() *snapshot {
 		add("kvd_clients", "fallback", "none", 3)
 		add("kvd_clients", "fallback", "timeout", 1)
 		activity.Clients = append(activity.Clients, &kvdv1.ClientActivity{
-			Name: ns + "-reader", Namespace: ns, Transport: "tcp", FallbackReason: "timeout", BytesPerSecond: 5,
+			Name:           ns + "-reader",
+			Namespace:      ns,
+			Transport:      "tcp",
+			FallbackReason: "timeout",
+			BytesPerSecond: 5,
 		})
 	}
 	return &snapshot{
@@ -43,7 +47,11 @@ func TestViewCombinesNodes(t *testing.T) {
 	require.Equal(t, 4, ns.Clients)
 	require.Equal(t, 1, ns.Fallbacks)
 	require.Equal(t, []*clientView{{
-		Name: "train-reader", Namespace: "train", Transports: []string{"tcp"}, Fallback: "timeout", ReadRate: 10,
+		Name:       "train-reader",
+		Namespace:  "train",
+		Transports: []string{"tcp"},
+		Fallback:   "timeout",
+		ReadRate:   10,
 	}}, v.Clients)
 	require.Len(t, v.Nodes, 3)
 }

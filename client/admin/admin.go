@@ -37,9 +37,16 @@ func Dial(cfg client.Config) (*Client, error) {
 	}
 	cfg = cfg.WithDefaults()
 	p, err := conn.NewPool(conn.Config{
-		Endpoints: cfg.Endpoints, ClusterID: cfg.ClusterID, ConnectTimeout: cfg.ConnectTimeout,
-		Token: cfg.Token, TokenFile: cfg.TokenFile, AllowPlaintextToken: cfg.AllowPlaintextToken, TLS: cfg.TLS,
-		Dialer: cfg.Dialer, Connect: cfg.Connect, Logger: cfg.Logger,
+		Endpoints:           cfg.Endpoints,
+		ClusterID:           cfg.ClusterID,
+		ConnectTimeout:      cfg.ConnectTimeout,
+		Token:               cfg.Token,
+		TokenFile:           cfg.TokenFile,
+		AllowPlaintextToken: cfg.AllowPlaintextToken,
+		TLS:                 cfg.TLS,
+		Dialer:              cfg.Dialer,
+		Connect:             cfg.Connect,
+		Logger:              cfg.Logger,
 	})
 	if err != nil {
 		return nil, err

@@ -80,7 +80,9 @@ func (n *fakeNode) Shards(ctx context.Context, _ *kvdv1.ShardsRequest) (*kvdv1.S
 	case n.denied:
 		return nil, status.Error(codes.PermissionDenied, "admin rights required")
 	}
-	return &kvdv1.ShardsResponse{Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(calls)}}}, nil
+	return &kvdv1.ShardsResponse{
+		Replicas: []*kvdv1.ShardReplica{{Shard: 0, Leading: n.status.GetNodeId() == 2, Term: uint64(calls)}},
+	}, nil
 }
 
 func (n *fakeNode) Liveness(context.Context, *kvdv1.LivenessRequest) (*kvdv1.LivenessResponse, error) {
@@ -92,7 +94,9 @@ func (n *fakeNode) Members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvdv1
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	return &kvdv1.MembersResponse{Members: []*kvdv1.MemberStatus{{Node: &kvdv1.NodeRecord{NodeId: n.status.GetNodeId()}}}}, nil
+	return &kvdv1.MembersResponse{
+		Members: []*kvdv1.MemberStatus{{Node: &kvdv1.NodeRecord{NodeId: n.status.GetNodeId()}}},
+	}, nil
 }
 
 func (n *fakeNode) Rebalance(_ context.Context, req *kvdv1.RebalanceRequest) (*kvdv1.RebalanceResponse, error) {
@@ -109,7 +113,9 @@ func ctxFor(t testing.TB, d time.Duration) context.Context {
 }
 
 // CreateNamespace redirects to node 2, which plays the meta group leader.
-func (n *fakeNode) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
+func (n *fakeNode) CreateNamespace(
+	_ context.Context, req *kvdv1.CreateNamespaceRequest,
+) (*kvdv1.CreateNamespaceResponse, error) {
 	n.calls.Add(1)
 	if n.status.GetNodeId() != 2 {
 		return nil, failWith(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: 2})
@@ -118,12 +124,16 @@ func (n *fakeNode) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespace
 	return &kvdv1.CreateNamespaceResponse{Namespace: ns}, nil
 }
 
-func (n *fakeNode) ListNamespaces(context.Context, *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
+func (n *fakeNode) ListNamespaces(
+	context.Context, *kvdv1.ListNamespacesRequest,
+) (*kvdv1.ListNamespacesResponse, error) {
 	n.calls.Add(1)
 	return &kvdv1.ListNamespacesResponse{}, nil
 }
 
-func (n *fakeNode) TransferLeader(context.Context, *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
+func (n *fakeNode) TransferLeader(
+	context.Context, *kvdv1.TransferLeaderRequest,
+) (*kvdv1.TransferLeaderResponse, error) {
 	n.calls.Add(1)
 	return &kvdv1.TransferLeaderResponse{}, nil
 }
@@ -133,7 +143,9 @@ func failWith(d *kvdv1.ErrorDetail) error {
 	return st.Err()
 }
 
-func (n *fakeNode) checkCluster(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
+func (n *fakeNode) checkCluster(
+	ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler,
+) (any, error) {
 	for _, want := range metadata.ValueFromIncomingContext(ctx, kvdv1.ClusterIDHeader) {
 		if id := n.status.GetClusterId(); id != "" && id != want {
 			return nil, failWith(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_WRONG_CLUSTER})

@@ -31,7 +31,9 @@ const (
 // token hashes.
 func (a *Client) BackupCluster(ctx context.Context) (*kvdv1.BackupCluster, error) {
 	var resp *kvdv1.OpenExportResponse
-	err := a.callLeader(ctx, "read cluster metadata", 0, rpcTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+	err := a.callLeader(ctx, "read cluster metadata", 0, rpcTimeout, func(
+		ctx context.Context, r *conn.Remote,
+	) (err error) {
 		resp, err = r.Backup.OpenExport(ctx, &kvdv1.OpenExportRequest{})
 		return conn.FromRPC(r.Addr, err)
 	})
@@ -102,7 +104,7 @@ func (e *Export) Next(ctx context.Context) ([]*kvdv1.BackupItem, error) {
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
 		case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_SESSION_CLOSED ||
-			errors.Is(err, client.ErrUnavailable) && time.Since(began) > lost:
+			(errors.Is(err, client.ErrUnavailable) && time.Since(began) > lost):
 			return nil, fmt.Errorf("shard %d: %w (%v)", e.Shard.GetShard(), ErrExportLost, err)
 		case !errors.Is(err, client.ErrUnavailable):
 			return nil, fmt.Errorf("export shard %d: %w", e.Shard.GetShard(), err)
@@ -162,7 +164,9 @@ func (m *Importer) Prepare(
 	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenRecord,
 ) (map[string]uint32, error) {
 	var resp *kvdv1.ImportClusterResponse
-	err := m.a.callLeader(ctx, "import namespaces and tokens", 0, pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+	err := m.a.callLeader(ctx, "import namespaces and tokens", 0, pageTimeout, func(
+		ctx context.Context, r *conn.Remote,
+	) (err error) {
 		resp, err = r.Backup.ImportCluster(ctx, &kvdv1.ImportClusterRequest{Namespaces: namespaces, Tokens: tokens})
 		return conn.FromRPC(r.Addr, err)
 	})

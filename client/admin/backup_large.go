@@ -49,7 +49,9 @@ func (e *Export) hold(ctx context.Context) bool {
 		return false
 	}
 	shard := e.Shard.GetShard()
-	_ = e.a.callLeader(ctx, "keep large values available for export", shard, rpcTimeout, func(ctx context.Context, r *conn.Remote) error {
+	_ = e.a.callLeader(ctx, "keep large values available for export", shard, rpcTimeout, func(
+		ctx context.Context, r *conn.Remote,
+	) error {
 		_, err := r.Uploads.Hold(ctx, &kvdv1.HoldUploadsRequest{Shard: shard})
 		return conn.FromRPC(r.Addr, err)
 	})
@@ -66,11 +68,15 @@ func (e *Export) hold(ctx context.Context) bool {
 //
 // It returns [ErrExportLost] if the chunk has been garbage-collected, and [client.ErrCorrupt] if
 // the value is damaged, so that a new export would fail in the same way.
-func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span layout.Span) ([]byte, error) {
+func (e *Export) Span(
+	ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.BackupItem, span layout.Span,
+) ([]byte, error) {
 	op := fmt.Sprintf("export key %q", it.GetKey())
 	chunkKey := layout.ChunkKey(span.ID, span.Index)
 	var chunk *kvdv1.GetResponse
-	err := e.a.callLeader(ctx, op, shardOf(c, chunkKey), pageTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
+	err := e.a.callLeader(ctx, op, shardOf(c, chunkKey), pageTimeout, func(
+		ctx context.Context, r *conn.Remote,
+	) (err error) {
 		chunk, err = r.KV.Get(ctx, &kvdv1.GetRequest{NamespaceId: it.GetNamespaceId(), Key: chunkKey})
 		return conn.FromRPC(r.Addr, err)
 	})
@@ -79,7 +85,8 @@ func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.Bac
 	}
 	if chunk.GetFound() {
 		if len(chunk.GetValue()) != span.ChunkLen {
-			return nil, fmt.Errorf("%s: %w: a chunk has %d bytes, want %d", op, client.ErrCorrupt, len(chunk.GetValue()), span.ChunkLen)
+			return nil, fmt.Errorf("%s: %w: a chunk has %d bytes, want %d",
+				op, client.ErrCorrupt, len(chunk.GetValue()), span.ChunkLen)
 		}
 		return chunk.GetValue()[span.Offset:][:span.Length], nil
 	}
@@ -89,8 +96,12 @@ func (e *Export) Span(ctx context.Context, c *kvdv1.BackupCluster, it *kvdv1.Bac
 		return nil, fmt.Errorf("%s: %w: %w", op, client.ErrCorrupt, err)
 	}
 	var held *kvdv1.UploadResponse
-	err = e.a.callLeader(ctx, op, shardOf(c, it.GetKey()), rpcTimeout, func(ctx context.Context, r *conn.Remote) (err error) {
-		held, err = r.Uploads.HoldValue(ctx, &kvdv1.UploadRequest{NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Id: m.ID[:]})
+	err = e.a.callLeader(ctx, op, shardOf(c, it.GetKey()), rpcTimeout, func(
+		ctx context.Context, r *conn.Remote,
+	) (err error) {
+		held, err = r.Uploads.HoldValue(ctx, &kvdv1.UploadRequest{
+			NamespaceId: it.GetNamespaceId(), Key: it.GetKey(), Id: m.ID[:],
+		})
 		return conn.FromRPC(r.Addr, err)
 	})
 	if err != nil {

@@ -175,7 +175,9 @@ type NamespaceUpdate struct {
 
 // UpdateNamespace changes a namespace's settings and returns the result.
 func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUpdate) (Namespace, error) {
-	req := &kvdv1.UpdateNamespaceRequest{MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit}
+	req := &kvdv1.UpdateNamespaceRequest{
+		MemoryQuotaBytes: u.MemoryQuota, StorageQuotaBytes: u.StorageQuota, DirtyLimitBytes: u.DirtyLimit,
+	}
 	if u.RefreshEvery != nil {
 		req.RefreshEveryMs = new(uint64(u.RefreshEvery.Milliseconds()))
 	}
@@ -240,12 +242,21 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 
 func decodeNamespace(n *kvdv1.NamespaceInfo) Namespace {
 	return Namespace{
-		ID: n.GetId(), Name: n.GetName(), Immutable: n.GetImmutable(), OneSided: n.GetOneSided(),
-		DefaultTTL: time.Duration(n.GetDefaultTtlMs()) * time.Millisecond, Origin: n.GetOrigin(),
-		MemoryQuota: n.GetMemoryQuotaBytes(), StorageQuota: n.GetStorageQuotaBytes(), Evict: n.GetEvict(),
-		Writable: n.GetWritable(), DirtyLimit: n.GetDirtyLimitBytes(), PossibleLoss: n.GetPossibleLoss(),
-		RefreshEvery: time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
-		RequireTLS:   n.GetRequireTls(), PlaintextReads: n.GetPlaintextReads(),
+		ID:             n.GetId(),
+		Name:           n.GetName(),
+		Immutable:      n.GetImmutable(),
+		OneSided:       n.GetOneSided(),
+		DefaultTTL:     time.Duration(n.GetDefaultTtlMs()) * time.Millisecond,
+		Origin:         n.GetOrigin(),
+		MemoryQuota:    n.GetMemoryQuotaBytes(),
+		StorageQuota:   n.GetStorageQuotaBytes(),
+		Evict:          n.GetEvict(),
+		Writable:       n.GetWritable(),
+		DirtyLimit:     n.GetDirtyLimitBytes(),
+		PossibleLoss:   n.GetPossibleLoss(),
+		RefreshEvery:   time.Duration(n.GetRefreshEveryMs()) * time.Millisecond,
+		RequireTLS:     n.GetRequireTls(),
+		PlaintextReads: n.GetPlaintextReads(),
 	}
 }
 

@@ -112,7 +112,8 @@ func (s *ClusterReport) check() error {
 		case id != "" && s.ClusterID == "":
 			s.ClusterID = id
 		case id != "" && id != s.ClusterID:
-			return fmt.Errorf("node at %s: %w: belongs to cluster %s, but other nodes belong to cluster %s; specify endpoints of only one cluster",
+			return fmt.Errorf("node at %s: %w: belongs to cluster %s, but other nodes belong to cluster %s; "+
+				"specify endpoints of only one cluster",
 				n.Address, client.ErrWrongCluster, id, s.ClusterID)
 		}
 		if errors.Is(n.ReplicasErr, client.ErrDenied) {

@@ -46,7 +46,9 @@ func TestReport(t *testing.T) {
 // Report waits for hung nodes concurrently and then refreshes the other nodes' state.
 func TestReportHungNodes(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		nodes := []*fakeNode{{}, {hangStatus: true}, {hangStatus: true}, {hangStatus: true}, {hangShards: true}, {hangStatus: true}}
+		nodes := []*fakeNode{
+			{}, {hangStatus: true}, {hangStatus: true}, {hangStatus: true}, {hangShards: true}, {hangStatus: true},
+		}
 		nodes[0].hangMembers = true
 		hanging := &gauge{}
 		for _, n := range nodes {

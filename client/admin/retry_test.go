@@ -31,7 +31,12 @@ func TestNoLeaderDiagnosis(t *testing.T) {
 		"hung node":           {nil, true, ""},
 	} {
 		runVirtual(t, name, func(t *testing.T) {
-			n := &fakeNode{hangMembers: true, hangStatus: x.hangs, hanging: &gauge{}, status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: x.shards}}
+			n := &fakeNode{
+				hangMembers: true,
+				hangStatus:  x.hangs,
+				hanging:     &gauge{},
+				status:      &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: x.shards},
+			}
 			a := startNodes(t, 2*time.Second, n)
 			if x.want == "" {
 				_, err := a.Members(ctxFor(t, 4*time.Second))
@@ -61,7 +66,8 @@ func TestNoLeaderFinalError(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		missing := &conn.Error{Class: client.ErrNoLeader, Message: "no leader"}
 		silent := &conn.Error{Class: client.ErrUnavailable, Message: "timeout"}
-		err := retriesExhausted(context.Background(), sortFailures([]string{"a", "b", "c"}, map[string]error{"a": silent, "b": missing}))
+		err := retriesExhausted(context.Background(),
+			sortFailures([]string{"a", "b", "c"}, map[string]error{"a": silent, "b": missing}))
 		require.ErrorIs(t, err, client.ErrNoLeader)
 		require.EqualError(t, err, "no leader; timeout")
 		err = retriesExhausted(context.Background(), sortFailures([]string{"a", "b"}, map[string]error{"a": silent}))
@@ -71,7 +77,10 @@ func TestNoLeaderFinalError(t *testing.T) {
 		require.False(t, errors.Is(err, client.ErrNoLeader), "client.ErrDenied takes precedence")
 		require.ErrorIs(t, err, client.ErrDenied)
 
-		n := &fakeNode{status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: []*kvdv1.ShardReplica{{Shard: 0}}}, hangMembers: true}
+		n := &fakeNode{
+			status:      &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1, Shards: []*kvdv1.ShardReplica{{Shard: 0}}},
+			hangMembers: true,
+		}
 		a := startNodes(t, 2*time.Second, n)
 		_, err = a.Members(ctxFor(t, 5*time.Second)) // expires during the third attempt
 		require.ErrorIs(t, err, client.ErrNoLeader)
@@ -83,7 +92,9 @@ func TestNoLeaderFinalError(t *testing.T) {
 // expires.
 func TestCallLeaderDiskFull(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: 1000})
+		st, err := status.New(codes.ResourceExhausted, "disk full").WithDetails(&kvdv1.ErrorDetail{
+			Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: 1000,
+		})
 		require.NoError(t, err)
 		n := &fakeNode{hanging: &gauge{}, status: &kvdv1.StatusResponse{ClusterId: "c", NodeId: 1}}
 		a := startNodes(t, time.Second, n)

@@ -62,7 +62,9 @@ func (a *Client) TransferLeader(ctx context.Context, shard uint32, toNode uint64
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()
 	var notReady error // the leader's latest reason for not transferring
-	err := a.callOnce(ctx, "transfer leader", shard, a.cfg.ConnectTimeout, func(ctx context.Context, r *conn.Remote) error {
+	err := a.callOnce(ctx, "transfer leader", shard, a.cfg.ConnectTimeout, func(
+		ctx context.Context, r *conn.Remote,
+	) error {
 		_, err := r.Cluster.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: shard, ToNode: toNode})
 		err = conn.FromRPC(r.Addr, err)
 		if conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {

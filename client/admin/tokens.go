@@ -54,7 +54,8 @@ func tokenText(id string, secret [32]byte) string {
 // the cluster stores only a hash. It returns [client.ErrAlreadyExists] if the name is taken.
 func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, created Token, err error) {
 	if spec.Name == "" || len(spec.Grants) == 0 || spec.TTL < 0 {
-		return "", Token{}, fmt.Errorf("create token: %w: a name and at least one grant are required, and the TTL must not be negative",
+		return "", Token{}, fmt.Errorf(
+			"create token: %w: a name and at least one grant are required, and the TTL must not be negative",
 			client.ErrInvalid)
 	}
 	ctx, cancel := a.withDeadline(ctx)
@@ -68,7 +69,10 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 	}
 	for _, g := range spec.Grants {
 		req.Grants = append(req.Grants, &kvdv1.Grant{
-			Namespace: g.Namespace, Read: g.Read, Write: g.Write, Admin: g.Admin,
+			Namespace: g.Namespace,
+			Read:      g.Read,
+			Write:     g.Write,
+			Admin:     g.Admin,
 		})
 	}
 	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *conn.Remote) error {
@@ -93,7 +97,10 @@ func decodeToken(t *kvdv1.TokenInfo) Token {
 	}
 	for _, g := range t.GetGrants() {
 		tok.Grants = append(tok.Grants, Grant{
-			Namespace: g.GetNamespace(), Read: g.GetRead(), Write: g.GetWrite(), Admin: g.GetAdmin(),
+			Namespace: g.GetNamespace(),
+			Read:      g.GetRead(),
+			Write:     g.GetWrite(),
+			Admin:     g.GetAdmin(),
 		})
 	}
 	return tok

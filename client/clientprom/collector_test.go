@@ -18,7 +18,8 @@ func TestCollector(t *testing.T) {
 		r.MustRegister(collector{func() client.Stats {
 			return client.Stats{
 				Gets: []client.GetCount{
-					{Consistency: client.Linearizable, Transport: "shm", Count: 1}, {Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Stale, Transport: "grpc", Count: 3},
+					{Consistency: client.Linearizable, Transport: "shm", Count: 1},
+					{Consistency: client.Stale, Transport: "shm", Count: 2}, {Consistency: client.Stale, Transport: "grpc", Count: 3},
 				},
 				Fallbacks:          map[string]uint64{"no_transport": 15},
 				TransportFallbacks: []client.TransportFallback{{Transport: "verbs", Reason: "revoked", Count: 21}},
@@ -48,7 +49,8 @@ func TestCollector(t *testing.T) {
 			"gets_total linearizable shm": 1, "gets_total stale shm": 2, "gets_total stale grpc": 3,
 			"fallbacks_total no_transport": 15, "transport_fallbacks_total revoked verbs": 21,
 			"writes_total": 16, "write_retries_total": 17, "unknown_outcomes_total": 18,
-			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26, "chunk_reads_total peer": 40, "chunk_reads_total origin": 27,
+			"chunk_reads_total one_sided": 24, "chunk_reads_total memory": 25, "chunk_reads_total disk": 26,
+			"chunk_reads_total peer": 40, "chunk_reads_total origin": 27,
 			"peer_connected 1": 1, "peer_connected 2": 0, "peer_connected 3": 0,
 			"peer_transport a:1 1 shm": 1, "peer_transport b:2 2 grpc": 1,
 		}, got)

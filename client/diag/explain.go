@@ -91,7 +91,7 @@ func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, er
 			continue // the node has no replica of this shard
 		}
 		x.Replicas = append(x.Replicas, a)
-		if rep.GetTerm() > x.Term || rep.GetTerm() == x.Term && x.Leader == 0 {
+		if rep.GetTerm() > x.Term || (rep.GetTerm() == x.Term && x.Leader == 0) {
 			x.Leader = rep.GetLeaderNode()
 			x.Term = rep.GetTerm()
 			x.ConfigID = rep.GetConfigId()

@@ -85,7 +85,8 @@ func (s *settings) withSteps(cmd *cobra.Command, f func(ctx, first context.Conte
 		return err
 	}
 	err = f(cmd.Context(), first, a)
-	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) && !errors.Is(err, admin.ErrExportLost) && cmd.Context().Err() == nil {
+	if errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrReadOnly) &&
+		!errors.Is(err, admin.ErrExportLost) && cmd.Context().Err() == nil {
 		err = fmt.Errorf("%w; no progress for %v (--timeout); run kvctl cluster health for details", err, cfg.CallTimeout)
 	}
 	return err
@@ -113,10 +114,13 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 	// The message below can be printed without synchronizing with the progress display, because
 	// that display either prints whole lines or redraws itself.
 	if errors.Is(w.Err, client.ErrReadOnly) {
-		_, _ = fmt.Fprintf(t.out, "%s: waiting for disk space on the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
+		_, _ = fmt.Fprintf(t.out,
+			"%s: waiting for disk space on the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n",
+			t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 		return
 	}
-	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n", t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
+	_, _ = fmt.Fprintf(t.out, "%s: waiting for the leader of %s (operation: %s; %v of the %v timeout elapsed): %v\n",
+		t.command, group, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 }
 
 func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error {
@@ -152,7 +156,8 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 	}
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if n := backlogs[name].Changes; n > 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "warning: neither the backup nor the origin has the last %s of namespace %s; run kvctl -n %[2]s flush\n",
+			fmt.Fprintf(cmd.ErrOrStderr(),
+				"warning: neither the backup nor the origin has the last %s of namespace %s; run kvctl -n %[2]s flush\n",
 				plural(uint64(n), "change"), name)
 		}
 	}
@@ -172,11 +177,17 @@ func omittedError(done string, omitted []error) error {
 func (s *settings) printBackup(cmd *cobra.Command, file string, b *backupRun, elapsed time.Duration) error {
 	if s.output == "json" && file != "-" {
 		return printJSON(cmd.OutOrStdout(), summaryJSON(&backup.Summary{
-			Cluster: b.cluster, Namespaces: b.cluster.GetNamespaces(), Shards: b.shards, End: b.end, FileBytes: b.out.size,
+			Cluster:    b.cluster,
+			Namespaces: b.cluster.GetNamespaces(),
+			Shards:     b.shards,
+			End:        b.end,
+			FileBytes:  b.out.size,
 		}))
 	}
-	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n", b.cluster.GetClusterId(), plural(b.end.GetShards(), "shard"),
-		plural(b.end.GetKeys(), "key"), humanize.IBytes(b.end.GetBytes()), humanize.IBytes(uint64(b.out.size)), elapsed.Round(time.Millisecond))
+	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n",
+		b.cluster.GetClusterId(), plural(b.end.GetShards(), "shard"),
+		plural(b.end.GetKeys(), "key"), humanize.IBytes(b.end.GetBytes()), humanize.IBytes(uint64(b.out.size)),
+		elapsed.Round(time.Millisecond))
 	return err
 }
 
@@ -225,7 +236,8 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 	}
 	// Another process may have completed and renamed the file before we acquired the lock.
 	if !hasName(f, partial) {
-		return nil, errors.Join(usagef("another kvctl just finished writing %s; check its backup before retrying", partial), f.Close())
+		return nil, errors.Join(usagef("another kvctl just finished writing %s; check its backup before retrying", partial),
+			f.Close())
 	}
 	if err := errors.Join(f.Chmod(0o600), f.Truncate(0)); err != nil {
 		return nil, errors.Join(err, f.Close())
@@ -367,7 +379,8 @@ func (b *backupRun) shard(ctx context.Context, shard uint32) error {
 			return truncateErr
 		}
 		if !ok {
-			return fmt.Errorf("cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
+			return fmt.Errorf(
+				"cannot restart the export of shard %d when writing to standard output; retry or write to a file: %w", shard, err)
 		}
 		b.w.Rollback(mark)
 		b.omitted = b.omitted[:omitted]

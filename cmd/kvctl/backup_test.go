@@ -98,7 +98,8 @@ func TestTimeoutOfFirstStep(t *testing.T) {
 	n.exportErr = injectedError(codes.PermissionDenied, kvdv1.ErrorDetail_REASON_DENIED)
 	n.addr += "," + l.Addr().String()
 	const timeout, hangs = 4 * time.Second, 2 * time.Second
-	_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(), "--connect-timeout", hangs.String())
+	_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(),
+		"--connect-timeout", hangs.String())
 	require.ErrorIs(t, err, client.ErrDenied)
 	require.Less(t, n.exportTimeout, timeout-hangs/2)
 }
@@ -189,7 +190,9 @@ func TestBackupWithoutName(t *testing.T) {
 func TestBackupToDirectory(t *testing.T) {
 	n := newFakeNode(t)
 	dir := t.TempDir()
-	for _, args := range [][]string{{"backup", dir}, {"backup", "--overwrite", dir}, {"backup", "--overwrite", "/dev/null"}} {
+	for _, args := range [][]string{
+		{"backup", dir}, {"backup", "--overwrite", dir}, {"backup", "--overwrite", "/dev/null"},
+	} {
 		_, _, err := n.run(t, nil, args...)
 		require.ErrorContains(t, err, args[len(args)-1])
 		require.Equal(t, exitUsage, exitCode(err))

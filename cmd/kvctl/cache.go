@@ -49,7 +49,8 @@ func sizeText(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 // explainJob adds to the error of a command whose job is still running.
 func explainJob(j client.Job, err error) error {
 	if err != nil && j.ID != "" && j.Finished.IsZero() {
-		return fmt.Errorf("%w; the job continues in the cluster: see kvctl jobs, or stop it with kvctl jobs --cancel %s", err, j.ID)
+		return fmt.Errorf("%w; the job continues in the cluster: see kvctl jobs, or stop it with kvctl jobs --cancel %s",
+			err, j.ID)
 	}
 	return err
 }
@@ -62,7 +63,8 @@ func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
 	if example != "" {
 		example = "; for example: " + example
 	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "warning: skipped %s in the origin that kvd cannot serve%s\n", plural(uint64(skipped), "name"), example)
+	fmt.Fprintf(cmd.ErrOrStderr(), "warning: skipped %s in the origin that kvd cannot serve%s\n",
+		plural(uint64(skipped), "name"), example)
 }
 
 func newWarm(s *settings) *cobra.Command {
@@ -88,12 +90,15 @@ exits with code 8 if the objects do not all fit in the cache.`,
 		return atRevision(revision, client.Linearizable, warm)(ctx, c)
 	})
 	addRevisionFlag(cmd, &revision)
-	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate", "maximum bytes per second that the whole cluster reads from the origin (default: unlimited)")
+	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate",
+		"maximum bytes per second that the whole cluster reads from the origin (default: unlimited)")
 	cmd.Flags().BoolVar(&opts.MeasureOnly, "status", false, "fetch nothing, and only report how much is cached")
 	return cmd
 }
 
-func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte, opts client.WarmOptions) error {
+func (s *settings) warm(
+	ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte, opts client.WarmOptions,
+) error {
 	bar := newProgress(cmd.ErrOrStderr(), "warm")
 	start := time.Now()
 	var shown int64 // a job that changes nodes starts counting again
@@ -120,15 +125,19 @@ func (s *settings) warm(ctx context.Context, cmd *cobra.Command, c *client.Clien
 	case err != nil:
 		return explainJob(j, err)
 	case j.TotalObjects == 0:
-		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s", client.ErrNotFound, c.Origin(), prefix, refreshHint)
+		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s",
+			client.ErrNotFound, c.Origin(), prefix, refreshHint)
 	case opts.MeasureOnly:
-		return s.printResult(cmd, j, "%s of %s is cached (%s)", sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
+		return s.printResult(cmd, j, "%s of %s is cached (%s)",
+			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
 	case j.CachedBytes < j.TotalBytes:
 		return fmt.Errorf("warm: %w: %s of %s did not stay cached and will be read from the origin; raise --disk-cache "+
-			"or the storage quota, or warm again if a node failed", client.ErrExhausted, sizeText(j.TotalBytes-j.CachedBytes), sizeText(j.TotalBytes))
+			"or the storage quota, or warm again if a node failed", client.ErrExhausted,
+			sizeText(j.TotalBytes-j.CachedBytes), sizeText(j.TotalBytes))
 	}
 	return s.printResult(cmd, j, "warmed %s (%s) in %v; fetched %s from the origin",
-		plural(uint64(j.Objects), "object"), sizeText(j.Bytes), time.Since(start).Round(time.Millisecond), sizeText(j.FetchedBytes))
+		plural(uint64(j.Objects), "object"), sizeText(j.Bytes), time.Since(start).Round(time.Millisecond),
+		sizeText(j.FetchedBytes))
 }
 
 const refreshHint = "if the origin has changed since it was listed, run kvctl refresh"
@@ -154,7 +163,8 @@ stay cached, and no data is fetched. Requires write permission.`,
 		if j.Objects == 0 && j.Removed == 0 {
 			fmt.Fprintf(cmd.ErrOrStderr(), "warning: origin %s has no objects with prefix %q\n", c.Origin(), prefix)
 		}
-		return s.printResult(cmd, j, "listed %s: %s added, %s changed, %s removed\nrevision %s", plural(uint64(j.Objects), "object"),
+		return s.printResult(cmd, j, "listed %s: %s added, %s changed, %s removed\nrevision %s",
+			plural(uint64(j.Objects), "object"),
 			humanize.Comma(j.Added), humanize.Comma(j.Changed), humanize.Comma(j.Removed), cmp.Or(j.Revision, "none"))
 	})
 	cmd.Flags().BoolVar(&opts.Force, "force", false, "proceed even if more than half of the objects are gone")

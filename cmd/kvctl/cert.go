@@ -74,7 +74,8 @@ certificate's subdirectory and create it again.`,
 		RunE:    func(cmd *cobra.Command, args []string) error { return c.issue(cmd, args[0], nil) },
 	}
 	for _, sub := range []*cobra.Command{node, client} {
-		sub.Flags().StringVar(&c.dir, "dir", "certs", "directory that holds the CA; each certificate is written to a subdirectory of it")
+		sub.Flags().StringVar(&c.dir, "dir", "certs",
+			"directory that holds the CA; each certificate is written to a subdirectory of it")
 		sub.Flags().StringVar(&c.expires, "expires", "365d", "certificate lifetime, such as 12h or 30d")
 		sub.Flags().BoolVar(&c.renew, "renew", false, "replace an existing certificate")
 		cmd.AddCommand(sub)

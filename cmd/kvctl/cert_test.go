@@ -51,7 +51,8 @@ func TestCert(t *testing.T) {
 	require.NoError(t, verify("node", "::1", x509.ExtKeyUsageClientAuth))
 	require.NoError(t, verify("a.kvd.example", "", x509.ExtKeyUsageClientAuth))
 	require.Error(t, verify("a.kvd.example", "", x509.ExtKeyUsageServerAuth))
-	require.Error(t, verify("a.kvd.example", "a.kvd.example", x509.ExtKeyUsageClientAuth), "a client must not pass as a peer")
+	require.Error(t, verify("a.kvd.example", "a.kvd.example", x509.ExtKeyUsageClientAuth),
+		"a client must not pass as a peer")
 
 	for _, secret := range []string{"ca.key", "root.token", "node/tls.key", "node/root.token"} {
 		info, err := os.Stat("certs/" + secret)

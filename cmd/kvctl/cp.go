@@ -81,7 +81,8 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 			})
 		}
 		if flags.Changed("if-version") || flags.Changed("if-source-version") {
-			return usagef("--prefix cannot be combined with --if-version or --if-source-version, because each key has its own version")
+			return usagef(
+				"--prefix cannot be combined with --if-version or --if-source-version, because each key has its own version")
 		}
 		// Otherwise the command could overwrite keys that it has yet to copy, or copy its own output.
 		if strings.HasPrefix(src, dst) || strings.HasPrefix(dst, src) {
@@ -195,7 +196,7 @@ func (c copier) copiedVersion(ctx context.Context, sdk *client.Client, src, dst 
 		maps.Equal(to.Headers, from.Headers)
 	// A rename keeps the modification time, which tells its result from an equal value that somebody
 	// else wrote and that might expire sooner.
-	if !same || c.rename && !to.ModTime.Equal(from.ModTime) {
+	if !same || (c.rename && !to.ModTime.Equal(from.ModTime)) {
 		return 0, nil
 	}
 	// A copy would start a new lifetime, so a destination that expires is not up to date.

@@ -34,7 +34,7 @@ at a time from the newest, so that a marker leaves the origin before its shards.
 				return usagef("--prefix is empty; use --all to delete every key in the namespace")
 			case prefix == "" && !all:
 				return exactArgs("KEY")(cmd, args)
-			case len(args) > 0 || cmd.Flags().Changed("if-version") || prefix != "" && all:
+			case len(args) > 0 || cmd.Flags().Changed("if-version") || (prefix != "" && all):
 				return usagef("--prefix and --all cannot be combined with KEY, --if-version or each other")
 			}
 			return nil

@@ -80,7 +80,8 @@ The exit code is 9 if there are problems. Notices do not affect it.`,
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.BoolVar(&local, "local", false, "check this host only, without contacting the cluster")
-	fs.IntVar(&reads, "reads", doctor.DefaultReads, "number of test reads used to measure the latency of each transport to each node")
+	fs.IntVar(&reads, "reads", doctor.DefaultReads,
+		"number of test reads used to measure the latency of each transport to each node")
 	fs.StringVar(&arena, "arena-size", "", "check that this host can run a node with this arena size")
 	fs.BoolVar(&req.HugePages, "huge-pages", false, "check that huge pages are available")
 	return cmd

@@ -54,7 +54,8 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 					return err
 				}
 				if n.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, start it with --join and an empty data directory", client.ErrConflict, d.node)
+					return fmt.Errorf("%w: node %d has been removed; to rejoin under a new ID, "+
+						"start it with --join and an empty data directory", client.ErrConflict, d.node)
 				}
 				if err := a.Drain(ctx, d.node, admin.DrainOptions{LeadersOnly: d.leadersOnly, Undo: undo}); err != nil {
 					return err
@@ -233,7 +234,8 @@ func (d *drainRun) awaitEmpty(parent context.Context, cmd *cobra.Command, a *adm
 			if err != nil {
 				return fmt.Errorf("failed to check whether node %d is drained: %w", d.node, err)
 			}
-			return fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for progress and kvctl cluster health for problems", client.ErrUnavailable, d.node, left, problem)
+			return fmt.Errorf("%w: node %d still has %s%s; the drain continues; see kvctl members for "+
+				"progress and kvctl cluster health for problems", client.ErrUnavailable, d.node, left, problem)
 		}
 	}
 }
@@ -276,7 +278,8 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 			return remaining{}, "", err
 		}
 		if left.metaLeader {
-			problem = ": waiting for the leadership of the meta group (shard 0) to move; if this persists, run kvctl transfer 0 NODE"
+			problem = ": waiting for the leadership of the meta group (shard 0) to move; if this persists, " +
+				"run kvctl transfer 0 NODE"
 		}
 	}
 	if left.count() == 0 && d.leadersOnly {
@@ -286,7 +289,8 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 		}
 		lost, catchingUp := health.QuorumWithout(survey, d.node)
 		if len(lost) > 0 {
-			return remaining{}, "", d.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
+			return remaining{}, "", d.notSafe(fmt.Sprintf("%s would lose quorum; check the other nodes "+
+				"with kvctl cluster health and undo the drain of any that have restarted", health.FormatShards(lost)))
 		}
 		left.needed = len(catchingUp)
 		if left.needed > 0 {
@@ -328,8 +332,9 @@ func (s *settings) printNodeState(cmd *cobra.Command, node uint64, state string)
 		return printJSON(cmd.OutOrStdout(), map[string]any{"node": node, "state": strings.TrimSuffix(state, " already")})
 	}
 	messages := map[string]string{
-		"drained": "is drained and safe to stop", "removed": "has been removed", "removed already": "has already been removed",
-		"draining": "is draining", "decommissioning": "is decommissioning", "active": "is active again",
+		"drained": "is drained and safe to stop", "removed": "has been removed",
+		"removed already": "has already been removed",
+		"draining":        "is draining", "decommissioning": "is decommissioning", "active": "is active again",
 	}
 	_, err := fmt.Fprintf(cmd.OutOrStdout(), "node %d %s\n", node, messages[state])
 	return err
@@ -426,7 +431,8 @@ func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 		voters++
 		stops := m.GetNode().GetNodeId() == node
 		switch m.GetNode().GetState() {
-		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, kvdv1.NodeState_NODE_STATE_REMOVED:
+		case kvdv1.NodeState_NODE_STATE_DRAINING, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING,
+			kvdv1.NodeState_NODE_STATE_REMOVED:
 			stops = true // the operator may stop this node at any time
 		}
 		if m.GetLive() && m.GetLastSeenAgoMs() < unresponsiveMs && !stops {
@@ -437,6 +443,7 @@ func quorumWithout(list []*kvdv1.MemberStatus, node uint64) string {
 	if voters == 0 || left >= need {
 		return ""
 	}
-	return fmt.Sprintf("the meta group would lose quorum: %d of its %d voters would remain available, but it needs %d; start an unreachable node, add a node or undo a drain",
+	return fmt.Sprintf("the meta group would lose quorum: %d of its %d voters would remain available, "+
+		"but it needs %d; start an unreachable node, add a node or undo a drain",
 		left, voters, need)
 }

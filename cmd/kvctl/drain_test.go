@@ -71,16 +71,32 @@ func TestQuorumWithout(t *testing.T) {
 		node uint64
 		want string // empty if the node is safe to stop
 	}{
-		"one of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isActive)}, 2, ""},
-		"two of three":                  {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}, 3, "1 of its 3 voters"},
-		"both demoted to learners":      {[]*kvdv1.MemberStatus{voting(1, isActive), learner(voting(2, isDraining)), learner(voting(3, isDraining))}, 3, ""},
-		"another voter unreachable":     {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), down(voting(3, isActive))}, 2, "it needs 2"},
-		"leaders only":                  {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive)}, 2, ""},
-		"leaders only, two of three":    {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining))}, 3, "1 of its 3 voters"},
-		"leaders only, one of two":      {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))}, 2, "1 of its 2 voters"},
-		"no known voters":               {[]*kvdv1.MemberStatus{learner(voting(1, isActive))}, 1, ""},
-		"only voter":                    {[]*kvdv1.MemberStatus{voting(1, isDraining), learner(voting(2, isActive))}, 1, "0 of its 1 voters"},
-		"another voter decommissioning": {[]*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING)}, 2, "1 of its 3"},
+		"one of three": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), voting(2, isDraining), voting(3, isActive),
+		}, 2, ""},
+		"two of three": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), voting(2, isDraining), voting(3, isDraining),
+		}, 3, "1 of its 3 voters"},
+		"both demoted to learners": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), learner(voting(2, isDraining)), learner(voting(3, isDraining)),
+		}, 3, ""},
+		"another voter unreachable": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), voting(2, isDraining), down(voting(3, isActive)),
+		}, 2, "it needs 2"},
+		"leaders only": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), restarts(voting(2, isDraining)), voting(3, isActive),
+		}, 2, ""},
+		"leaders only, two of three": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), restarts(voting(2, isDraining)), restarts(voting(3, isDraining)),
+		}, 3, "1 of its 3 voters"},
+		"leaders only, one of two": {[]*kvdv1.MemberStatus{voting(1, isActive), restarts(voting(2, isDraining))},
+			2, "1 of its 2 voters"},
+		"no known voters": {[]*kvdv1.MemberStatus{learner(voting(1, isActive))}, 1, ""},
+		"only voter": {[]*kvdv1.MemberStatus{voting(1, isDraining), learner(voting(2, isActive))},
+			1, "0 of its 1 voters"},
+		"another voter decommissioning": {[]*kvdv1.MemberStatus{
+			voting(1, isActive), voting(2, isDraining), voting(3, kvdv1.NodeState_NODE_STATE_DECOMMISSIONING),
+		}, 2, "1 of its 3"},
 	} {
 		want := quorumWithout(x.list, x.node)
 		if x.want == "" {
@@ -206,7 +222,8 @@ func TestDrainProgressUnknown(t *testing.T) {
 // A meta group voter that is connected but unresponsive does not count toward the quorum.
 func TestQuorumWithoutUnresponsiveVoter(t *testing.T) {
 	list := []*kvdv1.MemberStatus{
-		member(1, "a", kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "b", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "c", kvdv1.NodeState_NODE_STATE_ACTIVE),
+		member(1, "a", kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "b", kvdv1.NodeState_NODE_STATE_ACTIVE),
+		member(3, "c", kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
 	for _, m := range list {
 		m.Live, m.Voter, m.LastSeenAgoMs = true, true, new(uint64(unresponsiveMs-1))
@@ -223,7 +240,11 @@ func TestDrainWithoutWait(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	n.members[0].Replicas = 3
-	for _, args := range [][]string{{"drain", "1", "--yes", "--wait", "0"}, {"drain", "1", "--yes", "--wait", "0s", "--leaders-only"}, {"drain", "1", "--yes", "--no-wait"}} {
+	for _, args := range [][]string{
+		{"drain", "1", "--yes", "--wait", "0"},
+		{"drain", "1", "--yes", "--wait", "0s", "--leaders-only"},
+		{"drain", "1", "--yes", "--no-wait"},
+	} {
 		out, _, err := n.run(t, nil, args...)
 		require.NoError(t, err, "%q", args)
 		require.Equal(t, "node 1 is draining\n", string(out))
@@ -255,9 +276,14 @@ func TestRemainingString(t *testing.T) {
 		"1 replica and leadership of 1 shard": {replicas: 1, leaders: 1},
 		"2 replicas":                          {replicas: 2},
 		"leadership of 2 shards":              {leaders: 2},
-		"a vote needed for the quorum of 1 shard":                                            {needed: 1},
-		"leadership of 1 shard and leadership of the meta group":                             {leaders: 1, metaLeader: true},
-		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {replicas: 3, leaders: 1, metaVote: true, member: true},
+		"a vote needed for the quorum of 1 shard":                {needed: 1},
+		"leadership of 1 shard and leadership of the meta group": {leaders: 1, metaLeader: true},
+		"3 replicas, leadership of 1 shard, a vote in the meta group and cluster membership": {
+			replicas: 3,
+			leaders:  1,
+			metaVote: true,
+			member:   true,
+		},
 	} {
 		require.Equal(t, want, r.String())
 		require.Equal(t, want == "", r.count() == 0)
@@ -275,7 +301,8 @@ func TestDrainCountsReplicas(t *testing.T) {
 	n.members[2].Live = false // the meta group now needs node 1's vote
 	_, stderr, err := n.run(t, nil, "drain", "1", "--yes", "--wait", "1ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.Contains(t, string(stderr), "3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
+	require.Contains(t, string(stderr),
+		"3 replicas, leadership of 1 shard and a vote in the meta group (3 of 3 replicas left): ")
 	n.members[2].Live = true
 	_, stderr, err = n.run(t, nil, "drain", "1", "--yes", "--leaders-only", "--wait", "1ms")
 	require.ErrorIs(t, err, client.ErrUnavailable)
@@ -293,9 +320,13 @@ func TestDrainAwaitsMetaLeadership(t *testing.T) {
 	for _, flag := range []string{"--leaders-only=false", "--leaders-only"} {
 		n := newFakeNode(t)
 		lead := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 1, Term: 3, Voters: []uint64{1, 2, 3, 4, 5}}
-		lead.Followers = []*kvdv1.ReplicaProgress{{NodeId: 2, Active: true}, {NodeId: 3, Active: true}, {NodeId: 4, Active: true}, {NodeId: 5, Active: true}}
+		lead.Followers = []*kvdv1.ReplicaProgress{
+			{NodeId: 2, Active: true}, {NodeId: 3, Active: true}, {NodeId: 4, Active: true}, {NodeId: 5, Active: true},
+		}
 		n.replicas = []*kvdv1.ShardReplica{lead}
-		n.members = []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive), voting(4, isActive), voting(5, isActive)}
+		n.members = []*kvdv1.MemberStatus{
+			voting(1, isDraining), voting(2, isActive), voting(3, isActive), voting(4, isActive), voting(5, isActive),
+		}
 		n.members[0].Node.Address = n.addr
 		out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "1ms")
 		require.ErrorIs(t, err, client.ErrUnavailable)
@@ -329,7 +360,15 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	nodes := []*fakeNode{newFakeNode(t), newFakeNode(t), newFakeNode(t)}
 	members := []*kvdv1.MemberStatus{voting(1, isDraining), voting(2, isActive), voting(3, isActive)}
 	members[0].Node.LeadersOnly = true
-	lead := &kvdv1.ShardReplica{Shard: 1, Leading: true, LeaderNode: 2, Term: 3, FirstIndex: 5, LastIndex: 9, Voters: []uint64{1, 2, 3}}
+	lead := &kvdv1.ShardReplica{
+		Shard:      1,
+		Leading:    true,
+		LeaderNode: 2,
+		Term:       3,
+		FirstIndex: 5,
+		LastIndex:  9,
+		Voters:     []uint64{1, 2, 3},
+	}
 	lead.Followers = []*kvdv1.ReplicaProgress{{NodeId: 1, Active: true}, {NodeId: 3, Active: true, Snapshot: true}}
 	meta := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 2, Term: 3, Voters: []uint64{1, 2, 3}}
 	follower := func(shard uint32) *kvdv1.ShardReplica {

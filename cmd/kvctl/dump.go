@@ -40,7 +40,8 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 			prefix, dir := args[0], args[1]
 			if isURL(dir) {
 				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, create a namespace with "+
-					"kvctl namespace create NAME --origin STORE/PATH --writable, and load the dumped files into that", withoutQuery(dir))
+					"kvctl namespace create NAME --origin STORE/PATH --writable, and load the dumped files into that",
+					withoutQuery(dir))
 			}
 			if err := os.MkdirAll(dir, 0o777); err != nil {
 				return usageError{err}

@@ -91,8 +91,17 @@ func (s *settings) explain(ctx context.Context, cmd *cobra.Command, c *client.Cl
 		return fmt.Errorf("explain %q: %w", key, err)
 	}
 	j := explainJSON{
-		Namespace: x.Namespace, Key: keyJSON(string(key)), KeyBase64: keyBase64(key), Shard: x.Shard, Leader: x.Leader, Term: x.Term, ConfigID: x.ConfigID,
-		Voters: x.Voters, Learners: x.Learners, Get: describeGet(st), Replicas: []explainReplica{},
+		Namespace: x.Namespace,
+		Key:       keyJSON(string(key)),
+		KeyBase64: keyBase64(key),
+		Shard:     x.Shard,
+		Leader:    x.Leader,
+		Term:      x.Term,
+		ConfigID:  x.ConfigID,
+		Voters:    x.Voters,
+		Learners:  x.Learners,
+		Get:       describeGet(st),
+		Replicas:  []explainReplica{},
 	}
 	j.Origin = c.Origin()
 	if j.Origin != "" {
@@ -123,13 +132,21 @@ func describeGet(st client.Stats) string {
 	for reason := range st.Fallbacks {
 		parts = append(parts, "fell back to gRPC: "+reason)
 	}
-	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"), plural(uint64(st.Queries), "server-side lookup")))
+	parts = append(parts, fmt.Sprintf("%s, %s, %s, %s", plural(uint64(st.ObjectReads), "object READ"),
+		plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
+		plural(uint64(st.Queries), "server-side lookup")))
 	return strings.Join(parts, ", ")
 }
 
 func explainRow(r diag.ReplicaExplanation, leader uint64) explainReplica {
 	row := explainReplica{
-		Node: r.NodeID, Address: r.Address, Leader: r.NodeID == leader, Transport: r.Transport, TransportReason: r.Reason, Skipped: r.Skipped, Located: r.Located,
+		Node:            r.NodeID,
+		Address:         r.Address,
+		Leader:          r.NodeID == leader,
+		Transport:       r.Transport,
+		TransportReason: r.Reason,
+		Skipped:         r.Skipped,
+		Located:         r.Located,
 	}
 	if r.Err != nil {
 		row.Error = r.Err.Error()
@@ -162,7 +179,8 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 	if j.Leader != 0 {
 		leader = "node " + strconv.FormatUint(j.Leader, 10)
 	}
-	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, Raft configuration ID %d\n", printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
+	_, _ = fmt.Fprintf(out, "key %s in namespace %s: shard %d, leader %s, term %d, voters %s, Raft configuration ID %d\n",
+		printableKey(key), j.Namespace, j.Shard, leader, j.Term, ids(j.Voters), j.ConfigID)
 	printResidency(out, j.Origin, j.Chunks)
 	_, _ = fmt.Fprintf(out, "get: %s\n", j.Get)
 	for _, r := range j.Replicas {
@@ -176,13 +194,15 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 			continue
 		}
 		if r.Stored {
-			_, _ = fmt.Fprintf(out, "  store:     version %d, size %s%s\n", r.Version, humanize.IBytes(r.Size), expiryText(r.Expires))
+			_, _ = fmt.Fprintf(out, "  store:     version %d, size %s%s\n",
+				r.Version, humanize.IBytes(r.Size), expiryText(r.Expires))
 		} else {
 			_, _ = fmt.Fprintf(out, "  store:     %s\n", r.Detail)
 		}
 		switch {
 		case r.Resident:
-			_, _ = fmt.Fprintf(out, "  memory:    region %d, offset %d, object size %d, block size %d, layout generation %d\n", r.Region, r.Offset, r.Length, r.Class, r.LayoutGen)
+			_, _ = fmt.Fprintf(out, "  memory:    region %d, offset %d, object size %d, block size %d, layout generation %d\n",
+				r.Region, r.Offset, r.Length, r.Class, r.LayoutGen)
 			if r.Reason != "" {
 				_, _ = fmt.Fprintf(out, "             %s: %s\n", r.Reason, r.Detail)
 			}
@@ -195,7 +215,8 @@ func printExplained(cmd *cobra.Command, key []byte, j explainJSON) error {
 		for _, p := range r.Skipped {
 			_, _ = fmt.Fprintf(out, "             skipped transport %s\n", p)
 		}
-		_, _ = fmt.Fprintf(out, "  location in this client:  %s\n", map[bool]string{true: "known", false: "not known"}[r.Located])
+		_, _ = fmt.Fprintf(out, "  location in this client:  %s\n",
+			map[bool]string{true: "known", false: "not known"}[r.Located])
 	}
 	return nil
 }

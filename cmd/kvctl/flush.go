@@ -68,14 +68,16 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 		return err
 	}
 	if p.left.Replaced > 0 {
-		fmt.Fprintf(cmd.ErrOrStderr(), "note: namespace %s has so far replaced %s that other programs wrote, most recently %s\n",
+		fmt.Fprintf(cmd.ErrOrStderr(),
+			"note: namespace %s has so far replaced %s that other programs wrote, most recently %s\n",
 			s.namespace, plural(uint64(p.left.Replaced), "object"), printableKey([]byte(p.left.LastReplaced)))
 	}
 	result := map[string]any{"origin": c.Origin(), "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
 		return s.printResult(cmd, result, "origin %s is up to date", c.Origin())
 	}
-	return s.printResult(cmd, result, "flushed %s to origin %s in %v", backlogText(p.first), c.Origin(), time.Since(start).Round(time.Millisecond))
+	return s.printResult(cmd, result, "flushed %s to origin %s in %v",
+		backlogText(p.first), c.Origin(), time.Since(start).Round(time.Millisecond))
 }
 
 // flushProgress shows the backlogs that a flush reports.
@@ -115,7 +117,8 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 	backlogs, _ := a.Backlogs(ctx) // the warning is a courtesy
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if b := backlogs[name]; b.Changes > 0 {
-			fmt.Fprintf(out, "warning: the origin of namespace %s lacks %s; run kvctl -n %[1]s flush before you stop the other nodes\n", name, backlogText(b))
+			fmt.Fprintf(out, "warning: the origin of namespace %s lacks %s; "+
+				"run kvctl -n %[1]s flush before you stop the other nodes\n", name, backlogText(b))
 		}
 	}
 }
@@ -164,7 +167,8 @@ Requires admin permission on the namespace.`,
 		},
 	}
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the origin's")
-	cmd.Flags().BoolVar(&discard, "discard", false, "drop the key's queued changes, or only those that have lost their data")
+	cmd.Flags().BoolVar(&discard, "discard", false,
+		"drop the key's queued changes, or only those that have lost their data")
 	return cmd
 }
 

@@ -38,7 +38,9 @@ A linearizable read sees every acknowledged write. A stale read may return any c
 			if err != nil {
 				return err
 			}
-			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(
+				ctx context.Context, c *client.Client,
+			) error {
 				open := func() (*client.Reader, error) { return c.Open(ctx, []byte(args[0]), client.WithConsistency(l)) }
 				err := readCurrent(open, func(r *client.Reader) error { return s.writeValue(cmd, args[0], r, file) })
 				if errors.Is(err, client.ErrNotFound) && c.Origin() != "" && revision == "" {
@@ -126,7 +128,8 @@ func copyVerified(w io.Writer, r *client.Reader, hash *xxh3.Hasher) error {
 
 func addConsistencyFlag(cmd *cobra.Command, consistency *string) {
 	cmd.Flags().StringVar(consistency, "consistency", "linearizable", "read consistency: linearizable or stale")
-	_ = cmd.RegisterFlagCompletionFunc("consistency", cobra.FixedCompletions([]string{"linearizable", "stale"}, cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("consistency",
+		cobra.FixedCompletions([]string{"linearizable", "stale"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 func parseConsistency(name string) (client.Consistency, error) {
@@ -150,7 +153,8 @@ func explainRead(w io.Writer, st client.Stats) {
 	}
 	for _, g := range st.Gets {
 		fmt.Fprintf(w, "%sserved via %s (%s), using %s, %s, %s, %s, %s\n", subject,
-			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"), plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
+			g.Transport, g.Consistency, plural(uint64(st.ObjectReads), "object READ"),
+			plural(uint64(st.BucketReads), "index bucket READ"), plural(uint64(st.RecordReads), "control record READ"),
 			plural(uint64(st.Queries), "server-side lookup"), plural(uint64(st.Confirmations), "leadership check"))
 	}
 	for reason, n := range st.Fallbacks {

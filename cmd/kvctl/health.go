@@ -74,13 +74,17 @@ See docs/reference/health.md for the reason codes.`,
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
-	fs.Uint64Var(&limits.LagEntries, "max-lag", health.DefaultLimits.LagEntries, "number of log entries that a voter may lag behind its leader before the cluster counts as degraded")
-	fs.DurationVar(&limits.MoveTime, "move-limit", health.DefaultLimits.MoveTime, "how long a replica move, join, drain or upgrade may take before it counts as degraded")
+	fs.Uint64Var(&limits.LagEntries, "max-lag", health.DefaultLimits.LagEntries,
+		"number of log entries that a voter may lag behind its leader before the cluster counts as degraded")
+	fs.DurationVar(&limits.MoveTime, "move-limit", health.DefaultLimits.MoveTime,
+		"how long a replica move, join, drain or upgrade may take before it counts as degraded")
 	return cmd
 }
 
 func printHealth(w io.Writer, r health.Report) error {
-	if _, err := fmt.Fprintf(w, "%s: %d of %s reachable, %d of %s serving\n", r.Verdict, r.Reachable, plural(r.Nodes, "node"), r.Serving, plural(r.Shards, "shard")); err != nil {
+	_, err := fmt.Fprintf(w, "%s: %d of %s reachable, %d of %s serving\n",
+		r.Verdict, r.Reachable, plural(r.Nodes, "node"), r.Serving, plural(r.Shards, "shard"))
+	if err != nil {
 		return err
 	}
 	if len(r.Reasons) == 0 {

@@ -314,7 +314,7 @@ func unlessEqual(r io.Reader, old *client.Reader, blockSize int) (io.Reader, err
 		// A stored value that cannot be read counts as different from the file, so that the load
 		// overwrites and thereby repairs it.
 		m, _ := io.ReadFull(old, stored[:n])
-		if !bytes.Equal(block[:n], stored[:m]) || err != nil && matched+int64(n) != old.Size() {
+		if !bytes.Equal(block[:n], stored[:m]) || (err != nil && matched+int64(n) != old.Size()) {
 			return io.MultiReader(io.NewSectionReader(old, 0, matched), bytes.NewReader(block[:n]), r), nil
 		}
 		if err != nil {

@@ -60,7 +60,9 @@ concurrent writes may or may not appear.`,
 			if after != "" {
 				opts = append(opts, client.StartAfter([]byte(after)))
 			}
-			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(ctx context.Context, c *client.Client) error {
+			return s.withStreamingClient(cmd.Context(), atRevision(revision, l, func(
+				ctx context.Context, c *client.Client,
+			) error {
 				p := newListPrinter(cmd.OutOrStdout(), s.output, long, c.WritesBack())
 				for it, err := range c.List(ctx, []byte(prefix), opts...) {
 					if err != nil {
@@ -76,7 +78,8 @@ concurrent writes may or may not appear.`,
 			}))
 		},
 	}
-	cmd.Flags().BoolVarP(&long, "long", "l", false, "also show the modification time, the ETag, and whether a written value is uploaded")
+	cmd.Flags().BoolVarP(&long, "long", "l", false,
+		"also show the modification time, the ETag, and whether a written value is uploaded")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list (default: all)")
 	cmd.Flags().StringVar(&after, "start-after", "", "list only keys after this one")
 	cmd.Flags().StringVarP(&delimiter, "delimiter", "d", "", "group keys into directories at this separator, such as /")
@@ -123,7 +126,8 @@ func (p *listPrinter) item(it client.Item) error {
 	case it.IsPrefix:
 		p.row(printableKey(it.Key), "-", "-", "-", "-", "", "-")
 	default:
-		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified, j.ETag, j.Expires, j.uploadedText())
+		p.row(printableKey(it.Key), humanize.IBytes(uint64(it.Size)), fmt.Sprint(it.Version), j.Modified,
+			j.ETag, j.Expires, j.uploadedText())
 	}
 	p.n++
 	if p.n%listPage == 0 {
@@ -167,7 +171,14 @@ func (j listJSON) uploadedText() string {
 }
 
 func itemJSON(it client.Item, writesBack bool) listJSON {
-	j := listJSON{Key: keyJSON(string(it.Key)), KeyBase64: keyBase64(it.Key), Size: it.Size, Version: it.Version, IsPrefix: it.IsPrefix, ETag: it.ETag}
+	j := listJSON{
+		Key:       keyJSON(string(it.Key)),
+		KeyBase64: keyBase64(it.Key),
+		Size:      it.Size,
+		Version:   it.Version,
+		IsPrefix:  it.IsPrefix,
+		ETag:      it.ETag,
+	}
 	if writesBack && !it.IsPrefix {
 		j.Uploaded = new(!it.Dirty)
 	}

@@ -98,7 +98,8 @@ func exitCode(err error) int {
 	case errors.Is(err, client.ErrNotFound), errors.Is(err, client.ErrNotListed),
 		errors.Is(err, client.ErrUnknownNamespace), errors.Is(err, client.ErrUnknownRevision):
 		return exitNotFound
-	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists), errors.Is(err, client.ErrMassRemoval),
+	case errors.Is(err, client.ErrConflict), errors.Is(err, client.ErrAlreadyExists),
+		errors.Is(err, client.ErrMassRemoval),
 		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
 		return exitConflict
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied), errors.Is(err, client.ErrWrongCluster):
@@ -108,7 +109,8 @@ func exitCode(err error) int {
 	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded),
 		errors.Is(err, client.ErrOriginFull):
 		return exitExhausted
-	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrIncompatible), errors.Is(err, context.DeadlineExceeded):
+	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrIncompatible),
+		errors.Is(err, context.DeadlineExceeded):
 		return exitUnavailable
 	}
 	return exitFailed
@@ -190,13 +192,15 @@ Exit codes:
 	fs := root.PersistentFlags()
 	fs.SortFlags = false
 	root.Flags().SortFlags = false
-	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
+	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(),
+		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVar(&s.mount, "mount", "", "use the node inside the mount of a URL on this directory, instead of a cluster")
 	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
-	fs.DurationVar(&s.timeout, "timeout", 10*time.Second, "timeout for the whole command; when transferring data or listing keys, for each request")
+	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
+		"timeout for the whole command; when transferring data or listing keys, for each request")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -237,7 +241,8 @@ func flagError(cmd *cobra.Command, err error) error {
 	if _, err := strconv.ParseInt(seen, 10, 64); err == nil && takesNumber {
 		return usagef("%s: shard and node IDs cannot be negative; usage: %s", seen, want)
 	}
-	return usagef("%s: unknown flag for %s; usage: %s; put -- before an argument that starts with a dash", seen, cmd.CommandPath(), want)
+	return usagef("%s: unknown flag for %s; usage: %s; put -- before an argument that starts with a dash",
+		seen, cmd.CommandPath(), want)
 }
 
 func (s *settings) check(warn io.Writer) error {
@@ -302,8 +307,15 @@ func (s *settings) findMount(cmd *cobra.Command) error {
 
 func (s *settings) config() client.Config {
 	cfg := client.Config{
-		Endpoints: s.endpoints, Namespace: s.namespace, ClusterID: s.clusterID, Transport: s.transport, RequireRDMA: s.rdma,
-		DialTimeout: s.timeout, CallTimeout: s.timeout, ConnectTimeout: s.connectTimeout, Logger: s.warnings,
+		Endpoints:      s.endpoints,
+		Namespace:      s.namespace,
+		ClusterID:      s.clusterID,
+		Transport:      s.transport,
+		RequireRDMA:    s.rdma,
+		DialTimeout:    s.timeout,
+		CallTimeout:    s.timeout,
+		ConnectTimeout: s.connectTimeout,
+		Logger:         s.warnings,
 	}
 	if s.mountNode != nil {
 		cfg.Dialer = s.mountNode.Dial

@@ -64,12 +64,16 @@ type fakeNode struct {
 func newFakeNode(t *testing.T) *fakeNode {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	n := &fakeNode{addr: l.Addr().String(), imported: map[string]*kvdv1.BackupItem{}, pages: map[uint32][][]*kvdv1.BackupItem{}}
+	n := &fakeNode{
+		addr: l.Addr().String(), imported: map[string]*kvdv1.BackupItem{}, pages: map[uint32][][]*kvdv1.BackupItem{},
+	}
 	for shard := uint32(1); shard <= 3; shard++ {
 		for page := range 3 {
 			var items []*kvdv1.BackupItem
 			for i := range 5 {
-				items = append(items, &kvdv1.BackupItem{NamespaceId: 1, Key: fmt.Appendf(nil, "%d/%d/%d", shard, page, i), Value: bytes.Repeat([]byte("v"), 1000)})
+				items = append(items, &kvdv1.BackupItem{
+					NamespaceId: 1, Key: fmt.Appendf(nil, "%d/%d/%d", shard, page, i), Value: bytes.Repeat([]byte("v"), 1000),
+				})
 			}
 			n.pages[shard] = append(n.pages[shard], items)
 		}
@@ -137,7 +141,9 @@ func (n *fakeNode) OpenExport(ctx context.Context, req *kvdv1.OpenExportRequest)
 		if n.calls++; n.addNamespace && n.calls > 1 {
 			all = append(all, &kvdv1.NamespaceInfo{Id: 2, Name: "new", OneSided: true})
 		}
-		return &kvdv1.OpenExportResponse{Cluster: &kvdv1.BackupCluster{ClusterId: "fake", Shards: 3, HashSeed: 5, MaxInlineBytes: 1 << 20, Namespaces: all}}, nil
+		return &kvdv1.OpenExportResponse{
+			Cluster: &kvdv1.BackupCluster{ClusterId: "fake", Shards: 3, HashSeed: 5, MaxInlineBytes: 1 << 20, Namespaces: all},
+		}, nil
 	}
 	id := uint64(req.GetShard())
 	if req.GetShard() == 2 {
@@ -178,7 +184,9 @@ func (n *fakeNode) CloseExport(context.Context, *kvdv1.CloseExportRequest) (*kvd
 	return &kvdv1.CloseExportResponse{}, nil
 }
 
-func (n *fakeNode) ImportCluster(_ context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
+func (n *fakeNode) ImportCluster(
+	_ context.Context, req *kvdv1.ImportClusterRequest,
+) (*kvdv1.ImportClusterResponse, error) {
 	return &kvdv1.ImportClusterResponse{Namespaces: req.GetNamespaces()}, nil
 }
 
@@ -219,7 +227,9 @@ func (n *fakeNode) Members(context.Context, *kvdv1.MembersRequest) (*kvdv1.Membe
 	return &kvdv1.MembersResponse{LeaderNode: 1, Members: n.members}, nil
 }
 
-func (n *fakeNode) ListNamespaces(context.Context, *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
+func (n *fakeNode) ListNamespaces(
+	context.Context, *kvdv1.ListNamespacesRequest,
+) (*kvdv1.ListNamespacesResponse, error) {
 	if n.leaderless {
 		return nil, errLeaderless
 	}
@@ -265,7 +275,9 @@ func (n *fakeNode) Shards(_ context.Context, req *kvdv1.ShardsRequest) (*kvdv1.S
 }
 
 // TransferLeader rejects targets that are not voters, as a real leader does.
-func (n *fakeNode) TransferLeader(_ context.Context, req *kvdv1.TransferLeaderRequest) (*kvdv1.TransferLeaderResponse, error) {
+func (n *fakeNode) TransferLeader(
+	_ context.Context, req *kvdv1.TransferLeaderRequest,
+) (*kvdv1.TransferLeaderResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, x := range n.replicas {

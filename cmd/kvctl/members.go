@@ -68,7 +68,12 @@ func addGossip(ctx context.Context, a *admin.Client, rows []memberRow) bool {
 	hints := health.Hints(views...)
 	for i, r := range rows {
 		if h, ok := hints[r.Node]; ok {
-			rows[i].Gossip = &gossipRow{State: h.StateName(), Since: timeOrNone(h.Since), LastSeen: timeOrNone(h.LastSeen), Observer: h.Observer}
+			rows[i].Gossip = &gossipRow{
+				State:    h.StateName(),
+				Since:    timeOrNone(h.Since),
+				LastSeen: timeOrNone(h.LastSeen),
+				Observer: h.Observer,
+			}
 		}
 		if l := responses[r.Node]; l != nil && !l.GetEnabled() && len(views) > 0 {
 			// This node has gossip disabled, so ignore the gossip state that other nodes report for
@@ -100,9 +105,20 @@ func (g *gossipRow) String() string {
 func rowOf(m *kvdv1.MemberStatus) memberRow {
 	n := m.GetNode()
 	r := memberRow{
-		Node: n.GetNodeId(), Address: n.GetAddress(), State: nodeState(n), Live: m.GetLive(), LastSeenMs: m.LastSeenAgoMs, Voter: m.GetVoter(),
-		Replicas: m.GetReplicas(), Leaders: m.GetLeaders(), Bytes: m.GetBytes(),
-		Zone: n.GetZone(), Rack: n.GetRack(), Host: n.GetHost(), Version: n.GetVersion(), Protocol: m.Protocol,
+		Node:       n.GetNodeId(),
+		Address:    n.GetAddress(),
+		State:      nodeState(n),
+		Live:       m.GetLive(),
+		LastSeenMs: m.LastSeenAgoMs,
+		Voter:      m.GetVoter(),
+		Replicas:   m.GetReplicas(),
+		Leaders:    m.GetLeaders(),
+		Bytes:      m.GetBytes(),
+		Zone:       n.GetZone(),
+		Rack:       n.GetRack(),
+		Host:       n.GetHost(),
+		Version:    n.GetVersion(),
+		Protocol:   m.Protocol,
 	}
 	if ms := n.GetSinceUnixMs(); ms != 0 {
 		r.Since = time.UnixMilli(ms).UTC().Format(time.RFC3339)
@@ -187,7 +203,10 @@ func newMembers(s *settings) *cobra.Command {
 				if s.output == "json" {
 					return printJSON(cmd.OutOrStdout(), rows)
 				}
-				header := []any{"node", "address", "state", "live", "last seen", "meta role", "replicas", "leaders", "bytes", "zone", "rack", "host", "version", "protocol"}
+				header := []any{
+					"node", "address", "state", "live", "last seen", "meta role",
+					"replicas", "leaders", "bytes", "zone", "rack", "host", "version", "protocol",
+				}
 				if gossips {
 					header = append(header, "gossip")
 				}
@@ -197,7 +216,10 @@ func newMembers(s *settings) *cobra.Command {
 					if r.Voter {
 						role = "voter"
 					}
-					row := []any{r.Node, r.Address, r.State, r.Live, formatLastSeen(r.LastSeenMs), role, r.Replicas, r.Leaders, humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol)}
+					row := []any{
+						r.Node, r.Address, r.State, r.Live, formatLastSeen(r.LastSeenMs), role, r.Replicas, r.Leaders,
+						humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol),
+					}
 					if gossips {
 						row = append(row, r.Gossip)
 					}

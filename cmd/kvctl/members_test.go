@@ -16,7 +16,8 @@ import (
 func TestCommonProtocol(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{
-		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_REMOVED),
+		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE),
+		member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_REMOVED),
 	}
 	n.members[0].Protocol, n.members[1].Protocol = new(uint32(7)), new(uint32(0))
 	out, _, err := n.run(t, nil, "members")
@@ -36,7 +37,8 @@ func TestCommonProtocol(t *testing.T) {
 func TestMembersLastSeen(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{
-		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE), member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_ACTIVE),
+		member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, "127.0.0.1:1", kvdv1.NodeState_NODE_STATE_ACTIVE),
+		member(3, "127.0.0.1:2", kvdv1.NodeState_NODE_STATE_ACTIVE),
 	}
 	n.members[0].Live, n.members[0].LastSeenAgoMs = true, new(uint64(0))
 	n.members[1].Live, n.members[1].LastSeenAgoMs = true, new(uint64(4_400))
@@ -72,7 +74,9 @@ func TestMembersGossipDisabled(t *testing.T) {
 	on.gossip = &kvdv1.LivenessResponse{Enabled: true, Nodes: []*kvdv1.NodeLiveness{
 		{NodeId: 1}, {NodeId: 2, State: kvdv1.LivenessState_LIVENESS_STATE_ALIVE, SinceUnixMs: 1000},
 	}}
-	off.members = []*kvdv1.MemberStatus{member(1, off.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, on.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
+	off.members = []*kvdv1.MemberStatus{
+		member(1, off.addr, kvdv1.NodeState_NODE_STATE_ACTIVE), member(2, on.addr, kvdv1.NodeState_NODE_STATE_ACTIVE),
+	}
 	off.members[0].Live, off.members[1].Live = true, true
 	out, _, err := off.run(t, nil, "members", "-o", "json")
 	require.NoError(t, err)
@@ -89,7 +93,9 @@ func TestMembersGossipDisabled(t *testing.T) {
 func TestMembersWithoutLeader(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
-	for _, args := range [][]string{{"members"}, {"drain", "1", "--yes"}, {"decommission", "1", "--yes"}, {"rebalance"}, {"namespace", "ls"}} {
+	for _, args := range [][]string{
+		{"members"}, {"drain", "1", "--yes"}, {"decommission", "1", "--yes"}, {"rebalance"}, {"namespace", "ls"},
+	} {
 		t.Run(args[0], func(t *testing.T) {
 			t.Parallel()
 			n := newFakeNode(t)

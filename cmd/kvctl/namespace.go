@@ -65,13 +65,19 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 		},
 	}
 	cmd.Flags().BoolVar(&spec.Immutable, "immutable", false, "forbid overwriting existing keys")
-	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false, "disable one-sided READs and serve all reads over gRPC")
-	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of this `origin`: the name of a store from kvd start --store, optionally followed by /BUCKET/PREFIX or /DIR")
-	cmd.Flags().BoolVar(&spec.Writable, "writable", false, "accept writes and deletes in a namespace with --origin, and repeat them there in the background")
-	cmd.Flags().BoolVar(&spec.Evict, "evict", false, "when the storage quota is reached, delete cold keys instead of rejecting writes")
+	cmd.Flags().BoolVar(&spec.TwoSidedOnly, "two-sided-only", false,
+		"disable one-sided READs and serve all reads over gRPC")
+	cmd.Flags().StringVar(&spec.Origin, "origin", "", "make the namespace a cache of this `origin`: "+
+		"the name of a store from kvd start --store, optionally followed by /BUCKET/PREFIX or /DIR")
+	cmd.Flags().BoolVar(&spec.Writable, "writable", false,
+		"accept writes and deletes in a namespace with --origin, and repeat them there in the background")
+	cmd.Flags().BoolVar(&spec.Evict, "evict", false,
+		"when the storage quota is reached, delete cold keys instead of rejecting writes")
 	addLimitFlags(cmd, &spec)
-	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")
-	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false, "allow unencrypted one-sided READs despite --require-tls")
+	cmd.Flags().BoolVar(&spec.RequireTLS, "require-tls", false, "reject requests without TLS, "+
+		"and disable unencrypted READs over the network (the verbs transport, or tcp without TLS)")
+	cmd.Flags().BoolVar(&spec.PlaintextReads, "plaintext-reads", false,
+		"allow unencrypted one-sided READs despite --require-tls")
 	return cmd
 }
 
@@ -79,9 +85,12 @@ func newNamespaceCreate(s *settings) *cobra.Command {
 func addLimitFlags(cmd *cobra.Command, spec *admin.NamespaceSpec) {
 	f := cmd.Flags()
 	f.DurationVar(&spec.DefaultTTL, "default-ttl", 0, "default time to live of values (0: no expiration)")
-	f.DurationVar(&spec.RefreshEvery, "refresh-every", 0, "how often a cache namespace lists its listed prefixes again (0: never)")
-	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit", "how much written data the origin may lack before writes wait for it (0: 64 GiB)")
-	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota", "maximum memory that the namespace may use on each node (0: no limit)")
+	f.DurationVar(&spec.RefreshEvery, "refresh-every", 0,
+		"how often a cache namespace lists its listed prefixes again (0: never)")
+	f.Var((*cliflags.Bytes)(&spec.DirtyLimit), "dirty-limit",
+		"how much written data the origin may lack before writes wait for it (0: 64 GiB)")
+	f.Var((*cliflags.Bytes)(&spec.MemoryQuota), "memory-quota",
+		"maximum memory that the namespace may use on each node (0: no limit)")
 	f.Var((*cliflags.Bytes)(&spec.StorageQuota), "storage-quota",
 		"limit on the data stored in the whole cluster, before replication (0: no limit)")
 }
@@ -113,7 +122,8 @@ the namespace was created with --evict.`,
 				DirtyLimit:   ifChanged(cmd, "dirty-limit", &spec.DirtyLimit),
 			}
 			if update == (admin.NamespaceUpdate{}) {
-				return usagef("nothing to change: expected --memory-quota, --storage-quota, --dirty-limit, --default-ttl or --refresh-every")
+				return usagef(
+					"nothing to change: expected --memory-quota, --storage-quota, --dirty-limit, --default-ttl or --refresh-every")
 			}
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				ns, err := a.UpdateNamespace(ctx, args[0], update)
@@ -258,7 +268,8 @@ the bytes read since the nodes started by where they were found.`,
 					return err
 				}
 				if len(missing) > 0 {
-					fmt.Fprintf(cmd.ErrOrStderr(), "warning: the usage figures are incomplete: no response from %s\n", shortList(missing))
+					fmt.Fprintf(cmd.ErrOrStderr(), "warning: the usage figures are incomplete: no response from %s\n",
+						shortList(missing))
 				}
 				return s.printNamespaces(cmd, all, usage)
 			})
@@ -307,10 +318,21 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 		rows := []namespaceJSON{}
 		for _, n := range all {
 			row := namespaceJSON{
-				ID: n.ID, Name: n.Name, Origin: n.Origin, Immutable: n.Immutable, OneSided: n.OneSided,
-				DefaultTTL: ttlText(n.DefaultTTL), MemoryQuota: n.MemoryQuota, StorageQuota: n.StorageQuota,
-				Evict: n.Evict, RequireTLS: n.RequireTLS, PlainReads: n.PlaintextReads, RefreshEvery: ttlText(n.RefreshEvery),
-				Writable: n.Writable, DirtyLimit: n.DirtyLimit, PossibleLoss: n.PossibleLoss,
+				ID:           n.ID,
+				Name:         n.Name,
+				Origin:       n.Origin,
+				Immutable:    n.Immutable,
+				OneSided:     n.OneSided,
+				DefaultTTL:   ttlText(n.DefaultTTL),
+				MemoryQuota:  n.MemoryQuota,
+				StorageQuota: n.StorageQuota,
+				Evict:        n.Evict,
+				RequireTLS:   n.RequireTLS,
+				PlainReads:   n.PlaintextReads,
+				RefreshEvery: ttlText(n.RefreshEvery),
+				Writable:     n.Writable,
+				DirtyLimit:   n.DirtyLimit,
+				PossibleLoss: n.PossibleLoss,
 			}
 			if u, ok := usage[n.ID]; ok {
 				row.Usage = (*usageJSON)(&u)

@@ -30,7 +30,9 @@ func TestOutputWriteError(t *testing.T) {
 }
 
 func TestPlural(t *testing.T) {
-	require.Equal(t, []string{"1 query", "2 queries", "0 keys", "1 key", "2 keys", "12,345 keys"}, []string{plural(1, "query"), plural(2, "query"), plural(0, "key"), plural(1, "key"), plural(uint64(2), "key"), plural(uint32(12345), "key")})
+	require.Equal(t, []string{"1 query", "2 queries", "0 keys", "1 key", "2 keys", "12,345 keys"},
+		[]string{plural(1, "query"), plural(2, "query"), plural(0, "key"), plural(1, "key"), plural(uint64(2),
+			"key"), plural(uint32(12345), "key")})
 	var out bytes.Buffer
 	require.NoError(t, printHealth(&out, health.Report{Nodes: 1, Reachable: 1, Shards: 1, Serving: 1}))
 	require.Contains(t, out.String(), "1 of 1 node reachable, 1 of 1 shard serving\n")

@@ -46,7 +46,9 @@ func TestContextReader(t *testing.T) {
 		require.NoError(t, err, name)
 		require.True(t, bytes.Equal(data, got), name)
 	}
-	got, err := io.ReadAll(&contextReader{ctx: t.Context(), r: io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(broken))})
+	got, err := io.ReadAll(&contextReader{
+		ctx: t.Context(), r: io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(broken)),
+	})
 	require.ErrorIs(t, err, broken)
 	require.Equal(t, data[:5], got)
 

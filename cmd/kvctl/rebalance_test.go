@@ -22,13 +22,24 @@ func TestRebalanceSummary(t *testing.T) {
 		plan    *kvdv1.RebalanceResponse
 		members []*kvdv1.MemberStatus
 	}{
-		"the cluster is balanced\n":                                   {&kvdv1.RebalanceResponse{}, []*kvdv1.MemberStatus{voting(1, isActive)}},
-		"the cluster is balanced\n ":                                  {&kvdv1.RebalanceResponse{}, draining(func(m *kvdv1.MemberStatus) { m.Node.LeadersOnly = true })},
-		"problem: few zones\nrebalancing cannot fix these problems\n": {&kvdv1.RebalanceResponse{Problems: []string{"few zones"}}, nil},
-		"1 shard is moving\n":                                         {&kvdv1.RebalanceResponse{Moving: 1}, draining(none)},
-		"problem: few zones\n2 shards are moving\n":                   {&kvdv1.RebalanceResponse{Moving: 2, Problems: []string{"few zones"}}, nil},
-		"no move is possible: node 3 is draining and still has 1 replica; run kvctl cluster health for details\n": {&kvdv1.RebalanceResponse{}, draining(none)},
-		"problem: disk full\nno move is possible: node 3 is decommissioning and still has 2 replicas and leadership of 1 shard; run kvctl cluster health for details\n": {
+		"the cluster is balanced\n": {&kvdv1.RebalanceResponse{},
+			[]*kvdv1.MemberStatus{voting(1, isActive)}},
+		"the cluster is balanced\n ": {&kvdv1.RebalanceResponse{}, draining(func(
+			m *kvdv1.MemberStatus,
+		) {
+			m.Node.LeadersOnly = true
+		})},
+		"problem: few zones\nrebalancing cannot fix these problems\n": {&kvdv1.RebalanceResponse{
+			Problems: []string{"few zones"},
+		}, nil},
+		"1 shard is moving\n": {&kvdv1.RebalanceResponse{Moving: 1}, draining(none)},
+		"problem: few zones\n2 shards are moving\n": {&kvdv1.RebalanceResponse{
+			Moving: 2, Problems: []string{"few zones"},
+		}, nil},
+		"no move is possible: node 3 is draining and still has 1 replica; " +
+			"run kvctl cluster health for details\n": {&kvdv1.RebalanceResponse{}, draining(none)},
+		"problem: disk full\nno move is possible: node 3 is decommissioning and still has 2 replicas " +
+			"and leadership of 1 shard; run kvctl cluster health for details\n": {
 			&kvdv1.RebalanceResponse{Problems: []string{"disk full"}},
 			draining(func(m *kvdv1.MemberStatus) {
 				m.Node.State, m.Replicas, m.Leaders = kvdv1.NodeState_NODE_STATE_DECOMMISSIONING, 2, 1

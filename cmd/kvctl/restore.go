@@ -202,7 +202,8 @@ func (r *restoreRun) prepare(ctx, first context.Context, a *admin.Client) (err e
 	}
 	c := r.importer.Cluster()
 	if r.summary != nil && r.summary.MaxValue > c.GetMaxInlineBytes() {
-		return fmt.Errorf("%w: the backup contains an inline value of %d bytes, but the cluster's limit is %d; raise --max-inline-size on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxInlineBytes())
+		return fmt.Errorf("%w: the backup contains an inline value of %d bytes, but the cluster's limit is %d; raise "+
+			"--max-inline-size on every node; nothing was changed", client.ErrInvalid, r.summary.MaxValue, c.GetMaxInlineBytes())
 	}
 	if r.resume {
 		return nil
@@ -215,7 +216,8 @@ func (r *restoreRun) prepare(ctx, first context.Context, a *admin.Client) (err e
 		}
 	}
 	if len(others) > 0 {
-		return fmt.Errorf("%w: cluster %s is not empty: it has %s besides default (%s); %s", client.ErrConflict, c.GetClusterId(), plural(len(others), "namespace"), shortList(others), advice)
+		return fmt.Errorf("%w: cluster %s is not empty: it has %s besides default (%s); %s",
+			client.ErrConflict, c.GetClusterId(), plural(len(others), "namespace"), shortList(others), advice)
 	}
 	keys, err := r.importer.Keys(ctx, false)
 	if err == nil && keys > 0 {
@@ -337,8 +339,10 @@ func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.N
 func (r *restoreRun) checkTokens() error {
 	for _, have := range r.importer.Cluster().GetTokens() {
 		for _, t := range r.tokens {
-			if a, b := have.GetInfo(), t.GetInfo(); (a.GetId() == b.GetId() || a.GetName() == b.GetName()) && !proto.Equal(have, t) {
-				return fmt.Errorf("%w: the cluster has a different token with name %s or ID %s; revoke it first", client.ErrAlreadyExists, b.GetName(), b.GetId())
+			a, b := have.GetInfo(), t.GetInfo()
+			if (a.GetId() == b.GetId() || a.GetName() == b.GetName()) && !proto.Equal(have, t) {
+				return fmt.Errorf("%w: the cluster has a different token with name %s or ID %s; revoke it first",
+					client.ErrAlreadyExists, b.GetName(), b.GetId())
 			}
 		}
 	}
@@ -419,9 +423,11 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time
 			Same     uint64 `json:"present_same"`
 			Other    uint64 `json:"present_other"`
 			Expired  uint64 `json:"expired"`
-		}{r.importer.Cluster().GetClusterId(), len(r.done), n.GetApplied(), n.GetIdentical(), n.GetConflicting(), n.GetExpired()})
+		}{r.importer.Cluster().GetClusterId(), len(
+			r.done), n.GetApplied(), n.GetIdentical(), n.GetConflicting(), n.GetExpired()})
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s in %v\n", plural(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), elapsed.Round(time.Millisecond))
+	_, err := fmt.Fprintf(cmd.OutOrStdout(), "restored %s into cluster %s in %v\n",
+		plural(n.GetApplied(), "key"), r.importer.Cluster().GetClusterId(), elapsed.Round(time.Millisecond))
 	for _, more := range []struct {
 		n       uint64
 		outcome string
@@ -460,9 +466,15 @@ type backupJSON struct {
 
 func summaryJSON(b *backup.Summary) backupJSON {
 	j := backupJSON{
-		ClusterID: b.Cluster.GetClusterId(), Taken: time.UnixMilli(b.Cluster.GetTakenUnixMs()).Format(time.RFC3339), Version: b.Cluster.GetVersion(),
-		Keys: b.End.GetKeys(), Bytes: b.End.GetBytes(), FileBytes: b.FileBytes, Checksum: fmt.Sprintf("%016x", b.End.GetChecksum()),
-		Tokens: len(b.Cluster.GetTokens()), Shards: []backupShardJSON{},
+		ClusterID: b.Cluster.GetClusterId(),
+		Taken:     time.UnixMilli(b.Cluster.GetTakenUnixMs()).Format(time.RFC3339),
+		Version:   b.Cluster.GetVersion(),
+		Keys:      b.End.GetKeys(),
+		Bytes:     b.End.GetBytes(),
+		FileBytes: b.FileBytes,
+		Checksum:  fmt.Sprintf("%016x", b.End.GetChecksum()),
+		Tokens:    len(b.Cluster.GetTokens()),
+		Shards:    []backupShardJSON{},
 	}
 	for _, ns := range b.Namespaces {
 		j.Namespaces = append(j.Namespaces, ns.GetName())
@@ -479,8 +491,10 @@ func (s *settings) printSummary(cmd *cobra.Command, b *backup.Summary) error {
 		return printJSON(cmd.OutOrStdout(), j)
 	}
 	out := cmd.OutOrStdout()
-	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n", j.ClusterID, j.Taken, j.Version, j.Checksum)
-	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes), humanize.IBytes(uint64(j.FileBytes)), plural(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
+	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n",
+		j.ClusterID, j.Taken, j.Version, j.Checksum)
+	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes),
+		humanize.IBytes(uint64(j.FileBytes)), plural(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
 	t := newTable(out, "shard", "index", "term", "keys", "inline bytes")
 	for _, sh := range j.Shards {
 		t.AppendRow([]any{sh.Shard, sh.Index, sh.Term, sh.Keys, sh.Bytes})

@@ -64,7 +64,12 @@ func TestRestoreIntoFullDisks(t *testing.T) {
 // A backup with an invalid preamble is rejected before any node is contacted, even on standard
 // input.
 func TestRestoreInvalidPreamble(t *testing.T) {
-	for name, in := range map[string]string{"text": "hello, this is not a backup", "nothing": "", "short": "\x89KVDBAK\n", "newer": "\x89KVDBAK\n\xff\xff\x00\x00"} {
+	for name, in := range map[string]string{
+		"text":    "hello, this is not a backup",
+		"nothing": "",
+		"short":   "\x89KVDBAK\n",
+		"newer":   "\x89KVDBAK\n\xff\xff\x00\x00",
+	} {
 		root := newRoot()
 		root.SetIn(strings.NewReader(in))
 		root.SetOut(io.Discard)

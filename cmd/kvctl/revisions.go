@@ -16,7 +16,8 @@ import (
 
 // addRevisionFlag adds --revision to a command that reads.
 func addRevisionFlag(cmd *cobra.Command, revision *string) {
-	cmd.Flags().Var((*revisionName)(revision), "revision", "read this revision of a cache namespace, by ID or tag (default: the current one)")
+	cmd.Flags().Var((*revisionName)(revision), "revision",
+		"read this revision of a cache namespace, by ID or tag (default: the current one)")
 }
 
 // revisionName is the value of --revision. It rejects an empty name, so that a script with an unset
@@ -102,7 +103,9 @@ were last current, unless their listings take too much space.`,
 	return cmd
 }
 
-func (s *settings) printRevisions(cmd *cobra.Command, revisions []client.RevisionInfo, listings []client.ListingInfo) error {
+func (s *settings) printRevisions(
+	cmd *cobra.Command, revisions []client.RevisionInfo, listings []client.ListingInfo,
+) error {
 	out := cmd.OutOrStdout()
 	if s.output == "json" {
 		return printJSON(out, map[string]any{
@@ -119,7 +122,8 @@ func (s *settings) printRevisions(cmd *cobra.Command, revisions []client.Revisio
 			prefixes = append(prefixes, prefixText(prefix))
 		}
 		t.AppendRow([]any{
-			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), strings.Join(prefixes, "\n"), strings.Join(r.Tags, "\n"),
+			r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), strings.Join(prefixes, "\n"),
+			strings.Join(r.Tags, "\n"),
 		})
 	}
 	t.Render()
@@ -285,7 +289,9 @@ func (s *settings) printJobs(cmd *cobra.Command, jobs []client.Job) error {
 			state = "running"
 		}
 		rows = append(rows, row)
-		t.AppendRow([]any{j.ID, j.Kind, prefixText(j.Prefix), j.Node, age(j.Started), humanize.Comma(j.Objects), sizeText(j.Bytes), state})
+		t.AppendRow([]any{
+			j.ID, j.Kind, prefixText(j.Prefix), j.Node, age(j.Started), humanize.Comma(j.Objects), sizeText(j.Bytes), state,
+		})
 	}
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), rows)

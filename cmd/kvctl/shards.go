@@ -106,9 +106,16 @@ func shardRows(nodes []admin.NodeShards) []shardRow {
 			return cmp.Or(cmp.Compare(a.GetTerm(), b.GetTerm()), cmp.Compare(a.GetApplied(), b.GetApplied()))
 		})
 		row := shardRow{
-			Shard: number, Leader: best.GetLeaderNode(), Term: best.GetTerm(), ConfigID: best.GetConfigId(),
-			Voters: best.GetVoters(), Outgoing: best.GetVotersOutgoing(), Learners: append([]uint64{}, best.GetLearners()...),
-			Applied: best.GetApplied(), Keys: best.GetKeys(), Bytes: best.GetBytes(),
+			Shard:    number,
+			Leader:   best.GetLeaderNode(),
+			Term:     best.GetTerm(),
+			ConfigID: best.GetConfigId(),
+			Voters:   best.GetVoters(),
+			Outgoing: best.GetVotersOutgoing(),
+			Learners: append([]uint64{}, best.GetLearners()...),
+			Applied:  best.GetApplied(),
+			Keys:     best.GetKeys(),
+			Bytes:    best.GetBytes(),
 		}
 		members := slices.Concat(row.Voters, row.Outgoing, row.Learners)
 		slices.Sort(members)
@@ -169,7 +176,8 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 			_, _ = fmt.Fprintf(cmd.ErrOrStderr(), "node %d is unreachable: %v\n", n.NodeID, n.Err)
 		}
 	}
-	t := newTable(cmd.OutOrStdout(), "shard", "leader", "term", "config", "voters", "learners", "keys", "size", "replica lag")
+	t := newTable(cmd.OutOrStdout(), "shard", "leader", "term", "config", "voters", "learners", "keys",
+		"size", "replica lag")
 	for _, r := range rows {
 		leader := "-"
 		if r.Leader != 0 {
@@ -190,7 +198,8 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 			}
 			lags = append(lags, lag)
 		}
-		t.AppendRow([]any{r.Shard, leader, r.Term, r.ConfigID, voters, ids(r.Learners), r.Keys, humanize.IBytes(r.Bytes), strings.Join(lags, ", ")})
+		t.AppendRow([]any{r.Shard, leader, r.Term, r.ConfigID, voters, ids(r.Learners), r.Keys, humanize.IBytes(
+			r.Bytes), strings.Join(lags, ", ")})
 	}
 	t.Render()
 	return nil

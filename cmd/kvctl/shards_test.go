@@ -20,9 +20,19 @@ func TestShardRows(t *testing.T) {
 	nodes := []admin.NodeShards{
 		// Node 1 was deposed and does not know it yet.
 		{NodeID: 1, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 1, Term: 3, Applied: 50, Keys: 5})},
-		{NodeID: 2, Replicas: of(&kvdv1.ShardReplica{Leading: true, LeaderNode: 2, Term: 4, Applied: 90, Keys: 9, Bytes: 99, ConfigId: 6, Followers: []*kvdv1.ReplicaProgress{
-			{NodeId: 1, Match: 50}, {NodeId: 3, Match: 80, Active: true}, {NodeId: 4, Match: 10, Active: true, Learner: true, Snapshot: true},
-		}})},
+		{NodeID: 2, Replicas: of(&kvdv1.ShardReplica{
+			Leading:    true,
+			LeaderNode: 2,
+			Term:       4,
+			Applied:    90,
+			Keys:       9,
+			Bytes:      99,
+			ConfigId:   6,
+			Followers: []*kvdv1.ReplicaProgress{
+				{NodeId: 1, Match: 50}, {NodeId: 3, Match: 80, Active: true},
+				{NodeId: 4, Match: 10, Active: true, Learner: true, Snapshot: true},
+			},
+		})},
 		{NodeID: 3, Err: errors.New("gone")},
 		{NodeID: 4, Replicas: of(&kvdv1.ShardReplica{LeaderNode: 2, Term: 4, Applied: 10, ResidentKeys: 2})},
 	}
@@ -31,7 +41,9 @@ func TestShardRows(t *testing.T) {
 	r := rows[0]
 	require.Equal(t, []uint64{2, 4, 6, 9, 99, 90}, []uint64{r.Leader, r.Term, r.ConfigID, r.Keys, r.Bytes, r.Applied})
 	require.Equal(t, []replicaRow{
-		{Node: 1, Lag: new(uint64(40)), State: "inactive"}, {Node: 2, Lag: new(uint64(0)), State: "leader"}, {Node: 3, Lag: new(uint64(10)), State: "unreachable"}, {Node: 4, Lag: new(uint64(80)), Resident: 2, State: "snapshot"},
+		{Node: 1, Lag: new(uint64(40)), State: "inactive"}, {Node: 2, Lag: new(uint64(0)), State: "leader"}, {
+			Node: 3, Lag: new(uint64(10)), State: "unreachable",
+		}, {Node: 4, Lag: new(uint64(80)), Resident: 2, State: "snapshot"},
 	}, r.Replicas)
 
 	// A newly elected leader does not know the progress of an unreachable replica.

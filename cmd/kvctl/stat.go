@@ -27,14 +27,22 @@ has the value.`,
 		Example: `  kvctl stat model.bin`,
 		Args:    exactArgs("KEY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return s.withClient(cmd.Context(), atRevision(revision, client.DefaultConsistency, func(ctx context.Context, c *client.Client) error {
+			return s.withClient(cmd.Context(), atRevision(revision, client.DefaultConsistency, func(
+				ctx context.Context, c *client.Client,
+			) error {
 				key := []byte(args[0])
 				info, err := c.Stat(ctx, key, client.WithAttributes())
 				if err != nil {
 					return fmt.Errorf("stat %q: %w", key, err)
 				}
 				j := itemJSON(client.Item{
-					Key: key, Size: info.Size, Version: info.Version, Expires: info.Expires, ModTime: info.ModTime, ETag: info.ETag, Dirty: info.Dirty,
+					Key:     key,
+					Size:    info.Size,
+					Version: info.Version,
+					Expires: info.Expires,
+					ModTime: info.ModTime,
+					ETag:    info.ETag,
+					Dirty:   info.Dirty,
 				}, c.WritesBack())
 				j.ContentType = info.ContentType
 				j.Metadata = info.Metadata

@@ -64,7 +64,8 @@ func printStatusJSON(cmd *cobra.Command, nodes []admin.NodeStatus) error {
 }
 
 func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
-	t := newTable(cmd.OutOrStdout(), "node", "address", "state", "leaders", "keys in memory", "memory", "transports", "uptime", "version")
+	t := newTable(cmd.OutOrStdout(), "node", "address", "state", "leaders", "keys in memory",
+		"memory", "transports", "uptime", "version")
 	cluster := ""
 	for _, n := range nodes {
 		if n.Err != nil {
@@ -74,7 +75,8 @@ func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 		st := n.Status
 		cluster = st.GetClusterId()
 		if st.GetStartedUnixMs() == 0 {
-			t.AppendRow([]any{st.GetNodeId(), st.GetAddress(), "reachable (details require an operator token)", "", "", "", strings.Join(st.GetTransports(), " "), "", st.GetVersion()})
+			t.AppendRow([]any{st.GetNodeId(), st.GetAddress(), "reachable (details require an " +
+				"operator token)", "", "", "", strings.Join(st.GetTransports(), " "), "", st.GetVersion()})
 			continue
 		}
 		state := "serving"
@@ -94,7 +96,8 @@ func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 		t.AppendRow([]any{
 			st.GetNodeId(), st.GetAddress(), state, leaders, humanize.Comma(int64(a.GetObjects())),
 			fmt.Sprintf("%s of %s", humanize.IBytes(a.GetRegisteredBytes()), humanize.IBytes(a.GetLimitBytes())),
-			strings.Join(st.GetTransports(), " "), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second), st.GetVersion(),
+			strings.Join(st.GetTransports(), " "), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second),
+			st.GetVersion(),
 		})
 	}
 	fmt.Fprintf(cmd.OutOrStdout(), "cluster %s\n", cluster)

@@ -13,7 +13,8 @@ func TestStatusOfTwoClusters(t *testing.T) {
 	n, other := newFakeNode(t), newFakeNode(t)
 	other.cluster = "other"
 	for _, args := range [][]string{
-		{"status"}, {"-o", "json", "status"}, {"--cluster-id", "fake", "status"}, {"--cluster-id", "other", "-o", "json", "status"},
+		{"status"}, {"-o", "json", "status"}, {"--cluster-id", "fake", "status"},
+		{"--cluster-id", "other", "-o", "json", "status"},
 	} {
 		out, _, err := n.run(t, nil, append([]string{"--endpoints", n.addr + "," + other.addr}, args...)...)
 		require.ErrorIs(t, err, client.ErrWrongCluster, "%q", args)

@@ -105,7 +105,8 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 			}
 			return printJSON(cmd.OutOrStdout(), row)
 		}
-		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n", token.Name, token.ID)
+		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n",
+			token.Name, token.ID)
 		return err
 	})
 }

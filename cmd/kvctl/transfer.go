@@ -58,13 +58,15 @@ func (s *settings) transfer(ctx context.Context, cmd *cobra.Command, a *admin.Cl
 		return err
 	}
 	if s.output == "json" {
-		return printJSON(cmd.OutOrStdout(), map[string]uint64{"shard": uint64(shard), "from": before.Leader, "to": node, "term": after.Term})
+		return printJSON(cmd.OutOrStdout(),
+			map[string]uint64{"shard": uint64(shard), "from": before.Leader, "to": node, "term": after.Term})
 	}
 	if before.Leader == node {
 		_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d already leads shard %d\n", node, shard)
 		return err
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d now leads shard %d in term %d (previous leader: node %d, took %v)\n", node, shard, after.Term, before.Leader, time.Since(start).Round(time.Millisecond))
+	_, err = fmt.Fprintf(cmd.OutOrStdout(), "node %d now leads shard %d in term %d (previous leader: node %d, took %v)\n",
+		node, shard, after.Term, before.Leader, time.Since(start).Round(time.Millisecond))
 	return err
 }
 
@@ -76,7 +78,8 @@ func fetchShard(ctx context.Context, a *admin.Client, shard uint32) (shardRow, e
 	}
 	rows := shardRows(nodes)
 	if len(rows) == 0 {
-		return shardRow{}, fmt.Errorf("%w: no reachable node has a replica of shard %d; see kvctl shards", client.ErrNotFound, shard)
+		return shardRow{}, fmt.Errorf("%w: no reachable node has a replica of shard %d; see kvctl shards",
+			client.ErrNotFound, shard)
 	}
 	return rows[0], nil
 }

@@ -13,7 +13,10 @@ import (
 func TestTransferCodes(t *testing.T) {
 	t.Parallel()
 	n := newFakeNode(t)
-	n.replicas = []*kvdv1.ShardReplica{{Shard: 0, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}, Learners: []uint64{2}}, {Shard: 1, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}}}
+	n.replicas = []*kvdv1.ShardReplica{
+		{Shard: 0, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}, Learners: []uint64{2}},
+		{Shard: 1, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}},
+	}
 	n.members = []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isActive), voting(3, isActive)}
 	for _, x := range []struct {
 		shard, node string

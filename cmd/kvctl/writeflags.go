@@ -26,7 +26,8 @@ func addWriteFlags(fs *pflag.FlagSet, target string) *writeFlags {
 	fs.Uint64Var(&f.ifVersion, "if-version", 0, "write only if "+target+" has this version (0 means absent)")
 	fs.DurationVar(&f.ttl, "ttl", 0, "time to live (default: the namespace's default TTL)")
 	fs.StringVar(&f.contentType, "content-type", "", "media type to store with the value, such as image/jpeg")
-	fs.StringArrayVar(&f.metadata, "metadata", nil, "`NAME=VALUE` to store with the value; repeat for more, up to 2 KiB in total")
+	fs.StringArrayVar(&f.metadata, "metadata", nil,
+		"`NAME=VALUE` to store with the value; repeat for more, up to 2 KiB in total")
 	return f
 }
 

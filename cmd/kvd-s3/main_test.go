@@ -76,7 +76,9 @@ func TestServeTLS(t *testing.T) {
 	require.Contains(t, line, strings.TrimPrefix(credentials, "export"))
 
 	url := strings.TrimPrefix(strings.Fields(line)[1], "AWS_ENDPOINT_URL=")
-	https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.Client(nil, time.Time{}), DisableKeepAlives: true}}
+	https := &http.Client{
+		Transport: &http.Transport{TLSClientConfig: ca.Client(nil, time.Time{}), DisableKeepAlives: true},
+	}
 	resp, err := https.Get(url + "/default/key")
 	require.NoError(t, err)
 	defer resp.Body.Close()

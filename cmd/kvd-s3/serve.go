@@ -54,18 +54,25 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 	fs.StringVar(&s.tlsCert, "tls-cert", "", "serve HTTPS with this PEM certificate, which is reloaded when it changes")
 	fs.StringVar(&s.tlsKey, "tls-key", "", "private key for --tls-cert")
 	fs.StringVar(&s.metricsListen, "http-listen", "", "address on which to serve /metrics and /healthz (default: none)")
-	fs.StringVar(&s.exportFile, "export-file", "", "write the export line, which contains the secret key, to this file instead of standard output")
-	fs.IntVar(&s.maxRequests, "max-requests", s3gateway.DefaultMaxRequests, "requests in progress beyond which clients are told to slow down")
+	fs.StringVar(&s.exportFile, "export-file", "",
+		"write the export line, which contains the secret key, to this file instead of standard output")
+	fs.IntVar(&s.maxRequests, "max-requests", s3gateway.DefaultMaxRequests,
+		"requests in progress beyond which clients are told to slow down")
 	cliflags.Group(fs, "Access", func() {
-		fs.StringVar(&s.gatewayKeyFile, "gateway-key-file", "", "file containing the key with which a shared gateway accepts credentials for any token")
-		fs.BoolVar(&s.allowAnonymous, "allow-anonymous", false, "listen beyond loopback although there is neither a token nor a gateway key")
+		fs.StringVar(&s.gatewayKeyFile, "gateway-key-file", "",
+			"file containing the key with which a shared gateway accepts credentials for any token")
+		fs.BoolVar(&s.allowAnonymous, "allow-anonymous", false,
+			"listen beyond loopback although there is neither a token nor a gateway key")
 		fs.StringSliceVar(&s.allowedHosts, "allowed-hosts", nil,
 			`further DNS names under which to serve requests without authentication, or "*"`)
 	})
 	cliflags.Group(fs, "Cluster", func() {
-		fs.StringSliceVar(&s.client.Endpoints, "endpoints", cliflags.Endpoints(), "addresses of one or more nodes (KVD_ENDPOINTS)")
-		fs.StringVar(&s.client.Transport, "transport", client.TransportAuto, "how to read values: auto, verbs, shm, tcp or grpc")
-		fs.BoolVar(&s.client.RequireRDMA, "require-rdma", false, "fail requests unless the nodes can be read through an RDMA device")
+		fs.StringSliceVar(&s.client.Endpoints, "endpoints", cliflags.Endpoints(),
+			"addresses of one or more nodes (KVD_ENDPOINTS)")
+		fs.StringVar(&s.client.Transport, "transport", client.TransportAuto,
+			"how to read values: auto, verbs, shm, tcp or grpc")
+		fs.BoolVar(&s.client.RequireRDMA, "require-rdma", false,
+			"fail requests unless the nodes can be read through an RDMA device")
 	})
 	cliflags.Group(fs, "Cluster security", func() { s.credentials.Define(fs) })
 }
@@ -176,8 +183,9 @@ func (s *settings) openListener(keyring *s3gateway.Keyring) (net.Listener, strin
 		return nil, "", fmt.Errorf("invalid --listen: %w", err)
 	}
 	if keyring.Open() && !addr.IP.IsLoopback() && !s.allowAnonymous {
-		return nil, "", fmt.Errorf("refusing to listen on %s without authentication: anyone who can connect could read and write "+
-			"every namespace; pass --token-file, --gateway-key-file or --allow-anonymous", s.listen)
+		return nil, "", fmt.Errorf(
+			"refusing to listen on %s without authentication: anyone who can connect could read and write "+
+				"every namespace; pass --token-file, --gateway-key-file or --allow-anonymous", s.listen)
 	}
 	l, err := net.ListenTCP("tcp", addr)
 	if err != nil {

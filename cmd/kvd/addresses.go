@@ -29,7 +29,9 @@ func (s *startSettings) deriveAddresses() error {
 			*addr = ""
 		case *addr != "":
 		case port > math.MaxUint16:
-			return usageError{fmt.Errorf("--listen %s: the node also uses the next three ports; choose a lower port", s.ListenAddr)}
+			return usageError{
+				fmt.Errorf("--listen %s: the node also uses the next three ports; choose a lower port", s.ListenAddr),
+			}
 		default:
 			*addr = net.JoinHostPort(host, strconv.FormatUint(port, 10))
 		}

@@ -29,7 +29,8 @@ const defaultDevPort = 7400
 // devStartTimeout is how long the nodes may take to start.
 const devStartTimeout = time.Minute
 
-const secondClusterRemedy = "stop the cluster that is running, or start a second one with --temporary, or with --port and --dir"
+const secondClusterRemedy = "stop the cluster that is running, or start a second one with --temporary, " +
+	"or with --port and --dir"
 
 type devSettings struct {
 	dir       string
@@ -73,7 +74,8 @@ Before it stops, it waits for writable namespaces to reach their origins.`,
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
 	fs.StringVar(&s.dir, "dir", "", "directory that keeps the data (default: ~/.local/share/kvd/dev)")
-	fs.IntVar(&s.port, "port", defaultDevPort, "port of the first node, or 0 for free ports; each further node's is 10 higher")
+	fs.IntVar(&s.port, "port", defaultDevPort,
+		"port of the first node, or 0 for free ports; each further node's is 10 higher")
 	fs.BoolVar(&s.temporary, "temporary", false, "use free ports and a new directory, and delete all data on exit")
 	fs.IntVar(&s.nodes, "nodes", 3, "number of nodes: 1, 3, 5 or 7")
 	fs.Var(newBytes(&s.memory, 0), "memory", "memory per node (default: a share of the cgroup limit or the host's memory)")
@@ -120,7 +122,12 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	defer cancel()
 	fmt.Fprintf(errOut, "starting %s\n", english.Plural(s.nodes, "node", ""))
 	c, err := devcluster.Start(start, devcluster.Config{
-		Binary: self, Dir: dir, Nodes: s.nodes, Hosts: s.hosts, Port: s.port, Memory: s.memory,
+		Binary: self,
+		Dir:    dir,
+		Nodes:  s.nodes,
+		Hosts:  s.hosts,
+		Port:   s.port,
+		Memory: s.memory,
 		Args: append([]string{
 			"--shm-dir", filepath.Join(dir, "shm"), "--replication", fmt.Sprint(min(s.nodes, 3)),
 			"--flush-timeout", "1s", // this process flushes before it stops the nodes
@@ -193,7 +200,8 @@ func (s *devSettings) checkStores(ctx context.Context, cluster client.Config) er
 		store, _, _ := strings.Cut(ns.Origin, "/")
 		defines := func(spec string) bool { return strings.HasPrefix(spec, store+"=") }
 		if store != "" && !slices.ContainsFunc(s.stores, defines) {
-			return fmt.Errorf("namespace %s cannot reach its origin; start kvd dev again with --store %s=URL, as before", ns.Name, store)
+			return fmt.Errorf("namespace %s cannot reach its origin; start kvd dev again with --store %s=URL, as before",
+				ns.Name, store)
 		}
 	}
 	return nil
@@ -233,7 +241,9 @@ func (s *devSettings) openDir() (string, error) {
 		return "", usageError{fmt.Errorf("create the data directory: %w; name another with --dir", err)}
 	}
 	if n := devcluster.NodesIn(dir); n != 0 && n != s.nodes {
-		return "", usageError{fmt.Errorf("%s holds a cluster of another size; pass --nodes %d, or name another directory with --dir", dir, n)}
+		return "", usageError{
+			fmt.Errorf("%s holds a cluster of another size; pass --nodes %d, or name another directory with --dir", dir, n),
+		}
 	}
 	return filepath.Abs(dir)
 }
@@ -263,7 +273,8 @@ func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir
 		if root, _, _ := strings.Cut(url, "?"); strings.HasSuffix(root, "://") {
 			origin += "/BUCKET"
 		}
-		fmt.Fprintf(out, "  %[1]s namespace create %[2]s --origin %[3]s\n  %[1]s -n %[2]s ls --limit 10\n", kvctl, name, origin)
+		fmt.Fprintf(out, "  %[1]s namespace create %[2]s --origin %[3]s\n  %[1]s -n %[2]s ls --limit 10\n",
+			kvctl, name, origin)
 	} else {
 		fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n", kvctl)
 	}

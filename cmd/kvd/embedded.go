@@ -51,9 +51,11 @@ type embeddedSettings struct {
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
 	fs.BoolVar(&e.writable, "writable", false, "accept writes; closing a file waits until the origin has it")
 	fs.BoolVar(&e.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
-	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: one per location in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
+	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: "+
+		"one per location in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
 	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
-	fs.Var(newBytes(&e.memory, 0), "memory", "memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
+	fs.Var(newBytes(&e.memory, 0), "memory",
+		"memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
 	fs.StringVar(&e.httpListen, "http-listen", "", "HTTP address for the status page and metrics (default: none)")
 }
 
@@ -82,13 +84,17 @@ type embeddedNode struct {
 }
 
 // start runs a node that caches the origin at url, and adapts the configuration of the mount to it.
-func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Point, fs *mount.Config) (*embeddedNode, error) {
+func (e *embeddedSettings) start(
+	ctx context.Context, url string, point mount.Point, fs *mount.Config,
+) (*embeddedNode, error) {
 	s, err := e.nodeSettings(url)
 	if err != nil {
 		return nil, err
 	}
 	if point.Covers(s.DataDir) {
-		return nil, usageError{fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", s.DataDir)}
+		return nil, usageError{
+			fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", s.DataDir),
+		}
 	}
 	n := &embeddedNode{
 		dir:  s.DataDir,
@@ -96,7 +102,8 @@ func (e *embeddedSettings) start(ctx context.Context, url string, point mount.Po
 		note: uploadNote{location: locationOf(url), URL: url, WriteBack: e.writeBack},
 	}
 	if earlier, left := readNote(n.dir); left && earlier.Path != n.note.Path {
-		return nil, fmt.Errorf("open the cache in %s: it may hold uploads for %s; choose another --cache-dir, or first run %s",
+		return nil, fmt.Errorf(
+			"open the cache in %s: it may hold uploads for %s; choose another --cache-dir, or first run %s",
 			n.dir, earlier.Path, earlier.remedy(n.dir))
 	}
 	cfg, err := s.config(n.logger(slog.LevelWarn))
@@ -183,7 +190,9 @@ func (n *embeddedNode) logger(level slog.Level) *slog.Logger {
 // overtake its own. Only a write-back mount can leave those of its kind to the background.
 func (n *embeddedNode) takeOver(ctx context.Context) error {
 	log := n.logger(slog.LevelInfo)
-	err := n.ifExists(ctx, writeThroughNamespace, func(c *client.Client) error { return mount.FinishWriteThrough(ctx, c, log) })
+	err := n.ifExists(ctx, writeThroughNamespace, func(c *client.Client) error {
+		return mount.FinishWriteThrough(ctx, c, log)
+	})
 	if err == nil && !n.note.WriteBack {
 		err = n.ifExists(ctx, writeBackNamespace, func(c *client.Client) error { return n.finishWriteBack(ctx, c) })
 	}
@@ -291,7 +300,8 @@ func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	_, err = a.CreateNamespace(ctx, admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin, Writable: writable})
+	_, err = a.CreateNamespace(ctx,
+		admin.NamespaceSpec{Name: n.client.Namespace, Origin: embeddedOrigin, Writable: writable})
 	if err == nil || errors.Is(err, client.ErrAlreadyExists) {
 		return nil
 	}

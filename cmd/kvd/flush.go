@@ -123,7 +123,8 @@ func flushNamespace(ctx context.Context, cfg client.Config, left client.Backlog,
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {
 			reported = time.Now()
-			fmt.Fprintf(out, "uploading to the origin: %s left; a second Ctrl-C or SIGTERM stops and keeps the data\n", backlogText(b))
+			fmt.Fprintf(out, "uploading to the origin: %s left; a second Ctrl-C or SIGTERM stops and keeps the data\n",
+				backlogText(b))
 			if b.Err != nil {
 				fmt.Fprintf(out, "the upload is failing: %v\n", b.Err)
 			}

@@ -45,7 +45,8 @@ func validateDurations(fs *pflag.FlagSet) (err error) {
 		case bad == nil && d < 0 && limits.min == time.Nanosecond:
 			err = errors.Join(err, usageError{fmt.Errorf("%s is %v: must be positive", f.Name, d)})
 		case bad != nil || d < limits.min || d > limits.max:
-			err = errors.Join(err, usageError{fmt.Errorf("%s is %s: must be between %v and %v", f.Name, f.Value, limits.min, limits.max)})
+			err = errors.Join(err,
+				usageError{fmt.Errorf("%s is %s: must be between %v and %v", f.Name, f.Value, limits.min, limits.max)})
 		}
 	})
 	return err

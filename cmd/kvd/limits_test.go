@@ -66,7 +66,7 @@ func TestEveryDurationHasLimits(t *testing.T) {
 		d, err := time.ParseDuration(f.DefValue)
 		require.NoError(t, err)
 		optional := f.Name == "bootstrap-timeout"
-		require.True(t, d >= limits.min && d <= limits.max || optional && d == 0, f.Name)
+		require.True(t, (d >= limits.min && d <= limits.max) || (optional && d == 0), f.Name)
 	})
 	require.Len(t, durationLimits, seen)
 }

@@ -78,7 +78,8 @@ func exitCode(err error) int {
 		return exitUsage
 	case errors.Is(err, server.ErrRefused):
 		return exitRefused
-	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), isEngineError(err), errors.Is(err, raft.ErrLogLost):
+	case errors.Is(err, server.ErrLocked), errors.Is(err, server.ErrDataDir), isEngineError(err),
+		errors.Is(err, raft.ErrLogLost):
 		return exitData
 	case errors.Is(err, errNotUploaded), errors.Is(err, errLossPending):
 		return exitDirty

@@ -95,26 +95,33 @@ run kvctl --mount DIRECTORY flush first.`,
 
 func (s *mountSettings) define(fs *pflag.FlagSet) {
 	cliflags.Group(fs, "File system", func() {
-		fs.StringVar(&s.revision, "revision", "", "show this revision of a cache namespace, by ID or tag; the mount then never changes")
-		fs.BoolVar(&s.snapshot, "snapshot", false, "like --revision with the current revision, listing the origin first if necessary")
+		fs.StringVar(&s.revision, "revision", "",
+			"show this revision of a cache namespace, by ID or tag; the mount then never changes")
+		fs.BoolVar(&s.snapshot, "snapshot", false,
+			"like --revision with the current revision, listing the origin first if necessary")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
 		fs.DurationVar(&s.fs.TTL, "ttl", 0,
 			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
-		fs.BoolVar(&s.fs.AllowOther, "allow-other", false, "let other users read the mount, and the user in --owner write to it")
+		fs.BoolVar(&s.fs.AllowOther, "allow-other", false,
+			"let other users read the mount, and the user in --owner write to it")
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner", "owner of all files, as UID:GID (default: the current user)")
-		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "", "directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
+		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
+			"directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space to use in --spool-dir")
 		fs.DurationVar(&s.fs.Timeout, "timeout", 0,
 			"fail a call that has waited this long for the cluster or the origin (default: wait indefinitely)")
 	})
 	cliflags.Group(fs, "Process", func() {
 		fs.BoolVar(&s.background, "background", false, "return once the mount is ready, and serve it from a new process")
-		fs.StringVar(&s.logFile, "log-file", "", "file to which --background appends the log (default: a file in ~/.cache/kvd/mount)")
-		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second, "how long to wait for programs that use the mount when stopping")
+		fs.StringVar(&s.logFile, "log-file", "",
+			"file to which --background appends the log (default: a file in ~/.cache/kvd/mount)")
+		fs.DurationVar(&s.stopTimeout, "stop-timeout", 15*time.Second,
+			"how long to wait for programs that use the mount when stopping")
 		s.ignoreTerm.define(fs)
 	})
 	cliflags.Group(fs, "Cluster", func() {
-		fs.StringSliceVar(&s.cluster.Endpoints, "endpoints", cliflags.Endpoints(), "gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
+		fs.StringSliceVar(&s.cluster.Endpoints, "endpoints", cliflags.Endpoints(),
+			"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 		fs.StringVar(&s.cluster.ClusterID, "cluster-id", "", "fail unless the cluster has this ID")
 		fs.StringVar(&s.cluster.Transport, "transport", client.TransportAuto, "read transport: auto, shm, verbs, tcp or grpc")
 		fs.BoolVar(&s.cluster.RequireRDMA, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
@@ -161,9 +168,11 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	case s.logFile != "" && !s.background:
 		problem = "--log-file requires --background"
 	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
-		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir", source)
+		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir",
+			source)
 	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable", "write-back"):
-		problem = "--writable, --write-back, --cache-dir, --cache-size, --memory and --http-listen apply only if the source is a URL"
+		problem = "--writable, --write-back, --cache-dir, --cache-size, " +
+			"--memory and --http-listen apply only if the source is a URL"
 	default:
 		return errors.Join(rejectZeros(fs), validateDurations(fs))
 	}
@@ -178,7 +187,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		return err
 	}
 	if origin, ok := strings.CutPrefix(source, "file://"); ok && (nested(origin, point.String()) || point.Covers(origin)) {
-		return usageError{fmt.Errorf("a mount of %s on %s would read from itself; choose a mount point elsewhere", origin, point)}
+		return usageError{
+			fmt.Errorf("a mount of %s on %s would read from itself; choose a mount point elsewhere", origin, point),
+		}
 	}
 	cfg := s.fs
 	cfg.Logger = log
@@ -259,12 +270,16 @@ func splitSource(source string) (namespace, prefix string) {
 
 // view returns the client that the mount reads. With refresh, a snapshot lists the origin even if it
 // has been listed before.
-func (s *mountSettings) view(ctx context.Context, c *client.Client, prefix string, refresh bool) (*client.Client, error) {
+func (s *mountSettings) view(
+	ctx context.Context, c *client.Client, prefix string, refresh bool,
+) (*client.Client, error) {
 	switch {
 	case !s.snapshot && s.revision == "":
 		return c, nil
 	case c.Origin() == "":
-		return nil, usageError{errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions")}
+		return nil, usageError{
+			errors.New("--revision and --snapshot need a cache namespace; a replicated one has no revisions"),
+		}
 	case s.revision != "":
 		return openRevision(ctx, c, s.revision)
 	case refresh:

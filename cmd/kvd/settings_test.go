@@ -53,7 +53,8 @@ func TestLists(t *testing.T) {
 
 // Nested settings behave like their flat equivalents, including in error messages.
 func TestSections(t *testing.T) {
-	s, _, err := load(t, []string{"--tcp-advertise", "host"}, nil, "tcp:\n  listen: 10.0.0.1:7401\n  advertise: other\nshm:\n  uids: [1, 2]\n")
+	s, _, err := load(t,
+		[]string{"--tcp-advertise", "host"}, nil, "tcp:\n  listen: 10.0.0.1:7401\n  advertise: other\nshm:\n  uids: [1, 2]\n")
 	require.NoError(t, err)
 	require.Equal(t, "10.0.0.1:7401", s.tcpListen)
 	require.Equal(t, "host", s.tcpAdvertise, "the flag takes precedence")

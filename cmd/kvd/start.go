@@ -84,7 +84,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"directory for the on-disk cache of origin objects; repeat it for each drive (default: inside --data-dir)")
 	})
 	cliflags.Group(fs, "Network", func() {
-		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400", "gRPC listen address; the node also uses the next three ports")
+		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400",
+			"gRPC listen address; the node also uses the next three ports")
 		fs.StringVar(&s.AdvertiseAddr, "advertise", "",
 			"HOST[:PORT] advertised to peers and clients (default: --listen)")
 		fs.StringVar(&s.tcpListen, "tcp-listen", "", "listen address of the tcp transport (default: --listen, port + 1)")
@@ -105,7 +106,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Placement and repair", func() {
 		fs.StringVar(&s.Zone, "zone", "",
-			"zone of this node; replicas are spread across zones, racks and hosts (default: the zone that the node last had; \"\" clears it)")
+			"zone of this node; replicas are spread across zones, racks and hosts (default: "+
+				"the zone that the node last had; \"\" clears it)")
 		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the rack that the node last had; \"\" clears it)")
 		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
 		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
@@ -126,7 +128,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.DefineRDMA(fs, &s.verbs)
 	cliflags.Group(fs, "Security", func() {
 		fs.String("credentials", "",
-			"directory created by kvctl cert node; enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
+			"directory created by kvctl cert node; "+
+				"enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
 		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
 		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
@@ -174,7 +177,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,
 			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
 		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
-		fs.IntVar(&s.ElectionTicks, "election-ticks", 10, "election timeout in ticks; heartbeats are sent five times per timeout")
+		fs.IntVar(&s.ElectionTicks, "election-ticks", 10,
+			"election timeout in ticks; heartbeats are sent five times per timeout")
 	})
 	s.chaos.define(fs)
 }
@@ -260,7 +264,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
 		// Inspect the RDMA devices only after Start, because the data directory must be locked
 		// before any device is opened (see datadir.Dir.Fence).
-		report := doctor.Inspect(version, s.verbs, doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, HugePages: cfg.HugePages})
+		report := doctor.Inspect(version, s.verbs,
+			doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, HugePages: cfg.HugePages})
 		report.Log(log)
 	}
 	switch {
@@ -471,7 +476,9 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 	}
 	isVerbs := func(p rdma.Provider) bool { return p.Name() == "verbs" }
 	if s.RequireRDMA && !slices.ContainsFunc(out, isVerbs) {
-		return nil, usageError{fmt.Errorf("--require-rdma is set, but --transports (%s) does not include verbs", strings.Join(s.transports, ","))}
+		return nil, usageError{
+			fmt.Errorf("--require-rdma is set, but --transports (%s) does not include verbs", strings.Join(s.transports, ",")),
+		}
 	}
 	return out, nil
 }

@@ -42,8 +42,12 @@ type KeyPair struct{ Cert, Key []byte }
 // NewCA returns a self-signed CA that is valid for ten years.
 func NewCA() (KeyPair, error) {
 	return sign(&x509.Certificate{
-		Subject: pkix.Name{CommonName: "kvd CA " + rand.Text()[:8]}, NotAfter: time.Now().Add(caLifetime),
-		IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true, KeyUsage: x509.KeyUsageCertSign,
+		Subject:               pkix.Name{CommonName: "kvd CA " + rand.Text()[:8]},
+		NotAfter:              time.Now().Add(caLifetime),
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		MaxPathLenZero:        true,
+		KeyUsage:              x509.KeyUsageCertSign,
 	}, nil, nil)
 }
 

@@ -49,7 +49,7 @@ func unmarshal(b []byte, m proto.Message, depth int) error {
 
 func canAlias(fd protoreflect.FieldDescriptor) bool {
 	return fd != nil &&
-		(fd.Kind() == protoreflect.BytesKind && !fd.IsList() || fd.Kind() == protoreflect.MessageKind && !fd.IsMap())
+		((fd.Kind() == protoreflect.BytesKind && !fd.IsList()) || (fd.Kind() == protoreflect.MessageKind && !fd.IsMap()))
 }
 
 func setField(m protoreflect.Message, fd protoreflect.FieldDescriptor, value []byte, depth int) error {

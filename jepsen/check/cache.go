@@ -109,7 +109,8 @@ func (x *keyedHistory) checkListing(op *history.Op, files map[string][]span, ear
 		listed := op.Listing[key]
 		possible := func(s span) bool { return s.value == listed && s.from <= op.Return && s.until >= earliest }
 		if !slices.ContainsFunc(files[key], possible) {
-			x.report(KindRevision, op, key, "%s %d found value %d (0 is none) in revision %s, which the origin did not have at the time",
+			x.report(KindRevision, op, key,
+				"%s %d found value %d (0 is none) in revision %s, which the origin did not have at the time",
 				op.Kind, op.ID, listed, op.Opened)
 		}
 	}
@@ -125,6 +126,7 @@ func (x *keyedHistory) checkSample(op *history.Op, it history.Item, spans []span
 	case it.Changed && (listed == 0 || !slices.ContainsFunc(spans, replaced)):
 		x.report(KindRevision, op, it.Key, "operation %d was told that value %d had changed, but it had not", op.ID, listed)
 	case !it.Changed && it.Got != listed:
-		x.report(KindRevision, op, it.Key, "operation %d read value %d (0 is none), but revision %s lists %d", op.ID, it.Got, op.Opened, listed)
+		x.report(KindRevision, op, it.Key, "operation %d read value %d (0 is none), but revision %s lists %d",
+			op.ID, it.Got, op.Opened, listed)
 	}
 }

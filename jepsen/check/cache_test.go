@@ -40,12 +40,18 @@ func TestRevisions(t *testing.T) {
 		want string       // part of the only finding
 	}{
 		"old revision after a refresh": {ops: []history.Op{
-			replace, refresh("new", fresh), at("old", old, got("a", 1), changed, got("c", 0)), current("new", fresh, got("a", 3)),
+			replace, refresh(
+				"new", fresh,
+			), at("old", old, got("a", 1), changed, got("c", 0)), current("new", fresh, got("a", 3)),
 		}},
 		"current revision before a refresh": {ops: []history.Op{replace, current("old", old, changed)}},
-		"refresh during a rewrite":          {ops: []history.Op{early(replace), current("old", old), early(refresh("old", old))}},
-		"deletion":                          {ops: []history.Op{rewrite("a", 0), refresh("new", listing{"b": 2}), at("old", old, changed)}},
-		"origin error":                      {ops: []history.Op{at("old", old, history.Item{Key: "a", Failed: true})}},
+		"refresh during a rewrite": {
+			ops: []history.Op{early(replace), current("old", old), early(refresh("old", old))},
+		},
+		"deletion": {
+			ops: []history.Op{rewrite("a", 0), refresh("new", listing{"b": 2}), at("old", old, changed)},
+		},
+		"origin error": {ops: []history.Op{at("old", old, history.Item{Key: "a", Failed: true})}},
 
 		"revision changes":     {[]history.Op{replace, at("old", fresh)}, "different listings"},
 		"revision shrinks":     {[]history.Op{at("old", listing{"a": 1})}, "different listings"},
@@ -58,9 +64,11 @@ func TestRevisions(t *testing.T) {
 		"head moves back":      {[]history.Op{replace, refresh("new", fresh), current("old", old)}, "did not have"},
 		"value of the future":  {[]history.Op{refresh("new", fresh), replace}, "did not have"},
 		"phantom":              {[]history.Op{refresh("new", listing{"a": 1, "b": 2, "c": 9})}, "never written"},
-		"mixed chunks":         {[]history.Op{at("old", old, history.Item{Key: "a", Got: 1, Corruption: "differs"})}, "corrupted"},
-		"damaged index":        {[]history.Op{{Kind: history.Epoch, Corruption: "damaged"}}, "corruption"},
-		"another revision":     {[]history.Op{{Kind: history.Epoch, Revision: "new", Opened: "old", Listing: old}}, "instead"},
+		"mixed chunks": {[]history.Op{at("old", old, history.Item{Key: "a", Got: 1, Corruption: "differs"})},
+			"corrupted"},
+		"damaged index": {[]history.Op{{Kind: history.Epoch, Corruption: "damaged"}}, "corruption"},
+		"another revision": {[]history.Op{{Kind: history.Epoch, Revision: "new", Opened: "old", Listing: old}},
+			"instead"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := &history.History{End: &history.End{}}

@@ -71,7 +71,12 @@ func Analyze(h *history.History, opt Options) *Report {
 	x.locks()
 	x.checkComposed(h.Ops)
 	files := x.checkRevisions(h.Ops) + x.checkWriteBack(h.Ops)
-	r := &Report{ByOutcome: map[string]int{}, ByConsistency: map[string]int{}, Keys: len(x.names) + files, faults: h.Faults}
+	r := &Report{
+		ByOutcome:     map[string]int{},
+		ByConsistency: map[string]int{},
+		Keys:          len(x.names) + files,
+		faults:        h.Faults,
+	}
 	for i, op := range h.Ops {
 		if i == 0 || op.Call < r.started {
 			r.started = op.Call

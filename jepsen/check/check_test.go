@@ -211,7 +211,8 @@ func TestVerdicts(t *testing.T) {
 		{"register: stale read in GetMany", func(s *script) {
 			s.op(1, 1, 2, put(1, 10))
 			s.op(1, 3, 4, put(2, 11))
-			s.op(2, 5, 6, history.Op{Kind: history.Many, Keys: []string{"k", "l"}, Items: []history.Item{item("k", 1, 10), item("l", 0, 0)}})
+			s.op(2, 5, 6,
+				history.Op{Kind: history.Many, Keys: []string{"k", "l"}, Items: []history.Item{item("k", 1, 10), item("l", 0, 0)}})
 		}, []string{KindLinearizable}},
 
 		{"once: applied twice, under two versions", func(s *script) {
@@ -374,7 +375,8 @@ func TestTimeoutIsUndecided(t *testing.T) {
 	// be linearized. This forces the checker to try every order.
 	for i := range 40 {
 		s.op(i, 1, 100, unknown(put(uint64(i+1), 0)))
-		s.op(100+i, 2, 100, history.Op{Kind: history.Swap, Value: uint64(100 + i), Expect: uint64(1000 + i), Outcome: history.Unknown})
+		s.op(100+i, 2, 100,
+			history.Op{Kind: history.Swap, Value: uint64(100 + i), Expect: uint64(1000 + i), Outcome: history.Unknown})
 	}
 	s.op(200, 101, 102, history.Op{Kind: history.Swap, Value: 900, Expect: 5, Version: 4, Outcome: history.OK})
 	r := Analyze(&s.h, Options{Timeout: 20 * time.Millisecond})
@@ -405,7 +407,8 @@ func TestBroken(t *testing.T) {
 	}
 	s := good()
 	require.Equal(t, Pass, Analyze(&s.h, Options{}).Verdict)
-	require.Equal(t, Broken, Analyze(&s.h, Options{Coverage: func(*Report) []string { return []string{"nothing was tested"} }}).Verdict)
+	require.Equal(t, Broken,
+		Analyze(&s.h, Options{Coverage: func(*Report) []string { return []string{"nothing was tested"} }}).Verdict)
 	misreported := good()
 	misreported.h.Faults = []history.Fault{{Kind: "drive-hang", WrongHealth: "the drive is not shown"}}
 	require.Equal(t, Violation, Analyze(&misreported.h, Options{}).Verdict)

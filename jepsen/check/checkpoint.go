@@ -35,7 +35,7 @@ type changes map[string][]change
 func changesOf(ops []*history.Op) changes {
 	all := changes{}
 	for _, op := range ops {
-		if !op.Kind.WritesBack() || !op.Kind.Writes() || op.Outcome != history.OK && op.Outcome != history.Unknown {
+		if !op.Kind.WritesBack() || !op.Kind.Writes() || (op.Outcome != history.OK && op.Outcome != history.Unknown) {
 			continue
 		}
 		acked := op.Return
@@ -107,11 +107,18 @@ func (x *keyedHistory) checkWriteBack(ops []*history.Op) int {
 		case op.Kind == history.Survey:
 			x.checkSurvey(op, all)
 		case op.Kind == history.Load && !slices.Contains(all.possible(op.Key, op.Call, op.Return), op.Got):
-			x.report(KindWriteBack, op, op.Key, "operation %d read value %d (0 is none), which the key did not have at the time", op.ID, op.Got)
+			x.report(KindWriteBack, op, op.Key, "operation %d read value %d (0 is none), which the key did not have at the time",
+				op.ID, op.Got)
 		}
 	}
 	slices.SortStableFunc(events, func(a, b *history.Op) int { return cmp.Compare(a.Return, b.Return) })
-	o := &replayedOrigin{keyedHistory: x, changes: all, values: map[string]uint64{}, shown: map[string]int64{}, horizons: map[string]*horizon{}}
+	o := &replayedOrigin{
+		keyedHistory: x,
+		changes:      all,
+		values:       map[string]uint64{},
+		shown:        map[string]int64{},
+		horizons:     map[string]*horizon{},
+	}
 	for _, op := range events {
 		if op.Kind == history.Flush {
 			o.advance(op, op.Key, op.Call)
@@ -134,7 +141,8 @@ func (x *keyedHistory) checkSurvey(op *history.Op, all changes) {
 		}
 		listed := slices.Contains(op.Keys, key)
 		if !slices.ContainsFunc(all.possible(key, op.Call, op.Return), func(v uint64) bool { return (v != 0) == listed }) {
-			x.report(KindWriteBack, op, key, "the listing of operation %d is wrong about whether the key exists (listed: %t)", op.ID, listed)
+			x.report(KindWriteBack, op, key, "the listing of operation %d is wrong about whether the key exists (listed: %t)",
+				op.ID, listed)
 		}
 	}
 }
@@ -203,12 +211,14 @@ func (o *replayedOrigin) arrive(op *history.Op) {
 	if step := o.values[dir+history.Marker]; step != 0 {
 		for shard := range history.Shards {
 			if key := history.ShardKey(dir, shard); o.values[key] != step {
-				o.report(KindCheckpoint, op, key, "after change %d of %q, the origin has the marker without this shard", op.ID, op.Key)
+				o.report(KindCheckpoint, op, key, "after change %d of %q, the origin has the marker without this shard",
+					op.ID, op.Key)
 			}
 		}
 	}
 	job := history.JobDirOf(op.Key)
 	if step := o.values[job+history.Latest]; step != 0 && o.values[history.StepDir(job, step)+history.Marker] != step {
-		o.report(KindCheckpoint, op, job+history.Latest, "after change %d of %q, the origin lacks the latest step, %d", op.ID, op.Key, step)
+		o.report(KindCheckpoint, op, job+history.Latest, "after change %d of %q, the origin lacks the latest step, %d",
+			op.ID, op.Key, step)
 	}
 }

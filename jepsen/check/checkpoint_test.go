@@ -30,7 +30,9 @@ func TestWriteBack(t *testing.T) {
 	}
 	move := history.Op{Kind: history.Move, Source: a, Key: b, Value: 1}
 	var complete ops
-	for _, key := range []string{history.ShardKey(step, 0), history.ShardKey(step, 1), history.ShardKey(step, 2), marker, job + history.Latest} {
+	for _, key := range []string{
+		history.ShardKey(step, 0), history.ShardKey(step, 1), history.ShardKey(step, 2), marker, job + history.Latest,
+	} {
 		complete = append(complete, save(key, 1), arrive(key, 1))
 	}
 	after := func(more ...history.Op) ops { return slices.Concat(complete, more) }
@@ -39,7 +41,9 @@ func TestWriteBack(t *testing.T) {
 		ops  ops    // each follows the previous one
 		want string // part of the first finding
 	}{
-		"in order":           {ops: ops{save(a, 1), save(b, 2), load(a, 1), arrive(a, 1), arrive(b, 2), flush(""), survey(a, b)}},
+		"in order": {
+			ops: ops{save(a, 1), save(b, 2), load(a, 1), arrive(a, 1), arrive(b, 2), flush(""), survey(a, b)},
+		},
 		"skipped value":      {ops: ops{save(a, 1), save(a, 2), arrive(a, 2), flush(job)}},
 		"skipped source":     {ops: ops{save(a, 1), move, arrive(b, 1), flush(job), load(a, 0)}},
 		"late unknown write": {ops: ops{unknown(save(a, 1)), erase(a), flush(job), arrive(a, 1)}},
@@ -55,9 +59,10 @@ func TestWriteBack(t *testing.T) {
 		"stale read":         {ops{save(a, 1), save(a, 2), load(a, 1)}, "read value 1"},
 		"deleted but listed": {ops{save(a, 1), erase(a), survey(a)}, "listed: true"},
 		"not listed":         {ops{save(a, 1), survey()}, "listed: false"},
-		"missing shard":      {after(erase(history.ShardKey(step, 1)), arrive(history.ShardKey(step, 1), 0)), "without this shard"},
-		"missing step":       {after(erase(marker), arrive(marker, 0)), "lacks the latest step"},
-		"corrupt object":     {ops{{Kind: history.Arrive, Key: a, Corruption: "differs"}}, "corrupted"},
+		"missing shard": {after(erase(history.ShardKey(step, 1)), arrive(history.ShardKey(step, 1), 0)),
+			"without this shard"},
+		"missing step":   {after(erase(marker), arrive(marker, 0)), "lacks the latest step"},
+		"corrupt object": {ops{{Kind: history.Arrive, Key: a, Corruption: "differs"}}, "corrupted"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := &history.History{End: &history.End{}}

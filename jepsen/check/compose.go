@@ -29,8 +29,15 @@ func asRegisterOps(ops []*history.Op) []*history.Op {
 			continue
 		}
 		del := history.Op{
-			ID: op.ID, Process: op.Process, Client: op.Client, Call: op.Call, Return: op.Return,
-			Kind: history.Del, Key: op.Source, Expect: op.Expect, Outcome: history.Unknown,
+			ID:      op.ID,
+			Process: op.Process,
+			Client:  op.Client,
+			Call:    op.Call,
+			Return:  op.Return,
+			Kind:    history.Del,
+			Key:     op.Source,
+			Expect:  op.Expect,
+			Outcome: history.Unknown,
 		}
 		if op.Expect != 0 {
 			del.Kind = history.Drop
@@ -56,7 +63,8 @@ func (x *keyedHistory) checkComposed(ops []*history.Op) {
 			continue
 		}
 		if want, ok := known[op.Got]; ok && !slices.Equal(op.Pieces, want) {
-			x.report(KindCompose, op, op.Key, "operation %d found pieces %v in value %d, want %v", op.ID, op.Pieces, op.Got, want)
+			x.report(KindCompose, op, op.Key, "operation %d found pieces %v in value %d, want %v",
+				op.ID, op.Pieces, op.Got, want)
 		}
 		known[op.Got] = op.Pieces
 	}
@@ -80,7 +88,7 @@ func (x *keyedHistory) checkComposed(ops []*history.Op) {
 func (x *keyedHistory) checkCopy(op *history.Op, known contents) {
 	source := x.key(op.Source, 0)
 	for _, w := range source.strong {
-		if !mayHaveStored(w, op.Return) || op.Expect != 0 && w.Version != op.Expect {
+		if !mayHaveStored(w, op.Return) || (op.Expect != 0 && w.Version != op.Expect) {
 			continue
 		}
 		if pieces, ok := known[w.Value]; !ok || slices.Equal(pieces, known[op.Value]) {
@@ -95,7 +103,8 @@ func (x *keyedHistory) checkCopy(op *history.Op, known contents) {
 func (x *keyedHistory) checkAppend(op *history.Op, known contents) {
 	pieces := known[op.Value]
 	if len(pieces) == 0 || slices.Index(pieces, op.Value) != len(pieces)-1 {
-		x.report(KindCompose, op, op.Key, "append %d produced pieces %v, want piece %d once, at the end", op.ID, pieces, op.Value)
+		x.report(KindCompose, op, op.Key, "append %d produced pieces %v, want piece %d once, at the end",
+			op.ID, pieces, op.Value)
 		return
 	}
 	base := pieces[:len(pieces)-1]
@@ -120,7 +129,8 @@ func (x *keyedHistory) checkAppend(op *history.Op, known contents) {
 		return w.Kind.Stores() || len(base) == 0
 	}
 	if !slices.Equal(base, before) && !slices.ContainsFunc(k.strong, intervenes) {
-		x.report(KindCompose, op, op.Key, "append %d extended pieces %v, but the previous version had %v", op.ID, base, before)
+		x.report(KindCompose, op, op.Key, "append %d extended pieces %v, but the previous version had %v",
+			op.ID, base, before)
 	}
 }
 
@@ -128,7 +138,8 @@ func (x *keyedHistory) checkAppend(op *history.Op, known contents) {
 func (x *keyedHistory) checkSourceGone(rename *history.Op) {
 	for _, op := range x.key(rename.Source, 0).strong {
 		if op.Kind == history.Get && op.Outcome == history.OK && op.Version == rename.Expect && op.Call > rename.Return {
-			x.report(KindCompose, op, op.Key, "operation %d found version %d after rename %d had moved it", op.ID, op.Version, rename.ID)
+			x.report(KindCompose, op, op.Key, "operation %d found version %d after rename %d had moved it",
+				op.ID, op.Version, rename.ID)
 		}
 	}
 }

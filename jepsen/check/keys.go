@@ -89,7 +89,8 @@ func (x *keyedHistory) add(op *history.Op) {
 		x.addList(op)
 	case history.Many:
 		if op.Outcome == history.OK && len(op.Items) < len(op.Keys) {
-			x.report(KindSanity, op, op.Keys[len(op.Items)], "GetMany of %d keys returned %d results", len(op.Keys), len(op.Items))
+			x.report(KindSanity, op, op.Keys[len(op.Items)], "GetMany of %d keys returned %d results",
+				len(op.Keys), len(op.Items))
 		}
 		for i, it := range op.Items {
 			if op.Outcome != history.OK || it.Failed {
@@ -156,7 +157,8 @@ func (x *keyedHistory) addList(op *history.Op) {
 		x.place(&one)
 	}
 	if op.Limit > 0 && len(op.Items) > op.Limit {
-		x.report(KindList, op, op.Key, "list of %q returned %d keys, exceeding the limit of %d", op.Key, len(op.Items), op.Limit)
+		x.report(KindList, op, op.Key, "list of %q returned %d keys, exceeding the limit of %d",
+			op.Key, len(op.Items), op.Limit)
 	}
 	whole := op.Limit == 0 || len(op.Items) < op.Limit
 	for name, k := range x.keys {

@@ -20,7 +20,14 @@ func TestLostWriteOrderPreservesVerdict(t *testing.T) {
 		valueOf := map[uint64]uint64{}
 		for i := range 3 + rnd.IntN(7) {
 			call := int64(rnd.IntN(24))
-			op := &history.Op{ID: uint64(i), Process: i, Call: call, Return: call + 1 + int64(rnd.IntN(8)), Value: 100 + uint64(i), Outcome: history.Unknown}
+			op := &history.Op{
+				ID:      uint64(i),
+				Process: i,
+				Call:    call,
+				Return:  call + 1 + int64(rnd.IntN(8)),
+				Value:   100 + uint64(i),
+				Outcome: history.Unknown,
+			}
 			v := 10 * uint64(1+rnd.IntN(3))
 			switch rnd.IntN(8) {
 			case 0, 1:

@@ -36,7 +36,9 @@ func random(rng *rand.Rand, n int) *script {
 				store[key] = cell{v, version}
 			}
 		}
-		switch kind := []history.Kind{history.Get, history.Get, history.Put, history.Add, history.Swap, history.Del, history.Drop}[rng.IntN(7)]; kind {
+		switch kind := []history.Kind{
+			history.Get, history.Get, history.Put, history.Add, history.Swap, history.Del, history.Drop,
+		}[rng.IntN(7)]; kind {
 		case history.Get:
 			op.Kind, op.Got, op.Version = kind, cur.value, cur.version
 			if cur.value == 0 {
@@ -116,7 +118,8 @@ var mutations = []struct {
 	{"an acknowledged write is lost", KindLinearizable, func(rng *rand.Rand, s *script) bool {
 		return eachGet(rng, s, func(get *history.Op) bool {
 			for _, store := range s.h.Ops {
-				if store.Kind.Stores() && store.Outcome == history.OK && store.Key == get.Key && store.Return < get.Call && !removed(s, store, get) {
+				if store.Kind.Stores() && store.Outcome == history.OK && store.Key == get.Key &&
+					store.Return < get.Call && !removed(s, store, get) {
 					get.Outcome, get.Got, get.Version = history.Absent, 0, 0
 					return true
 				}
@@ -252,7 +255,8 @@ func replaced(s *script, get *history.Op) (old, newer *history.Op) {
 			continue
 		}
 		for _, newer := range s.h.Ops {
-			if newer.Kind.Writes() && newer.Outcome == history.OK && newer.Key == get.Key && newer.Version > old.Version && newer.Return < get.Call {
+			if newer.Kind.Writes() && newer.Outcome == history.OK && newer.Key == get.Key &&
+				newer.Version > old.Version && newer.Return < get.Call {
 				return old, newer
 			}
 		}
@@ -263,7 +267,8 @@ func replaced(s *script, get *history.Op) (old, newer *history.Op) {
 // removed reports whether the key may have been deleted between the two given operations.
 func removed(s *script, store, get *history.Op) bool {
 	for _, op := range s.h.Ops {
-		if (op.Kind == history.Del || op.Kind == history.Drop) && op.Key == get.Key && op.Call <= get.Return && (op.Outcome == history.Unknown || op.Return >= store.Call) {
+		if (op.Kind == history.Del || op.Kind == history.Drop) && op.Key == get.Key && op.Call <= get.Return &&
+			(op.Outcome == history.Unknown || op.Return >= store.Call) {
 			return true
 		}
 	}

@@ -37,7 +37,8 @@ type Finding struct {
 func (f Finding) String() string { return fmt.Sprintf("%s: %s: %s", f.Kind, f.Key, f.Text) }
 
 func (x *keyedHistory) report(kind string, op *history.Op, key, format string, args ...any) {
-	x.findings = append(x.findings, Finding{Kind: kind, Key: key, Text: fmt.Sprintf(format, args...), Ops: []*history.Op{op}})
+	x.findings = append(x.findings,
+		Finding{Kind: kind, Key: key, Text: fmt.Sprintf(format, args...), Ops: []*history.Op{op}})
 }
 
 // sanity checks reads of every consistency level against the writes.
@@ -62,7 +63,8 @@ func (x *keyedHistory) sanity() {
 		bind := func(op *history.Op, value, version uint64) {
 			own(op, version)
 			if v, ok := versionOf[value]; ok && v != version {
-				x.report(KindDuplicate, op, name, "value %d has version %d and version %d: one write was applied twice", value, v, version)
+				x.report(KindDuplicate, op, name, "value %d has version %d and version %d: one write was applied twice",
+					value, v, version)
 			}
 			if w, ok := valueOf[version]; ok && w != value {
 				x.report(KindSanity, op, name, "version %d belongs to both value %d and value %d", version, w, value)
@@ -98,7 +100,8 @@ func (x *keyedHistory) checkValue(k *key, op *history.Op, bind func(*history.Op,
 		x.report(KindPhantom, op, k.name, "operation %d found value %d, which was written to %s", op.ID, op.Got, w.Key)
 		return
 	case w.Outcome != history.OK && w.Outcome != history.Unknown:
-		x.report(KindAborted, op, k.name, "operation %d found value %d, but its write (operation %d) was rejected with outcome %q", op.ID, op.Got, w.ID, w.Outcome)
+		x.report(KindAborted, op, k.name, "operation %d found value %d, "+
+			"but its write (operation %d) was rejected with outcome %q", op.ID, op.Got, w.ID, w.Outcome)
 	case w.Call > op.Return:
 		x.report(KindFuture, op, k.name, "operation %d found value %d before it was written", op.ID, op.Got)
 	}

@@ -176,7 +176,14 @@ func (e *Env) makeNodes(prefix string) error {
 		id := uint64(i + 1)
 		h := e.hosts[fmt.Sprintf("n%d", id)]
 		at := func(k int) string { return net.JoinHostPort(h.Addr, strconv.Itoa(nodePorts[4*i+k])) }
-		n := &Node{ID: id, Host: h, Address: at(0), bin: cmp.Or(e.cfg.OldBinary, e.cfg.Binary), other: e.cfg.Binary, LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id))}
+		n := &Node{
+			ID:      id,
+			Host:    h,
+			Address: at(0),
+			bin:     cmp.Or(e.cfg.OldBinary, e.cfg.Binary),
+			other:   e.cfg.Binary,
+			LogFile: filepath.Join(e.cfg.LogDir, fmt.Sprintf("node%d.log", id)),
+		}
 		n.DataDir = filepath.Join(e.cfg.DataDir, h.Name)
 		n.args = slices.Concat([]string{
 			"--data-dir", n.DataDir, "--listen", at(0), "--tcp-listen", at(1), "--gossip-listen", at(2), "--http-listen", at(3),
@@ -353,7 +360,8 @@ func (e *Env) OOM(ctx context.Context, n *Node) (int, error) {
 	if err := os.WriteFile(fmt.Sprintf("/proc/%d/oom_score_adj", n.PID()), []byte("1000"), 0); err != nil {
 		return 0, err
 	}
-	cmd := exec.Command(e.cfg.Self, "ballast", filepath.Join(n.cg.dir, "cgroup.procs"), strconv.Itoa(ballastBytes(used, headroom)))
+	cmd := exec.Command(e.cfg.Self, "ballast", filepath.Join(n.cg.dir, "cgroup.procs"),
+		strconv.Itoa(ballastBytes(used, headroom)))
 	if err := n.Host.thread.Start(cmd); err != nil {
 		return 0, err
 	}

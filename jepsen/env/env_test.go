@@ -20,7 +20,8 @@ func TestLeftovers(t *testing.T) {
 	dir := t.TempDir()
 	dead := fmt.Sprintf("kvdj%d-1234", gone.Process.Pid)
 	tried := fmt.Sprintf("kvdj%d-try-sw", gone.Process.Pid)
-	keep := []string{fmt.Sprintf("kvdj%d-1234", os.Getpid()), fmt.Sprintf("kvdj%d-1234", os.Getppid()), "kvdj-kept-99", "other", "kvdj12x-1"}
+	keep := []string{fmt.Sprintf("kvdj%d-1234", os.Getpid()), fmt.Sprintf("kvdj%d-1234",
+		os.Getppid()), "kvdj-kept-99", "other", "kvdj12x-1"}
 	for _, name := range append(keep, dead, tried) {
 		require.NoError(t, os.MkdirAll(filepath.Join(dir, name, "n1"), 0o700))
 	}
@@ -44,7 +45,15 @@ func fakeTools(t *testing.T, ip, nft string) {
 // TestNewWithoutCapabilities simulates root in an unprivileged container.
 func TestNewWithoutCapabilities(t *testing.T) {
 	fakeTools(t, "echo Operation not permitted >&2; exit 1", "exit 0")
-	cfg := Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true}
+	cfg := Config{
+		Binary:     "/bin/false",
+		Self:       "/bin/false",
+		DataDir:    t.TempDir(),
+		LogDir:     t.TempDir(),
+		Nodes:      3,
+		Shards:     1,
+		Namespaces: true,
+	}
 	e, err := New(cfg)
 	require.ErrorContains(t, err, "not permitted") // from ip, or from the kernel without root
 	require.Nil(t, e)
@@ -60,7 +69,14 @@ func TestNewWithoutCapabilities(t *testing.T) {
 
 // TestCrashes checks that unexpected exits and logged panics are reported.
 func TestCrashes(t *testing.T) {
-	e, err := New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 1, Shards: 1})
+	e, err := New(Config{
+		Binary:  "/bin/false",
+		Self:    "/bin/false",
+		DataDir: t.TempDir(),
+		LogDir:  t.TempDir(),
+		Nodes:   1,
+		Shards:  1,
+	})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, e.Close()) }()
 	require.False(t, e.CanCut())

@@ -18,7 +18,16 @@ func newTestEnv(t *testing.T) *Env {
 	if err := CheckNamespaces(); err != nil {
 		t.Skipf("no network namespaces: %v", err)
 	}
-	e, err := New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Clients: []string{"c1"}, Namespaces: true})
+	e, err := New(Config{
+		Binary:     "/bin/false",
+		Self:       "/bin/false",
+		DataDir:    t.TempDir(),
+		LogDir:     t.TempDir(),
+		Nodes:      3,
+		Shards:     1,
+		Clients:    []string{"c1"},
+		Namespaces: true,
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
 	require.NoError(t, e.VerifyCuts())
@@ -33,7 +42,15 @@ func TestPartialNetworkIsRemoved(t *testing.T) {
 	ip, err := exec.LookPath("ip")
 	require.NoError(t, err)
 	fakeTools(t, "exec "+ip+` "$@"`, "echo no rules here >&2; exit 1")
-	_, err = New(Config{Binary: "/bin/false", Self: "/bin/false", DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 1, Namespaces: true})
+	_, err = New(Config{
+		Binary:     "/bin/false",
+		Self:       "/bin/false",
+		DataDir:    t.TempDir(),
+		LogDir:     t.TempDir(),
+		Nodes:      3,
+		Shards:     1,
+		Namespaces: true,
+	})
 	require.ErrorContains(t, err, "no rules here")
 	require.ErrorContains(t, CheckNamespaces(), "no rules here")
 }

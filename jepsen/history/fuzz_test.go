@@ -15,7 +15,8 @@ func FuzzRead(f *testing.F) {
 	const op = `{"op":{"id":1,"kind":"put","key":"k","shard":1,"call":1,"return":2,"outcome":"unknown"}}` + "\n"
 	f.Add([]byte(run + op + `{"fault":{"kind":"kill","start":1,"end":2}}` + "\n" + `{"end":{"call":1,"gets":{"shm":1}}}`))
 	f.Add([]byte(run + op[:30]))
-	f.Add([]byte(run + `{"op":{"id":2,"kind":"list","call":1,"return":2,"outcome":"ok","items":[{"key":"k","shard":2,"got":1}]}}`))
+	f.Add([]byte(run +
+		`{"op":{"id":2,"kind":"list","call":1,"return":2,"outcome":"ok","items":[{"key":"k","shard":2,"got":1}]}}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		h, err := Read(bytes.NewReader(b))
 		if err != nil {

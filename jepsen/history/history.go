@@ -268,7 +268,7 @@ func Read(from io.Reader) (*History, error) {
 	for n := 1; ; n++ {
 		var l line
 		err := dec.Decode(&l)
-		ended := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) && h.End == nil
+		ended := errors.Is(err, io.EOF) || (errors.Is(err, io.ErrUnexpectedEOF) && h.End == nil)
 		if ended && n > 1 {
 			return h, nil
 		}

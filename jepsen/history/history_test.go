@@ -14,8 +14,30 @@ func TestRoundTrip(t *testing.T) {
 	header := Header{Workload: "register", Nemesis: "all", Seed: 1 << 63, Settings: map[string]string{"time": "1s"}}
 	rec, err := Create(path, header)
 	require.NoError(t, err)
-	op := &Op{ID: 1, Process: 2, Client: "c", Transport: "shm", Kind: Get, Consistency: "stale", Key: "k", Call: 5, Return: 6, Outcome: OK, Got: 3, Version: 4, Shard: 1}
-	list := &Op{ID: 2, Kind: List, Key: "d/", Call: 7, Return: 9, Outcome: OK, Items: []Item{{Key: "d/a", Got: 5, Version: 6, Shard: 2}}}
+	op := &Op{
+		ID:          1,
+		Process:     2,
+		Client:      "c",
+		Transport:   "shm",
+		Kind:        Get,
+		Consistency: "stale",
+		Key:         "k",
+		Call:        5,
+		Return:      6,
+		Outcome:     OK,
+		Got:         3,
+		Version:     4,
+		Shard:       1,
+	}
+	list := &Op{
+		ID:      2,
+		Kind:    List,
+		Key:     "d/",
+		Call:    7,
+		Return:  9,
+		Outcome: OK,
+		Items:   []Item{{Key: "d/a", Got: 5, Version: 6, Shard: 2}},
+	}
 	rec.Op(op)
 	rec.Fault(Fault{Kind: "kill", Nodes: []uint64{2}, Start: 1, End: 2, Seen: true, Detail: "leader"})
 	rec.Op(list)
@@ -30,7 +52,8 @@ func TestRoundTrip(t *testing.T) {
 func TestDamagedFiles(t *testing.T) {
 	const (
 		run = `{"run":{"workload":"a"}}` + "\n"
-		op  = `{"op":{"id":1,"process":0,"client":"c","transport":"","kind":"get","key":"k","shard":1,"call":1,"return":2,"outcome":"ok"}}` + "\n"
+		op  = `{"op":{"id":1,"process":0,"client":"c","transport":"","kind":"get","key":"k","shard":1,"call":1,"return":2,"outcome":"ok"}}` +
+			"\n"
 		end = `{"end":{"call":1,"progress":"","gets":{}}}` + "\n"
 	)
 	_, err := Read(strings.NewReader(run + op + end))

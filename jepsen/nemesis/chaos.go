@@ -34,7 +34,10 @@ func sendCommand(ctx context.Context, n *env.Node, o faults.Config) (faults.Stat
 
 // withFault injects the fault o for the planned duration, or longer if it has had no effect yet.
 // The callback returns the number of affected operations and a description of the effect.
-func (r *Runner) withFault(ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Config, met func(before, after faults.State) (uint64, string)) error {
+func (r *Runner) withFault(
+	ctx context.Context, e Event, n *env.Node, f *history.Fault, o faults.Config,
+	met func(before, after faults.State) (uint64, string),
+) error {
 	before, err := sendCommand(ctx, n, o)
 	if err != nil {
 		_, rerr := clearFaults(ctx, n) // the node may have enabled the fault despite the error
@@ -134,7 +137,8 @@ func (r *Runner) failSync(ctx context.Context, e Event, n *env.Node, f *history.
 		f.Detail += "the node exited"
 	case <-time.After(effectTimeout): // ignore ctx: if the node exited after Env.Heal, it would stay down
 		_, kerr := n.Kill()
-		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail", n.ID, effectTimeout), kerr)
+		err = errors.Join(fmt.Errorf("nemesis: node %d is still running %v after its syncs began to fail",
+			n.ID, effectTimeout), kerr)
 	}
 	pause(ctx, e.For)
 	return errors.Join(err, n.Start())
@@ -165,7 +169,8 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 		return errors.Join(err, abortFatalFault(ctx, n, done))
 	}
 	rng := rand.New(rand.NewPCG(e.Seed, 0))
-	for began := time.Now(); ctx.Err() == nil && r.shouldContinue(began, e.For, time.Since(began) > e.For && n.Logged(readOnlyLog, from)); {
+	for began := time.Now(); ctx.Err() == nil &&
+		r.shouldContinue(began, e.For, time.Since(began) > e.For && n.Logged(readOnlyLog, from)); {
 		_, _ = r.bulk(uint32(1+rng.IntN(r.Shards)), 1<<20, 128<<10) // rejected if this node leads the shard
 		pause(ctx, 50*time.Millisecond)
 		if n.PID() == 0 {
@@ -201,7 +206,8 @@ func (r *Runner) diskFull(ctx context.Context, e Event, n *env.Node, f *history.
 	}
 	n.CancelExpectedExit()
 	f.Seen = f.Seen || after.Refused > before.Refused
-	f.Detail += fmt.Sprintf("read-only: %v, %d operations failed with ENOSPC", n.Logged(readOnlyLog, from), after.Refused-before.Refused)
+	f.Detail += fmt.Sprintf("read-only: %v, %d operations failed with ENOSPC",
+		n.Logged(readOnlyLog, from), after.Refused-before.Refused)
 	return nil
 }
 
@@ -218,7 +224,14 @@ func (r *Runner) grow(ctx context.Context, e Event, f *history.Fault) error {
 	var last error
 	for began := time.Now(); r.shouldContinue(began, e.For, grown > 0) && ctx.Err() == nil; {
 		r.fills++
-		n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: growBatch * worker.MinSize, Size: worker.MinSize, Concurrency: 64, Prefix: fmt.Sprintf("grow/%d/", r.fills), IdleTimeout: r.quorumTimeout()})
+		n, err := r.Ctl.Fill(worker.Fill{
+			Shard:       shard,
+			Bytes:       growBatch * worker.MinSize,
+			Size:        worker.MinSize,
+			Concurrency: 64,
+			Prefix:      fmt.Sprintf("grow/%d/", r.fills),
+			IdleTimeout: r.quorumTimeout(),
+		})
 		keys += n
 		last = err
 		st, err := r.Ctl.Status()

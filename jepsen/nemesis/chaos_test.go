@@ -85,7 +85,8 @@ func TestStallIsSeen(t *testing.T) {
 	}
 	o.listen(t, e.Node(2).Socket)
 	require.True(t, <-done)
-	require.Equal(t, []faults.Config{{StallSync: true}, {StallSync: true}, {StallSync: true}, {StallSync: true}, {}}, o.given())
+	require.Equal(t,
+		[]faults.Config{{StallSync: true}, {StallSync: true}, {StallSync: true}, {StallSync: true}, {}}, o.given())
 }
 
 // TestStallIsNotSeen checks that a stall-sync fault that blocks no disk sync is reported as

@@ -124,7 +124,8 @@ func (r *Runner) injectWithRetry(ctx context.Context, e Event) history.Fault {
 		f.Interrupted = !f.Seen && ctx.Err() != nil
 		f.Detail = before + f.Detail
 		// Membership faults are not retried here, because they have their own retry loops.
-		if f.Seen || f.Interrupted || f.WrongHealth != "" || try == attempts || NeedsSpare(e.Kind) || errors.Is(err, errNoQuorum) {
+		if f.Seen || f.Interrupted || f.WrongHealth != "" || try == attempts || NeedsSpare(e.Kind) ||
+			errors.Is(err, errNoQuorum) {
 			return f
 		}
 		before = fmt.Sprintf("%s; nodes %v, had no observed effect and was retried: ", f.Detail, f.Nodes)
@@ -143,7 +144,7 @@ func (r *Runner) until(ctx context.Context, seen func() bool) {
 // until its effect is observed or the wait times out.
 func (r *Runner) shouldContinue(began time.Time, least time.Duration, seen bool) bool {
 	took := time.Since(began)
-	return took < least || !seen && took < least+cmp.Or(r.timeout, effectTimeout)
+	return took < least || (!seen && took < least+cmp.Or(r.timeout, effectTimeout))
 }
 
 // waitWhileQuiet blocks while r.quiet is set and returns the time it waited.
@@ -193,7 +194,8 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 	if !r.Env.Node(id).InUse() { // the spare node has not joined the cluster yet
 		id = e.Order[1]
 	}
-	if e.Leader || e.Kind == IsolateLeader || e.Kind == ClientLeader || e.Kind == Stop && !r.leads(r.Env.Node(id).Member()) {
+	if e.Leader || e.Kind == IsolateLeader || e.Kind == ClientLeader ||
+		(e.Kind == Stop && !r.leads(r.Env.Node(id).Member())) {
 		switch leader, err := r.awaitLeader(ctx); {
 		case err == nil:
 			id = leader
@@ -384,7 +386,8 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 	}
 	// On a busy host the signal can take a while to stop every thread.
 	stopped := false
-	for end := time.Now().Add(effectTimeout); !stopped && n.PID() != 0 && time.Now().Before(end) && pause(ctx, 2*time.Millisecond); {
+	for end := time.Now().Add(effectTimeout); !stopped && n.PID() != 0 && time.Now().Before(end) &&
+		pause(ctx, 2*time.Millisecond); {
 		stopped = n.Stopped()
 	}
 	if stopped {
@@ -409,7 +412,8 @@ func (r *Runner) stop(ctx context.Context, e Event, n *env.Node, f *history.Faul
 			clients[via] = increase(before[via], count)
 		}
 		f.Seen = calls > 0 && (!readable || oneSided(f.Gets) > 0)
-		f.Detail += fmt.Sprintf("the node led %d shards and its memory served %d gets; client gets during the stop: %v", len(led), oneSided(f.Gets), clients)
+		f.Detail += fmt.Sprintf("the node led %d shards and its memory served %d gets; client gets during the stop: %v",
+			len(led), oneSided(f.Gets), clients)
 	}
 	return n.Signal(syscall.SIGCONT)
 }
@@ -444,7 +448,7 @@ func (r *Runner) ledBy(ctx context.Context, member uint64) (led []uint32, readab
 	for end := time.Now().Add(time.Second); len(led) > 0 && time.Now().Before(end) && pause(ctx, 10*time.Millisecond); {
 		got, err := r.Ctl.Read(led)
 		readable = oneSided(got) > 0
-		if readable || err == nil && got["tcp"] > 0 {
+		if readable || (err == nil && got["tcp"] > 0) {
 			break
 		}
 	}
@@ -519,7 +523,13 @@ func (r *Runner) transfer(ctx context.Context, e Event, f *history.Fault) error 
 func (r *Runner) bulk(shard uint32, bytes int64, size int) (int64, error) {
 	size = min(size, cmp.Or(r.InlineLimit, size))
 	r.fills++
-	n, err := r.Ctl.Fill(worker.Fill{Shard: shard, Bytes: bytes, Size: size, Prefix: fmt.Sprintf("bulk/%d/", r.fills), IdleTimeout: r.quorumTimeout()})
+	n, err := r.Ctl.Fill(worker.Fill{
+		Shard:       shard,
+		Bytes:       bytes,
+		Size:        size,
+		Prefix:      fmt.Sprintf("bulk/%d/", r.fills),
+		IdleTimeout: r.quorumTimeout(),
+	})
 	return int64(n) * int64(size), err
 }
 
@@ -611,7 +621,8 @@ func (r *Runner) writeUntilTruncated(ctx context.Context, shard uint32, index, a
 		}
 		if err != nil {
 			if idle := time.Since(last); idle > r.quorumTimeout() {
-				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.quorumTimeout(), err)
+				return wrote, fmt.Errorf("%w: shard %d acknowledged no write for %.0f s with node ID %d down (limit %v); "+
+					"restarting the node: %w", errNoQuorum, shard, idle.Seconds(), away, r.quorumTimeout(), err)
 			}
 			pause(ctx, pollInterval)
 			continue // retry, because a temporary partition may have failed the write
@@ -644,8 +655,12 @@ func (r *Runner) compaction(ctx context.Context, e Event, n *env.Node, f *histor
 			// Overwrite the same keys to create garbage in the value log. Errors are ignored
 			// because concurrent faults can cause them.
 			_, _ = r.Ctl.Fill(worker.Fill{
-				Shard: uint32(1 + i%r.Shards), Bytes: 1 << 20, Size: 512 << 10, Concurrency: 1,
-				Prefix: "bulk/garbage/", IdleTimeout: r.quorumTimeout(),
+				Shard:       uint32(1 + i%r.Shards),
+				Bytes:       1 << 20,
+				Size:        512 << 10,
+				Concurrency: 1,
+				Prefix:      "bulk/garbage/",
+				IdleTimeout: r.quorumTimeout(),
 			})
 		}
 	})

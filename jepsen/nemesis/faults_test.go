@@ -29,7 +29,15 @@ func newFakeNodes(t *testing.T) *env.Env {
 func newFakeNodesAt(t *testing.T, bin string) *env.Env {
 	t.Helper()
 	require.NoError(t, os.WriteFile(bin, []byte("#!/bin/sh\nexec sleep 1000\n"), 0o700))
-	e, err := env.New(env.Config{Binary: bin, Self: bin, DataDir: t.TempDir(), LogDir: t.TempDir(), Nodes: 3, Shards: 4, Clients: []string{"local"}})
+	e, err := env.New(env.Config{
+		Binary:  bin,
+		Self:    bin,
+		DataDir: t.TempDir(),
+		LogDir:  t.TempDir(),
+		Nodes:   3,
+		Shards:  4,
+		Clients: []string{"local"},
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
 	return e
@@ -188,7 +196,8 @@ func TestStopIsSeen(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan history.Fault)
 	go func() {
-		done <- runFault(ctx, t, &Runner{Env: e, Ctl: &fakeControl{leader: 2, reads: []map[string]uint64{{"shm": 1}}}}, Event{Kind: Stop, For: time.Hour})
+		done <- runFault(ctx, t, &Runner{Env: e, Ctl: &fakeControl{leader: 2, reads: []map[string]uint64{{"shm": 1}}}},
+			Event{Kind: Stop, For: time.Hour})
 	}()
 	require.Eventually(t, func() bool { return state(t, before[1]) == "T" }, 10*time.Second, time.Millisecond)
 	require.NotEqual(t, "T", state(t, before[0]))
@@ -231,7 +240,9 @@ func state(t *testing.T, pid int) string {
 }
 
 func TestStopWithoutEffect(t *testing.T) {
-	f := runFault(t.Context(), t, &Runner{Env: newFakeNodes(t), Ctl: &fakeControl{leader: 2, reads: []map[string]uint64{{"shm": 1}}}}, Event{Kind: Stop})
+	f := runFault(t.Context(), t, &Runner{
+		Env: newFakeNodes(t), Ctl: &fakeControl{leader: 2, reads: []map[string]uint64{{"shm": 1}}},
+	}, Event{Kind: Stop})
 	require.False(t, f.Seen)
 	require.False(t, f.Interrupted)
 }
@@ -283,7 +294,8 @@ func TestTransferIsSeen(t *testing.T) {
 			s    *fakeLeadership
 			seen bool
 		}{
-			"works": {&fakeLeadership{}, true}, "refused": {&fakeLeadership{refuse: errors.New("drained")}, false}, "nothing changes": {&fakeLeadership{idle: true}, false},
+			"works": {&fakeLeadership{}, true}, "refused": {&fakeLeadership{refuse: errors.New("drained")},
+				false}, "nothing changes": {&fakeLeadership{idle: true}, false},
 		} {
 			c.s.leaders = [5]uint64{0, 1, 2, 3, 1}
 			f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c.s}, Event{Kind: Transfer, For: 100 * time.Millisecond})
@@ -356,7 +368,8 @@ func TestCutIsSeen(t *testing.T) {
 				net  *fakeNetwork
 				seen bool
 			}{
-				"works": {&fakeNetwork{}, true}, "ineffective": {&fakeNetwork{ineffective: true}, false}, "quiet": {&fakeNetwork{quiet: true}, false}, "fails": {&fakeNetwork{fail: errors.New("nft")}, false},
+				"works": {&fakeNetwork{}, true}, "ineffective": {&fakeNetwork{ineffective: true}, false},
+				"quiet": {&fakeNetwork{quiet: true}, false}, "fails": {&fakeNetwork{fail: errors.New("nft")}, false},
 			} {
 				w := c.net
 				f := runFault(t.Context(), t, &Runner{Env: e, net: w, Ctl: &fakeControl{leader: 3}}, Event{Kind: kind})
@@ -377,7 +390,8 @@ func TestNoLeaderNoCut(t *testing.T) {
 	for _, kind := range []string{IsolateLeader, ClientLeader} {
 		w := &fakeNetwork{}
 		f := history.Fault{Kind: kind}
-		err := (&Runner{Env: e, net: w, Ctl: &fakeControl{}}).inject(ctx, Event{Kind: kind, Node: 1, Order: []uint64{1, 2, 3}}, &f)
+		err := (&Runner{Env: e, net: w, Ctl: &fakeControl{}}).inject(ctx,
+			Event{Kind: kind, Node: 1, Order: []uint64{1, 2, 3}}, &f)
 		require.ErrorContains(t, err, "cluster unreachable")
 		require.False(t, f.Seen)
 		require.Zero(t, w.most)

@@ -40,7 +40,9 @@ func quietAfter(took time.Duration) bool {
 
 // await polls the callback until it returns nil or the timeout expires, and returns the elapsed
 // time.
-func (r *Runner) await(ctx context.Context, timeout time.Duration, what string, done func() error) (time.Duration, error) {
+func (r *Runner) await(
+	ctx context.Context, timeout time.Duration, what string, done func() error,
+) (time.Duration, error) {
 	defer r.quiet.Store(false)
 	for began := time.Now(); ; {
 		err := done()
@@ -68,7 +70,7 @@ func (r *Runner) member(n *env.Node) (worker.Member, error) {
 // because any earlier member that used it has been removed.
 func findMember(all []worker.Member, n *env.Node) (worker.Member, error) {
 	for _, m := range all {
-		if id := n.Member(); id != 0 && m.Node == id || id == 0 && m.Address == n.Address && m.State != removed {
+		if id := n.Member(); (id != 0 && m.Node == id) || (id == 0 && m.Address == n.Address && m.State != removed) {
 			return m, nil
 		}
 	}
@@ -117,7 +119,8 @@ func (r *Runner) awaitJoin(ctx context.Context, n *env.Node, f *history.Fault) e
 		return err
 	})
 	if err == nil {
-		f.Detail += fmt.Sprintf("node %d joined with ID %d and was a voter in %d shards after %.1f s; ", n.ID, n.Member(), votes, took.Seconds())
+		f.Detail += fmt.Sprintf("node %d joined with ID %d and was a voter in %d shards after %.1f s; ",
+			n.ID, n.Member(), votes, took.Seconds())
 	}
 	return err
 }
@@ -288,7 +291,8 @@ func (r *Runner) drain(ctx context.Context, n *env.Node) (time.Duration, error) 
 		}
 		has, _, unused, err := r.replicas(m.Node)
 		if err == nil && (has > 0 || m.Replicas > unused) {
-			err = fmt.Errorf("node still has replicas: the cluster lists %d, and the node reports %d initialized and %d empty replicas", m.Replicas, has, unused)
+			err = fmt.Errorf("node still has replicas: the cluster lists %d, "+
+				"and the node reports %d initialized and %d empty replicas", m.Replicas, has, unused)
 		}
 		return err
 	})
@@ -307,7 +311,8 @@ func (r *Runner) moves(ctx context.Context, e Event, f *history.Fault) error {
 	moved, drained := 0, 0
 	// Continue past the planned duration if no replica has moved yet, because concurrent faults can
 	// delay moves.
-	for began := time.Now(); ctx.Err() == nil && (time.Since(began) < e.For || moved == 0 && time.Since(began) < e.For+effectTimeout); {
+	for began := time.Now(); ctx.Err() == nil &&
+		(time.Since(began) < e.For || (moved == 0 && time.Since(began) < e.For+effectTimeout)); {
 		n := r.Env.Node(e.Order[rng.IntN(len(e.Order))])
 		hold := time.Duration(300+rng.IntN(1700)) * time.Millisecond
 		if r.setState(ctx, n, worker.Drain{}, draining) == nil {

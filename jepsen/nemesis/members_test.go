@@ -15,7 +15,8 @@ import (
 
 func TestFindMember(t *testing.T) {
 	all := []worker.Member{
-		{Node: 1, Address: "a:1", State: removed}, {Node: 2, Address: "b:1", State: active}, {Node: 5, Address: "a:1", State: "joining"},
+		{Node: 1, Address: "a:1", State: removed}, {Node: 2, Address: "b:1", State: active},
+		{Node: 5, Address: "a:1", State: "joining"},
 	}
 	n := &env.Node{ID: 1, Address: "a:1"}
 	m, err := findMember(all, n)
@@ -38,7 +39,14 @@ func TestQuiet(t *testing.T) {
 		for _, c := range []struct {
 			took time.Duration
 			want bool
-		}{{0, false}, {disruptPeriod - 1, false}, {disruptPeriod + 1, true}, {disruptPeriod + quietPeriod - 1, true}, {disruptPeriod + quietPeriod, false}, {moveTimeout, false}} {
+		}{
+			{0, false},
+			{disruptPeriod - 1, false},
+			{disruptPeriod + 1, true},
+			{disruptPeriod + quietPeriod - 1, true},
+			{disruptPeriod + quietPeriod, false},
+			{moveTimeout, false},
+		} {
 			require.Equal(t, c.want, quietAfter(c.took), "%v", c.took)
 		}
 		r := &Runner{}

@@ -41,7 +41,9 @@ func (r *Runner) origin(ctx context.Context, e Event, n *env.Node, f *history.Fa
 		}
 	}
 	reports := func(reasons []health.Reason, text string) bool {
-		return slices.ContainsFunc(targets, func(n *env.Node) bool { return hasReason(reasons, health.OriginFailing, n.Member(), text) })
+		return slices.ContainsFunc(targets, func(n *env.Node) bool {
+			return hasReason(reasons, health.OriginFailing, n.Member(), text)
+		})
 	}
 	failed := func() (total int64) {
 		for _, n := range targets {
@@ -71,7 +73,9 @@ func (r *Runner) origin(ctx context.Context, e Event, n *env.Node, f *history.Fa
 		}
 		return fmt.Errorf("%w: it does not show %s on node %d", errWrongHealth, e.Kind, n.ID)
 	}
-	recovered := r.awaitHealth(ctx, originTimeout, func(reasons []health.Reason) bool { return !reports(reasons, fault.report) })
+	recovered := r.awaitHealth(ctx, originTimeout, func(reasons []health.Reason) bool {
+		return !reports(reasons, fault.report)
+	})
 	if !recovered && ctx.Err() == nil {
 		return fmt.Errorf("%w: it still shows %s on node %d after it has ended", errWrongHealth, e.Kind, n.ID)
 	}

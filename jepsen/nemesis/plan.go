@@ -79,7 +79,8 @@ var (
 
 // Kinds returns all fault kinds.
 func Kinds() []string {
-	return slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, uploadKinds, networkKinds, memberKinds, damageKinds)
+	return slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, uploadKinds, networkKinds,
+		memberKinds, damageKinds)
 }
 
 // NeedsChaos reports whether a fault needs a kvd built with the chaos tag.
@@ -144,7 +145,8 @@ func ParseKinds(s string) ([]string, error) {
 		case slices.Contains(Kinds(), name):
 			out = append(out, name)
 		default:
-			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, origin, upload, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
+			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, origin, "+
+				"upload, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -174,26 +176,55 @@ var lagSpan = [2]time.Duration{1500 * time.Millisecond, 3 * time.Second}
 
 // span holds the minimum and maximum duration of each fault kind.
 var span = map[string][2]time.Duration{
-	Kill: {200 * time.Millisecond, 3 * time.Second}, KillAll: {100 * time.Millisecond, time.Second},
-	Stop: {time.Second, 6 * time.Second}, Transfer: {2 * time.Second, 4 * time.Second},
-	Snapshot: {time.Second, 2 * time.Second}, Tiny: {5 * time.Second, 8 * time.Second}, OOM: {200 * time.Millisecond, 2 * time.Second},
-	Grow: {4 * time.Second, 7 * time.Second}, SlowDisk: {2 * time.Second, 6 * time.Second},
-	StallSync: {500 * time.Millisecond, 6 * time.Second}, FailSync: {200 * time.Millisecond, 2 * time.Second},
-	DiskFull: {3 * time.Second, 6 * time.Second}, ClockJump: {time.Second, 4 * time.Second},
-	Halves: {2 * time.Second, 6 * time.Second}, Ring: {2 * time.Second, 6 * time.Second}, Bridge: {2 * time.Second, 6 * time.Second},
-	OneWay: {2 * time.Second, 6 * time.Second}, IsolateLeader: {2 * time.Second, 6 * time.Second},
-	ClientLeader: {2 * time.Second, 5 * time.Second}, Flap: {2 * time.Second, 5 * time.Second},
-	Churn: {time.Second, 4 * time.Second}, Moves: {4 * time.Second, 8 * time.Second},
-	Compaction: {2 * time.Second, 4 * time.Second},
+	Kill:          {200 * time.Millisecond, 3 * time.Second},
+	KillAll:       {100 * time.Millisecond, time.Second},
+	Stop:          {time.Second, 6 * time.Second},
+	Transfer:      {2 * time.Second, 4 * time.Second},
+	Snapshot:      {time.Second, 2 * time.Second},
+	Tiny:          {5 * time.Second, 8 * time.Second},
+	OOM:           {200 * time.Millisecond, 2 * time.Second},
+	Grow:          {4 * time.Second, 7 * time.Second},
+	SlowDisk:      {2 * time.Second, 6 * time.Second},
+	StallSync:     {500 * time.Millisecond, 6 * time.Second},
+	FailSync:      {200 * time.Millisecond, 2 * time.Second},
+	DiskFull:      {3 * time.Second, 6 * time.Second},
+	ClockJump:     {time.Second, 4 * time.Second},
+	Halves:        {2 * time.Second, 6 * time.Second},
+	Ring:          {2 * time.Second, 6 * time.Second},
+	Bridge:        {2 * time.Second, 6 * time.Second},
+	OneWay:        {2 * time.Second, 6 * time.Second},
+	IsolateLeader: {2 * time.Second, 6 * time.Second},
+	ClientLeader:  {2 * time.Second, 5 * time.Second},
+	Flap:          {2 * time.Second, 5 * time.Second},
+	Churn:         {time.Second, 4 * time.Second},
+	Moves:         {4 * time.Second, 8 * time.Second},
+	Compaction:    {2 * time.Second, 4 * time.Second},
 	// For drive and origin faults, the duration starts when health reports them.
-	DriveHang: lagSpan, DriveSlow: lagSpan, DriveFull: lagSpan, DriveFail: lagSpan, DriveWrong: lagSpan,
-	OriginHang: lagSpan, OriginReset: lagSpan, OriginDeny: lagSpan, OriginGarble: lagSpan, OriginOutage: lagSpan,
-	UploadFail: lagSpan, UploadRefuse: lagSpan, UploadLost: lagSpan, UploadLate: lagSpan,
+	DriveHang:    lagSpan,
+	DriveSlow:    lagSpan,
+	DriveFull:    lagSpan,
+	DriveFail:    lagSpan,
+	DriveWrong:   lagSpan,
+	OriginHang:   lagSpan,
+	OriginReset:  lagSpan,
+	OriginDeny:   lagSpan,
+	OriginGarble: lagSpan,
+	OriginOutage: lagSpan,
+	UploadFail:   lagSpan,
+	UploadRefuse: lagSpan,
+	UploadLost:   lagSpan,
+	UploadLate:   lagSpan,
 	// For damage faults, the duration is how long a second node lags before the damage is done.
-	BitFlip: lagSpan, Truncate: lagSpan, Rollback: lagSpan, Wipe: lagSpan, AddressReuse: lagSpan,
+	BitFlip:      lagSpan,
+	Truncate:     lagSpan,
+	Rollback:     lagSpan,
+	Wipe:         lagSpan,
+	AddressReuse: lagSpan,
 	// These durations are the downtime per node.
-	RollingRestart: {100 * time.Millisecond, 1500 * time.Millisecond}, Upgrade: {100 * time.Millisecond, 1500 * time.Millisecond}, Drain: {100 * time.Millisecond, 500 * time.Millisecond},
-	Replace: {100 * time.Millisecond, 200 * time.Millisecond},
+	RollingRestart: {100 * time.Millisecond, 1500 * time.Millisecond},
+	Upgrade:        {100 * time.Millisecond, 1500 * time.Millisecond},
+	Drain:          {100 * time.Millisecond, 500 * time.Millisecond},
+	Replace:        {100 * time.Millisecond, 200 * time.Millisecond},
 }
 
 const (
@@ -218,7 +249,8 @@ type Lanes [3][]Event
 // lanes.
 var LaneNames = [3]string{"process", "network", "members"}
 
-var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, uploadKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
+var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds, originKinds,
+	uploadKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
 // lane uses each of its kinds before repeating any. The node count excludes the spare node. All
@@ -257,7 +289,14 @@ func planLane(rng *rand.Rand, kinds []string, length time.Duration, nodes int, t
 		}
 		kind := deck[0]
 		deck = deck[1:]
-		e := Event{Kind: kind, At: at, For: between(span[kind][0], span[kind][1]), Mode: rng.IntN(3), Seed: rng.Uint64(), Leader: rng.IntN(2) == 0}
+		e := Event{
+			Kind:   kind,
+			At:     at,
+			For:    between(span[kind][0], span[kind][1]),
+			Mode:   rng.IntN(3),
+			Seed:   rng.Uint64(),
+			Leader: rng.IntN(2) == 0,
+		}
 		for _, n := range rng.Perm(nodes) {
 			e.Order = append(e.Order, uint64(n+1))
 		}

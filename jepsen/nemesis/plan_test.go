@@ -106,20 +106,29 @@ func senders(cuts []env.Cut, nodes []uint64) map[uint64][]uint64 {
 func TestCuts(t *testing.T) {
 	three, five := []uint64{1, 2, 3}, []uint64{1, 2, 3, 4, 5}
 	require.Equal(t, map[uint64][]uint64{1: {1}, 2: {2, 3}, 3: {2, 3}}, senders(halves(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {1, 2}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {3, 4, 5}}, senders(halves(five), five))
+	require.Equal(t,
+		map[uint64][]uint64{1: {1, 2}, 2: {1, 2}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {3, 4, 5}}, senders(halves(five), five))
 	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2, 3}, 3: {1, 2, 3}}, senders(bridge(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}}, senders(bridge(five), five))
+	require.Equal(t, map[uint64][]uint64{1: {1, 2, 5}, 2: {1, 2, 5}, 3: {3, 4, 5}, 4: {3, 4, 5}, 5: {1, 2, 3, 4, 5}},
+		senders(bridge(five), five))
 	require.Equal(t, map[uint64][]uint64{1: {1, 2}, 2: {2, 3}, 3: {1, 3}}, senders(ring(three), three))
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}}, senders(ring(five), five))
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, senders(oneWay(2, three, 0), three), "outgoing")
-	require.Equal(t, map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, senders(oneWay(2, three, 1), three), "incoming")
-	require.Equal(t, map[uint64][]uint64{1: {1, 3}, 2: {2}, 3: {1, 3}}, senders(partition([]uint64{2}, others(2, three)), three))
+	require.Equal(t,
+		map[uint64][]uint64{1: {1, 2, 3}, 2: {2, 3, 4}, 3: {3, 4, 5}, 4: {1, 4, 5}, 5: {1, 2, 5}}, senders(ring(five), five))
+	require.Equal(t,
+		map[uint64][]uint64{1: {1, 3}, 2: {1, 2, 3}, 3: {1, 3}}, senders(oneWay(2, three, 0), three), "outgoing")
+	require.Equal(t,
+		map[uint64][]uint64{1: {1, 2, 3}, 2: {2}, 3: {1, 2, 3}}, senders(oneWay(2, three, 1), three), "incoming")
+	require.Equal(t,
+		map[uint64][]uint64{1: {1, 3}, 2: {2}, 3: {1, 3}}, senders(partition([]uint64{2}, others(2, three)), three))
 
 	clients := []string{"local", "remote"}
-	require.ElementsMatch(t, []env.Cut{{From: "local", To: "n2"}, {From: "n2", To: "local"}, {From: "remote", To: "n2"}, {From: "n2", To: "remote"}},
+	require.ElementsMatch(t, []env.Cut{
+		{From: "local", To: "n2"}, {From: "n2", To: "local"}, {From: "remote", To: "n2"}, {From: "n2", To: "remote"},
+	},
 		fromClients(2, clients, 0, 1))
 	require.ElementsMatch(t, []env.Cut{{From: "local", To: "n2"}}, fromClients(2, clients, 1, 2))
-	require.ElementsMatch(t, []env.Cut{{From: "n2", To: "local"}, {From: "n2", To: "remote"}}, fromClients(2, clients, 2, 3))
+	require.ElementsMatch(t,
+		[]env.Cut{{From: "n2", To: "local"}, {From: "n2", To: "remote"}}, fromClients(2, clients, 2, 3))
 }
 
 func TestTempo(t *testing.T) {

@@ -33,7 +33,9 @@ func restart(ctx context.Context, n *env.Node, away time.Duration) error {
 }
 
 func (r *Runner) rollingRestart(ctx context.Context, e Event, f *history.Fault) error {
-	return r.restartEach(ctx, e, f, func(n *env.Node) error { return restart(ctx, n, e.For) }, func(*env.Node) error { return nil })
+	return r.restartEach(ctx, e, f, func(n *env.Node) error { return restart(ctx, n, e.For) }, func(*env.Node) error {
+		return nil
+	})
 }
 
 // upgrade performs a rolling restart that switches each node between the old and new kvd binaries,

@@ -21,7 +21,8 @@ func startGracefulNodes(t *testing.T) *env.Env {
 	t.Helper()
 	bin := filepath.Join(t.TempDir(), "node")
 	e := newFakeNodesAt(t, bin)
-	require.NoError(t, os.WriteFile(bin, []byte("#!/bin/sh\ntrap 'echo level=INFO msg=stopped; exit 0' TERM\necho up\nwhile :; do sleep 0.05; done\n"), 0o700))
+	require.NoError(t, os.WriteFile(bin,
+		[]byte("#!/bin/sh\ntrap 'echo level=INFO msg=stopped; exit 0' TERM\necho up\nwhile :; do sleep 0.05; done\n"), 0o700))
 	for _, n := range e.Nodes {
 		require.NoError(t, n.Start())
 		require.Eventually(t, func() bool { return n.Logged("up", 0) }, 10*time.Second, time.Millisecond)
@@ -156,7 +157,9 @@ func TestDrainIsSeen(t *testing.T) {
 	c := newFakeMembership(e)
 	f := runFault(t.Context(), t, &Runner{Env: e, Ctl: c}, Event{Kind: Drain})
 	require.True(t, f.Seen, f.Detail)
-	require.Equal(t, []worker.Drain{{Node: 2}, {Node: 2, Undo: true}, {Node: 3}, {Node: 3, Undo: true}, {Node: 1}, {Node: 1, Undo: true}}, c.requests)
+	require.Equal(t, []worker.Drain{
+		{Node: 2}, {Node: 2, Undo: true}, {Node: 3}, {Node: 3, Undo: true}, {Node: 1}, {Node: 1, Undo: true},
+	}, c.requests)
 	for i, pid := range pids(e) {
 		require.NotEqual(t, before[i], pid)
 	}

@@ -92,7 +92,12 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 	if s.tls, err = client.LoadTLS(client.TLSFiles{CA: s.cfg.CAFile}); err != nil {
 		return err
 	}
-	operator := client.Config{Endpoints: s.cfg.Endpoints, TLS: s.tls, Token: s.cfg.RootToken, CallTimeout: s.cfg.CallTimeout}
+	operator := client.Config{
+		Endpoints:   s.cfg.Endpoints,
+		TLS:         s.tls,
+		Token:       s.cfg.RootToken,
+		CallTimeout: s.cfg.CallTimeout,
+	}
 	if s.admin, err = admin.Dial(operator); err != nil {
 		return err
 	}
@@ -145,15 +150,23 @@ func (s *server) createToken(ctx context.Context) (string, error) {
 
 // dialOne retries until DialTimeout, because Dial fails fast if no node is listening yet, or if a
 // node does not have the new token yet.
-func (s *server) dialOne(ctx context.Context, c ClientConfig, namespace string, log *slog.Logger) (*client.Client, error) {
+func (s *server) dialOne(
+	ctx context.Context, c ClientConfig, namespace string, log *slog.Logger,
+) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.DialTimeout)
 	defer cancel()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	cfg := client.Config{
-		Endpoints: s.cfg.Endpoints, Transport: c.Transport, ClientName: c.Name, Namespace: namespace,
-		TLS: s.tls, Token: s.token,
-		CallTimeout: s.cfg.CallTimeout, ConnectTimeout: s.cfg.ConnectTimeout, Logger: log.With("client", c.Name),
+		Endpoints:      s.cfg.Endpoints,
+		Transport:      c.Transport,
+		ClientName:     c.Name,
+		Namespace:      namespace,
+		TLS:            s.tls,
+		Token:          s.token,
+		CallTimeout:    s.cfg.CallTimeout,
+		ConnectTimeout: s.cfg.ConnectTimeout,
+		Logger:         log.With("client", c.Name),
 	}
 	tuning.Of(&cfg).HedgeMin = s.cfg.HedgeMin
 	for {
@@ -289,8 +302,14 @@ func (s *server) status(ctx context.Context) (*Status, error) {
 		st.IndexBytes[n.NodeID] = n.Status.GetArena().GetIndexBytes()
 		for _, sh := range n.Status.GetShards() {
 			st.Replicas = append(st.Replicas, Replica{
-				Node: n.NodeID, Shard: sh.GetShard(), Leader: sh.GetLeaderNode(), Voters: sh.GetVoters(),
-				ServedTerm: sh.GetServedTerm(), Applied: sh.GetApplied(), First: sh.GetFirstIndex(), Keys: sh.GetKeys(),
+				Node:       n.NodeID,
+				Shard:      sh.GetShard(),
+				Leader:     sh.GetLeaderNode(),
+				Voters:     sh.GetVoters(),
+				ServedTerm: sh.GetServedTerm(),
+				Applied:    sh.GetApplied(),
+				First:      sh.GetFirstIndex(),
+				Keys:       sh.GetKeys(),
 			})
 		}
 	}
@@ -486,7 +505,8 @@ func Classify(kind history.Kind, err error) history.Outcome {
 		return history.Fail
 	case errors.Is(err, client.ErrConflict):
 		return history.Conflict
-	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrDenied):
+	case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrExhausted),
+		errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrDenied):
 		return history.Fail
 	}
 	return history.Unknown

@@ -69,7 +69,9 @@ func (s *slowStore) ShardOf([]byte) uint32 { return 1 }
 // TestTimesEncloseTheCall checks an operation's recorded call and return times. An interval that is
 // too wide hides violations, and one that is too narrow reports false ones.
 func TestTimesEncloseTheCall(t *testing.T) {
-	kinds := []history.Kind{history.Get, history.Many, history.List, history.Put, history.Add, history.Swap, history.Del, history.Drop}
+	kinds := []history.Kind{
+		history.Get, history.Many, history.List, history.Put, history.Add, history.Swap, history.Del, history.Drop,
+	}
 	for _, kind := range kinds {
 		for _, err := range []error{nil, errors.New("lost"), client.ErrUnavailable} {
 			t.Run(fmt.Sprintf("%s/%v", kind, err), func(t *testing.T) {
@@ -116,7 +118,8 @@ func TestFillIdleTimeout(t *testing.T) {
 		for _, acknowledged := range []int64{0, 5} {
 			m := &stallingStore{}
 			m.left.Store(acknowledged)
-			n, err := fillShard(t.Context(), m, Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, IdleTimeout: 20 * time.Millisecond})
+			n, err := fillShard(t.Context(), m,
+				Fill{Shard: 1, Bytes: 1 << 20, Size: 1 << 10, IdleTimeout: 20 * time.Millisecond})
 			require.ErrorIs(t, err, context.Canceled, "the idle timeout must fire before the write timeout")
 			require.EqualValues(t, acknowledged, n)
 		}

@@ -219,7 +219,15 @@ func (w *Workload) on(p *Process, kind history.Kind) *history.Op {
 	return op
 }
 
-var registerMix = []choice{{42, history.Get}, {7, history.Many}, {20, history.Put}, {14, history.Swap}, {6, history.Add}, {7, history.Del}, {4, history.Drop}}
+var registerMix = []choice{
+	{42, history.Get},
+	{7, history.Many},
+	{20, history.Put},
+	{14, history.Swap},
+	{6, history.Add},
+	{7, history.Del},
+	{4, history.Drop},
+}
 
 func (w *Workload) register(p *Process) *history.Op {
 	kind := choose(p.Rng, registerMix)
@@ -254,7 +262,9 @@ func (w *Workload) compose(p *Process) *history.Op {
 	return op
 }
 
-var onceMix = []choice{{25, history.Get}, {15, history.Put}, {40, history.Swap}, {8, history.Add}, {5, history.Del}, {7, history.Drop}}
+var onceMix = []choice{
+	{25, history.Get}, {15, history.Put}, {40, history.Swap}, {8, history.Add}, {5, history.Del}, {7, history.Drop},
+}
 
 // once generates an operation of the "once" workload, which checks that a retried write is
 // applied only once. It issues mostly conditional writes. If one is applied twice, it appears with

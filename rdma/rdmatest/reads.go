@@ -139,7 +139,8 @@ func testReadOutOfBounds(t *testing.T, f Factory) {
 		offset uint64
 		n      int
 	}{
-		{size, 1}, {size - 1, 2}, {size - 7, 8}, {0, int(size) + 1}, {1, int(size)}, {1 << 20, 8}, {1 << 32, 8}, {1<<32 - 4, 8},
+		{size, 1}, {size - 1, 2}, {size - 7, 8}, {0, int(size) + 1}, {1, int(size)}, {1 << 20, 8},
+		{1 << 32, 8}, {1<<32 - 4, 8},
 		{math.MaxUint64, 1}, {math.MaxUint64 - 7, 8}, {math.MaxUint64 - 3, 8}, {1 << 63, 64}, {math.MaxInt64, 8},
 	} {
 		t.Run(fmt.Sprintf("%d+%d", c.offset, c.n), func(t *testing.T) {

@@ -264,7 +264,8 @@ func testStats(t *testing.T, f Factory) {
 		t.Fatalf("Stats after one connection = %+v, want Connections 1 and Accepted 1", was)
 	}
 	for range 10 {
-		if err := l.run(newBatch(rdma.Read{Region: 7, Dst: make([]byte, 100)}, rdma.Read{Region: 7, Dst: make([]byte, 28)})); err != nil {
+		err := l.run(newBatch(rdma.Read{Region: 7, Dst: make([]byte, 100)}, rdma.Read{Region: 7, Dst: make([]byte, 28)}))
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -47,8 +47,12 @@ func testReconnects(t *testing.T, f Factory) {
 		cycle(i)
 	}
 	l.noConnections()
-	testutil.Eventually(t, "the goroutine count returns to its baseline", func() bool { return runtime.NumGoroutine() <= goroutines })
-	testutil.Eventually(t, "the file descriptor count returns to its baseline", func() bool { return openFiles() <= files })
+	testutil.Eventually(t, "the goroutine count returns to its baseline", func() bool {
+		return runtime.NumGoroutine() <= goroutines
+	})
+	testutil.Eventually(t, "the file descriptor count returns to its baseline", func() bool {
+		return openFiles() <= files
+	})
 	if got, want := l.rig.Target.Stats().Accepted, uint64(rounds+7); got != want {
 		t.Errorf("Stats().Accepted is %d, want %d", got, want)
 	}

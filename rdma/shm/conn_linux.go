@@ -49,8 +49,14 @@ type request struct {
 
 func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, liveness, page []byte) *conn {
 	c := &conn{
-		in: in, sock: sock, answer: a, timeout: in.timeout, liveness: liveness, page: page,
-		done: make(chan struct{}), unmapped: make(chan struct{}),
+		in:       in,
+		sock:     sock,
+		answer:   a,
+		timeout:  in.timeout,
+		liveness: liveness,
+		page:     page,
+		done:     make(chan struct{}),
+		unmapped: make(chan struct{}),
 	}
 	c.mu.waiting = make(map[rdma.RegionID]*request)
 	c.mu.changed = make(chan struct{})
@@ -194,7 +200,8 @@ func (c *conn) handle(msg []byte, fds []int) error {
 	case msgRegion:
 		m, err := decodeRegionReply(msg)
 		if err == nil && m.known != (len(fds) == 1) {
-			err = fmt.Errorf("%w: shm: invalid response for region %d: registered=%v with %d file descriptors, want one if registered and none otherwise", rdma.ErrHandshake, m.id, m.known, len(fds))
+			err = fmt.Errorf("%w: shm: invalid response for region %d: registered=%v with %d file descriptors, "+
+				"want one if registered and none otherwise", rdma.ErrHandshake, m.id, m.known, len(fds))
 		}
 		if err != nil {
 			closeFDs(fds)
@@ -227,7 +234,8 @@ func (c *conn) addMapping(m regionReply, fds []int) error {
 	defer close(w.done)
 	switch {
 	case !m.known:
-		w.err = fmt.Errorf("%w: shm: region %d is unknown to the server; the client must fetch the server's current region list", rdma.ErrAccess, m.id)
+		w.err = fmt.Errorf("%w: shm: region %d is unknown to the server; "+
+			"the client must fetch the server's current region list", rdma.ErrAccess, m.id)
 		return nil
 	case m.size != w.size:
 		closeFDs(fds)

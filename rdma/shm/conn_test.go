@@ -130,7 +130,8 @@ func TestUnmapWaitsForReaders(t *testing.T) {
 			testutil.Eventually(t, "region removed from the table", func() bool { return !conn.HasRegion(pairRegion) })
 			for range scaled(300) {
 				_, now := resources(t)
-				require.GreaterOrEqual(t, now+1, before, "unmapped while a reader was active") // +1: the server may unmap its status page
+				// +1: the server may unmap its status page
+				require.GreaterOrEqual(t, now+1, before, "unmapped while a reader was active")
 				require.Equal(t, s.memory.Bytes()[77], m[77])
 			}
 			inside.inside.Add(-1)

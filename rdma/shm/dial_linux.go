@@ -60,7 +60,8 @@ func (in *initiator) Prepare(ctx context.Context) (rdma.Dial, error) {
 	}
 	host := HostID()
 	if host == "" {
-		return nil, fmt.Errorf("%w: shm: cannot identify this host: /proc/sys/kernel/random/boot_id is unreadable; use tcp", rdma.ErrUnsupported)
+		return nil, fmt.Errorf("%w: shm: cannot identify this host: /proc/sys/kernel/random/boot_id is unreadable; use tcp",
+			rdma.ErrUnsupported)
 	}
 	return &dial{in: in, host: host}, nil
 }
@@ -120,7 +121,8 @@ func (d *dial) Connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 		return nil, err
 	}
 	if !sameKernel(a.host, d.host) {
-		return nil, fmt.Errorf("%w: shm: server is on host %q but client is on host %q; use tcp", rdma.ErrUnsupported, a.host, d.host)
+		return nil, fmt.Errorf("%w: shm: server is on host %q but client is on host %q; use tcp",
+			rdma.ErrUnsupported, a.host, d.host)
 	}
 	ctx, cancel := context.WithTimeout(ctx, d.in.timeout)
 	defer cancel()
@@ -162,9 +164,11 @@ func dialError(ctx context.Context, a answer, host string, err error) error {
 	case errors.Is(err, unix.ENOENT) && sameMounts(a.host, host):
 		return fmt.Errorf("%w: shm: server socket %s no longer exists; the server has exited", rdma.ErrConnLost, a.path)
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENOTDIR):
-		return fmt.Errorf("%w: shm: the server's socket %s is not visible to this client (server host ID %s, client host ID %s): mount its directory into this container, or use tcp", rdma.ErrUnsupported, a.path, a.host, host)
+		return fmt.Errorf("%w: shm: the server's socket %s is not visible to this client (server host ID %s, "+
+			"client host ID %s): mount its directory into this container, or use tcp", rdma.ErrUnsupported, a.path, a.host, host)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: shm: user %d may not open the server's socket %s: run the client as an allowed user, or add this user to the server's allowed users", rdma.ErrRevoked, os.Geteuid(), a.path)
+		return fmt.Errorf("%w: shm: user %d may not open the server's socket %s: run the client as an allowed user, "+
+			"or add this user to the server's allowed users", rdma.ErrRevoked, os.Geteuid(), a.path)
 	case errors.Is(err, unix.ECONNREFUSED):
 		return fmt.Errorf("%w: shm: connection to %s refused; the server has exited", rdma.ErrConnLost, a.path)
 	}
@@ -189,7 +193,8 @@ func (d *dial) handshake(sock *net.UnixConn, a answer) (*conn, error) {
 	switch {
 	case err != nil:
 	case len(fds) != 2:
-		err = fmt.Errorf("%w: shm: server's welcome message came with %d file descriptors, want 2", rdma.ErrHandshake, len(fds))
+		err = fmt.Errorf("%w: shm: server's welcome message came with %d file descriptors, want 2",
+			rdma.ErrHandshake, len(fds))
 	case subtle.ConstantTimeCompare(w.proof[:], a.proof[:]) != 1:
 		err = fmt.Errorf("%w: shm: the process listening on %s failed authentication", rdma.ErrHandshake, a.path)
 	}

@@ -144,11 +144,15 @@ func TestHostileHandshake(t *testing.T) {
 		text  string
 	}{
 		{"hangs up", func(server) error { return nil }, rdma.ErrConnLost, "hung up"},
-		{"noise", func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) }, rdma.ErrHandshake, "not a kvd shm peer"},
-		{"too long", func(f server) error { return f.send(make([]byte, maxMessage+1)) }, rdma.ErrHandshake, "more than 512 bytes"},
-		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.livenessPage(goodSeals), f.connPage(nil)) }, rdma.ErrHandshake, "truncated"},
+		{"noise", func(f server) error { return f.send([]byte("HTTP/1.1 400 Bad Request")) },
+			rdma.ErrHandshake, "not a kvd shm peer"},
+		{"too long", func(f server) error { return f.send(make([]byte, maxMessage+1)) }, rdma.ErrHandshake,
+			"more than 512 bytes"},
+		{"truncated", func(f server) error { return f.send(f.welcome()[:9], f.livenessPage(goodSeals), f.connPage(nil)) },
+			rdma.ErrHandshake, "truncated"},
 		{"no descriptors", func(f server) error { return f.send(f.welcome()) }, rdma.ErrHandshake, "0 file descriptors"},
-		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.livenessPage(goodSeals)) }, rdma.ErrHandshake, "1 file descriptors"},
+		{"one descriptor", func(f server) error { return f.send(f.welcome(), f.livenessPage(goodSeals)) },
+			rdma.ErrHandshake, "1 file descriptors"},
 		{"many descriptors", func(f server) error {
 			d := f.livenessPage(goodSeals)
 			return f.send(f.welcome(), d, d, d, d, d, d)
@@ -161,7 +165,8 @@ func TestHostileHandshake(t *testing.T) {
 		{"wrong proof", func(f server) error {
 			return f.send(welcome{tid: fakeTID}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
 		}, rdma.ErrHandshake, "failed authentication"},
-		{"not sealed", func(f server) error { return f.send(f.welcome(), f.livenessPage(unix.F_SEAL_GROW), f.connPage(nil)) }, rdma.ErrHandshake, "seals"},
+		{"not sealed", func(f server) error { return f.send(f.welcome(), f.livenessPage(unix.F_SEAL_GROW), f.connPage(nil)) },
+			rdma.ErrHandshake, "seals"},
 		{"not a memfd", func(f server) error {
 			r, err := os.Open("/proc/self/exe")
 			if err != nil {
@@ -173,7 +178,8 @@ func TestHostileHandshake(t *testing.T) {
 		{"wrong size", func(f server) error {
 			return f.send(f.welcome(), f.livenessPage(goodSeals), f.file(3*os.Getpagesize(), goodSeals, nil))
 		}, rdma.ErrHandshake, "bytes, want"},
-		{"empty file", func(f server) error { return f.send(f.welcome(), f.file(0, goodSeals, nil), f.connPage(nil)) }, rdma.ErrHandshake, "0 bytes"},
+		{"empty file", func(f server) error { return f.send(f.welcome(), f.file(0, goodSeals, nil), f.connPage(nil)) },
+			rdma.ErrHandshake, "0 bytes"},
 		{"another boot", func(f server) error {
 			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offBoot, 99) }))
 		}, rdma.ErrHandshake, "boot id"},
@@ -183,12 +189,15 @@ func TestHostileHandshake(t *testing.T) {
 		{"liveness page of another process", func(f server) error {
 			return f.send(f.welcome(), f.livenessPage(goodSeals), f.connPage(func(b []byte) { store64(b, offProcess, 99) }))
 		}, rdma.ErrHandshake, "process"},
-		{"pages swapped", func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.livenessPage(goodSeals)) }, rdma.ErrHandshake, "magic"},
+		{"pages swapped", func(f server) error { return f.send(f.welcome(), f.connPage(nil), f.livenessPage(goodSeals)) },
+			rdma.ErrHandshake, "magic"},
 		{"zero thread ID", func(f server) error {
 			return f.send(welcome{proof: f.a.proof}.encode(), f.livenessPage(goodSeals), f.connPage(nil))
 		}, rdma.ErrHandshake, "thread id"},
-		{"refusal", func(f server) error { return f.send(refusal{code: refuseUID, text: "user 5 may not"}.encode()) }, rdma.ErrRevoked, "user 5 may not"},
-		{"refusal with invalid length", func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) }, rdma.ErrHandshake, "refusal"},
+		{"refusal", func(f server) error { return f.send(refusal{code: refuseUID, text: "user 5 may not"}.encode()) },
+			rdma.ErrRevoked, "user 5 may not"},
+		{"refusal with invalid length", func(f server) error { return f.send([]byte{msgRefuse, 1, 0, 255, 255}) },
+			rdma.ErrHandshake, "refusal"},
 		{"empty message", func(f server) error { return f.send(nil) }, rdma.ErrConnLost, "hung up"},
 	}
 	for _, c := range cases {
@@ -232,7 +241,8 @@ func TestHostileMessages(t *testing.T) {
 	}{
 		{"unknown type", func(f *fakeServer) error { return f.send([]byte{200, 1, 2}) }, "unknown type 200"},
 		{"second welcome", func(f *fakeServer) error { return f.send(f.welcome()) }, "unknown type"},
-		{"truncated region response", func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) }, "truncated"},
+		{"truncated region response", func(f *fakeServer) error { return f.send(good[:5], f.file(size, goodSeals, nil)) },
+			"truncated"},
 		{"region without memory", func(f *fakeServer) error { return f.send(good) }, "0 file descriptors"},
 		{"unknown with memory", func(f *fakeServer) error {
 			return f.send(regionReply{id: id}.encode(), f.file(size, goodSeals, nil))
@@ -241,11 +251,13 @@ func TestHostileMessages(t *testing.T) {
 			return f.send(regionReply{id: id + 1, known: true, size: size}.encode(), f.file(size, goodSeals, nil))
 		}, "unsolicited"},
 		{"region not sealed", func(f *fakeServer) error { return f.send(good, f.file(size, 0, nil)) }, "seals"},
-		{"region smaller than declared", func(f *fakeServer) error { return f.send(good, f.file(size/2, goodSeals, nil)) }, "bytes, want"},
+		{"region smaller than declared", func(f *fakeServer) error { return f.send(good, f.file(size/2, goodSeals, nil)) },
+			"bytes, want"},
 		{"region of another size", func(f *fakeServer) error {
 			return f.send(regionReply{id: id, known: true, size: size * 2}.encode(), f.file(size*2, goodSeals, nil))
 		}, "bytes at the server"},
-		{"drop of an unmapped region", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) }, "which this client has not mapped"},
+		{"drop of an unmapped region", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()) },
+			"which this client has not mapped"},
 		{"truncated drop", func(f *fakeServer) error { return f.send(drop{id: 9, count: 1}.encode()[:4]) }, "truncated"},
 	}
 	for _, c := range cases {

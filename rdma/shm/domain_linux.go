@@ -40,7 +40,8 @@ func (d *domain) errClosed() error {
 // MemoryOptions.Shareable.
 func (d *domain) Register(id rdma.RegionID, m *rdma.Memory) ([]byte, error) {
 	if m.FD() < 0 {
-		return nil, fmt.Errorf("%w: shm: memory %q is not a memfd: allocate it with MemoryOptions.Shareable", rdma.ErrUnsupported, m.Name())
+		return nil, fmt.Errorf("%w: shm: memory %q is not a memfd: allocate it with MemoryOptions.Shareable",
+			rdma.ErrUnsupported, m.Name())
 	}
 	fd, err := unix.FcntlInt(uintptr(m.FD()), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {

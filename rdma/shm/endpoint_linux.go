@@ -53,7 +53,8 @@ func (e *endpoint) expireAfter(d time.Duration) {
 	defer e.mu.Unlock()
 	if !e.mu.ended && e.mu.sock == nil {
 		e.mu.expiry = time.AfterFunc(d, func() {
-			e.target.log.Info("shm: accepted client did not connect in time", "peer", e.peer.Name, "session", e.peer.Session, "limit", d)
+			e.target.log.Info("shm: accepted client did not connect in time",
+				"peer", e.peer.Name, "session", e.peer.Session, "limit", d)
 			e.end(endRevoked)
 		})
 	}
@@ -157,7 +158,8 @@ func (e *endpoint) revoke(id rdma.RegionID) {
 		return sendNow(e.mu.sock, drop{id: id, count: e.mu.revoked}.encode())
 	}()
 	if err != nil {
-		e.target.log.Info("shm: closing connection because the client stopped reading", "peer", e.peer.Name, "session", e.peer.Session, "err", err)
+		e.target.log.Info("shm: closing connection because the client stopped reading",
+			"peer", e.peer.Name, "session", e.peer.Session, "err", err)
 		e.end(endStuck)
 	}
 }

@@ -85,16 +85,19 @@ func ownDir(dir string, log *slog.Logger) (string, error) {
 		other := fmt.Sprintf("%s-%d", dir, i)
 		if checkOwner(other) == nil {
 			if log != nil {
-				log.Warn("shm: default socket directory belongs to another user, using an alternative; set --shm-dir to choose one", "reason", first, "dir", other)
+				log.Warn("shm: default socket directory belongs to another user, using an alternative; set --shm-dir to choose one",
+					"reason", first, "dir", other)
 			}
 			return other, nil
 		}
 	}
 	// Return ErrUnsupported so that the node skips shm and starts with its other transports.
 	if log != nil {
-		log.Warn("shm: transport disabled because all default socket directories belong to other users; set --shm-dir", "reason", first)
+		log.Warn("shm: transport disabled because all default socket directories belong to other users; set --shm-dir",
+			"reason", first)
 	}
-	return "", fmt.Errorf("%w: %w (%d alternative socket directories are also unusable)", rdma.ErrUnsupported, first, dirCandidates-1)
+	return "", fmt.Errorf("%w: %w (%d alternative socket directories are also unusable)",
+		rdma.ErrUnsupported, first, dirCandidates-1)
 }
 
 var errForeignDir = errors.New("set SocketDir (--shm-dir) to a directory that you own")
@@ -110,7 +113,8 @@ func checkOwner(dir string) error {
 		return fmt.Errorf("shm: cannot use socket directory %s: %w", dir, err)
 	}
 	if st.Uid != uint32(os.Geteuid()) || st.Mode&unix.S_IFMT != unix.S_IFDIR {
-		return fmt.Errorf("shm: %s (owner %d) is not a directory owned by user %d: %w", dir, st.Uid, os.Geteuid(), errForeignDir)
+		return fmt.Errorf("shm: %s (owner %d) is not a directory owned by user %d: %w",
+			dir, st.Uid, os.Geteuid(), errForeignDir)
 	}
 	return nil
 }
@@ -176,7 +180,8 @@ func checkVacant(path string) error {
 		return fmt.Errorf("shm: set up socket: %w", err)
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("shm: %s exists and is not a socket (mode %s); remove it or choose another path", path, info.Mode().Type())
+		return fmt.Errorf("shm: %s exists and is not a socket (mode %s); remove it or choose another path",
+			path, info.Mode().Type())
 	}
 	if !isListening(path) {
 		return nil
@@ -225,7 +230,8 @@ func lockFile(path string) (unlock func(), err error) {
 			return nil, fmt.Errorf("shm: lock %s: %w", path, err)
 		}
 		if time.Now().After(deadline) {
-			return nil, fmt.Errorf("shm: lock %s: timed out after %v; another process may be starting with the same socket path", path, lockWait)
+			return nil, fmt.Errorf("shm: lock %s: timed out after %v; another process may be starting with the same socket path",
+				path, lockWait)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}

@@ -174,7 +174,9 @@ func TestForeignDefaultDirectory(t *testing.T) {
 	require.NoError(t, os.Symlink(t.TempDir(), usual)) // a symlink is rejected like another user's directory
 	for range 2 {
 		var output bytes.Buffer
-		tg, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&output, nil))})
+		tg, err := (&Provider{}).NewTarget(rdma.TargetConfig{
+			NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&output, nil)),
+		})
 		require.NoError(t, err)
 		require.True(t, isListening(filepath.Join(usual+"-1", "1-2.sock")))
 		require.Contains(t, output.String(), "level=WARN")
@@ -187,7 +189,9 @@ func TestForeignDefaultDirectory(t *testing.T) {
 	require.NoError(t, os.RemoveAll(usual+"-1"))
 	require.NoError(t, os.Symlink(t.TempDir(), usual+"-1"))
 	var output bytes.Buffer
-	_, err := (&Provider{}).NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&output, nil))})
+	_, err := (&Provider{}).NewTarget(rdma.TargetConfig{
+		NodeID: 1, BootID: 2, Logger: slog.New(slog.NewTextHandler(&output, nil)),
+	})
 	require.ErrorIs(t, err, rdma.ErrUnsupported, "the node must be able to start without shm")
 	require.Contains(t, output.String(), "level=WARN")
 	// An explicitly configured directory has no fallback.

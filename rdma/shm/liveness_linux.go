@@ -94,7 +94,8 @@ func holdLivenessWord(d *liveness, links []byte, started chan<- error) {
 	const headSize = 3 * unsafe.Sizeof(uintptr(0))
 	if _, _, errno := unix.RawSyscall(unix.SYS_SET_ROBUST_LIST, head, headSize, 0); errno != 0 {
 		// Returning terminates the locked thread.
-		started <- fmt.Errorf("%w: shm: set_robust_list: %w (required to detect server crashes); use tcp", rdma.ErrUnsupported, errno)
+		started <- fmt.Errorf("%w: shm: set_robust_list: %w (required to detect server crashes); use tcp",
+			rdma.ErrUnsupported, errno)
 		return
 	}
 	started <- nil

@@ -69,7 +69,9 @@ func (s *serverChild) accept(offer []byte) []byte {
 
 // read posts one batch and verifies the data.
 func (s *serverChild) read() error {
-	b := &rdma.Batch{Reads: []rdma.Read{{Region: 1, Offset: 4096, Dst: make([]byte, 1024)}, {Region: 1, Dst: make([]byte, 64)}}}
+	b := &rdma.Batch{
+		Reads: []rdma.Read{{Region: 1, Offset: 4096, Dst: make([]byte, 1024)}, {Region: 1, Dst: make([]byte, 64)}},
+	}
 	b.Reset()
 	s.conn.Post(b)
 	if b.Err() == nil {
@@ -185,7 +187,9 @@ func TestStopped(t *testing.T) {
 	s.send("close")
 	awaitDone(t, "connection", s.conn.Done())
 	require.ErrorIs(t, s.conn.Err(), rdma.ErrRevoked)
-	testutil.Eventually(t, "connection page records the shutdown", func() bool { return load64(s.page, offWord) == stateEnded|endTarget })
+	testutil.Eventually(t, "connection page records the shutdown", func() bool {
+		return load64(s.page, offWord) == stateEnded|endTarget
+	})
 	_ = s.cmd.Wait()
 }
 

@@ -45,7 +45,8 @@ func TestMapperIn(t *testing.T) {
 		"7f0000200000-7f0000300000 r--s 00000000 00:01 1043                       /memfd:kvd-1-b-region (deleted)\n" +
 		"7f0000400000-7f0000500000 r--s 00000000 00:01 1044                       /memfd:kvd-12-a-region (deleted)\n" +
 		"noise /memfd:kvd-1-c"
-	require.Equal(t, Mapper{Bytes: 0x3000, Names: []string{"kvd-1-a-region", "kvd-1-c"}}, mapperIn([]byte(maps), "kvd-1-", "kvd-1-b-"))
+	require.Equal(t,
+		Mapper{Bytes: 0x3000, Names: []string{"kvd-1-a-region", "kvd-1-c"}}, mapperIn([]byte(maps), "kvd-1-", "kvd-1-b-"))
 	require.Equal(t, Mapper{}, mapperIn([]byte(maps), "other", ""))
 	require.Equal(t, Mapper{}, mapperIn(nil, "kvd", ""))
 }

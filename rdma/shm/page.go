@@ -80,7 +80,8 @@ func livenessWord(page []byte) *uint32 { return (*uint32)(unsafe.Pointer(&page[o
 // checkPages verifies that the status pages belong to the server that issued the handshake answer.
 func checkPages(liveness, conn []byte, a answer, tid uint32) error {
 	bad := func(what string, got, want uint64) error {
-		return fmt.Errorf("%w: shm: %s is %#x, want %#x: the socket belongs to a different server", rdma.ErrHandshake, what, got, want)
+		return fmt.Errorf("%w: shm: %s is %#x, want %#x: the socket belongs to a different server",
+			rdma.ErrHandshake, what, got, want)
 	}
 	if got := load64(liveness, offMagic); got != livenessMagic {
 		return bad("liveness page magic", got, livenessMagic)

@@ -100,7 +100,8 @@ func (c *conn) accessError(r *rdma.Read, m []byte) error {
 	if len(r.Dst) == 0 {
 		return fmt.Errorf("%w: shm: zero-length READ in region %d", rdma.ErrAccess, r.Region)
 	}
-	return fmt.Errorf("%w: shm: READ of %d bytes at %d in region %d of %d bytes is out of bounds", rdma.ErrAccess, len(r.Dst), r.Offset, r.Region, len(m))
+	return fmt.Errorf("%w: shm: READ of %d bytes at %d in region %d of %d bytes is out of bounds",
+		rdma.ErrAccess, len(r.Dst), r.Offset, r.Region, len(m))
 }
 
 // awaitTable waits until receiveLoop has removed every region that the server has revoked from the

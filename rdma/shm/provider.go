@@ -64,7 +64,8 @@ func (p *Provider) Validate() error {
 		errs = append(errs, checkSocketPath(p.SocketPath))
 	}
 	if p.AcceptTimeout < 0 || p.HandshakeTimeout < 0 {
-		errs = append(errs, fmt.Errorf("shm: accept timeout (%v) and handshake timeout (%v) must not be negative", p.AcceptTimeout, p.HandshakeTimeout))
+		errs = append(errs, fmt.Errorf("shm: accept timeout (%v) and handshake timeout (%v) must not be negative",
+			p.AcceptTimeout, p.HandshakeTimeout))
 	}
 	if p.MaxConnections < 0 {
 		errs = append(errs, fmt.Errorf("shm: max connections (%d) must not be negative", p.MaxConnections))
@@ -76,7 +77,8 @@ func (p *Provider) Validate() error {
 func checkSocketPath(path string) error {
 	switch {
 	case len(path) > MaxSocketPath:
-		return fmt.Errorf("shm: socket path %q is %d bytes long, must be at most %d; choose a shorter directory", path, len(path), MaxSocketPath)
+		return fmt.Errorf("shm: socket path %q is %d bytes long, must be at most %d; choose a shorter directory",
+			path, len(path), MaxSocketPath)
 	case !strings.HasPrefix(path, "/"):
 		return fmt.Errorf("shm: socket path %q must be absolute", path)
 	case strings.ContainsRune(path, 0):

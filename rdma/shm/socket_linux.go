@@ -114,7 +114,8 @@ func mapSealed(fd int, size uint64, what string) ([]byte, error) {
 		return nil, fmt.Errorf("%w: shm: %s is not a memfd: %w", rdma.ErrHandshake, what, err)
 	}
 	if seals&needed != needed {
-		return nil, fmt.Errorf("%w: shm: %s has seals %#x, want at least %#x so that the server cannot resize it", rdma.ErrHandshake, what, seals, needed)
+		return nil, fmt.Errorf("%w: shm: %s has seals %#x, want at least %#x so that the server cannot resize it",
+			rdma.ErrHandshake, what, seals, needed)
 	}
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil {

@@ -27,8 +27,12 @@ func (p *Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 		return nil, err
 	}
 	t := &target{
-		provider: p.withDefaults(), cfg: cfg, liveness: liveness, log: cfg.Logger,
-		uids: newUIDSet(p.AllowedUIDs), host: HostID(),
+		provider: p.withDefaults(),
+		cfg:      cfg,
+		liveness: liveness,
+		log:      cfg.Logger,
+		uids:     newUIDSet(p.AllowedUIDs),
+		host:     HostID(),
 	}
 	if t.log == nil {
 		t.log = slog.New(slog.DiscardHandler)
@@ -291,11 +295,13 @@ func (t *target) accept(ctx context.Context, d *domain, peer rdma.Peer, b []byte
 		return nil, nil, err
 	}
 	if !sameKernel(o.host, t.host) {
-		return nil, nil, fmt.Errorf("%w: shm: client %q is on host %q but server is on host %q; use tcp", rdma.ErrUnsupported, peer.Name, o.host, t.host)
+		return nil, nil, fmt.Errorf("%w: shm: client %q is on host %q but server is on host %q; use tcp",
+			rdma.ErrUnsupported, peer.Name, o.host, t.host)
 	}
 	if n := t.endpoints.Add(1); n > int64(t.provider.MaxConnections) {
 		t.endpoints.Add(-1)
-		return nil, nil, fmt.Errorf("%w: shm: too many connections (%d open, limit %d)", rdma.ErrExhausted, n-1, t.provider.MaxConnections)
+		return nil, nil, fmt.Errorf("%w: shm: too many connections (%d open, limit %d)",
+			rdma.ErrExhausted, n-1, t.provider.MaxConnections)
 	}
 	e := newEndpoint(t, d, peer)
 	if err := d.enter(e); err != nil {
@@ -308,8 +314,13 @@ func (t *target) accept(ctx context.Context, d *domain, peer rdma.Peer, b []byte
 	}
 	e.expireAfter(t.provider.AcceptTimeout)
 	a := answer{
-		node: t.cfg.NodeID, boot: t.cfg.BootID, token: e.token, proof: e.proof,
-		path: t.listener.path, host: t.host, expiry: uint32(t.provider.AcceptTimeout.Milliseconds()),
+		node:   t.cfg.NodeID,
+		boot:   t.cfg.BootID,
+		token:  e.token,
+		proof:  e.proof,
+		path:   t.listener.path,
+		host:   t.host,
+		expiry: uint32(t.provider.AcceptTimeout.Milliseconds()),
 	}
 	return a.encode(), e, nil
 }

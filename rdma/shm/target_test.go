@@ -46,7 +46,9 @@ func TestHostileClients(t *testing.T) {
 	rawClient(t, path) // a client that connects but never sends anything
 
 	t.Run("noise", func(t *testing.T) {
-		for _, noise := range []string{"x", "GET / HTTP/1.0\r\n\r\n", string(hello{}.encode()[:20]), string(make([]byte, 200))} {
+		for _, noise := range []string{
+			"x", "GET / HTTP/1.0\r\n\r\n", string(hello{}.encode()[:20]), string(make([]byte, 200)),
+		} {
 			c := rawClient(t, path)
 			_, err := c.Write([]byte(noise))
 			require.NoError(t, err)

@@ -19,7 +19,15 @@ var messages = []struct {
 		m, err := decodeOffer(b)
 		return m.encode(), err
 	}},
-	{"answer", answer{node: 1, boot: 2, token: token{3}, proof: [proofSize]byte{4}, path: "/run/kvd/s", host: "h", expiry: 5}.encode(),
+	{"answer", answer{
+		node:   1,
+		boot:   2,
+		token:  token{3},
+		proof:  [proofSize]byte{4},
+		path:   "/run/kvd/s",
+		host:   "h",
+		expiry: 5,
+	}.encode(),
 		func(b []byte) ([]byte, error) {
 			m, err := decodeAnswer(b)
 			return m.encode(), err
@@ -73,7 +81,9 @@ func TestMessages(t *testing.T) {
 	require.LessOrEqual(t, len(long), maxMessage)
 	_, err := decodeRefusal(long)
 	require.NoError(t, err)
-	for _, path := range []string{"relative", "", "@abstract", "/zero\x00", "/" + string(bytes.Repeat([]byte("x"), MaxSocketPath))} {
+	for _, path := range []string{
+		"relative", "", "@abstract", "/zero\x00", "/" + string(bytes.Repeat([]byte("x"), MaxSocketPath)),
+	} {
 		_, err := decodeAnswer(answer{path: path}.encode())
 		require.ErrorIs(t, err, rdma.ErrHandshake, "%q", path)
 	}

@@ -71,8 +71,9 @@ func (c Config) withDefaults() Config {
 // Validate returns an error if the settings are invalid.
 func (c Config) Validate() error {
 	for name, d := range map[string]time.Duration{
-		"Delay.Min": c.Delay.Min, "Gap.Min": c.Gap.Min, "Return.Min": c.Return.Min, "Pause.Min": c.Pause.Min, "Ended.Min": c.Ended.Min,
-		"Timeout": c.Timeout, "AcceptTimeout": c.AcceptTimeout,
+		"Delay.Min": c.Delay.Min, "Gap.Min": c.Gap.Min, "Return.Min": c.Return.Min, "Pause.Min": c.Pause.Min,
+		"Ended.Min": c.Ended.Min,
+		"Timeout":   c.Timeout, "AcceptTimeout": c.AcceptTimeout,
 	} {
 		if d < 0 {
 			return fmt.Errorf("simnic: %s (%v) must not be negative", name, d)

@@ -49,7 +49,12 @@ func TestConformance(t *testing.T) {
 func TestConformanceWithDelays(t *testing.T) {
 	const us = time.Microsecond
 	rdmatest.Run(t, factory(Config{
-		Seed: 2, TearOneIn: 1, Delay: Range{Max: 20 * us}, Gap: Range{Max: us}, Return: Range{Max: 20 * us}, Pause: Range{Max: us},
+		Seed:      2,
+		TearOneIn: 1,
+		Delay:     Range{Max: 20 * us},
+		Gap:       Range{Max: us},
+		Return:    Range{Max: 20 * us},
+		Pause:     Range{Max: us},
 	}))
 }
 

@@ -124,7 +124,8 @@ func (c *conn) validateLocked(b *rdma.Batch) error {
 		return fmt.Errorf("%w: empty batch", rdma.ErrAccess)
 	}
 	if depth := c.f.cfg.QueueDepth; depth > 0 && c.reads+len(b.Reads) > depth {
-		return fmt.Errorf("%w: %d outstanding and %d new READs exceed queue depth %d", rdma.ErrExhausted, c.reads, len(b.Reads), depth)
+		return fmt.Errorf("%w: %d outstanding and %d new READs exceed queue depth %d",
+			rdma.ErrExhausted, c.reads, len(b.Reads), depth)
 	}
 	for i := range b.Reads {
 		r := &b.Reads[i]
@@ -133,7 +134,8 @@ func (c *conn) validateLocked(b *rdma.Batch) error {
 			return fmt.Errorf("%w: READ %d: region %d was not added to this connection", rdma.ErrAccess, i, r.Region)
 		}
 		if n := uint64(len(r.Dst)); n == 0 || n > k.length || r.Offset > k.length-n {
-			return fmt.Errorf("%w: READ %d: %d bytes at offset %d do not fit region %d of size %d", rdma.ErrAccess, i, n, r.Offset, r.Region, k.length)
+			return fmt.Errorf("%w: READ %d: %d bytes at offset %d do not fit region %d of size %d",
+				rdma.ErrAccess, i, n, r.Offset, r.Region, k.length)
 		}
 	}
 	return nil
@@ -141,7 +143,7 @@ func (c *conn) validateLocked(b *rdma.Batch) error {
 
 // blockedLocked reports whether the target is unreachable.
 func (c *conn) blockedLocked() bool {
-	return c.t.dead && c.t.snapshot == nil || c.f.mu.partitions[pair(c.ini.host, c.t.host)]
+	return (c.t.dead && c.t.snapshot == nil) || c.f.mu.partitions[pair(c.ini.host, c.t.host)]
 }
 
 // finishLocked ends the connection, fails outstanding batches with err and notifies the target if

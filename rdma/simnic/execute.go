@@ -146,7 +146,8 @@ func (c *conn) moveLocked(r *rdma.Read, p piece) error {
 	}
 	size := uint64(len(mem))
 	if n := uint64(len(r.Dst)); n > size || r.Offset > size-n {
-		return fmt.Errorf("%w: %d bytes at offset %d do not fit region %d of size %d", rdma.ErrAccess, n, r.Offset, r.Region, size)
+		return fmt.Errorf("%w: %d bytes at offset %d do not fit region %d of size %d",
+			rdma.ErrAccess, n, r.Offset, r.Region, size)
 	}
 	src := mem[r.Offset:]
 	for from := p.from; from < p.to; {

@@ -184,7 +184,7 @@ func (f *Fabric) reconcileLocked() {
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(f.mu.endpoints)) {
-		if ep := f.mu.endpoints[id]; ep.overdue || ep.conn != nil && ep.conn.err != nil {
+		if ep := f.mu.endpoints[id]; ep.overdue || (ep.conn != nil && ep.conn.err != nil) {
 			ep.notifyClosedLocked()
 		}
 	}

@@ -41,8 +41,17 @@ func history(t *testing.T, seed uint64) string {
 	clk := clock.NewManual(time.Unix(0, 0))
 	const us = time.Microsecond
 	f, err := New(Config{
-		Seed: seed, Clock: clk, Stepped: true, TearOneIn: 2, LoseOneIn: 60, RevokeOneIn: 90, Timeout: 300 * us,
-		Delay: Range{us, 90 * us}, Gap: Range{0, 3 * us}, Return: Range{us, 40 * us}, Pause: Range{0, 9 * us},
+		Seed:        seed,
+		Clock:       clk,
+		Stepped:     true,
+		TearOneIn:   2,
+		LoseOneIn:   60,
+		RevokeOneIn: 90,
+		Timeout:     300 * us,
+		Delay:       Range{us, 90 * us},
+		Gap:         Range{0, 3 * us},
+		Return:      Range{us, 40 * us},
+		Pause:       Range{0, 9 * us},
 	})
 	require.NoError(t, err)
 	defer f.Close()
@@ -274,7 +283,15 @@ func postOne(t require.TestingT, f *Fabric) (*rdma.Batch, func()) {
 }
 
 func TestConfigValidate(t *testing.T) {
-	for _, c := range []Config{{TearOneIn: -1}, {LoseOneIn: -1}, {RevokeOneIn: -1}, {QueueDepth: -1}, {Timeout: -1}, {AcceptTimeout: -1}, {Delay: Range{Min: -1}}} {
+	for _, c := range []Config{
+		{TearOneIn: -1},
+		{LoseOneIn: -1},
+		{RevokeOneIn: -1},
+		{QueueDepth: -1},
+		{Timeout: -1},
+		{AcceptTimeout: -1},
+		{Delay: Range{Min: -1}},
+	} {
 		_, err := New(c)
 		require.ErrorContains(t, err, "negative", "%+v", c)
 	}
@@ -338,8 +355,14 @@ func posts(t *testing.T, seed uint64, order ...int) []string {
 	clk := clock.NewManual(time.Unix(0, 0))
 	const us = time.Microsecond
 	f, err := New(Config{
-		Seed: seed, Clock: clk, Stepped: true, TearOneIn: 2,
-		Delay: Range{us, us}, Gap: Range{0, 30 * us}, Return: Range{us, 400 * us}, Pause: Range{0, 90 * us},
+		Seed:      seed,
+		Clock:     clk,
+		Stepped:   true,
+		TearOneIn: 2,
+		Delay:     Range{us, us},
+		Gap:       Range{0, 30 * us},
+		Return:    Range{us, 400 * us},
+		Pause:     Range{0, 90 * us},
 	})
 	require.NoError(t, err)
 	defer f.Close()

@@ -85,11 +85,13 @@ func (d *dial) Connect(ctx context.Context, msg []byte) (rdma.Conn, error) {
 	}
 	t := f.mu.targets[a.target]
 	if t == nil || t.boot != a.boot {
-		return nil, fmt.Errorf("%w: the process with boot ID %#x on target %q is no longer running", rdma.ErrRevoked, a.boot, a.target)
+		return nil, fmt.Errorf("%w: the process with boot ID %#x on target %q is no longer running",
+			rdma.ErrRevoked, a.boot, a.target)
 	}
 	ep := t.pendingLocked(a.token)
 	if ep == nil || a.nonce != d.nonce || ep.nonce != d.nonce {
-		return nil, fmt.Errorf("%w: target %q rejected the token: already used, expired or issued for another dial", rdma.ErrRevoked, a.target)
+		return nil, fmt.Errorf("%w: target %q rejected the token: already used, expired or issued for another dial",
+			rdma.ErrRevoked, a.target)
 	}
 	c := newConn(d.ini, t, ep, f.idLocked())
 	ep.connectedLocked(c)

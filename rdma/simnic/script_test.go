@@ -128,7 +128,13 @@ func (s *script) do(d *datadriven.TestData) string {
 
 func (s *script) new(d *datadriven.TestData) {
 	s.end()
-	*s = script{t: s.t, clock: clock.NewManual(epoch), conns: map[string]rdma.Conn{}, endpoints: map[string]rdma.Endpoint{}, notified: map[string]bool{}}
+	*s = script{
+		t:         s.t,
+		clock:     clock.NewManual(epoch),
+		conns:     map[string]rdma.Conn{},
+		endpoints: map[string]rdma.Endpoint{},
+		notified:  map[string]bool{},
+	}
 	cfg := Config{Clock: s.clock, Stepped: true}
 	span := func(name string, r *Range) {
 		var v string

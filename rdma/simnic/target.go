@@ -267,7 +267,7 @@ func (ep *endpoint) expireLocked() {
 // notifyClosedLocked closes the endpoint unless the target is frozen or partitioned from the
 // client.
 func (ep *endpoint) notifyClosedLocked() {
-	if ep.d.t.frozen || ep.conn != nil && ep.conn.blockedLocked() {
+	if ep.d.t.frozen || (ep.conn != nil && ep.conn.blockedLocked()) {
 		return
 	}
 	ep.endLocked()

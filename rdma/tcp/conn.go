@@ -178,7 +178,8 @@ func (c *conn) Post(b *rdma.Batch) {
 func (c *conn) PostQuery(b *rdma.Batch, query []byte) {
 	switch {
 	case len(query) > maxQueryBytes:
-		b.Complete(fmt.Errorf("%w: tcp: query of %d bytes exceeds the limit of %d", rdma.ErrExhausted, len(query), maxQueryBytes))
+		b.Complete(fmt.Errorf("%w: tcp: query of %d bytes exceeds the limit of %d",
+			rdma.ErrExhausted, len(query), maxQueryBytes))
 		return
 	case len(b.Reads) == 0:
 		b.Complete(fmt.Errorf("%w: tcp: query has no response buffer in Reads[0]", rdma.ErrAccess))
@@ -196,7 +197,8 @@ func (c *conn) checkReads(reads []rdma.Read) error {
 		return fmt.Errorf("%w: tcp: empty batch", rdma.ErrAccess)
 	}
 	if len(reads) > maxPostedFrames*maxFrameReads {
-		return fmt.Errorf("%w: tcp: batch of %d READs exceeds the limit of %d", rdma.ErrExhausted, len(reads), maxPostedFrames*maxFrameReads)
+		return fmt.Errorf("%w: tcp: batch of %d READs exceeds the limit of %d",
+			rdma.ErrExhausted, len(reads), maxPostedFrames*maxFrameReads)
 	}
 	for i := range reads {
 		r := &reads[i]
@@ -208,9 +210,11 @@ func (c *conn) checkReads(reads []rdma.Read) error {
 		case length == 0:
 			return fmt.Errorf("%w: tcp: READ %d has zero length", rdma.ErrAccess, i)
 		case r.Offset > *size || length > *size-r.Offset:
-			return fmt.Errorf("%w: tcp: READ %d out of bounds: %d bytes at offset %d in region %d of size %d", rdma.ErrAccess, i, length, r.Offset, r.Region, *size)
+			return fmt.Errorf("%w: tcp: READ %d out of bounds: %d bytes at offset %d in region %d of size %d",
+				rdma.ErrAccess, i, length, r.Offset, r.Region, *size)
 		case length > c.maxReadBytes:
-			return fmt.Errorf("%w: tcp: READ %d of %d bytes exceeds the server's limit of %d", rdma.ErrExhausted, i, length, c.maxReadBytes)
+			return fmt.Errorf("%w: tcp: READ %d of %d bytes exceeds the server's limit of %d",
+				rdma.ErrExhausted, i, length, c.maxReadBytes)
 		}
 	}
 	return nil
@@ -229,7 +233,8 @@ func (c *conn) start(b *rdma.Batch, query []byte) {
 	w.err = nil
 	if n := c.outstanding.Add(1); n > int64(c.in.p.MaxInFlight) {
 		c.outstanding.Add(-1)
-		b.Complete(fmt.Errorf("%w: tcp: too many batches in flight (%d); reduce concurrency or raise MaxInFlight", rdma.ErrExhausted, n-1))
+		b.Complete(fmt.Errorf("%w: tcp: too many batches in flight (%d); reduce concurrency or raise MaxInFlight",
+			rdma.ErrExhausted, n-1))
 		return
 	}
 	b.SetWaiter(c.waitFunc)

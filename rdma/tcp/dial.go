@@ -115,7 +115,8 @@ func (d *dial) Connect(ctx context.Context, encoded []byte) (rdma.Conn, error) {
 		return nil, fmt.Errorf("%w: tcp: server requires TLS; configure the client with the cluster's CA", rdma.ErrHandshake)
 	}
 	if !a.tls && d.in.p.ClientTLS != nil {
-		return nil, fmt.Errorf("%w: tcp: client requires TLS but the server uses plaintext; enable TLS on the node or use another transport", rdma.ErrHandshake)
+		return nil, fmt.Errorf("%w: tcp: client requires TLS but the server uses plaintext; "+
+			"enable TLS on the node or use another transport", rdma.ErrHandshake)
 	}
 	ctx, cancel := context.WithTimeout(ctx, d.in.timeout)
 	defer cancel()
@@ -205,7 +206,8 @@ func (d *dial) handshake(ctx context.Context, nc *net.TCPConn, addr string, a *a
 		return nil, fmt.Errorf("%w: tcp: no handshake response from %s: %w", rdma.ErrHandshake, addr, err)
 	}
 	if w.nodeID != a.nodeID || w.bootID != a.bootID {
-		return nil, fmt.Errorf("%w: tcp: connected to the wrong server: %s is node %d (boot %x), want node %d (boot %x)", rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
+		return nil, fmt.Errorf("%w: tcp: connected to the wrong server: %s is node %d (boot %x), want node %d (boot %x)",
+			rdma.ErrHandshake, addr, w.nodeID, w.bootID, a.nodeID, a.bootID)
 	}
 	_ = nc.SetDeadline(time.Time{})
 	c := newConn(d.in, stream, nc, raw, w.maxReadBytes)

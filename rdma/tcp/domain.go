@@ -90,7 +90,8 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, offer []byte) ([]by
 	t := d.t
 	if n := t.slots.Add(1); n > int64(t.p.MaxConnections) {
 		t.slots.Add(-1)
-		return nil, nil, fmt.Errorf("%w: tcp: connection limit of %d reached; raise MaxConnections", rdma.ErrExhausted, t.p.MaxConnections)
+		return nil, nil, fmt.Errorf("%w: tcp: connection limit of %d reached; raise MaxConnections",
+			rdma.ErrExhausted, t.p.MaxConnections)
 	}
 	ep := &endpoint{d: d, peer: peer, done: make(chan struct{})}
 	_, _ = rand.Read(ep.token[:]) // never returns an error

@@ -46,7 +46,8 @@ func checkOffer(b []byte) error {
 		return fmt.Errorf("%w: tcp: malformed connection request (%d bytes)", rdma.ErrHandshake, len(b))
 	}
 	if v := binary.LittleEndian.Uint16(b[4:]); v != protocolVersion {
-		return fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side", rdma.ErrHandshake, v, protocolVersion)
+		return fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side",
+			rdma.ErrHandshake, v, protocolVersion)
 	}
 	return nil
 }
@@ -88,7 +89,8 @@ func decodeAnswer(b []byte) (*answer, error) {
 		return nil, fmt.Errorf("%w: tcp: malformed connection parameters (%d bytes)", rdma.ErrHandshake, len(b))
 	}
 	if v := binary.LittleEndian.Uint16(b[4:]); v != protocolVersion {
-		return nil, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side", rdma.ErrHandshake, v, protocolVersion)
+		return nil, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side",
+			rdma.ErrHandshake, v, protocolVersion)
 	}
 	flags := binary.LittleEndian.Uint16(b[6:])
 	if flags&^flagTLS != 0 {
@@ -139,7 +141,8 @@ func decodeHello(b []byte) (t token, version uint16, err error) {
 	}
 	version = binary.LittleEndian.Uint16(b[8:])
 	if version != protocolVersion {
-		return token{}, version, fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
+		return token{}, version, fmt.Errorf("%w: tcp: protocol version mismatch: client %d, server %d; "+
+			"upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
 	}
 	return token(b[16:]), version, nil
 }
@@ -183,9 +186,11 @@ func decodeWelcome(b []byte) (welcome, error) {
 	version := binary.LittleEndian.Uint16(b[8:])
 	switch {
 	case version != protocolVersion || w.status == welcomeVersion:
-		return welcome{}, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side", rdma.ErrHandshake, version, protocolVersion)
+		return welcome{}, fmt.Errorf("%w: tcp: protocol version mismatch: server %d, client %d; upgrade the older side",
+			rdma.ErrHandshake, version, protocolVersion)
 	case w.status == welcomeToken:
-		return welcome{}, fmt.Errorf("%w: tcp: server rejected the single-use connection token (already used, expired or issued before a restart)", rdma.ErrRevoked)
+		return welcome{}, fmt.Errorf("%w: tcp: server rejected the single-use connection token (already used, "+
+			"expired or issued before a restart)", rdma.ErrRevoked)
 	case w.status != welcomeOK:
 		return welcome{}, fmt.Errorf("%w: tcp: handshake status is %d, want %d", rdma.ErrHandshake, w.status, welcomeOK)
 	}

@@ -15,8 +15,10 @@ import (
 func TestValidate(t *testing.T) {
 	require.NoError(t, Provider{}.Validate())
 	for want, p := range map[string]Provider{
-		"ServerName":       {ServerName: strings.Repeat("n", 256)},
-		"ClientCAs":        {ServerTLS: &tls.Config{Certificates: make([]tls.Certificate, 1), ClientAuth: tls.RequireAndVerifyClientCert}},
+		"ServerName": {ServerName: strings.Repeat("n", 256)},
+		"ClientCAs": {
+			ServerTLS: &tls.Config{Certificates: make([]tls.Certificate, 1), ClientAuth: tls.RequireAndVerifyClientCert},
+		},
 		"ListenAddr":       {ListenAddr: "nowhere"},
 		"MaxConnections":   {MaxConnections: -1},
 		"MaxReadBytes":     {MaxReadBytes: 1 << 32},

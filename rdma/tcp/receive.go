@@ -87,7 +87,7 @@ func (r *receiver) expectsLarge() bool {
 		return false
 	}
 	reads := e.reads[r.index:]
-	return len(reads[0].Dst) >= minDirect || len(reads) > 1 && len(reads[1].Dst) >= minDirect
+	return len(reads[0].Dst) >= minDirect || (len(reads) > 1 && len(reads[1].Dst) >= minDirect)
 }
 
 // fillDirect reads the rest of the current segment straight into its destination. It buffers only a
@@ -180,7 +180,8 @@ func (r *receiver) begin(h response) error {
 	case e == nil:
 		return fmt.Errorf("%w: unsolicited response (kind %#x)", errProtocol, h.kind)
 	case h.seq != e.seq || int(h.index) != r.index:
-		return fmt.Errorf("%w: response for READ %d of request %d, want READ %d of request %d", errProtocol, h.index, h.seq, r.index, e.seq)
+		return fmt.Errorf("%w: response for READ %d of request %d, want READ %d of request %d",
+			errProtocol, h.index, h.seq, r.index, e.seq)
 	}
 	read := &e.reads[r.index]
 	missing := uint64(len(read.Dst) - r.off)
@@ -197,7 +198,8 @@ func (r *receiver) begin(h response) error {
 	case h.kind == kindQueryResult && e.query:
 		r.final = true
 		if h.code != codeLast || length > missing {
-			return fmt.Errorf("%w: invalid query response of %d bytes (flags %#x) for a %d-byte buffer", errProtocol, length, h.code, missing)
+			return fmt.Errorf("%w: invalid query response of %d bytes (flags %#x) for a %d-byte buffer",
+				errProtocol, length, h.code, missing)
 		}
 	default:
 		return fmt.Errorf("%w: response kind %#x does not match the request", errProtocol, h.kind)
@@ -233,7 +235,8 @@ func (r *receiver) failFrame(e *entry, code uint8) error {
 	read := &e.reads[r.index]
 	switch {
 	case code == codeAccess && !e.query:
-		err = fmt.Errorf("%w: tcp: server rejected a READ of %d bytes at offset %d in region %d: unknown region or out of bounds",
+		err = fmt.Errorf(
+			"%w: tcp: server rejected a READ of %d bytes at offset %d in region %d: unknown region or out of bounds",
 			rdma.ErrAccess, len(read.Dst), read.Offset, read.Region)
 	case code == codeExhausted && e.query:
 		err = fmt.Errorf("%w: tcp: query response exceeds the %d-byte buffer", rdma.ErrExhausted, len(read.Dst))

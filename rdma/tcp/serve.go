@@ -198,7 +198,7 @@ func (s *session) serveReads() bool {
 		for {
 			left := length - s.done
 			space := uint64(max(0, outputSize-len(s.out)))
-			if left > space && space < minSegment || s.sent >= maxDirect {
+			if (left > space && space < minSegment) || s.sent >= maxDirect {
 				return false
 			}
 			n := min(left, space)

@@ -59,14 +59,19 @@ func (p Provider) NewTarget(cfg rdma.TargetConfig) (rdma.Target, error) {
 	lc := net.ListenConfig{KeepAliveConfig: keepAlive}
 	ln, err := lc.Listen(context.Background(), "tcp", p.ListenAddr)
 	if err != nil {
-		return nil, fmt.Errorf("tcp: listen on %q: %w; set ListenAddr (--tcp-listen) to a free local address", p.ListenAddr, err)
+		return nil, fmt.Errorf("tcp: listen on %q: %w; set ListenAddr (--tcp-listen) to a free local address",
+			p.ListenAddr, err)
 	}
 	addrs, err := advertised(p.AdvertiseAddr, ln.Addr())
 	if err != nil {
 		return nil, errors.Join(err, ln.Close())
 	}
 	t := &target{
-		p: p, node: cfg, log: orDiscard(cfg.Logger), ln: ln, addrs: addrs,
+		p:          p,
+		node:       cfg,
+		log:        orDiscard(cfg.Logger),
+		ln:         ln,
+		addrs:      addrs,
 		handshakes: connlimit.NewSet(maxHandshakes),
 	}
 	t.mu.waiting = make(map[token]*endpoint)
@@ -214,7 +219,8 @@ func (t *target) handshake(sock *net.TCPConn) (net.Conn, *endpoint, error) {
 	if ep == nil {
 		reply.status = welcomeToken
 		_, _ = nc.Write(reply.encode())
-		return nil, nil, fmt.Errorf("%w: tcp: unknown token (already used, expired or issued before a restart)", rdma.ErrRevoked)
+		return nil, nil, fmt.Errorf("%w: tcp: unknown token (already used, expired or issued before a restart)",
+			rdma.ErrRevoked)
 	}
 	// Update the statistics before the client's Connect can return.
 	t.accepted.Add(1)

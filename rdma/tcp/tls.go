@@ -155,7 +155,7 @@ var errWouldBlock net.Error = wouldBlockError{}
 
 // Read returns data from at most one TLS record. If noWait is set, it does not read the socket.
 func (r *recordBuffer) Read(b []byte) (int, error) {
-	for r.r == r.w || r.left == 0 && r.w-r.r < recordHeader {
+	for r.r == r.w || (r.left == 0 && r.w-r.r < recordHeader) {
 		if r.noWait {
 			return 0, errWouldBlock
 		}
@@ -246,7 +246,8 @@ func secure(sock *net.TCPConn, bufferBytes int, over func(net.Conn) *tls.Conn) (
 	}
 	if got := s.tls.ConnectionState().NegotiatedProtocol; got != alpn {
 		// This check is needed because crypto/tls accepts peers that do not use ALPN.
-		return nil, fmt.Errorf("%w: tcp: negotiated ALPN protocol %q, want %q; the peer is not using kvd's TCP transport", rdma.ErrHandshake, got, alpn)
+		return nil, fmt.Errorf("%w: tcp: negotiated ALPN protocol %q, want %q; the peer is not using kvd's TCP transport",
+			rdma.ErrHandshake, got, alpn)
 	}
 	rec.keep()
 	return s, nil
@@ -262,11 +263,14 @@ func tlsError(err error) error {
 	case errors.As(err, &plain):
 		return fmt.Errorf("%w: tcp: expected TLS, but the peer sent plaintext %q", rdma.ErrHandshake, plain.RecordHeader[:])
 	case errors.As(err, &refused):
-		return fmt.Errorf("%w: tcp: verify peer certificate: %w; check the trusted CA and the names in the certificate", rdma.ErrHandshake, refused.Err)
+		return fmt.Errorf("%w: tcp: verify peer certificate: %w; check the trusted CA and the names in the certificate",
+			rdma.ErrHandshake, refused.Err)
 	case isAlert(err):
-		return fmt.Errorf("%w: tcp: peer rejected the TLS handshake: %w; the local certificate may be missing or untrusted, see the peer's log", rdma.ErrHandshake, err)
+		return fmt.Errorf("%w: tcp: peer rejected the TLS handshake: %w; "+
+			"the local certificate may be missing or untrusted, see the peer's log", rdma.ErrHandshake, err)
 	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
-		return fmt.Errorf("%w: tcp: peer closed the connection during the TLS handshake; check that it has TLS enabled", rdma.ErrHandshake)
+		return fmt.Errorf("%w: tcp: peer closed the connection during the TLS handshake; check that it has TLS enabled",
+			rdma.ErrHandshake)
 	}
 	return fmt.Errorf("%w: tcp: TLS handshake: %w", rdma.ErrHandshake, err)
 }

@@ -134,10 +134,19 @@ func TestTLSVerification(t *testing.T) {
 		wantType   func(error) bool
 	}{
 		"address in certificate": {server: serving(ours.certificate()), client: ours.trusting()},
-		"name in answer":         {server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test", client: ours.trusting()},
-		"name from certificate":  {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
-		"wildcard only":          {server: serving(ours.certificate("*.test")), client: ours.trusting(), wantType: noIPAddress},
-		"other name in answer":   {server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-2.test", client: ours.trusting(), wantErr: "kvd-1.test, not kvd-2.test"},
+		"name in answer": {
+			server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test", client: ours.trusting(),
+		},
+		"name from certificate": {server: serving(ours.certificate("*.test", "kvd-1.test")), client: ours.trusting()},
+		"wildcard only": {
+			server: serving(ours.certificate("*.test")), client: ours.trusting(), wantType: noIPAddress,
+		},
+		"other name in answer": {
+			server:     serving(ours.certificate("kvd-1.test")),
+			serverName: "kvd-2.test",
+			client:     ours.trusting(),
+			wantErr:    "kvd-1.test, not kvd-2.test",
+		},
 		"client overrides server name": {
 			server: serving(ours.certificate("kvd-1.test")), serverName: "kvd-1.test",
 			client:  with(ours.trusting(), func(c *tls.Config) { c.ServerName = "kvd-9.test" }),
@@ -150,7 +159,9 @@ func TestTLSVerification(t *testing.T) {
 		"plain listener, TLS client": {client: ours.trusting(), wantErr: "plaintext"},
 		"TLS listener, plain client": {server: serving(ours.certificate()), wantErr: "requires TLS"},
 		"mutual": {
-			server: mutual(), client: with(ours.trusting(), func(c *tls.Config) { c.Certificates = []tls.Certificate{ours.certificate("a client")} }),
+			server: mutual(), client: with(ours.trusting(), func(c *tls.Config) {
+				c.Certificates = []tls.Certificate{ours.certificate("a client")}
+			}),
 		},
 		"mutual, no certificate": {server: mutual(), client: ours.trusting(), wantErr: "certificate required"},
 		"mutual, other CA's certificate": {
@@ -163,9 +174,15 @@ func TestTLSVerification(t *testing.T) {
 			}),
 			wantErr: "remote error",
 		},
-		"old TLS": {server: serving(ours.certificate()), client: with(ours.trusting(), func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), wantErr: "no supported versions"},
+		"old TLS": {
+			server:  serving(ours.certificate()),
+			client:  with(ours.trusting(), func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }),
+			wantErr: "no supported versions",
+		},
 		"GetConfigForClient": {
-			server: &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return serving(ours.certificate("kvd-1.test")), nil }},
+			server: &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+				return serving(ours.certificate("kvd-1.test")), nil
+			}},
 			client: ours.trusting(),
 		},
 		"GetCertificate": {
@@ -260,18 +277,22 @@ func TestTLSInvalidHandshake(t *testing.T) {
 		return cfg
 	}
 	for name, act := range map[string]func(t *testing.T, nc net.Conn){
-		"nothing":             send(nil),
-		"http":                send([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")),
-		"half a hello":        send(hello[:len(hello)/2]),
-		"hello and silence":   send(hello),
-		"hello, damaged":      send(append(bytes.Clone(hello[:40]), bytes.Repeat([]byte{0xff}, len(hello)-40)...)),
-		"a record too long":   send([]byte{0x16, 3, 1, 0xff, 0xff, 1, 2, 3}),
-		"TLS and silence":     secureThen(insecure(func(*tls.Config) {}), nil),
-		"TLS and http":        secureThen(insecure(func(*tls.Config) {}), bytes.Repeat([]byte("GET /"), 20)),
-		"TLS and no token":    secureThen(insecure(func(*tls.Config) {}), encodeHello(token{9})),
-		"TLS 1.2":             secureThen(insecure(func(c *tls.Config) { c.MaxVersion = tls.VersionTLS12 }), encodeHello(token{9})),
-		"wrong ALPN protocol": secureThen(insecure(func(c *tls.Config) { c.NextProtos = []string{"h2"} }), encodeHello(token{9})),
-		"no ALPN":             secureThen(insecure(func(c *tls.Config) { c.NextProtos = nil }), encodeHello(token{9})),
+		"nothing":           send(nil),
+		"http":              send([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n")),
+		"half a hello":      send(hello[:len(hello)/2]),
+		"hello and silence": send(hello),
+		"hello, damaged":    send(append(bytes.Clone(hello[:40]), bytes.Repeat([]byte{0xff}, len(hello)-40)...)),
+		"a record too long": send([]byte{0x16, 3, 1, 0xff, 0xff, 1, 2, 3}),
+		"TLS and silence":   secureThen(insecure(func(*tls.Config) {}), nil),
+		"TLS and http":      secureThen(insecure(func(*tls.Config) {}), bytes.Repeat([]byte("GET /"), 20)),
+		"TLS and no token":  secureThen(insecure(func(*tls.Config) {}), encodeHello(token{9})),
+		"TLS 1.2": secureThen(insecure(func(c *tls.Config) {
+			c.MaxVersion = tls.VersionTLS12
+		}), encodeHello(token{9})),
+		"wrong ALPN protocol": secureThen(insecure(func(c *tls.Config) {
+			c.NextProtos = []string{"h2"}
+		}), encodeHello(token{9})),
+		"no ALPN": secureThen(insecure(func(c *tls.Config) { c.NextProtos = nil }), encodeHello(token{9})),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

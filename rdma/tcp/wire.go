@@ -130,15 +130,22 @@ func parseRequest(b []byte) (r request, size int, err error) {
 	if got, want := binary.LittleEndian.Uint32(b[16:]), checksum(b[:16]); got != want {
 		return request{}, 0, fmt.Errorf("%w: request header checksum %#x, want %#x", errProtocol, got, want)
 	}
-	r = request{kind: b[0], flags: b[1], count: int(binary.LittleEndian.Uint16(b[2:])), seq: binary.LittleEndian.Uint32(b[8:])}
+	r = request{
+		kind:  b[0],
+		flags: b[1],
+		count: int(binary.LittleEndian.Uint16(b[2:])),
+		seq:   binary.LittleEndian.Uint32(b[8:]),
+	}
 	length := uint64(binary.LittleEndian.Uint32(b[4:]))
 	switch {
 	case r.flags&^flagUnordered != 0:
 		err = fmt.Errorf("%w: unknown request flags %#x", errProtocol, r.flags)
 	case r.kind == kindRead && (r.count == 0 || r.count > maxFrameReads || length != uint64(r.count)*descriptorSize):
-		err = fmt.Errorf("%w: request has %d READs in %d bytes, want 1 to %d READs encoded in %d bytes each", errProtocol, r.count, length, maxFrameReads, descriptorSize)
+		err = fmt.Errorf("%w: request has %d READs in %d bytes, want 1 to %d READs encoded in %d bytes each",
+			errProtocol, r.count, length, maxFrameReads, descriptorSize)
 	case r.kind == kindQuery && (r.count != 1 || length < queryPrefixSize || length > queryPrefixSize+maxQueryBytes):
-		err = fmt.Errorf("%w: lookup request has %d bytes, want %d to %d", errProtocol, length, queryPrefixSize, queryPrefixSize+maxQueryBytes)
+		err = fmt.Errorf("%w: lookup request has %d bytes, want %d to %d",
+			errProtocol, length, queryPrefixSize, queryPrefixSize+maxQueryBytes)
 	case r.kind != kindRead && r.kind != kindQuery:
 		err = fmt.Errorf("%w: unknown request kind %#x", errProtocol, r.kind)
 	}
@@ -204,7 +211,8 @@ func parseResponse(b []byte) (response, error) {
 		sum:    binary.LittleEndian.Uint32(b[12:]),
 	}
 	if (r.kind == kindError || r.kind == kindBye) && r.length != 0 {
-		return response{}, fmt.Errorf("%w: response of kind %#x has a %d-byte payload, want none", errProtocol, r.kind, r.length)
+		return response{}, fmt.Errorf("%w: response of kind %#x has a %d-byte payload, want none",
+			errProtocol, r.kind, r.length)
 	}
 	return r, nil
 }

@@ -299,7 +299,13 @@ func FuzzReceiver(f *testing.F) {
 func sealedHeaders(b []byte) []byte {
 	b = bytes.Clone(b)
 	for at := 0; len(b)-at >= responseHeaderSize; {
-		h := response{kind: b[at], code: b[at+1], index: uint16(b[at+2]), length: uint32(b[at+4]) | uint32(b[at+5])<<8, seq: uint32(b[at+8] & 1)}
+		h := response{
+			kind:   b[at],
+			code:   b[at+1],
+			index:  uint16(b[at+2]),
+			length: uint32(b[at+4]) | uint32(b[at+5])<<8,
+			seq:    uint32(b[at+8] & 1),
+		}
 		end := at + responseHeaderSize + int(h.length)
 		if end <= len(b) {
 			h.seal(b[at:end], true)

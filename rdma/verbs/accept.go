@@ -28,8 +28,12 @@ func (d *domain) Accept(ctx context.Context, peer rdma.Peer, b []byte) ([]byte, 
 		return nil, nil, err
 	}
 	a := answer{
-		nonce: o.nonce, token: o.token, node: d.t.cfg.NodeID, boot: d.t.cfg.BootID,
-		fabric: d.t.p.fabric(), ports: infosOf(d.t.devices.ports()),
+		nonce:  o.nonce,
+		token:  o.token,
+		node:   d.t.cfg.NodeID,
+		boot:   d.t.cfg.BootID,
+		fabric: d.t.p.fabric(),
+		ports:  infosOf(d.t.devices.ports()),
 	}
 	if o.token != (nonce{}) {
 		if _, err := d.endpoint(peer, o.token); err != nil {
@@ -92,7 +96,10 @@ func (d *domain) acceptRail(ctx context.Context, peer rdma.Peer, b []byte) (rail
 		return railAnswer{}, err
 	}
 	r := &servedRail{
-		ep: ep, tn: d.t.topo.nics[port.n], pd: d.pds[port.n], byeSent: make(chan struct{}),
+		ep:         ep,
+		tn:         d.t.topo.nics[port.n],
+		pd:         d.pds[port.n],
+		byeSent:    make(chan struct{}),
 		pathParams: pathParams{spec: port.spec, gid: gid, fabric: d.t.p.fabric()},
 	}
 	if r.tn == nil || r.pd == nil {

@@ -139,7 +139,7 @@ func (p *blockPool) newBounce() (bounce, error) {
 func (p *blockPool) lend() (block, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.lent == sharedBlocks || p.full && len(p.free) == 0 {
+	if p.lent == sharedBlocks || (p.full && len(p.free) == 0) {
 		return block{}, false
 	}
 	b, err := p.getLocked()

@@ -179,11 +179,13 @@ func choose(p Provider, views []deviceView, cmErr error) choice {
 			found = found || ok
 		}
 		if !found {
-			c.problems = append(c.problems, fmt.Sprintf("device %q does not exist: this host has %s", pattern, deviceNames(views)))
+			c.problems = append(c.problems,
+				fmt.Sprintf("device %q does not exist: this host has %s", pattern, deviceNames(views)))
 		}
 	}
 	for _, a := range p.missingAddresses(views) {
-		c.problems = append(c.problems, fmt.Sprintf("no device has a GID with the address %s; assign it to the network interface of an RDMA device", a))
+		c.problems = append(c.problems,
+			fmt.Sprintf("no device has a GID with the address %s; assign it to the network interface of an RDMA device", a))
 	}
 	return c
 }
@@ -256,18 +258,26 @@ func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, 
 		refuse(named, "query failed: %v", port.err)
 		return
 	case port.attr.State != ibv.PortActive:
-		refuse(named || p.Port != 0, "state is %s (%s), want active; bring up its link or network interface", port.attr.State, port.attr.PhysState)
+		refuse(named || p.Port != 0, "state is %s (%s), want active; bring up its link or network interface",
+			port.attr.State, port.attr.PhysState)
 		return
 	case !named && rate > 0 && rate < best/slowFraction:
-		refuse(false, "skipped: %s is much slower than the fastest port (%s); configure the device by name to use it", rateText(rate), rateText(best))
+		refuse(false, "skipped: %s is much slower than the fastest port (%s); configure the device by name to use it",
+			rateText(rate), rateText(best))
 		return
 	case !iwarp && !pkeyFound:
 		refuse(true, "P_Key %#04x is not in the port's partition key table, which has %s", p.PKey, pkeyList(port.pkeys))
 		return
 	}
 	spec := railSpec{
-		device: v.info.Name, port: port.number, present: port.gids, pkeys: port.pkeys, pkeyIndex: max(pkey, 0),
-		link: port.attr.LinkLayer, speed: rate, grhRequired: port.attr.GRHRequired,
+		device:      v.info.Name,
+		port:        port.number,
+		present:     port.gids,
+		pkeys:       port.pkeys,
+		pkeyIndex:   max(pkey, 0),
+		link:        port.attr.LinkLayer,
+		speed:       rate,
+		grhRequired: port.attr.GRHRequired,
 	}
 	ranked := rankGIDs(port.gids, port.attr.LinkLayer)
 	if port.attr.LinkLayer != ibv.LinkInfiniBand {
@@ -281,7 +291,8 @@ func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, 
 	if len(p.GIDIndexes) == 0 || iwarp {
 		switch {
 		case len(ranked) == 0 && len(p.GIDAddresses) > 0 && len(port.gids) > 0:
-			refuse(false, "skipped: no GID matches the configured addresses %v; available GIDs: %s", p.GIDAddresses, gidList(port.gids))
+			refuse(false, "skipped: no GID matches the configured addresses %v; available GIDs: %s",
+				p.GIDAddresses, gidList(port.gids))
 			return
 		case len(ranked) == 0:
 			refuse(named, "no usable GID; assign an IP address to its network interface")
@@ -292,7 +303,8 @@ func (c *choice) selectPort(p Provider, v deviceView, port portView, out *Port, 
 		for _, index := range p.GIDIndexes {
 			e, ok := findGID(ranked, index)
 			if !ok {
-				refuse(true, "GID index %d is unusable or out of range (table size %d); available GIDs: %s", index, port.attr.GIDTableLen, gidList(ranked))
+				refuse(true, "GID index %d is unusable or out of range (table size %d); available GIDs: %s",
+					index, port.attr.GIDTableLen, gidList(ranked))
 				return
 			}
 			spec.gids = append(spec.gids, e)

@@ -51,8 +51,10 @@ func TestGIDRank(t *testing.T) {
 
 func TestRankGIDs(t *testing.T) {
 	all := []ibv.GIDEntry{
-		entry(0, ibv.GIDTypeRoCEv1, "fe80::1"), entry(1, ibv.GIDTypeRoCEv2, "fe80::1"), entry(2, ibv.GIDTypeRoCEv1, "::ffff:10.0.0.1"),
-		entry(3, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.1"), entry(4, ibv.GIDTypeRoCEv2, "::"), entry(5, ibv.GIDTypeRoCEv2, "2001:db8::1"),
+		entry(0, ibv.GIDTypeRoCEv1, "fe80::1"), entry(1, ibv.GIDTypeRoCEv2, "fe80::1"),
+		entry(2, ibv.GIDTypeRoCEv1, "::ffff:10.0.0.1"),
+		entry(3, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.1"), entry(4, ibv.GIDTypeRoCEv2, "::"),
+		entry(5, ibv.GIDTypeRoCEv2, "2001:db8::1"),
 	}
 	want := []int{3, 5, 1, 2, 0}
 	rnd := rand.New(rand.NewPCG(testutil.Seed(t), 0))
@@ -73,7 +75,14 @@ func roce(name string, change ...func(*deviceView)) deviceView {
 		attr: ibv.DeviceAttr{Ports: 1, MaxQP: 100},
 		ports: []portView{{
 			number: 1,
-			attr:   ibv.PortAttr{State: ibv.PortActive, PhysState: "link up", LinkLayer: ibv.LinkEthernet, ActiveMTU: ibv.MTU1024, GIDTableLen: 16, BitsPerSecond: 100e9},
+			attr: ibv.PortAttr{
+				State:         ibv.PortActive,
+				PhysState:     "link up",
+				LinkLayer:     ibv.LinkEthernet,
+				ActiveMTU:     ibv.MTU1024,
+				GIDTableLen:   16,
+				BitsPerSecond: 100e9,
+			},
 			gids: []ibv.GIDEntry{entry(0, ibv.GIDTypeRoCEv1, "fe80::1"), entry(1, ibv.GIDTypeRoCEv2, "fe80::1"),
 				entry(2, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.1"), entry(3, ibv.GIDTypeRoCEv2, "::ffff:10.0.0.2")},
 			pkeys: []uint16{0xffff, 0x8001, 0x0002},
@@ -107,30 +116,118 @@ func TestChoose(t *testing.T) {
 		verdict string   // substring of the first device's verdict
 	}{
 		{name: "best GID first", views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
-		{name: "two devices, two rails", views: []deviceView{roce("mlx5_0"), roce("mlx5_1")}, want: []string{"mlx5_0/1/2,3,1,0", "mlx5_1/1/2,3,1,0"}},
-		{name: "both ports", views: []deviceView{roce("mlx5_0", twoPorts)}, want: []string{"mlx5_0/1/2,3,1,0", "mlx5_0/2/2,3,1,0"}},
-		{name: "one port configured", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0", twoPorts)}, want: []string{"mlx5_0/2/2,3,1,0"}},
+		{
+			name:  "two devices, two rails",
+			views: []deviceView{roce("mlx5_0"), roce("mlx5_1")},
+			want:  []string{"mlx5_0/1/2,3,1,0", "mlx5_1/1/2,3,1,0"},
+		},
+		{
+			name:  "both ports",
+			views: []deviceView{roce("mlx5_0", twoPorts)},
+			want:  []string{"mlx5_0/1/2,3,1,0", "mlx5_0/2/2,3,1,0"},
+		},
+		{
+			name:  "one port configured",
+			p:     Provider{Port: 2},
+			views: []deviceView{roce("mlx5_0", twoPorts)},
+			want:  []string{"mlx5_0/2/2,3,1,0"},
+		},
 		{name: "nonexistent port", p: Provider{Port: 2}, views: []deviceView{roce("mlx5_0")}, verdict: "port 2"},
-		{name: "EFA skipped", views: []deviceView{roce("rdmap0", efa), roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}, verdict: "EFA has no reliable connections"},
-		{name: "EFA named", p: Provider{Devices: []string{"rdmap0"}}, views: []deviceView{roce("rdmap0", efa)}, problem: "device rdmap0: skipped: EFA"},
-		{name: "denied", p: Provider{DenyDevices: []string{"mlx5_*"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0")}, want: []string{"rxe0/1/2,3,1,0"}, verdict: `denied by "mlx5_*"`},
-		{name: "deny wins", p: Provider{Devices: []string{"mlx5_0"}, DenyDevices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0")}, verdict: "denied"},
-		{name: "allowed by pattern", p: Provider{Devices: []string{"rxe*"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0")}, want: []string{"rxe0/1/2,3,1,0"}, verdict: "(rxe*)"},
-		{name: "named and missing", p: Provider{Devices: []string{"mlx5_7"}}, views: []deviceView{roce("mlx5_0")}, problem: `device "mlx5_7" does not exist: this host has mlx5_0`},
+		{
+			name:    "EFA skipped",
+			views:   []deviceView{roce("rdmap0", efa), roce("mlx5_0")},
+			want:    []string{"mlx5_0/1/2,3,1,0"},
+			verdict: "EFA has no reliable connections",
+		},
+		{
+			name:    "EFA named",
+			p:       Provider{Devices: []string{"rdmap0"}},
+			views:   []deviceView{roce("rdmap0", efa)},
+			problem: "device rdmap0: skipped: EFA",
+		},
+		{
+			name:    "denied",
+			p:       Provider{DenyDevices: []string{"mlx5_*"}},
+			views:   []deviceView{roce("mlx5_0"), roce("rxe0")},
+			want:    []string{"rxe0/1/2,3,1,0"},
+			verdict: `denied by "mlx5_*"`,
+		},
+		{
+			name:    "deny wins",
+			p:       Provider{Devices: []string{"mlx5_0"}, DenyDevices: []string{"mlx5_0"}},
+			views:   []deviceView{roce("mlx5_0")},
+			verdict: "denied",
+		},
+		{
+			name:    "allowed by pattern",
+			p:       Provider{Devices: []string{"rxe*"}},
+			views:   []deviceView{roce("mlx5_0"), roce("rxe0")},
+			want:    []string{"rxe0/1/2,3,1,0"},
+			verdict: "(rxe*)",
+		},
+		{
+			name:    "named and missing",
+			p:       Provider{Devices: []string{"mlx5_7"}},
+			views:   []deviceView{roce("mlx5_0")},
+			problem: `device "mlx5_7" does not exist: this host has mlx5_0`,
+		},
 		{name: "named, no device at all", p: Provider{Devices: []string{"mlx5_7"}}, problem: "this host has no RDMA device"},
 		{name: "port down", views: []deviceView{roce("mlx5_0", down), roce("mlx5_1")}, want: []string{"mlx5_1/1/2,3,1,0"}},
-		{name: "port down, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", down)}, problem: "device mlx5_0 port 1: state is down (polling)"},
-		{name: "slow port skipped", views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"mlx5_0/1/2,3,1,0"}},
-		{name: "slow but named", p: Provider{Devices: []string{"mlx5_*", "rxe0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"mlx5_0/1/2,3,1,0", "rxe0/1/2,3,1,0"}},
+		{
+			name:    "port down, named",
+			p:       Provider{Devices: []string{"mlx5_0"}},
+			views:   []deviceView{roce("mlx5_0", down)},
+			problem: "device mlx5_0 port 1: state is down (polling)",
+		},
+		{
+			name:  "slow port skipped",
+			views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)},
+			want:  []string{"mlx5_0/1/2,3,1,0"},
+		},
+		{
+			name:  "slow but named",
+			p:     Provider{Devices: []string{"mlx5_*", "rxe0"}},
+			views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)},
+			want:  []string{"mlx5_0/1/2,3,1,0", "rxe0/1/2,3,1,0"},
+		},
 		{name: "slow and alone", views: []deviceView{roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
-		{name: "denied device does not affect the speed threshold", p: Provider{DenyDevices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)}, want: []string{"rxe0/1/2,3,1,0"}},
-		{name: "GID indexes", p: Provider{GIDIndexes: []int{3, 2}}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/3,2"}},
-		{name: "GID index out of range", p: Provider{GIDIndexes: []int{40}}, views: []deviceView{roce("mlx5_0")}, problem: "GID index 40 is unusable or out of range (table size 16); available GIDs: 2 (10.0.0.1, RoCE v2)"},
+		{
+			name:  "denied device does not affect the speed threshold",
+			p:     Provider{DenyDevices: []string{"mlx5_0"}},
+			views: []deviceView{roce("mlx5_0"), roce("rxe0", slow)},
+			want:  []string{"rxe0/1/2,3,1,0"},
+		},
+		{
+			name:  "GID indexes",
+			p:     Provider{GIDIndexes: []int{3, 2}},
+			views: []deviceView{roce("mlx5_0")},
+			want:  []string{"mlx5_0/1/3,2"},
+		},
+		{
+			name:    "GID index out of range",
+			p:       Provider{GIDIndexes: []int{40}},
+			views:   []deviceView{roce("mlx5_0")},
+			problem: "GID index 40 is unusable or out of range (table size 16); available GIDs: 2 (10.0.0.1, RoCE v2)",
+		},
 		{name: "no GID", views: []deviceView{roce("mlx5_0", noGID)}},
-		{name: "no GID, named", p: Provider{Devices: []string{"mlx5_0"}}, views: []deviceView{roce("mlx5_0", noGID)}, problem: "no usable GID"},
+		{
+			name:    "no GID, named",
+			p:       Provider{Devices: []string{"mlx5_0"}},
+			views:   []deviceView{roce("mlx5_0", noGID)},
+			problem: "no usable GID",
+		},
 		{name: "P_Key", p: Provider{PKey: 0x8001}, views: []deviceView{roce("mlx5_0")}, want: []string{"mlx5_0/1/2,3,1,0"}},
-		{name: "P_Key absent", p: Provider{PKey: 0x8123}, views: []deviceView{roce("mlx5_0")}, problem: "P_Key 0x8123 is not in the port's partition key table, which has 0xffff, 0x8001, 0x0002"},
-		{name: "cannot be opened", views: []deviceView{roce("mlx5_0", broken)}, verdict: "cannot be opened: permission denied"},
+		{
+			name:    "P_Key absent",
+			p:       Provider{PKey: 0x8123},
+			views:   []deviceView{roce("mlx5_0")},
+			problem: "P_Key 0x8123 is not in the port's partition key table, which has 0xffff, 0x8001, 0x0002",
+		},
+		{
+			name:    "cannot be opened",
+			views:   []deviceView{roce("mlx5_0", broken)},
+			verdict: "cannot be opened: permission denied",
+		},
 		{name: "iWARP", views: []deviceView{roce("siw0", iwarp)}, want: []string{"siw0/1/0,1,2,3"}},
 		{name: "iWARP without rdma_cm", noCM: true, views: []deviceView{roce("siw0", iwarp)}, verdict: "rdma_cm: no cm here"},
 	} {
@@ -176,7 +273,15 @@ func TestPKeyIndex(t *testing.T) {
 		want  uint16
 		index int
 		ok    bool
-	}{{0, 0, true}, {0xffff, 0, true}, {0x7fff, 0, true}, {0x8005, 2, true}, {0x0005, 2, true}, {0x8006, -1, false}, {0x8000, -1, false}} {
+	}{
+		{0, 0, true},
+		{0xffff, 0, true},
+		{0x7fff, 0, true},
+		{0x8005, 2, true},
+		{0x0005, 2, true},
+		{0x8006, -1, false},
+		{0x8000, -1, false},
+	} {
 		i, ok := pkeyIndex(table, c.want)
 		require.Equal(t, c.ok, ok, "%#x", c.want)
 		require.Equal(t, c.index, i, "%#x", c.want)
@@ -200,20 +305,27 @@ func TestGIDByAddress(t *testing.T) {
 		return ibv.GIDEntry{Index: index, GID: ibv.GID(netip.MustParseAddr(addr).As16()), Type: typ}
 	}
 	ranked := rankGIDs([]ibv.GIDEntry{
-		entry(0, "fe80::1", ibv.GIDTypeRoCEv2), entry(1, "10.0.0.1", ibv.GIDTypeRoCEv1), entry(2, "10.0.0.1", ibv.GIDTypeRoCEv2),
+		entry(0, "fe80::1", ibv.GIDTypeRoCEv2), entry(1, "10.0.0.1", ibv.GIDTypeRoCEv1),
+		entry(2, "10.0.0.1", ibv.GIDTypeRoCEv2),
 		entry(3, "10.0.0.2", ibv.GIDTypeRoCEv1), entry(4, "10.0.0.2", ibv.GIDTypeRoCEv2),
 	}, ibv.LinkEthernet)
 	addr := netip.MustParseAddr
 	require.Equal(t, []int{2, 4, 0, 1, 3}, indexes(Provider{}.byAddress(ranked)))
 	require.Equal(t, []int{4, 3, 2, 0, 1}, indexes(Provider{PreferAddress: addr("10.0.0.2")}.byAddress(ranked)))
 	require.Equal(t, []int{4, 3, 2, 0, 1}, indexes(Provider{PreferAddress: addr("::ffff:10.0.0.2")}.byAddress(ranked)))
-	require.Equal(t, []int{2, 4, 0, 1, 3}, indexes(Provider{PreferAddress: addr("192.0.2.1")}.byAddress(ranked)), "an unknown preferred address is ignored")
+	require.Equal(t, []int{2, 4, 0, 1, 3}, indexes(Provider{PreferAddress: addr("192.0.2.1")}.byAddress(ranked)),
+		"an unknown preferred address is ignored")
 	only := Provider{GIDAddresses: []netip.Addr{addr("10.0.0.1")}}
 	require.Equal(t, []int{2, 1}, indexes(only.byAddress(ranked)))
 
 	view := deviceView{
-		info:  ibv.DeviceInfo{Name: "rxe0", Transport: ibv.TransportIB},
-		ports: []portView{{number: 1, attr: ibv.PortAttr{State: ibv.PortActive, LinkLayer: ibv.LinkEthernet, GIDTableLen: 5}, gids: ranked, pkeys: []uint16{0xffff}}},
+		info: ibv.DeviceInfo{Name: "rxe0", Transport: ibv.TransportIB},
+		ports: []portView{{
+			number: 1,
+			attr:   ibv.PortAttr{State: ibv.PortActive, LinkLayer: ibv.LinkEthernet, GIDTableLen: 5},
+			gids:   ranked,
+			pkeys:  []uint16{0xffff},
+		}},
 	}
 	chosen := choose(Provider{PreferAddress: addr("10.0.0.2")}, []deviceView{view}, nil)
 	require.NoError(t, chosen.err())

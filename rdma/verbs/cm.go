@@ -190,7 +190,8 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 			continue
 		}
 		ip := prefix.Addr().Unmap()
-		if ip.IsLinkLocalUnicast() || ip.IsLoopback() || (len(l.p.GIDAddresses) > 0 && !slices.Contains(l.p.GIDAddresses, ip)) {
+		if ip.IsLinkLocalUnicast() || ip.IsLoopback() ||
+			(len(l.p.GIDAddresses) > 0 && !slices.Contains(l.p.GIDAddresses, ip)) {
 			continue
 		}
 		id, err := l.ch.NewID()
@@ -205,7 +206,8 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 		}
 	}
 	if len(addrs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: %s has no IP address, which rdma_cm requires; assign one to its network interface", rdma.ErrUnsupported, l.n.name)
+		return nil, fmt.Errorf("%w: verbs: %s has no IP address, which rdma_cm requires; assign one to its network interface",
+			rdma.ErrUnsupported, l.n.name)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -58,7 +58,8 @@ func (l *cmLink) prepare(r *rail, own side) (side, error) {
 func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 	const size = cmBlocks * blockBytes
 	if c.pd, err = l.n.ctx.NewPD(); err != nil {
-		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
+		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
+			rdma.ErrExhausted, l.n.name, l.n.attr.MaxPD, err)
 	}
 	if c.mem, err = rdma.AllocMemory("kvd-iwarp-sink", size+recvSlots*recvSlotSize, rdma.MemoryOptions{}); err != nil {
 		return fmt.Errorf("%w: verbs: allocate bounce buffer: %w", rdma.ErrExhausted, err)
@@ -142,7 +143,9 @@ func (l *cmLink) connect(ctx context.Context, r *rail, node side) error {
 
 // dial resolves the server's address and route, then connects. tokenSent is true if the server may
 // have received the single-use connect token.
-func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int) (tokenSent bool, err error) {
+func (l *cmLink) dial(
+	ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int,
+) (tokenSent bool, err error) {
 	left := func() time.Duration {
 		if end, ok := ctx.Deadline(); ok {
 			return time.Until(end)
@@ -169,8 +172,12 @@ func (l *cmLink) dial(ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at 
 		return false, err
 	}
 	err = id.Connect(ibv.CMParams{
-		QP: r.qp, PrivateData: cmPrivate(token), ResponderResources: 1, InitiatorDepth: depth,
-		RetryCount: int(r.fabric.retry), RNRRetryCount: min(int(r.fabric.retry), 6),
+		QP:                 r.qp,
+		PrivateData:        cmPrivate(token),
+		ResponderResources: 1,
+		InitiatorDepth:     depth,
+		RetryCount:         int(r.fabric.retry),
+		RNRRetryCount:      min(int(r.fabric.retry), 6),
 	})
 	if err != nil {
 		return true, err
@@ -206,7 +213,8 @@ func (d *cmDial) await(ctx context.Context, want ibv.CMEventType) error {
 			err = fmt.Errorf("got rdma_cm event %s, want %s", ev.Type, want)
 		}
 		if ev.Type == ibv.CMRejected {
-			return fmt.Errorf("%w: server rejected the single-use RDMA connection token (already used, expired or revoked): %w", rdma.ErrHandshake, err)
+			return fmt.Errorf("%w: server rejected the single-use RDMA connection token (already used, expired or revoked): %w",
+				rdma.ErrHandshake, err)
 		}
 		return err
 	case <-d.r.dying:
@@ -250,7 +258,8 @@ func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
 	if r.c.cause() != nil || r.isDying() || len(*r.c.alive.Load()) > 1 {
 		return nil
 	}
-	return fmt.Errorf("%w: verbs: READ rejected by the server's device, or %w (%s does not distinguish the two)", rdma.ErrAccess, rdma.ErrConnLost, l.n.name)
+	return fmt.Errorf("%w: verbs: READ rejected by the server's device, or %w (%s does not distinguish the two)",
+		rdma.ErrAccess, rdma.ErrConnLost, l.n.name)
 }
 
 func (l *cmLink) drop(r *rail) {

@@ -54,7 +54,8 @@ func (l *cmLink) listening() ([]netip.AddrPort, error) {
 		at = append(at, id.LocalAddr())
 	}
 	if len(at) == 0 {
-		return nil, fmt.Errorf("%w: verbs: failed to listen on any address of %s: %w", rdma.ErrUnsupported, l.n.name, errors.Join(errs...))
+		return nil, fmt.Errorf("%w: verbs: failed to listen on any address of %s: %w",
+			rdma.ErrUnsupported, l.n.name, errors.Join(errs...))
 	}
 	if err := errors.Join(errs...); err != nil {
 		l.log.Warn("verbs: failed to listen on some addresses", "device", l.n.name, "err", err)
@@ -116,7 +117,8 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	delete(l.mu.tokens, token)
 	l.mu.Unlock()
 	if r == nil {
-		l.log.Warn("verbs: rejected connect request: token already used, expired or revoked", "device", l.n.name, "from", ev.ID.RemoteAddr().String())
+		l.log.Warn("verbs: rejected connect request: token already used, expired or revoked",
+			"device", l.n.name, "from", ev.ID.RemoteAddr().String())
 		l.reject(ev.ID)
 		return
 	}
@@ -124,7 +126,13 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 		s := r.extra.(*cmServed)
 		s.id = ev.ID
 		l.own(ev.ID, r)
-		return ev.ID.Accept(ibv.CMParams{QP: qp, ResponderResources: s.depth, InitiatorDepth: 1, RetryCount: l.p.Retry, RNRRetryCount: min(l.p.Retry, 6)})
+		return ev.ID.Accept(ibv.CMParams{
+			QP:                 qp,
+			ResponderResources: s.depth,
+			InitiatorDepth:     1,
+			RetryCount:         l.p.Retry,
+			RNRRetryCount:      min(l.p.Retry, 6),
+		})
 	})
 	switch {
 	case errors.Is(err, ibv.ErrClosed): // the endpoint closed first, so ev.ID must be released here

@@ -33,7 +33,10 @@ func TestCMOfferRoundTrip(t *testing.T) {
 }
 
 func TestCMAnswerRoundTrip(t *testing.T) {
-	in := cmAnswer{token: cmToken{1, 2, 15: 16}, at: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.1:4711"), netip.MustParseAddrPort("[fd00::1]:65535")}}
+	in := cmAnswer{
+		token: cmToken{1, 2, 15: 16},
+		at:    []netip.AddrPort{netip.MustParseAddrPort("10.0.0.1:4711"), netip.MustParseAddrPort("[fd00::1]:65535")},
+	}
 	b := in.encode()
 	require.LessOrEqual(t, len(b), maxExtra)
 	out, err := decodeCMAnswer(b)

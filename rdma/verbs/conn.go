@@ -221,9 +221,11 @@ func (c *conn) AddRegion(id rdma.RegionID, length uint64, b []byte) error {
 	case a.id != id:
 		return fmt.Errorf("%w: verbs: region descriptor is for region %d, want %d", rdma.ErrAccess, a.id, id)
 	case length > a.length:
-		return fmt.Errorf("%w: verbs: region %d: length %d exceeds the registered length %d", rdma.ErrAccess, id, length, a.length)
+		return fmt.Errorf("%w: verbs: region %d: length %d exceeds the registered length %d",
+			rdma.ErrAccess, id, length, a.length)
 	case a.boot != c.boot:
-		return fmt.Errorf("%w: verbs: region %d has boot ID %#x, but the connection has %#x", rdma.ErrAccess, id, a.boot, c.boot)
+		return fmt.Errorf("%w: verbs: region %d has boot ID %#x, but the connection has %#x",
+			rdma.ErrAccess, id, a.boot, c.boot)
 	}
 	found := false
 	for _, k := range a.keys {

@@ -70,7 +70,8 @@ func (exchange) accept(r *servedRail, own, client side) (side, error) {
 	own.psn = randomPSN()
 	err = r.withQP(func(qp *ibv.QP) error {
 		// Grant read access only.
-		if err := qp.ToInit(ibv.InitParams{Port: r.spec.port, PKeyIndex: r.spec.pkeyIndex, Access: ibv.AccessRemoteRead}); err != nil {
+		err := qp.ToInit(ibv.InitParams{Port: r.spec.port, PKeyIndex: r.spec.pkeyIndex, Access: ibv.AccessRemoteRead})
+		if err != nil {
 			return err
 		}
 		if err := r.postRecvs(qp); err != nil {
@@ -82,7 +83,8 @@ func (exchange) accept(r *servedRail, own, client side) (side, error) {
 		return qp.ToRTS(r.rtsParams(own.psn, 1))
 	})
 	if err != nil {
-		return side{}, fmt.Errorf("%w: verbs: set up queue pair on %s port %d: %w", rdma.ErrUnsupported, r.tn.n.name, r.spec.port, err)
+		return side{}, fmt.Errorf("%w: verbs: set up queue pair on %s port %d: %w",
+			rdma.ErrUnsupported, r.tn.n.name, r.spec.port, err)
 	}
 	return own, nil
 }
@@ -93,16 +95,31 @@ const minRNRTimer = 12
 // rtrParams returns the parameters for reaching the peer's queue pair.
 func (p pathParams) rtrParams(peer side, mtu ibv.MTU, depth int) ibv.RTRParams {
 	return ibv.RTRParams{
-		DestQPN: peer.qpn, PSN: peer.psn, PathMTU: mtu, MaxDestRdAtomic: depth, MinRNRTimer: minRNRTimer,
-		Port: p.spec.port, DLID: peer.lid, SL: int(p.fabric.serviceLevel),
-		Global: needsGRH(p.spec.link, p.spec.grhRequired, p.gid.GID, peer.addr), DGID: peer.addr, SGIDIndex: p.gid.Index,
-		HopLimit: hopLimit, TrafficClass: int(p.fabric.trafficClass),
+		DestQPN:         peer.qpn,
+		PSN:             peer.psn,
+		PathMTU:         mtu,
+		MaxDestRdAtomic: depth,
+		MinRNRTimer:     minRNRTimer,
+		Port:            p.spec.port,
+		DLID:            peer.lid,
+		SL:              int(p.fabric.serviceLevel),
+		Global:          needsGRH(p.spec.link, p.spec.grhRequired, p.gid.GID, peer.addr),
+		DGID:            peer.addr,
+		SGIDIndex:       p.gid.Index,
+		HopLimit:        hopLimit,
+		TrafficClass:    int(p.fabric.trafficClass),
 	}
 }
 
 func (p pathParams) rtsParams(psn uint32, depth int) ibv.RTSParams {
 	retry := int(p.fabric.retry)
-	return ibv.RTSParams{PSN: psn, Timeout: int(p.fabric.timeout), RetryCount: retry, RNRRetry: min(retry, 6), MaxRdAtomic: depth}
+	return ibv.RTSParams{
+		PSN:         psn,
+		Timeout:     int(p.fabric.timeout),
+		RetryCount:  retry,
+		RNRRetry:    min(retry, 6),
+		MaxRdAtomic: depth,
+	}
 }
 
 func (exchange) serverBye(r *servedRail, why bye) bool {
@@ -135,7 +152,8 @@ func (exchange) prepare(r *rail, own side) (side, error) {
 
 func (exchange) connect(_ context.Context, r *rail, node side) error {
 	if err := r.qp.ToRTR(r.rtrParams(node, node.mtu, 1)); err != nil {
-		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w", rdma.ErrUnsupported, r.n.name, r.spec.port, node.addr, err)
+		return fmt.Errorf("%w: verbs: no route from %s port %d to %s: %w",
+			rdma.ErrUnsupported, r.n.name, r.spec.port, node.addr, err)
 	}
 	if err := r.qp.ToRTS(r.rtsParams(r.psn, int(node.depth))); err != nil {
 		return fmt.Errorf("%w: verbs: make queue pair on %s ready to send: %w", rdma.ErrUnsupported, r.n.name, err)

@@ -63,8 +63,13 @@ func (t *counterTable) stats() []RailStats {
 	out := make([]RailStats, 0, len(t.rails))
 	for k, c := range t.rails {
 		out = append(out, RailStats{
-			Device: k.device, Port: k.port, QueuePairs: c.queuePairs.Load(), Batches: c.batches.Load(), Reads: c.reads.Load(),
-			Bytes: c.bytes.Load(), Failures: c.failures.Load(),
+			Device:     k.device,
+			Port:       k.port,
+			QueuePairs: c.queuePairs.Load(),
+			Batches:    c.batches.Load(),
+			Reads:      c.reads.Load(),
+			Bytes:      c.bytes.Load(),
+			Failures:   c.failures.Load(),
 		})
 	}
 	sort.Slice(out, func(i, j int) bool {

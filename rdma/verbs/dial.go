@@ -59,8 +59,11 @@ func (d *dial) Connect(ctx context.Context, b []byte) (rdma.Conn, error) {
 		return nil, err
 	}
 	dialer := &railDialer{
-		c: c, remote: d.remote, node: a, seed: maphash.MakeSeed(),
-		slots: make([]*attempt, railsPerConnection(d.remote.Targets)),
+		c:      c,
+		remote: d.remote,
+		node:   a,
+		seed:   maphash.MakeSeed(),
+		slots:  make([]*attempt, railsPerConnection(d.remote.Targets)),
 	}
 	go c.run(dialer.run)
 	select {
@@ -307,8 +310,15 @@ func (d *railDialer) next(local []localPort, pairs []portPair, tries []int) *att
 	tries[i]++
 	d.serial++
 	a := &attempt{
-		slot: slot, serial: d.serial, path: paths[i], local: local[p.client], remote: d.node.ports[p.node],
-		speed: p.speed, gid: states[i].gid, fabric: d.node.fabric, token: d.node.token,
+		slot:   slot,
+		serial: d.serial,
+		path:   paths[i],
+		local:  local[p.client],
+		remote: d.node.ports[p.node],
+		speed:  p.speed,
+		gid:    states[i].gid,
+		fabric: d.node.fabric,
+		token:  d.node.token,
 	}
 	if established && !states[i].worked {
 		a.gid = d.gid
@@ -373,15 +383,24 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 	}
 	defer release()
 	r, own, err := c.newRail(a.local.n, params, keys, rdma.Rail{
-		Device: a.local.device, Port: a.local.number, RemoteDevice: a.remote.device, RemotePort: a.remote.number,
+		Device:        a.local.device,
+		Port:          a.local.number,
+		RemoteDevice:  a.remote.device,
+		RemotePort:    a.remote.number,
 		BitsPerSecond: a.speed,
 	})
 	if err != nil {
 		return nil, err
 	}
 	b, err := remote.Accept(ctx, railOffer{
-		token: a.token, slot: uint8(a.slot), serial: a.serial, instance: a.remote.instance, port: uint8(a.remote.number),
-		gid: a.gids.node, wantKeys: !complete, side: own,
+		token:    a.token,
+		slot:     uint8(a.slot),
+		serial:   a.serial,
+		instance: a.remote.instance,
+		port:     uint8(a.remote.number),
+		gid:      a.gids.node,
+		wantKeys: !complete,
+		side:     own,
 	}.encode())
 	if err != nil {
 		return r, err
@@ -392,7 +411,8 @@ func (a *attempt) handshake(ctx context.Context, c *conn, remote rdma.Remote) (*
 	}
 	if answer.noRoute != "" {
 		a.unreachable = true
-		return r, fmt.Errorf("%w: verbs: the node has no route to %s: %s", rdma.ErrUnsupported, params.gid.GID, answer.noRoute)
+		return r, fmt.Errorf("%w: verbs: the node has no route to %s: %s",
+			rdma.ErrUnsupported, params.gid.GID, answer.noRoute)
 	}
 	if err := c.addKeys(keys, answer.keys); err != nil {
 		return r, err

@@ -105,7 +105,8 @@ func (p Provider) Discover() Report {
 	s := ibv.Status()
 	r := Report{Build: s.BuildNote, Memlock: memlock()}
 	for _, l := range []ibv.Library{s.Verbs, s.RDMACM} {
-		r.Libraries = append(r.Libraries, Library{Name: l.Name, Found: l.Found, Path: l.Path, Version: l.Version, Problem: l.Err})
+		r.Libraries = append(r.Libraries,
+			Library{Name: l.Name, Found: l.Found, Path: l.Path, Version: l.Version, Problem: l.Err})
 	}
 	if err := p.Validate(); err != nil {
 		r.Problems = append(r.Problems, err.Error())
@@ -137,7 +138,8 @@ func (p Provider) Discover() Report {
 }
 
 func (s railSpec) String() string {
-	return fmt.Sprintf("%s port %d, GID %d (%s, %s), %s", s.device, s.port, s.gids[0].Index, s.gids[0].GID, s.gids[0].Type, rateText(s.speed))
+	return fmt.Sprintf("%s port %d, GID %d (%s, %s), %s",
+		s.device, s.port, s.gids[0].Index, s.gids[0].GID, s.gids[0].Type, rateText(s.speed))
 }
 
 // err returns an error if a setting cannot be satisfied or no device port is usable.
@@ -223,18 +225,37 @@ func inspectPort(ctx *ibv.Context, n int, info ibv.DeviceInfo) portView {
 func describe(v deviceView) Device {
 	a := v.attr
 	d := Device{
-		Name: v.info.Name, Type: v.info.NodeType, Transport: v.info.Transport.String(), Driver: v.info.Driver,
-		Firmware: a.FirmwareVersion, GUID: fmt.Sprintf("%016x", v.info.GUID), NUMANode: v.info.NUMANode,
+		Name:      v.info.Name,
+		Type:      v.info.NodeType,
+		Transport: v.info.Transport.String(),
+		Driver:    v.info.Driver,
+		Firmware:  a.FirmwareVersion,
+		GUID:      fmt.Sprintf("%016x", v.info.GUID),
+		NUMANode:  v.info.NUMANode,
 		Limits: Limits{
-			QueuePairs: a.MaxQP, QueueDepth: a.MaxQPWR, Completions: a.MaxCQE, Regions: a.MaxMR, RegionBytes: a.MaxMRSize,
-			ReadsServed: a.MaxQPRdAtomic, ReadsOutbound: a.MaxQPInitRdAtomic, MemoryWindows: a.MaxMW,
-			OnDemandPaging: a.ODPReadRC, ProtectionDoms: a.MaxPD, ScatterElements: a.MaxSGE,
+			QueuePairs:      a.MaxQP,
+			QueueDepth:      a.MaxQPWR,
+			Completions:     a.MaxCQE,
+			Regions:         a.MaxMR,
+			RegionBytes:     a.MaxMRSize,
+			ReadsServed:     a.MaxQPRdAtomic,
+			ReadsOutbound:   a.MaxQPInitRdAtomic,
+			MemoryWindows:   a.MaxMW,
+			OnDemandPaging:  a.ODPReadRC,
+			ProtectionDoms:  a.MaxPD,
+			ScatterElements: a.MaxSGE,
 		},
 	}
 	for _, p := range v.ports {
 		out := Port{
-			Number: p.number, State: p.attr.State.String(), PhysicalState: p.attr.PhysState, LinkLayer: p.attr.LinkLayer.String(),
-			LID: p.attr.LID, MTU: p.attr.ActiveMTU.Bytes(), MaxMTU: p.attr.MaxMTU.Bytes(), BitsPerSecond: p.attr.BitsPerSecond,
+			Number:        p.number,
+			State:         p.attr.State.String(),
+			PhysicalState: p.attr.PhysState,
+			LinkLayer:     p.attr.LinkLayer.String(),
+			LID:           p.attr.LID,
+			MTU:           p.attr.ActiveMTU.Bytes(),
+			MaxMTU:        p.attr.MaxMTU.Bytes(),
+			BitsPerSecond: p.attr.BitsPerSecond,
 		}
 		for _, k := range p.pkeys {
 			if k != 0 {

@@ -186,7 +186,8 @@ func (d *domain) Attr(id rdma.RegionID) ([]byte, error) {
 		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered", rdma.ErrAccess, id, d.name)
 	}
 	if len(r.mrs) == 0 {
-		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered with any device", rdma.ErrExhausted, id, d.name)
+		return nil, fmt.Errorf("%w: verbs: region %d of domain %q is not registered with any device",
+			rdma.ErrExhausted, id, d.name)
 	}
 	return d.attrLocked(r), nil
 }
@@ -205,7 +206,8 @@ func (d *domain) addDevice(n *nic) error {
 	d.mu.Unlock()
 	pd, err := n.ctx.NewPD()
 	if err != nil {
-		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
+		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
+			rdma.ErrExhausted, n.name, n.attr.MaxPD, err)
 	}
 	d.pds[n] = pd
 	errs := make([]error, len(regions))

@@ -146,7 +146,8 @@ func (ep *endpoint) railEnded(r *servedRail, why error) {
 	}
 	for _, o := range ep.rails() {
 		if !o.isClosed() {
-			ep.d.t.log.Warn("verbs: queue pair failed; connection continues on the others", "client", ep.peer.Name, "session", ep.peer.Session, "err", why)
+			ep.d.t.log.Warn("verbs: queue pair failed; connection continues on the others",
+				"client", ep.peer.Name, "session", ep.peer.Session, "err", why)
 			return
 		}
 	}
@@ -239,7 +240,8 @@ func (r *servedRail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP,
 	}
 	qp, err := create(ibv.QPConfig{SendCQ: r.tn.cq, RecvCQ: r.tn.cq, MaxSendWR: byeSlots, MaxRecvWR: recvSlots})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w", rdma.ErrExhausted, r.tn.n.name, r.tn.n.attr.MaxQP, err)
+		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w",
+			rdma.ErrExhausted, r.tn.n.name, r.tn.n.attr.MaxQP, err)
 	}
 	r.mu.qp = qp
 	r.tn.t.counters.of(r.tn.n.name, r.spec.port).queuePairs.Add(1)

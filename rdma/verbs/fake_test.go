@@ -43,7 +43,8 @@ func TestFakeDevices(t *testing.T) {
 	file, err := os.OpenFile(os.Getenv(fakeEnv), os.O_RDWR, 0)
 	require.NoError(t, err)
 	defer func() { require.NoError(t, file.Close()) }()
-	shared, err := unix.Mmap(int(file.Fd()), 0, int(unsafe.Sizeof(fakeState{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	shared, err := unix.Mmap(int(file.Fd()), 0, int(unsafe.Sizeof(fakeState{})),
+		unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	require.NoError(t, err)
 	fake := (*fakeState)(unsafe.Pointer(unsafe.SliceData(shared)))
 	for _, test := range fakeTests {

@@ -42,7 +42,14 @@ func TestAttacksRefused(t *testing.T) {
 			require.True(t, ok)
 			s := sink.(*sinkAlias)
 			r.post.Lock()
-			err := r.qp.PostAttack(attack, ibv.ReadWR{ID: r.post.nextID, LocalAddr: uint64(s.start), Length: 8, LKey: key, RemoteAddr: m.addr, RKey: *r.keys.Get(pairRegion)})
+			err := r.qp.PostAttack(attack, ibv.ReadWR{
+				ID:         r.post.nextID,
+				LocalAddr:  uint64(s.start),
+				Length:     8,
+				LKey:       key,
+				RemoteAddr: m.addr,
+				RKey:       *r.keys.Get(pairRegion),
+			})
 			r.post.Unlock()
 			if err == nil { // otherwise the local device rejected the request
 				r.setup.Lock()

@@ -85,7 +85,8 @@ func (in *initiator) nicAdded(n *nic) error {
 	in.topo.nics[n] = &initiatorNIC{pd: pd, blocks: blockPool{n: n, pd: pd}}
 	for _, s := range *in.sinks.Load() {
 		if err := s.register(n, pd); err != nil {
-			in.log.Warn("verbs: failed to register buffer with new device; READs into the buffer through this device need an extra copy", "device", n.name, "err", err)
+			in.log.Warn("verbs: failed to register buffer with new device; "+
+				"READs into the buffer through this device need an extra copy", "device", n.name, "err", err)
 		}
 	}
 	return nil

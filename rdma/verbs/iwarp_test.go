@@ -82,7 +82,14 @@ func TestIWARPRefusesWrites(t *testing.T) {
 	own := r.post.bounce.idle[0]
 	copy(own.buf, bytes.Repeat([]byte{0xee}, 64))
 	r.post.Lock()
-	err := r.qp.PostAttack(ibv.AttackWrite, ibv.ReadWR{ID: r.post.nextID, LocalAddr: addressOf(own.buf), Length: 64, LKey: own.lkey, RemoteAddr: m.addr, RKey: *r.keys.Get(pairRegion)})
+	err := r.qp.PostAttack(ibv.AttackWrite, ibv.ReadWR{
+		ID:         r.post.nextID,
+		LocalAddr:  addressOf(own.buf),
+		Length:     64,
+		LKey:       own.lkey,
+		RemoteAddr: m.addr,
+		RKey:       *r.keys.Get(pairRegion),
+	})
 	r.post.Unlock()
 	require.NoError(t, err)
 	select {
@@ -192,8 +199,11 @@ func TestIWARPTokens(t *testing.T) {
 		require.NoError(t, err)
 		port := a.ports[slices.IndexFunc(a.ports, portInfo.usable)]
 		b, _, err = p.domain.Accept(t.Context(), rdma.Peer{Name: "test"}, railOffer{
-			token: a.token, serial: 1, instance: port.instance, port: 1,
-			side: side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
+			token:    a.token,
+			serial:   1,
+			instance: port.instance,
+			port:     1,
+			side:     side{mtu: ibv.MTU1024, depth: 1, extra: encodeCMOffer(nil)},
 		}.encode())
 		require.NoError(t, err)
 		rail, err := decodeRailAnswer(b)
@@ -208,7 +218,9 @@ func TestIWARPTokens(t *testing.T) {
 	wrongVersion[len(cmPrivateMagic)]++
 	for name, private := range map[string][]byte{
 		"nothing": nil, "another protocol": []byte("GET / HTTP/1.1"), "truncated": cmPrivate(good.token)[:12],
-		"unknown token": cmPrivate(cmToken{1, 2, 3}), "zeros": make([]byte, ibv.MaxCMPrivateData), "another version": wrongVersion,
+		"unknown token": cmPrivate(
+			cmToken{1, 2, 3},
+		), "zeros": make([]byte, ibv.MaxCMPrivateData), "another version": wrongVersion,
 	} {
 		require.Equal(t, ibv.CMRejected, rawConnect(t, at, private).Type, name)
 	}

@@ -45,7 +45,8 @@ func memlock() Memlock {
 	case m.Exempt:
 		m.Verdict = fmt.Sprintf("%s, lifted by CAP_IPC_LOCK (not for iWARP)", sizeText(uint64(m.Soft)))
 	default:
-		m.Verdict = fmt.Sprintf("%s; the limit must be at least the arena size times the number of devices; %s", sizeText(uint64(m.Soft)), memlockRemedy)
+		m.Verdict = fmt.Sprintf("%s; the limit must be at least the arena size times the number of devices; %s",
+			sizeText(uint64(m.Soft)), memlockRemedy)
 	}
 	return m
 }
@@ -74,7 +75,8 @@ func statusField(status, name string, base int) int64 {
 	return 0
 }
 
-const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK= (in Kubernetes, set it on the container runtime's unit; IPC_LOCK works only for containers that run as root)"
+const memlockRemedy = "raise it with ulimit -l or systemd's LimitMEMLOCK= (in Kubernetes, " +
+	"set it on the container runtime's unit; IPC_LOCK works only for containers that run as root)"
 
 // trialBytes is the most that TryPin registers. It exceeds the usual defaults of RLIMIT_MEMLOCK, so
 // the trial also shows whether CAP_IPC_LOCK has any effect, which it does not in a user namespace.
@@ -134,8 +136,10 @@ func registrationError(err error, device string, need uint64, regions int, limit
 	if m.Soft >= 0 {
 		have = sizeText(uint64(m.Soft))
 	}
-	return fmt.Errorf("%w: verbs: %s: failed to register %s with %s already pinned; RLIMIT_MEMLOCK is %s and must cover the arena size times the number of devices; %s; the device allows %d regions (%d needed) of up to %s: %w",
-		rdma.ErrExhausted, device, sizeText(need), sizeText(uint64(m.Pinned)), have, memlockRemedy, limits.MaxMR, regions, sizeText(limits.MaxMRSize), err)
+	return fmt.Errorf("%w: verbs: %s: failed to register %s with %s already pinned; RLIMIT_MEMLOCK is %s and "+
+		"must cover the arena size times the number of devices; %s; the device allows %d regions (%d needed) of up to %s: %w",
+		rdma.ErrExhausted, device, sizeText(need), sizeText(uint64(m.Pinned)), have, memlockRemedy,
+		limits.MaxMR, regions, sizeText(limits.MaxMRSize), err)
 }
 
 func sizeText(n uint64) string {

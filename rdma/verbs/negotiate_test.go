@@ -22,7 +22,8 @@ func TestNegotiateLesser(t *testing.T) {
 func TestNeedsGRH(t *testing.T) {
 	near, far := gidOf("fe80::1"), gidOf("2001:db8::1")
 	require.True(t, needsGRH(ibv.LinkEthernet, false, near, near), "RoCE always")
-	require.False(t, needsGRH(ibv.LinkInfiniBand, false, near, gidOf("fe80::2")), "no global routing header is needed within a subnet")
+	require.False(t, needsGRH(ibv.LinkInfiniBand, false, near, gidOf("fe80::2")),
+		"no global routing header is needed within a subnet")
 	require.True(t, needsGRH(ibv.LinkInfiniBand, false, near, far), "another subnet")
 	require.True(t, needsGRH(ibv.LinkInfiniBand, true, near, near), "the port requires a global routing header")
 }

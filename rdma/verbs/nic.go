@@ -134,7 +134,13 @@ func newDeviceManager(p Provider, log *slog.Logger, owner nicOwner) (*deviceMana
 	if err := ibv.Available(); err != nil {
 		return nil, unsupported(err)
 	}
-	f := &deviceManager{p: p.withDefaults(), log: log, owner: owner, kick: make(chan struct{}, 1), lastError: map[string]string{}}
+	f := &deviceManager{
+		p:         p.withDefaults(),
+		log:       log,
+		owner:     owner,
+		kick:      make(chan struct{}, 1),
+		lastError: map[string]string{},
+	}
 	f.open.Store(&[]*nic{})
 	views, err := inspectDevices()
 	if err != nil {
@@ -331,7 +337,11 @@ func specText(specs []railSpec) string {
 func (f *deviceManager) add(v deviceView, specs []railSpec) error {
 	f.instances++
 	n := &nic{
-		name: v.info.Name, instance: f.instances, info: v.info, attr: v.attr, identity: deviceIdentity(v.info.Name),
+		name:       v.info.Name,
+		instance:   f.instances,
+		info:       v.info,
+		attr:       v.attr,
+		identity:   deviceIdentity(v.info.Name),
 		handshakes: make(chan struct{}, maxHandshakes),
 	}
 	if n.identity == identityGone {
@@ -355,7 +365,8 @@ func (f *deviceManager) add(v deviceView, specs []railSpec) error {
 	nics := append(append([]*nic(nil), f.nics()...), n)
 	f.open.Store(&nics)
 	delete(f.lastError, n.name)
-	f.log.Info("verbs: opened device", "device", n.name, "driver", n.info.Driver, "numa_node", n.info.NUMANode, "rails", specText(specs))
+	f.log.Info("verbs: opened device",
+		"device", n.name, "driver", n.info.Driver, "numa_node", n.info.NUMANode, "rails", specText(specs))
 	if n.events != nil {
 		f.eventLoops.Go(func() { f.handleEvents(n) })
 	}
@@ -412,7 +423,8 @@ func (f *deviceManager) handleEvents(n *nic) {
 		case ibv.AsyncDeviceFatal:
 			n.fatal.Store(true)
 			f.requestRescan()
-		case ibv.AsyncPortActive, ibv.AsyncPortErr, ibv.AsyncLIDChange, ibv.AsyncPKeyChange, ibv.AsyncGIDChange, ibv.AsyncClientReregister, ibv.AsyncSMChange:
+		case ibv.AsyncPortActive, ibv.AsyncPortErr, ibv.AsyncLIDChange, ibv.AsyncPKeyChange,
+			ibv.AsyncGIDChange, ibv.AsyncClientReregister, ibv.AsyncSMChange:
 			f.log.Info("verbs: device event", "device", n.name, "event", ev.Type.String(), "port", ev.Port)
 			n.dirty.Store(true)
 			f.requestRescan()

@@ -27,7 +27,15 @@ func testPort(cable string, speed uint64, gid wireGID) portInfo {
 	if gid.typ == ibv.GIDTypeIB {
 		link = ibv.LinkInfiniBand
 	}
-	return portInfo{device: cable, instance: 1, active: true, kind: kindExchange, link: link, speed: speed, gids: []wireGID{gid}}
+	return portInfo{
+		device:   cable,
+		instance: 1,
+		active:   true,
+		kind:     kindExchange,
+		link:     link,
+		speed:    speed,
+		gids:     []wireGID{gid},
+	}
 }
 
 func portDown(p *portInfo) { *p = portInfo{device: p.device, kind: p.kind, link: p.link, speed: 10e9} }
@@ -187,7 +195,9 @@ func TestGIDPairs(t *testing.T) {
 }
 
 func TestNextPair(t *testing.T) {
-	pairs := []portPair{{client: 0, node: 0}, {client: 1, node: 1}, {client: 0, node: 2, spare: true}, {client: 2, node: 2, spare: true}}
+	pairs := []portPair{
+		{client: 0, node: 0}, {client: 1, node: 1}, {client: 0, node: 2, spare: true}, {client: 2, node: 2, spare: true},
+	}
 	busy := pathState{failures: 1}
 	unreachable := pathState{failures: 1, unreachable: 1}
 	for _, c := range []struct {
@@ -206,13 +216,16 @@ func TestNextPair(t *testing.T) {
 		{"only for that port", []pathState{unreachable, {}, {}, {}}, []int{3}, -1},
 		{"any spare as a last resort", []pathState{unreachable, unreachable, {}, {}}, []int{3}, 3},
 	} {
-		require.Equal(t, c.want, nextPair(pairs, c.states, func(i int) bool { return slices.Contains(c.available, i) }), c.name)
+		require.Equal(t, c.want, nextPair(pairs, c.states, func(i int) bool { return slices.Contains(c.available, i) }),
+			c.name)
 	}
 }
 
 func TestListPortsInPCIOrder(t *testing.T) {
 	at := func(address string) func(*deviceView) { return func(v *deviceView) { v.info.PCIAddress = address } }
-	views := []deviceView{roce("mlx5_0", at("0000:c0:00.0")), roce("rxe10"), roce("mlx5_1", at("0000:1a:00.0")), roce("rxe2")}
+	views := []deviceView{
+		roce("mlx5_0", at("0000:c0:00.0")), roce("rxe10"), roce("mlx5_1", at("0000:1a:00.0")), roce("rxe2"),
+	}
 	var names []string
 	for _, p := range listPorts(views, func(string) *nic { return nil }) {
 		names = append(names, p.device)

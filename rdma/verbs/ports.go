@@ -81,7 +81,7 @@ type pathParams struct {
 // first.
 func (s railSpec) entry(g wireGID) (ibv.GIDEntry, bool) {
 	for _, e := range s.gids {
-		if g.gid.IsZero() || e.GID == g.gid && e.Type == g.typ {
+		if g.gid.IsZero() || (e.GID == g.gid && e.Type == g.typ) {
 			return e, true
 		}
 	}

@@ -142,7 +142,8 @@ func (c *conn) check(w *work) error {
 		case length == 0:
 			return fmt.Errorf("%w: verbs: READ %d has zero length", rdma.ErrAccess, i)
 		case length > m.length || r.Offset > m.length-length:
-			return fmt.Errorf("%w: verbs: READ %d out of bounds: %d bytes at offset %d in region %d of size %d", rdma.ErrAccess, i, length, r.Offset, r.Region, m.length)
+			return fmt.Errorf("%w: verbs: READ %d out of bounds: %d bytes at offset %d in region %d of size %d",
+				rdma.ErrAccess, i, length, r.Offset, r.Region, m.length)
 		}
 		r.N = len(r.Dst)
 		w.regions = append(w.regions, m)
@@ -440,7 +441,8 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 		}
 	}
 	r.post.Unlock()
-	r.c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, accessErr))
+	r.c.finish(fmt.Errorf("%w: verbs: %s port %d: connection closed after a READ failed (%s): %v",
+		rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status, accessErr))
 }
 
 // remoteAccessError returns ErrAccess if s means that the target rejected a READ, and nil

@@ -127,10 +127,21 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 		return nil, side{}, err
 	}
 	r := &rail{
-		in: in, c: c, n: n, device: device, pathParams: path, info: info, created: time.Now(), keys: keys,
-		pd: device.pd, count: in.counters.of(n.name, path.spec.port),
-		helloSent: make(chan struct{}), byeSent: make(chan struct{}), dying: make(chan struct{}), gone: make(chan struct{}),
-		role: make(chan struct{}, 1),
+		in:         in,
+		c:          c,
+		n:          n,
+		device:     device,
+		pathParams: path,
+		info:       info,
+		created:    time.Now(),
+		keys:       keys,
+		pd:         device.pd,
+		count:      in.counters.of(n.name, path.spec.port),
+		helloSent:  make(chan struct{}),
+		byeSent:    make(chan struct{}),
+		dying:      make(chan struct{}),
+		gone:       make(chan struct{}),
+		role:       make(chan struct{}, 1),
 	}
 	r.post.credit.window = &device.window
 	depth := queueDepth
@@ -153,7 +164,10 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 	}
 	// Size the completion queue for all requests. Normally only the last READ of a chain generates
 	// a completion, but after a failure every request does.
-	if r.cq, err = n.ctx.NewCQ(ibv.CQConfig{Depth: depth + messageSlots + recvSlots, Channel: true, Vector: int(in.ids.Add(1))}); err != nil {
+	r.cq, err = n.ctx.NewCQ(ibv.CQConfig{
+		Depth: depth + messageSlots + recvSlots, Channel: true, Vector: int(in.ids.Add(1)),
+	})
+	if err != nil {
 		r.cq = nil
 		return fail(fmt.Errorf("%w: verbs: create completion queue: %w", rdma.ErrExhausted, err))
 	}
@@ -179,9 +193,15 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 // newQP creates the queue pair with the given function. Its queues are sized for both READs and
 // control messages.
 func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error) {
-	qp, err := create(ibv.QPConfig{SendCQ: r.cq, RecvCQ: r.cq, MaxSendWR: int(r.post.depth) + messageSlots, MaxRecvWR: recvSlots})
+	qp, err := create(ibv.QPConfig{
+		SendCQ:    r.cq,
+		RecvCQ:    r.cq,
+		MaxSendWR: int(r.post.depth) + messageSlots,
+		MaxRecvWR: recvSlots,
+	})
 	if err != nil {
-		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w", rdma.ErrExhausted, r.n.name, r.n.attr.MaxQP, err)
+		return nil, fmt.Errorf("%w: verbs: create queue pair on %s (device limit %d): %w",
+			rdma.ErrExhausted, r.n.name, r.n.attr.MaxQP, err)
 	}
 	r.qp = qp
 	return qp, nil
@@ -224,7 +244,8 @@ func (r *rail) awaitHello(ctx context.Context) error {
 	case <-r.dying:
 		// The node revokes a connection by destroying its queue pair. The client cannot distinguish
 		// that from a network failure, so the message lists all causes.
-		return fmt.Errorf("%w: verbs: the node's queue pair did not respond (unreachable, expired or revoked): %v", rdma.ErrHandshake, r.reason())
+		return fmt.Errorf("%w: verbs: the node's queue pair did not respond (unreachable, expired or revoked): %v",
+			rdma.ErrHandshake, r.reason())
 	case <-ctx.Done():
 		return fmt.Errorf("%w: verbs: the node's queue pair did not respond: %w", rdma.ErrTimeout, ctx.Err())
 	}

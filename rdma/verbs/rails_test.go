@@ -86,7 +86,8 @@ func testChosenDevice(t *testing.T, _ *fakeState) {
 	p := newPair(t, Provider{}, Provider{Devices: []string{"fake5"}}, 4096)
 	c, _ := p.connect()
 	require.NoError(t, c.AwaitRails(t.Context()))
-	require.Equal(t, []rdma.Rail{{Device: "fake5", Port: 1, RemoteDevice: "fake5", RemotePort: 1, BitsPerSecond: 400e9}}, c.Rails())
+	require.Equal(t,
+		[]rdma.Rail{{Device: "fake5", Port: 1, RemoteDevice: "fake5", RemotePort: 1, BitsPerSecond: 400e9}}, c.Rails())
 }
 
 // If two cables are swapped, the ports find each other after their first partners have failed.
@@ -219,7 +220,9 @@ func testStaleOffers(t *testing.T, _ *fakeState) {
 	p := newPair(t, one, one, 4096)
 	var last []byte
 	var ep rdma.Endpoint
-	c, err := rdma.Connect(t.Context(), p.rig.Initiator, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
+	c, err := rdma.Connect(t.Context(), p.rig.Initiator, rdma.Remote{Accept: func(
+		ctx context.Context, offer []byte,
+	) ([]byte, error) {
 		last = offer
 		return p.remote(&ep).Accept(ctx, offer)
 	}})
@@ -261,7 +264,9 @@ func testStriping(t *testing.T, _ *fakeState) {
 		}
 	}), "sequential READs must take turns")
 	require.Equal(t, 1, railsUsed(func() {
-		b := &rdma.Batch{Reads: []rdma.Read{{Region: pairRegion, Dst: buf}, {Region: pairRegion, Dst: make([]byte, 64), Fence: true}}}
+		b := &rdma.Batch{
+			Reads: []rdma.Read{{Region: pairRegion, Dst: buf}, {Region: pairRegion, Dst: make([]byte, 64), Fence: true}},
+		}
 		b.Reset()
 		c.Post(b)
 		require.True(t, b.Wait(t.Context(), waitTimeout))

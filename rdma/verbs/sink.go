@@ -80,7 +80,8 @@ func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
 		return nil, errors.Join(append(errs, unmap())...)
 	}
 	for _, err := range errs {
-		in.log.Warn("verbs: failed to register buffer with a device; READs into the buffer through that device need an extra copy", "err", err)
+		in.log.Warn("verbs: failed to register buffer with a device; "+
+			"READs into the buffer through that device need an extra copy", "err", err)
 	}
 	return s, nil
 }
@@ -91,7 +92,8 @@ func (s *sink) register(n *nic, pd *ibv.PD) error {
 	}
 	size := uint64(len(s.bytes))
 	if n.attr.MaxMRSize > 0 && size > n.attr.MaxMRSize {
-		return fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)", rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
+		return fmt.Errorf("%w: verbs: buffer of %s is too large for %s (limit %s)",
+			rdma.ErrExhausted, sizeText(size), n.name, sizeText(n.attr.MaxMRSize))
 	}
 	// The local device writes READ responses, so no remote access is needed.
 	mr, err := registerRelaxed(pd, s.bytes, ibv.AccessLocalWrite)

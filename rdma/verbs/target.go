@@ -69,7 +69,8 @@ func (t *target) NewDomain(name string) (rdma.Domain, error) {
 	for n := range t.topo.nics {
 		pd, err := n.ctx.NewPD()
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w", rdma.ErrExhausted, n.name, n.attr.MaxPD, err))
+			errs = append(errs, fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
+				rdma.ErrExhausted, n.name, n.attr.MaxPD, err))
 			continue
 		}
 		d.pds[n] = pd
@@ -324,11 +325,13 @@ func (tn *targetNIC) enter(r *servedRail) error {
 		}
 		tn.mu.Unlock()
 		if victim == nil {
-			return fmt.Errorf("%w: verbs: %s: queue pair limit of %d reached, and all connections are still being set up", rdma.ErrExhausted, tn.n.name, tn.limit())
+			return fmt.Errorf("%w: verbs: %s: queue pair limit of %d reached, and all connections are still being set up",
+				rdma.ErrExhausted, tn.n.name, tn.limit())
 		}
 		tn.t.evicted.Add(1)
 		tn.t.log.Warn("verbs: limit of queue pairs reached; evicting the least recently used connection",
-			"device", tn.n.name, "limit", tn.limit(), "evicted_client", victim.ep.peer.Name, "session", victim.ep.peer.Session, "new_client", r.ep.peer.Name)
+			"device", tn.n.name, "limit", tn.limit(), "evicted_client", victim.ep.peer.Name,
+			"session", victim.ep.peer.Session, "new_client", r.ep.peer.Name)
 		victim.ep.end(byeEvicted, true)
 	}
 }

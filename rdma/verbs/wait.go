@@ -170,7 +170,8 @@ func (r *rail) tick() {
 			r.ticks.stalled = now
 		}
 		if now.Sub(r.ticks.stalled) > r.in.p.ReadTimeout && !r.in.held.Load() {
-			r.fail(fmt.Errorf("%w: verbs: %s port %d: %w for %v", rdma.ErrConnLost, r.n.name, r.spec.port, errStalled, r.in.p.ReadTimeout))
+			r.fail(fmt.Errorf("%w: verbs: %s port %d: %w for %v",
+				rdma.ErrConnLost, r.n.name, r.spec.port, errStalled, r.in.p.ReadTimeout))
 			return
 		}
 		if r.poll.TryLock() { // otherwise another goroutine is polling

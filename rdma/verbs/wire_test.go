@@ -13,21 +13,52 @@ import (
 func someOffer() offer { return offer{nonce: nonce{1, 2, 3}, token: nonce{4}} }
 
 func someAnswer() answer {
-	return answer{nonce: nonce{1, 2, 3}, token: nonce{4}, node: 7, boot: 9, fabric: fabric{104, 3, 14, 6}, ports: []portInfo{
-		{
-			device: "mlx5_0", number: 1, instance: 3, active: true, kind: kindExchange, link: ibv.LinkEthernet,
-			speed: 400e9, pkey: 0x8001, gids: []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
+	return answer{
+		nonce:  nonce{1, 2, 3},
+		token:  nonce{4},
+		node:   7,
+		boot:   9,
+		fabric: fabric{104, 3, 14, 6},
+		ports: []portInfo{
+			{
+				device:   "mlx5_0",
+				number:   1,
+				instance: 3,
+				active:   true,
+				kind:     kindExchange,
+				link:     ibv.LinkEthernet,
+				speed:    400e9,
+				pkey:     0x8001,
+				gids:     []wireGID{v2("10.0.0.1/24"), v2("fe80::9/64")},
+			},
+			{device: "siw0", number: 2, kind: kindCM},
 		},
-		{device: "siw0", number: 2, kind: kindCM},
-	}}
+	}
 }
 
 func someSide() side {
-	return side{qpn: 17, psn: 0xabcdef, lid: 5, mtu: ibv.MTU1024, depth: 16, addr: gidOf("fe80::1"), extra: []byte("token")}
+	return side{
+		qpn:   17,
+		psn:   0xabcdef,
+		lid:   5,
+		mtu:   ibv.MTU1024,
+		depth: 16,
+		addr:  gidOf("fe80::1"),
+		extra: []byte("token"),
+	}
 }
 
 func someRailOffer() railOffer {
-	return railOffer{token: nonce{4}, slot: 1, serial: 2, instance: 3, port: 1, gid: v2("10.0.0.1/24"), wantKeys: true, side: someSide()}
+	return railOffer{
+		token:    nonce{4},
+		slot:     1,
+		serial:   2,
+		instance: 3,
+		port:     1,
+		gid:      v2("10.0.0.1/24"),
+		wantKeys: true,
+		side:     someSide(),
+	}
 }
 
 func someRailAnswer() railAnswer {
@@ -75,15 +106,23 @@ func TestWireInvalidMessages(t *testing.T) {
 		want string
 	}{
 		{"version", second(decodeOffer(version(someOffer().encode(), offerMagic))), "protocol version 3, want 2"},
-		{"version of an answer", second(decodeAnswer(version(someAnswer().encode(), answerMagic))), "protocol version 3, want 2"},
+		{"version of an answer",
+			second(decodeAnswer(version(someAnswer().encode(), answerMagic))), "protocol version 3, want 2"},
 		{"version of an attr", second(decodeAttr(version(someAttr().encode(), attrMagic))), "protocol version 3, want 2"},
-		{"queue pair number", second(decodeRailOffer(offerWith(func(s *railOffer) { s.qpn = 1 << 24 }))), "must each fit in 24 bits"},
-		{"packet number", second(decodeRailOffer(offerWith(func(s *railOffer) { s.psn = 1 << 24 }))), "must each fit in 24 bits"},
+		{"queue pair number", second(decodeRailOffer(offerWith(func(s *railOffer) {
+			s.qpn = 1 << 24
+		}))), "must each fit in 24 bits"},
+		{"packet number", second(decodeRailOffer(offerWith(func(s *railOffer) {
+			s.psn = 1 << 24
+		}))), "must each fit in 24 bits"},
 		{"MTU", second(decodeRailOffer(offerWith(func(s *railOffer) { s.mtu = 6 }))), "path MTU code 6"},
 		{"depth", second(decodeRailOffer(offerWith(func(s *railOffer) { s.depth = 0 }))), "READ depth 0"},
-		{"extra too long", second(decodeRailOffer(offerWith(func(s *railOffer) { s.extra = make([]byte, maxExtra+1) }))), "65 bytes, want at most 64"},
+		{"extra too long", second(decodeRailOffer(offerWith(func(s *railOffer) {
+			s.extra = make([]byte, maxExtra+1)
+		}))), "65 bytes, want at most 64"},
 		{"slot", second(decodeRailOffer(offerWith(func(s *railOffer) { s.slot = maxRails }))), "slot 8"},
-		{"too many ports", second(decodeAnswer(answer{ports: make([]portInfo, maxPorts+1)}.encode())), "65 ports, want at most 64"},
+		{"too many ports",
+			second(decodeAnswer(answer{ports: make([]portInfo, maxPorts+1)}.encode())), "65 ports, want at most 64"},
 		{"too many GIDs", second(decodeAnswer(manyGIDs.encode())), "5 GIDs, want at most 4"},
 		{"address that wraps", second(decodeAttr(attr{addr: ^uint64(0), length: 2}.encode())), "overflows"},
 		{"trailing bytes", second(decodeAttr(append(someAttr().encode(), 0))), "1 trailing bytes"},

@@ -52,7 +52,10 @@ func BenchmarkAdmitFull(b *testing.B) {
 	for _, regions := range []uint64{15, 7500} {
 		b.Run(fmt.Sprintf("regions=%d", regions), func(b *testing.B) {
 			r := newFixture(b, Config{
-				LimitBytes: regions * regionBytes, MinRegionBytes: regionBytes, MaxRegionBytes: regionBytes, Clock: clock.System,
+				LimitBytes:     regions * regionBytes,
+				MinRegionBytes: regionBytes,
+				MaxRegionBytes: regionBytes,
+				Clock:          clock.System,
 			})
 			item := Item{Key: make([]byte, 8), Value: make([]byte, 20<<10)}
 			admit := func() {

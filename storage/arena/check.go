@@ -22,7 +22,8 @@ func (a *Arena) Check() error {
 		errs = append(errs, c.errs...)
 	}
 	if got := a.registered.Load(); got != registered || got > a.cfg.LimitBytes {
-		errs = append(errs, fmt.Errorf("arena: counter reports %d registered bytes, namespaces hold %d, and the limit is %d", got, registered, a.cfg.LimitBytes))
+		errs = append(errs, fmt.Errorf("arena: counter reports %d registered bytes, namespaces hold %d, and the limit is %d",
+			got, registered, a.cfg.LimitBytes))
 	}
 	return errors.Join(errs...)
 }
@@ -52,7 +53,8 @@ func (c *checker) run() {
 	c.pools()
 	c.pages()
 	if st := c.n.mu.stats; st.Objects != c.objects || st.ObjectBytes != c.bytes {
-		c.failf("counters report %d objects of %d bytes, found %d objects of %d bytes", st.Objects, st.ObjectBytes, c.objects, c.bytes)
+		c.failf("counters report %d objects of %d bytes, found %d objects of %d bytes",
+			st.Objects, st.ObjectBytes, c.objects, c.bytes)
 	}
 }
 
@@ -92,7 +94,8 @@ func (c *checker) table(s *Shard, t *table) {
 		c.failf("shard %d: %d buckets are reachable, but %d are in use", s.id, len(seen), t.Buckets+t.overflowUsed)
 	}
 	if s.stats.Objects != objects || s.stats.ObjectBytes != bytes {
-		c.failf("shard %d: counters report %d objects of %d bytes, found %d objects of %d bytes", s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
+		c.failf("shard %d: counters report %d objects of %d bytes, found %d objects of %d bytes",
+			s.id, s.stats.Objects, s.stats.ObjectBytes, objects, bytes)
 	}
 	c.objects += objects
 	c.bytes += bytes
@@ -107,7 +110,8 @@ func (c *checker) object(s *Shard, t *table, home uint32, slot layout.Slot) uint
 	}
 	b := c.n.blockLocked(at)
 	if b.slab.size == 0 || b.place() != at || !b.slab.holds(b.i) || b.slab.class != slot.Class() {
-		c.failf("shard %d: slot %x points to %+v, which is not an allocated block of class %d", s.id, uint64(slot), at, slot.Class())
+		c.failf("shard %d: slot %x points to %+v, which is not an allocated block of class %d",
+			s.id, uint64(slot), at, slot.Class())
 		return 0
 	}
 	by := c.linked[b.slab]
@@ -151,11 +155,13 @@ func (c *checker) pools() {
 		}
 		slabPages += pages
 		if p.blocks != blocks || p.pages != pages {
-			c.failf("class %d: counters report %d blocks in %d pages, found %d blocks in %d pages", p.class, p.blocks, p.pages, blocks, pages)
+			c.failf("class %d: counters report %d blocks in %d pages, found %d blocks in %d pages",
+				p.class, p.blocks, p.pages, blocks, pages)
 		}
 	}
 	if emptyPages != c.n.mu.emptyPages || slabPages != c.n.mu.slabPages {
-		c.failf("counters report %d slab pages (%d empty), found %d (%d empty)", c.n.mu.slabPages, c.n.mu.emptyPages, slabPages, emptyPages)
+		c.failf("counters report %d slab pages (%d empty), found %d (%d empty)",
+			c.n.mu.slabPages, c.n.mu.emptyPages, slabPages, emptyPages)
 	}
 }
 
@@ -180,7 +186,8 @@ func (c *checker) slab(p *pool, i int, s *slab) {
 		c.failf("slab of class %d at page %d: found %d used blocks, counter reports %d", s.class, s.page, used, s.used)
 	}
 	if listed := s.partial >= 0 && p.partial[s.partial] == s; listed != (s.used < s.blocks && !s.draining) {
-		c.failf("inconsistent slab of class %d at page %d: %d of %d used, draining %v, listed as partial %v", s.class, s.page, s.used, s.blocks, s.draining, listed)
+		c.failf("inconsistent slab of class %d at page %d: %d of %d used, draining %v, listed as partial %v",
+			s.class, s.page, s.used, s.blocks, s.draining, listed)
 	}
 }
 

@@ -71,7 +71,7 @@ func (n *Namespace) allocLocked(req request) (block, bool) {
 	n.recordShortageLocked(req)
 	for _, p := range pools {
 		if victim, ok := n.victimLocked(p); ok {
-			if req.miss && !n.admitsLocked(req, victim) || !n.evictLocked(victim) {
+			if (req.miss && !n.admitsLocked(req, victim)) || !n.evictLocked(victim) {
 				return block{}, false
 			}
 			// Track the evicted key. If it is read again, its long idle time raises the threshold
@@ -105,7 +105,7 @@ func (n *Namespace) victimLocked(p *pool) (victim block, ok bool) {
 		return block{}, false
 	}
 	first := n.randomLocked(p.blocks)
-	for i := 0; i < victimSamples || !ok && i < 8*victimSamples; i++ {
+	for i := 0; i < victimSamples || (!ok && i < 8*victimSamples); i++ {
 		s := p.slabs[n.randomLocked(len(p.slabs))]
 		b := block{s, (first + i) % s.blocks}
 		if (!ok || n.idleLocked(b) > n.idleLocked(victim)) && !s.draining && b.state() == layout.StateLive {

@@ -80,7 +80,8 @@ func (n *Namespace) addRegion(seen uint64, pages, count int) bool {
 	mem, err := n.allocRegion(id, size)
 	if err != nil {
 		n.a.registered.Add(-size)
-		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory", "namespace", n.id, "region", id, "bytes", size, "err", err)
+		n.a.cfg.Logger.Warn("arena: failed to add memory region; continuing with existing memory",
+			"namespace", n.id, "region", id, "bytes", size, "err", err)
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if n.mu.added == seen {

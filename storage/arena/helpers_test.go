@@ -185,7 +185,7 @@ func (f *keyHistory) check(o layout.Object, out outcome, floor uint64, was bool,
 	switch out {
 	case present:
 		switch {
-		case o.Version < floor || o.Version == floor && !was:
+		case o.Version < floor || (o.Version == floor && !was):
 			return fmt.Errorf("key %q: got stale version %d, want at least %d (present: %v)", f.key, o.Version, floor, was)
 		case o.Version > f.started.Load():
 			return fmt.Errorf("key %q: got version %d, never written", f.key, o.Version)

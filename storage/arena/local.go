@@ -9,7 +9,9 @@ func (n *Namespace) OpenLocal() *Shard {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.mu.shards[layout.LocalShard] == nil {
-		n.mu.shards[layout.LocalShard] = &Shard{n: n, id: layout.LocalShard, rec: &Record{words: make([]byte, layout.RecordSize)}}
+		n.mu.shards[layout.LocalShard] = &Shard{
+			n: n, id: layout.LocalShard, rec: &Record{words: make([]byte, layout.RecordSize)},
+		}
 	}
 	return n.mu.shards[layout.LocalShard]
 }

@@ -20,7 +20,9 @@ import (
 func TestRegisteredBytesPerObject(t *testing.T) {
 	const objects, payload = 1_000_000, 120
 	testutil.Slow(t)
-	fill := func(name string, rate int, most float64, open func(r *fixture) (put func(s *Shard, it Item) bool, done func())) {
+	fill := func(
+		name string, rate int, most float64, open func(r *fixture) (put func(s *Shard, it Item) bool, done func()),
+	) {
 		r := newFixture(t, Config{Shards: 8})
 		put, done := open(r)
 		key := make([]byte, 20)
@@ -38,8 +40,10 @@ func TestRegisteredBytesPerObject(t *testing.T) {
 		done()
 		st := r.a.Stats()
 		ratio := float64(st.RegisteredBytes) / objects / payload
-		t.Logf("%s at %d/s: registered %.2f times the payload; bytes per object: total %.1f, block %.1f, index %.1f, used or retired %.1f; %d table growths",
-			name, rate, ratio, ratio*payload, float64(st.ObjectBytes)/objects, float64(st.IndexBytes)/objects, float64(st.UsedBytes)/objects, st.TableGrowths)
+		t.Logf("%s at %d/s: registered %.2f times the payload; bytes per object: total %.1f, block %.1f, "+
+			"index %.1f, used or retired %.1f; %d table growths",
+			name, rate, ratio, ratio*payload, float64(st.ObjectBytes)/objects, float64(st.IndexBytes)/objects,
+			float64(st.UsedBytes)/objects, st.TableGrowths)
 		require.EqualValues(t, objects, st.Objects)
 		require.LessOrEqual(t, ratio, most)
 	}

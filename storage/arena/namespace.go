@@ -30,7 +30,7 @@ type Namespace struct {
 	mu struct {
 		sync.Mutex
 		regions []*region // indexed by ID-1; nil if released or for staging, as IDs are never reused
-		runs    runTree  // indexed like regions; kept current by indexLocked
+		runs    runTree   // indexed like regions; kept current by indexLocked
 		added   uint64    // number of regions ever added
 		shards  map[uint32]*Shard
 		pools   [layout.MaxClass + 1]*pool
@@ -226,7 +226,9 @@ func (n *Namespace) freePagesLocked(c *region, page, pages int) {
 func (n *Namespace) retirePagesLocked(c *region, page, pages int) {
 	c.setOwner(page, pages, retiredPages)
 	n.mu.retired = append(n.mu.retired, retiredRun{c, page, pages, n.a.cfg.Clock.Now()})
-	n.trace(event{Op: opRetire, Place: layout.Place{Region: c.id, Offset: uint64(page) << pageShift}, Value: uint64(pages)})
+	n.trace(event{
+		Op: opRetire, Place: layout.Place{Region: c.id, Offset: uint64(page) << pageShift}, Value: uint64(pages),
+	})
 }
 
 // freeRetiredLocked frees the pages whose reuse delay has passed and reports whether there were

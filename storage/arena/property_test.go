@@ -67,7 +67,13 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 			if drift {
 				n += step / (steps / 5) * 3000
 			}
-			it := Item{Key: []byte(key), Value: value[:n], Version: uint64(step + 1), Expiry: int64(step), Flags: uint8(step & 1)}
+			it := Item{
+				Key:     []byte(key),
+				Value:   value[:n],
+				Version: uint64(step + 1),
+				Expiry:  int64(step),
+				Flags:   uint8(step & 1),
+			}
 			if n > 0 {
 				it.Value[0], it.Value[n-1] = byte(step), byte(step>>8)
 			}

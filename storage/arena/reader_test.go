@@ -30,10 +30,35 @@ var workloads = []workload{
 	{name: "no eviction", keys: 40, maxLen: 200, deletes: 30, cfg: Config{Shards: 2}},
 	{name: "overwrites of one size", keys: 4, maxLen: 0, deletes: 5, cfg: Config{Shards: 1}},
 	{name: "growing", keys: 2000, maxLen: 20, deletes: 2, cfg: Config{Shards: 2}},
-	{name: "tiny", keys: 400, maxLen: 600, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 64 << 10, MinRegionBytes: 16 << 10, ReuseDelay: 1}},
-	{name: "crowded", keys: 600, maxLen: 0, deletes: 5, cfg: Config{Shards: 1, LimitBytes: 24 << 10, MinRegionBytes: 24 << 10}},
-	{name: "tiny and large values", keys: 60, maxLen: 40000, deletes: 10, cfg: Config{Shards: 2, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10, ReuseDelay: 1}},
-	{name: "loads", keys: 100, maxLen: 100, deletes: 10, loads: 5, cfg: Config{Shards: 2, LimitBytes: 96 << 10, MinRegionBytes: 32 << 10, ReuseDelay: 1}},
+	{
+		name:    "tiny",
+		keys:    400,
+		maxLen:  600,
+		deletes: 10,
+		cfg:     Config{Shards: 2, LimitBytes: 64 << 10, MinRegionBytes: 16 << 10, ReuseDelay: 1},
+	},
+	{
+		name:    "crowded",
+		keys:    600,
+		maxLen:  0,
+		deletes: 5,
+		cfg:     Config{Shards: 1, LimitBytes: 24 << 10, MinRegionBytes: 24 << 10},
+	},
+	{
+		name:    "tiny and large values",
+		keys:    60,
+		maxLen:  40000,
+		deletes: 10,
+		cfg:     Config{Shards: 2, LimitBytes: 256 << 10, MinRegionBytes: 64 << 10, ReuseDelay: 1},
+	},
+	{
+		name:    "loads",
+		keys:    100,
+		maxLen:  100,
+		deletes: 10,
+		loads:   5,
+		cfg:     Config{Shards: 2, LimitBytes: 96 << 10, MinRegionBytes: 32 << 10, ReuseDelay: 1},
+	},
 }
 
 // load replaces the shard's contents with the acknowledged values, as a snapshot would.
@@ -108,7 +133,12 @@ func interleave(t *testing.T, w workload, seed uint64) {
 					var at layout.Place
 					o, at, out = g.get(f.shard, rt, f.key)
 					if out == present {
-						cached[n] = Location{Place: at, Length: layout.ObjectSize(len(o.Key), len(o.Value)), Version: o.Version, LayoutGen: rt.gen}
+						cached[n] = Location{
+							Place:     at,
+							Length:    layout.ObjectSize(len(o.Key), len(o.Value)),
+							Version:   o.Version,
+							LayoutGen: rt.gen,
+						}
 					}
 				}
 				outcomes[out]++
@@ -212,7 +242,8 @@ func TestReadersAgainstWriters(t *testing.T) {
 				t.Fatal(err)
 			default:
 			}
-			t.Log(fmt.Sprint("retry ", outcomes[retry].Load(), " present ", outcomes[present].Load(), " absent ", outcomes[absent].Load(), " unknown ", outcomes[unknown].Load()))
+			t.Log(fmt.Sprint("retry ", outcomes[retry].Load(), " present ", outcomes[present].Load(), " absent ",
+				outcomes[absent].Load(), " unknown ", outcomes[unknown].Load()))
 		})
 	}
 }

@@ -29,7 +29,13 @@ func newControlTable(cfg Config) (*controlTable, error) {
 	if err != nil {
 		return nil, fmt.Errorf("arena: allocate control table of %d records: %w", cfg.Slots, err)
 	}
-	return &controlTable{mem: mem, bytes: mem.Bytes(), slots: uint32(cfg.Slots), boot: cfg.BootID, onStore: cfg.OnStore}, nil
+	return &controlTable{
+		mem:     mem,
+		bytes:   mem.Bytes(),
+		slots:   uint32(cfg.Slots),
+		boot:    cfg.BootID,
+		onStore: cfg.OnStore,
+	}, nil
 }
 
 // NewRecord allocates and publishes a control record for a replica, or returns ErrNoSlot. The words
@@ -49,7 +55,9 @@ func (a *Arena) NewRecord(shard, replica, term uint64) (*Record, error) {
 			"records are used; restart the node or raise the number of slots",
 			ErrNoSlot, shard, replica, a.control.slots)
 	}
-	r := &Record{slot: slot, onStore: a.control.onStore, words: a.control.bytes[slot*layout.RecordSize:][:layout.RecordSize]}
+	r := &Record{
+		slot: slot, onStore: a.control.onStore, words: a.control.bytes[slot*layout.RecordSize:][:layout.RecordSize],
+	}
 	r.store(layout.WordTerm, term)
 	r.store(layout.WordServedTerm, 0)
 	r.store(layout.WordConfigID, 0)

@@ -48,7 +48,13 @@ var (
 // because it is rounded up to the host's page size.
 func newRegion(id uint32, mem *rdma.Memory, size uint64) *region {
 	pages := int(size >> pageShift)
-	c := &region{id: id, mem: mem, bytes: mem.Bytes()[:size], free: make([]uint64, (pages+63)/64), owner: make([]*slab, pages)}
+	c := &region{
+		id:    id,
+		mem:   mem,
+		bytes: mem.Bytes()[:size],
+		free:  make([]uint64, (pages+63)/64),
+		owner: make([]*slab, pages),
+	}
 	c.touched = make([]bool, (size+hugePage-1)/hugePage)
 	c.freeRun(0, pages)
 	return c

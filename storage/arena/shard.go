@@ -67,7 +67,9 @@ func (s *Shard) Admit(it Item) (loc Location, resident bool) { return s.put(it, 
 // average, loading whole values then at most doubles the bytes that small reads take from the disk.
 func (s *Shard) ShouldLoad(key []byte, size, length int) bool {
 	n := s.n
-	req := request{class: layout.ClassFor(layout.StoredSize(len(key), size)), key: uint32(s.hash(key).Hi >> 32), miss: true}
+	req := request{
+		class: layout.ClassFor(layout.StoredSize(len(key), size)), key: uint32(s.hash(key).Hi >> 32), miss: true,
+	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.mu.pools[req.class]
@@ -76,7 +78,7 @@ func (s *Shard) ShouldLoad(key []byte, size, length int) bool {
 	}
 	victim, ok := n.victimLocked(p)
 	odds := max(1, size/max(length, layout.BlockSize))
-	if !ok || n.randomLocked(odds) == 0 && n.admitsLocked(req, victim) {
+	if !ok || (n.randomLocked(odds) == 0 && n.admitsLocked(req, victim)) {
 		return true
 	}
 	n.accessLocked()
@@ -191,8 +193,13 @@ func (n *Namespace) encodeLocked(b block, it Item) {
 		b.slab.region.mem.Populate(b.offset(), uint64(b.slab.size))
 	}
 	layout.EncodeObject(b.bytes(), n.a.cfg.HashSeed, b.place(), layout.Object{
-		Flags: it.Flags, Version: it.Version, Expiry: it.Expiry, Key: it.Key, Value: it.Value,
-		ModTime: it.ModTime, Attributes: it.Attributes,
+		Flags:      it.Flags,
+		Version:    it.Version,
+		Expiry:     it.Expiry,
+		Key:        it.Key,
+		Value:      it.Value,
+		ModTime:    it.ModTime,
+		Attributes: it.Attributes,
 	})
 	n.traceBlock(opState, b)
 }

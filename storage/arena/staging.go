@@ -156,7 +156,8 @@ func (n *Namespace) addStagingRegion(pages int) bool {
 	n.mu.Unlock()
 	if err != nil {
 		n.a.staged.Add(-size)
-		n.a.cfg.Logger.Warn("arena: failed to add staging region; sending data over gRPC", "namespace", n.id, "bytes", size, "err", err)
+		n.a.cfg.Logger.Warn("arena: failed to add staging region; sending data over gRPC",
+			"namespace", n.id, "bytes", size, "err", err)
 		return false
 	}
 	n.staged.Add(size)

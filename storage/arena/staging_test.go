@@ -17,7 +17,13 @@ const (
 
 func newStagingArena(t *testing.T) (*Arena, *clock.Manual) {
 	manual := clock.NewManual(time.Unix(1_700_000_000, 0))
-	a, err := New(Config{Shards: 1, LimitBytes: 2 * testStaging, StagingBytes: testStaging, ReuseDelay: testReuseDelay, Clock: manual})
+	a, err := New(Config{
+		Shards:       1,
+		LimitBytes:   2 * testStaging,
+		StagingBytes: testStaging,
+		ReuseDelay:   testReuseDelay,
+		Clock:        manual,
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
 	return a, manual

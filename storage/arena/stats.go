@@ -28,8 +28,13 @@ type counters struct {
 
 func (c *counters) stats() Stats {
 	return Stats{
-		ObjectBytes: c.ObjectBytes, Objects: c.Objects, Evictions: c.Evictions,
-		NonResident: c.NonResident, TableGrowths: c.TableGrowths, HitBytes: c.HitBytes, MissBytes: c.MissBytes,
+		ObjectBytes:  c.ObjectBytes,
+		Objects:      c.Objects,
+		Evictions:    c.Evictions,
+		NonResident:  c.NonResident,
+		TableGrowths: c.TableGrowths,
+		HitBytes:     c.HitBytes,
+		MissBytes:    c.MissBytes,
 	}
 }
 

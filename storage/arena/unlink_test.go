@@ -47,12 +47,16 @@ func newScript(t *testing.T, d *datadriven.TestData) *script {
 	d.MaybeScanArgs(t, "shards", &shards)
 	d.MaybeScanArgs(t, "limit", &limit)
 	d.MaybeScanArgs(t, "region", &region)
-	s := &script{fixture: newFixture(t, Config{Shards: uint32(shards), LimitBytes: uint64(limit), MinRegionBytes: uint64(region)})}
+	s := &script{
+		fixture: newFixture(t, Config{Shards: uint32(shards), LimitBytes: uint64(limit), MinRegionBytes: uint64(region)}),
+	}
 	s.a.hook = s.record
 	return s
 }
 
-var stateNames = [...]string{"none", "pending", "live", "superseded", "deleted", "expired", "evicted", "moved", "dropped"}
+var stateNames = [...]string{
+	"none", "pending", "live", "superseded", "deleted", "expired", "evicted", "moved", "dropped",
+}
 
 func (s *script) record(e event) {
 	at := func() string { return fmt.Sprintf("%d:%#x", e.Place.Region, e.Place.Offset) }

@@ -92,7 +92,8 @@ func readAtOnce(spans []*span) (rest []*span) {
 		}
 		c.pointers[i] = &c.requests[i]
 	}
-	submitted, _, errno := unix.Syscall(unix.SYS_IO_SUBMIT, c.id, uintptr(len(spans)), uintptr(unsafe.Pointer(&c.pointers)))
+	submitted, _, errno := unix.Syscall(unix.SYS_IO_SUBMIT, c.id, uintptr(len(spans)),
+		uintptr(unsafe.Pointer(&c.pointers)))
 	if errno != 0 {
 		return spans
 	}

@@ -301,7 +301,8 @@ func (c *Cache) Drives() []DriveStatus {
 	var drives []DriveStatus
 	for _, d := range c.drives {
 		d.mu.Lock()
-		drives = append(drives, DriveStatus{Dir: d.dir, Capacity: d.capacity.Load(), Bytes: d.index.size, Fault: d.fault.Load()})
+		drives = append(drives,
+			DriveStatus{Dir: d.dir, Capacity: d.capacity.Load(), Bytes: d.index.size, Fault: d.fault.Load()})
 		d.mu.Unlock()
 	}
 	return drives
@@ -310,8 +311,12 @@ func (c *Cache) Drives() []DriveStatus {
 // Stats returns the current statistics.
 func (c *Cache) Stats() Stats {
 	s := Stats{
-		ReadBytes: c.readBytes.Load(), Evictions: c.evictions.Load(), Corruptions: c.corruptions.Load(),
-		AbandonedReads: c.abandonedReads.Load(), DeclinedWrites: c.declinedWrites.Load(), DroppedWrites: c.droppedWrites.Load(),
+		ReadBytes:      c.readBytes.Load(),
+		Evictions:      c.evictions.Load(),
+		Corruptions:    c.corruptions.Load(),
+		AbandonedReads: c.abandonedReads.Load(),
+		DeclinedWrites: c.declinedWrites.Load(),
+		DroppedWrites:  c.droppedWrites.Load(),
 	}
 	for _, d := range c.Drives() {
 		s.Bytes += d.Bytes

@@ -81,7 +81,9 @@ func TestChunkLargerThanCache(t *testing.T) {
 }
 
 func TestDrivesFillByCapacity(t *testing.T) {
-	fs := &faultFS{FS: vfs.NewMem(), sizes: map[string]int64{"a": 1000 * footprint, "b": 3000 * footprint, "c": 2000 * footprint}}
+	fs := &faultFS{
+		FS: vfs.NewMem(), sizes: map[string]int64{"a": 1000 * footprint, "b": 3000 * footprint, "c": 2000 * footprint},
+	}
 	cfg := Config{Dirs: []string{"a", "b"}, FS: fs, Capacity: func(volume int64) int64 { return volume }}
 	run(t, cfg, func(t *testing.T, c *fixture) {
 		c.store(keys(1, 0, 2000)...)
@@ -212,7 +214,9 @@ func TestRead(t *testing.T) {
 	run(t, onDisk(t, 1<<14), func(t *testing.T, c *fixture) {
 		// Queued together, the chunks are packed, so they start at different offsets within a block.
 		var all []Key
-		for i, size := range []int{1, 5000, layout.BlockSize, layout.BlockSize + 1, 4*layout.BlockSize + 100, layout.ChunkSize} {
+		for i, size := range []int{
+			1, 5000, layout.BlockSize, layout.BlockSize + 1, 4*layout.BlockSize + 100, layout.ChunkSize,
+		} {
 			k := key(1, i)
 			k.Size = size
 			all = append(all, k)

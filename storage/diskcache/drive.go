@@ -73,10 +73,18 @@ type drive struct {
 
 func newDrive(cache *shared, dir string) *drive {
 	return &drive{
-		cache: cache, dir: dir, seed: xxh3.HashString(dir), log: logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
-		readSlots: make(chan struct{}, maxBatches), wake: make(chan struct{}, 1), linger: time.NewTimer(lingerTime),
-		opened: make(chan struct{}), closed: make(chan struct{}),
-		index: newHashIndex(), namespaces: map[uint32]*namespace{}, queue: newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
+		cache:      cache,
+		dir:        dir,
+		seed:       xxh3.HashString(dir),
+		log:        logutil.RateLimited(cache.cfg.Logger.With("dir", dir)),
+		readSlots:  make(chan struct{}, maxBatches),
+		wake:       make(chan struct{}, 1),
+		linger:     time.NewTimer(lingerTime),
+		opened:     make(chan struct{}),
+		closed:     make(chan struct{}),
+		index:      newHashIndex(),
+		namespaces: map[uint32]*namespace{},
+		queue:      newQueue(cache.cfg.QueueBytes / len(cache.cfg.Dirs)),
 	}
 }
 

@@ -156,7 +156,8 @@ func (d *drive) chooseVictim(want demand, scope *namespace) (victim *segment, ke
 
 func (d *drive) mostGarbageLocked(scope *namespace, c class) (most *segment) {
 	for s := range d.index.all() {
-		if (scope == nil || s.ns == scope) && s.garbage[c] >= minGarbage[c] && (most == nil || s.garbage[c] > most.garbage[c]) {
+		if (scope == nil || s.ns == scope) && s.garbage[c] >= minGarbage[c] &&
+			(most == nil || s.garbage[c] > most.garbage[c]) {
 			most = s
 		}
 	}

@@ -134,7 +134,9 @@ func TestObsoleteChunksGoFirst(t *testing.T) {
 			}
 		}
 		owned := func(h layout.KeyHash) bool { return !foreign[h.Lo>>32] }
-		run(t, Config{Capacity: chunks(fits), Owned: func() func(layout.KeyHash) bool { return owned }}, func(t *testing.T, c *fixture) {
+		run(t, Config{Capacity: chunks(fits), Owned: func() func(layout.KeyHash) bool {
+			return owned
+		}}, func(t *testing.T, c *fixture) {
 			c.epoch(keys(1, 0, fits))
 			c.epoch(wanted)
 			check(t, c, wanted)

@@ -188,7 +188,8 @@ func (p place) discard(cause error) {
 	}
 	d.cache.corruptions.Add(1)
 	d.monitor.failed(cause)
-	d.log.Warn("discarded a damaged chunk of the disk tier", "file", p.segment.path+dataSuffix, "offset", p.offset, "err", cause)
+	d.log.Warn("discarded a damaged chunk of the disk tier",
+		"file", p.segment.path+dataSuffix, "offset", p.offset, "err", cause)
 }
 
 // read copies blocks of a chunk that is not written yet to buf.

@@ -89,7 +89,13 @@ func (f faultFile) WriteAt(p []byte, off int64) (int, error) {
 // runFaulty runs f with two drives. hang makes the first one's calls block until heal is called.
 func runFaulty(t *testing.T, f func(t *testing.T, c *fixture, fs *faultFS, hang driveFault, heal func())) {
 	fs := &faultFS{FS: vfs.NewMem()}
-	cfg := Config{Dirs: []string{"a", "b"}, FS: fs, Capacity: chunks(500), MinFree: 10 * footprint, QueueBytes: 40 * footprint}
+	cfg := Config{
+		Dirs:       []string{"a", "b"},
+		FS:         fs,
+		Capacity:   chunks(500),
+		MinFree:    10 * footprint,
+		QueueBytes: 40 * footprint,
+	}
 	run(t, cfg, func(t *testing.T, c *fixture) {
 		healed := make(chan struct{})
 		hang := func(bool, []byte) error { <-healed; return nil }
@@ -181,7 +187,9 @@ func TestAbandonedRead(t *testing.T) {
 		var released atomic.Int32
 		start := time.Now()
 		for range 2 {
-			reads := []Read{{Key: k, Length: k.Size, Buf: alignedBuffer(BufferSize(k.Size, 0, k.Size)), Release: func() { released.Add(1) }}}
+			reads := []Read{
+				{Key: k, Length: k.Size, Buf: alignedBuffer(BufferSize(k.Size, 0, k.Size)), Release: func() { released.Add(1) }},
+			}
 			c.ReadMany(t.Context(), reads)
 			require.False(t, reads[0].Found)
 		}

@@ -172,7 +172,7 @@ func (d *drive) segmentLimits(ns *namespace) segmentLimits {
 
 // admitsBatch reports whether a batch of n records and the given size is within the limits.
 func (l segmentLimits) admitsBatch(n, size int) bool {
-	return n == 1 || n <= l.entries && int64(size) <= min(l.size, maxBatchSize)
+	return n == 1 || (n <= l.entries && int64(size) <= min(l.size, maxBatchSize))
 }
 
 // writeQueued writes the chunks that are waiting in the queue.

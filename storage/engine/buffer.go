@@ -102,7 +102,9 @@ func (g *Group) drain() error {
 	// Adding to a Pebble batch without an index never fails.
 	_ = b.Set(raw, meta, nil)
 	s.mu.Lock()
-	slices.SortFunc(w.records, func(x, y bufferedRecord) int { return cmp.Or(bytes.Compare(w.key(x), w.key(y)), x.key-y.key) })
+	slices.SortFunc(w.records, func(x, y bufferedRecord) int {
+		return cmp.Or(bytes.Compare(w.key(x), w.key(y)), x.key-y.key)
+	})
 	s.mu.Unlock()
 	first := 0 // the oldest record of the current key
 	for i, r := range w.records {

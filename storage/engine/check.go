@@ -56,7 +56,8 @@ func (e *Engine) checkState() error {
 			return corrupt(what, errors.New("the group has data but no metadata record"))
 		}
 		if c.meta.Keys != c.keys || c.meta.Bytes != c.bytes {
-			return corrupt(what, fmt.Errorf("found %d keys (%d bytes), but the metadata records %d keys (%d bytes)", c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
+			return corrupt(what, fmt.Errorf("found %d keys (%d bytes), but the metadata records %d keys (%d bytes)",
+				c.keys, c.bytes, c.meta.Keys, c.meta.Bytes))
 		}
 	}
 	return nil
@@ -121,7 +122,8 @@ func (e *Engine) checkLogGroup(g *logGroup) error {
 		}
 	}
 	if n := len(g.mu.tail.entries); n > 0 && g.mu.tail.entries[n-1].GetIndex() != st.Last {
-		return corrupt(what, fmt.Errorf("the log cache ends at index %d, but the log ends at index %d", g.mu.tail.entries[n-1].GetIndex(), st.Last))
+		return corrupt(what, fmt.Errorf("the log cache ends at index %d, but the log ends at index %d",
+			g.mu.tail.entries[n-1].GetIndex(), st.Last))
 	}
 	if bytes != g.mu.tail.bytes {
 		return corrupt(what, fmt.Errorf("the log cache reports %d bytes but holds %d", g.mu.tail.bytes, bytes))

@@ -239,7 +239,7 @@ func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	stuck := vlog.Refs{}
 	for _, s := range e.values.Segments() {
 		// An old plan lacks the values of snapshots that were installed since.
-		if s.Refs > 0 && (scanned && sources[s.Number] || e.gc.stuck[s.Number] == s.Refs) {
+		if s.Refs > 0 && ((scanned && sources[s.Number]) || e.gc.stuck[s.Number] == s.Refs) {
 			stuck[s.Number] = s.Refs
 		}
 	}
@@ -272,7 +272,9 @@ type relocation struct {
 
 // planRelocation makes sure that the plan covers the sources, and reports whether that took a scan of
 // the state store. A scan also plans the other victims, so that it serves many calls to Collect.
-func (e *Engine) planRelocation(ctx context.Context, sources map[uint64]bool, victims []*segmentUse) (scanned bool, err error) {
+func (e *Engine) planRelocation(
+	ctx context.Context, sources map[uint64]bool, victims []*segmentUse,
+) (scanned bool, err error) {
 	for number := range sources {
 		scanned = scanned || e.gc.plan[number] == nil
 	}

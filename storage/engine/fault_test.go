@@ -78,11 +78,13 @@ func kindOf(suffix string, kinds ...errorfs.OpKind) func(op errorfs.Op) bool {
 // work, and acknowledged entries survive.
 func TestLogWriteFails(t *testing.T) {
 	for name, match := range map[string]func(op errorfs.Op) bool{
-		"write":       kindOf(".log", errorfs.OpFileWrite),
-		"sync":        kindOf(".log", errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo),
-		"rotation":    kindOf(".log", errorfs.OpCreate, errorfs.OpReuseForWrite),
-		"rotationdir": func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSync && strings.HasSuffix(op.Path, "/wal") },
-		"manifest":    kindOf("MANIFEST", errorfs.OpFileWrite, errorfs.OpFileSync),
+		"write":    kindOf(".log", errorfs.OpFileWrite),
+		"sync":     kindOf(".log", errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo),
+		"rotation": kindOf(".log", errorfs.OpCreate, errorfs.OpReuseForWrite),
+		"rotationdir": func(op errorfs.Op) bool {
+			return op.Kind == errorfs.OpFileSync && strings.HasSuffix(op.Path, "/wal")
+		},
+		"manifest": kindOf("MANIFEST", errorfs.OpFileWrite, errorfs.OpFileSync),
 	} {
 		// Fail both in the first segment, which is prefilled, and in a later one, which is not.
 		for before := 1; before <= 3; before += 2 {
@@ -320,7 +322,7 @@ func TestCrashWhileInstalling(t *testing.T) {
 		// The log is reset only after the state is installed.
 		log, err := e.OpenLog(1)
 		require.NoError(t, err)
-		require.True(t, log.Last == 0 || log.Last == 50 && m.Applied == 50)
+		require.True(t, log.Last == 0 || (log.Last == 50 && m.Applied == 50))
 		seen[m.Applied]++
 		return m.Applied
 	}

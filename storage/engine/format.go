@@ -44,7 +44,8 @@ func checkStoreFormat(f vfs.FS, dir string) error {
 		return nil // the store is new, or Pebble will report the problem
 	}
 	if n, err := strconv.Atoi(text); err == nil && n > int(storeFormat) {
-		return fmt.Errorf("%w %s was written with Pebble's format %d, but this kvd binary supports up to %d: run the newer kvd, or restore from a backup",
+		return fmt.Errorf("%w %s was written with Pebble's format %d, but this kvd binary supports up to %d: "+
+			"run the newer kvd, or restore from a backup",
 			ErrFormat, dir, n, storeFormat)
 	}
 	return nil
@@ -96,15 +97,18 @@ func CheckFormat(f vfs.FS, dir string) error {
 	}
 	var version int
 	first, rest, complete := strings.Cut(string(b), "\n")
-	if n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version); n != 1 || !complete || rest != "" && rest != first+"\n" {
+	n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version)
+	if n != 1 || !complete || (rest != "" && rest != first+"\n") {
 		return fmt.Errorf("%w: %s holds %q, want %q", ErrCorrupt, path, b, formatText)
 	}
 	if version > formatVersion {
-		return fmt.Errorf("%w %s was written with format %d, but this kvd binary supports up to %d: run the newer kvd, or restore from a backup",
+		return fmt.Errorf("%w %s was written with format %d, but this kvd binary supports up to %d: "+
+			"run the newer kvd, or restore from a backup",
 			ErrFormat, dir, version, formatVersion)
 	}
 	if version < minFormatVersion {
-		return fmt.Errorf("%w %s was written with format %d, but this kvd binary needs at least %d: take a backup with the older kvd and restore it into a new cluster",
+		return fmt.Errorf("%w %s was written with format %d, but this kvd binary needs at least %d: "+
+			"take a backup with the older kvd and restore it into a new cluster",
 			ErrFormat, dir, version, minFormatVersion)
 	}
 	return errors.Join(checkStoreFormat(f, f.PathJoin(dir, logDir)), checkStoreFormat(f, f.PathJoin(dir, stateDir)))

@@ -281,7 +281,7 @@ func (g *Group) List(namespace uint32, o ListOptions) (items []ListItem, more bo
 		if withData {
 			added += item.Size
 		}
-		if o.Limit > 0 && len(items) == o.Limit || o.MaxBytes > 0 && len(items) > 0 && size+added > o.MaxBytes {
+		if (o.Limit > 0 && len(items) == o.Limit) || (o.MaxBytes > 0 && len(items) > 0 && size+added > o.MaxBytes) {
 			more = true
 			return false, nil
 		}

@@ -71,7 +71,8 @@ func (s *Incoming) Add(key, value []byte) error {
 	}
 	raw := append(appendGroup(make([]byte, 0, groupLen+len(key)), s.group, key[0]), key[1:]...)
 	if s.last != nil && bytes.Compare(raw, s.last) <= 0 {
-		return corrupt("received snapshot", fmt.Errorf("keys out of order: %s after %s", describeKey(raw), describeKey(s.last)))
+		return corrupt("received snapshot",
+			fmt.Errorf("keys out of order: %s after %s", describeKey(raw), describeKey(s.last)))
 	}
 	if err := verifyPair(raw, value); err != nil {
 		return err
@@ -161,7 +162,8 @@ func (s *Incoming) Finish() error {
 		return corrupt(what, errors.New("metadata record is missing"))
 	}
 	if s.meta.Keys != s.keys || s.meta.Bytes != s.bytes {
-		return corrupt(what, fmt.Errorf("received %d keys (%d bytes), but the metadata records %d keys (%d bytes)", s.keys, s.bytes, s.meta.Keys, s.meta.Bytes))
+		return corrupt(what, fmt.Errorf("received %d keys (%d bytes), but the metadata records %d keys (%d bytes)",
+			s.keys, s.bytes, s.meta.Keys, s.meta.Bytes))
 	}
 	s.finished = true
 	return nil

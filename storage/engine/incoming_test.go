@@ -24,7 +24,8 @@ func TestIncomingSyncsIncrementally(t *testing.T) {
 		_, _ = random.Read(data) // incompressible
 		require.NoError(t, b.Put(1, benchKey(i), Value{Data: data, Version: 7}))
 	}
-	require.NoError(t, b.SetMeta(Meta{Applied: 7, AppliedTerm: 2, ConfigID: 3, Conf: &raftpb.ConfState{Voters: []uint64{1, 2}}}))
+	require.NoError(t,
+		b.SetMeta(Meta{Applied: 7, AppliedTerm: 2, ConfigID: 3, Conf: &raftpb.ConfState{Voters: []uint64{1, 2}}}))
 	require.NoError(t, b.Commit())
 
 	var began atomic.Int64

@@ -224,9 +224,11 @@ func TestLogRejectsInvalidIndexes(t *testing.T) {
 	commitLog(t, e, func(b *LogBatch) error { return b.Append(1, entriesOf(1, 11, 1)) })
 	commitLog(t, e, func(b *LogBatch) error { return b.Truncate(1, 4, 1) })
 	for name, f := range map[string]func(b *LogBatch) error{
-		"gap":               func(b *LogBatch) error { return b.Append(1, entriesOf(12, 13, 1)) },
-		"truncated":         func(b *LogBatch) error { return b.Append(1, entriesOf(4, 6, 1)) },
-		"not contiguous":    func(b *LogBatch) error { return b.Append(1, append(entriesOf(5, 6, 1), entriesOf(7, 8, 1)...)) },
+		"gap":       func(b *LogBatch) error { return b.Append(1, entriesOf(12, 13, 1)) },
+		"truncated": func(b *LogBatch) error { return b.Append(1, entriesOf(4, 6, 1)) },
+		"not contiguous": func(b *LogBatch) error {
+			return b.Append(1, append(entriesOf(5, 6, 1), entriesOf(7, 8, 1)...))
+		},
 		"truncate past end": func(b *LogBatch) error { return b.Truncate(1, 11, 1) },
 	} {
 		b := e.NewLogBatch()

@@ -83,7 +83,8 @@ func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 	}
 	first := entries[0].GetIndex()
 	if first <= p.Truncated || first > p.Last+1 {
-		return fmt.Errorf("engine: group %d: append at index %d is out of range for log (%d, %d]", group, first, p.Truncated, p.Last)
+		return fmt.Errorf("engine: group %d: append at index %d is out of range for log (%d, %d]",
+			group, first, p.Truncated, p.Last)
 	}
 	for i, e := range entries {
 		if e.GetIndex() != first+uint64(i) {
@@ -141,7 +142,8 @@ func (b *LogBatch) put(p *pendingLog, e *raftpb.Entry) error {
 	if err != nil || len(out) != sumLen+size {
 		// The batch holds a partial value and must not be committed.
 		b.Discard()
-		return fmt.Errorf("engine: group %d: encoding entry %d (%d bytes, got %d): %w", group, e.GetIndex(), size, len(out)-sumLen, err)
+		return fmt.Errorf("engine: group %d: encoding entry %d (%d bytes, got %d): %w",
+			group, e.GetIndex(), size, len(out)-sumLen, err)
 	}
 	seal(op.Key, op.Value)
 	return op.Finish()

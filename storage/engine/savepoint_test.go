@@ -42,7 +42,8 @@ func peerState(t *testing.T, applied uint64) *Group {
 		require.NoError(t, b.Put(uint32(1+i%2), benchKey(i), Value{Data: []byte("new"), Version: applied}))
 		require.NoError(t, b.PutAux('x', benchKey(i), []byte("new")))
 	}
-	require.NoError(t, b.SetMeta(Meta{Applied: applied, AppliedTerm: 2, ConfigID: 3, Conf: &raftpb.ConfState{Voters: []uint64{1, 2}}}))
+	require.NoError(t,
+		b.SetMeta(Meta{Applied: applied, AppliedTerm: 2, ConfigID: 3, Conf: &raftpb.ConfState{Voters: []uint64{1, 2}}}))
 	require.NoError(t, b.Commit())
 	return g
 }
@@ -219,9 +220,14 @@ func TestRecoveredIncoming(t *testing.T) {
 		"missing table": {saved: true, keep: true, damage: func(t *testing.T, fs *memfs.FS) {
 			require.NoError(t, fs.Remove(dir+"000000.sst"))
 		}},
-		"unrelated directory": {saved: true, keep: true, want: 1, damage: func(t *testing.T, fs *memfs.FS) {
-			require.NoError(t, fs.MkdirAll("data/"+incomingDir+"/else", 0o755))
-		}},
+		"unrelated directory": {
+			saved: true,
+			keep:  true,
+			want:  1,
+			damage: func(t *testing.T, fs *memfs.FS) {
+				require.NoError(t, fs.MkdirAll("data/"+incomingDir+"/else", 0o755))
+			},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			fs := leave(t, c.saved)

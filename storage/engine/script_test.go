@@ -143,7 +143,8 @@ func (s *script) showState(group uint64) (string, error) {
 		return "", err
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "applied %d term %d, durable %d, %d keys of %d bytes\n", m.Applied, m.AppliedTerm, durable, m.Keys, m.Bytes)
+	fmt.Fprintf(&b, "applied %d term %d, durable %d, %d keys of %d bytes\n",
+		m.Applied, m.AppliedTerm, durable, m.Keys, m.Bytes)
 	err = g.Scan(func(_ uint32, key []byte, v Value) error {
 		fmt.Fprintf(&b, "%s = %s @%d\n", key, v.Data, v.Version)
 		return nil

@@ -65,7 +65,9 @@ func (e *Engine) Scrub(ctx context.Context, pace func(bytes int64)) error {
 }
 
 // scrubPairs calls verify, which returns the number of bytes that it read, for each pair in db.
-func (e *Engine) scrubPairs(ctx context.Context, db *pebble.DB, pace func(int64), verify func(raw, b []byte) (int, error)) error {
+func (e *Engine) scrubPairs(
+	ctx context.Context, db *pebble.DB, pace func(int64), verify func(raw, b []byte) (int, error),
+) error {
 	end := appendGroup(nil, math.MaxUint64, groupEnd)
 	for next := []byte{0}; next != nil; {
 		from := next

@@ -46,7 +46,8 @@ func TestSnapshotPages(t *testing.T) {
 					return false, nil
 				}
 				limit--
-				requireValue(t, was.kv[modelKey(n, k)], Value{Data: bytes.Clone(v.Data), Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
+				requireValue(t, was.kv[modelKey(n, k)],
+					Value{Data: bytes.Clone(v.Data), Version: v.Version, Expiry: v.Expiry, Flags: v.Flags})
 				got, at = append(got, modelKey(n, k)), &Position{n, bytes.Clone(k)}
 				return true, nil
 			}))

@@ -238,7 +238,8 @@ func TestList(t *testing.T) {
 		}
 		var want []string
 		for _, k := range sortedKeys(model.kv) {
-			if k[0] == byte(ns) && strings.HasPrefix(k[1:], string(o.Prefix)) && (o.StartAfter == nil || k[1:] > string(o.StartAfter)) {
+			if k[0] == byte(ns) && strings.HasPrefix(k[1:], string(o.Prefix)) &&
+				(o.StartAfter == nil || k[1:] > string(o.StartAfter)) {
 				want = append(want, k)
 			}
 		}
@@ -348,7 +349,8 @@ func TestDestroy(t *testing.T) {
 	e := open(t, testConfig(fs))
 	for _, id := range []uint64{1, 2, 3} {
 		b := e.Group(id).NewBatch()
-		require.NoError(t, b.SetMeta(Meta{Applied: 5, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
+		require.NoError(t,
+			b.SetMeta(Meta{Applied: 5, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
 		for i := range 50 {
 			require.NoError(t, b.Put(1, fmt.Appendf(nil, "key-%d", i), Value{Data: []byte("value"), Version: 5}))
 		}

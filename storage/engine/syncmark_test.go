@@ -173,7 +173,8 @@ func TestOpenOnFullDisk(t *testing.T) {
 	testutil.Slow(t)
 	mem := memfs.New()
 	appendData(t, openChecked(t, testConfig(mem)), 1, []byte("data"))
-	writes := kindOf("", errorfs.OpCreate, errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFileSync, errorfs.OpFileSyncData)
+	writes := kindOf("", errorfs.OpCreate, errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFileSync,
+		errorfs.OpFileSyncData)
 	for n := int64(1); ; n++ {
 		var ops atomic.Int64
 		f := &faults{match: func(op errorfs.Op) bool {
@@ -190,7 +191,8 @@ func TestOpenOnFullDisk(t *testing.T) {
 			require.ErrorIs(t, err, syscall.ENOSPC, "write %d", n)
 			require.NotErrorIs(t, err, ErrCorrupt, "write %d", n)
 		}
-		e = open(t, testConfig(crashed.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(0, 0))})))
+		e = open(t,
+			testConfig(crashed.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(0, 0))})))
 		st, err := e.OpenLog(1)
 		require.NoError(t, err)
 		require.EqualValues(t, 1, st.Last, "write %d", n)

@@ -47,7 +47,7 @@ func (t *tail) add(entries []*raftpb.Entry) {
 	t.account(grown)
 	drop := 0
 	left, total := t.bytes, t.total.Load()
-	for drop < len(t.entries) && (left > tailGroupBytes || total > t.budget && left > tailKeepBytes) {
+	for drop < len(t.entries) && (left > tailGroupBytes || (total > t.budget && left > tailKeepBytes)) {
 		size := entrySize(t.entries[drop])
 		left = left - size
 		total = total - size

@@ -11,7 +11,15 @@ import (
 )
 
 func FuzzDecodeValue(f *testing.F) {
-	v := Value{Data: []byte("data"), Version: 7, Expiry: -1, Flags: 3, ModTime: 9, Digest: [16]byte{1}, Attributes: []byte("attributes")}
+	v := Value{
+		Data:       []byte("data"),
+		Version:    7,
+		Expiry:     -1,
+		Flags:      3,
+		ModTime:    9,
+		Digest:     [16]byte{1},
+		Attributes: []byte("attributes"),
+	}
 	b := make([]byte, encodedValueLen(v))
 	encodeValue(b, []byte("key"), v)
 	f.Add([]byte("key"), b)

@@ -145,7 +145,7 @@ func appendVersion(b []byte, version string) []byte {
 	return b
 }
 
-func isHex(c byte) bool { return '0' <= c && c <= '9' || 'a' <= c && c <= 'f' }
+func isHex(c byte) bool { return ('0' <= c && c <= '9') || ('a' <= c && c <= 'f') }
 
 // decoder reads the fields of a block's records. After a malformed field it sets failed and returns
 // zero values.

@@ -205,12 +205,19 @@ func TestLongestPrefixAnswers(t *testing.T) {
 		part("a/b/", "a/a", "a/b/2", "a/z"), part("c"), part("a/", "a/a", "a/b/1", "a/b0", "a/c/1"),
 		part("a/c/"), part("d/", "d/1"),
 	)
-	want := []Entry{{Key: "a/a", Version: "a/"}, {Key: "a/b/2", Version: "a/b/"}, {Key: "a/b0", Version: "a/"}, {Key: "d/1", Version: "d/"}}
+	want := []Entry{
+		{Key: "a/a", Version: "a/"},
+		{Key: "a/b/2", Version: "a/b/"},
+		{Key: "a/b0", Version: "a/"},
+		{Key: "d/1", Version: "d/"},
+	}
 	checkView(t, v, want)
 	checkView(t, v.Prefix("a/b"), want[1:3])
 	checkView(t, v.After("a/b/2"), want[2:])
 	checkView(t, v.Before("a/b/2"), want[:1])
-	for key, covered := range map[string]bool{"": false, "a": false, "a/": true, "a/c/9": true, "b": false, "cc": true, "e": false} {
+	for key, covered := range map[string]bool{
+		"": false, "a": false, "a/": true, "a/c/9": true, "b": false, "cc": true, "e": false,
+	} {
 		require.Equal(t, covered, v.Covers(key), key)
 	}
 	require.True(t, v.Overlaps("a"))

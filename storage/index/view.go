@@ -39,7 +39,8 @@ func NewView(parts ...Part) View {
 	var v View
 	for _, p := range parts { // a prefix sorts before the longer ones that override it
 		inner := segment{p.Prefix, End(p.Prefix), p.Reader}
-		v.segments = slices.Concat(v.between("", inner.start).segments, []segment{inner}, v.between(inner.end, maxKey).segments)
+		v.segments = slices.Concat(v.between("", inner.start).segments,
+			[]segment{inner}, v.between(inner.end, maxKey).segments)
 	}
 	return v
 }

@@ -11,7 +11,9 @@ func TestAttributes(t *testing.T) {
 	require.Empty(t, Attributes{Metadata: map[string]string{}}.Encode())
 
 	// Many short names have the largest encoding.
-	largest := Attributes{ContentType: strings.Repeat("t", MaxContentTypeSize), ETag: ETag([16]byte{}), Metadata: map[string]string{}}
+	largest := Attributes{
+		ContentType: strings.Repeat("t", MaxContentTypeSize), ETag: ETag([16]byte{}), Metadata: map[string]string{},
+	}
 	for r, size := ' ', 0; size+len(string(r)) <= MaxMetadataSize; r++ {
 		if isText(string(r)) {
 			largest.Metadata[string(r)] = ""
@@ -22,7 +24,9 @@ func TestAttributes(t *testing.T) {
 	for _, name := range HeaderNames {
 		largest.Headers[name] = strings.Repeat("h", MaxHeadersSize/len(HeaderNames))
 	}
-	for _, a := range []Attributes{{}, {ContentType: "image/jpeg"}, {Metadata: map[string]string{"é": "", "b": "c"}}, largest} {
+	for _, a := range []Attributes{
+		{}, {ContentType: "image/jpeg"}, {Metadata: map[string]string{"é": "", "b": "c"}}, largest,
+	} {
 		require.NoError(t, a.Validate())
 		got, err := DecodeAttributes(a.Encode())
 		require.NoError(t, err)
@@ -66,7 +70,13 @@ func FuzzDecodeAttributes(f *testing.F) {
 func TestObjectAttributes(t *testing.T) {
 	at := Place{Region: 1, Offset: 64}
 	for _, modTime := range []int64{0, -1, MaxModTime, -MaxModTime} {
-		want := Object{State: StatePending, ModTime: modTime, Key: []byte("key"), Value: []byte("value"), Attributes: []byte("attributes")}
+		want := Object{
+			State:      StatePending,
+			ModTime:    modTime,
+			Key:        []byte("key"),
+			Value:      []byte("value"),
+			Attributes: []byte("attributes"),
+		}
 		b := make([]byte, 128)
 		b = b[:EncodeObject(b, 7, at, want)]
 		got, verdict := DecodeObject(b, 7, at)

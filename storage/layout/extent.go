@@ -171,7 +171,8 @@ func decodeExtent(b []byte) (Extent, error) {
 		return Extent{}, fmt.Errorf("extent has invalid upload size %d or chunk size %d", e.UploadSize, e.ChunkSize)
 	}
 	if e.Offset < 0 || e.Length <= 0 || e.Length > e.UploadSize-e.Offset {
-		return Extent{}, fmt.Errorf("extent of %d bytes at %d is outside its upload of %d bytes", e.Length, e.Offset, e.UploadSize)
+		return Extent{}, fmt.Errorf("extent of %d bytes at %d is outside its upload of %d bytes",
+			e.Length, e.Offset, e.UploadSize)
 	}
 	return e, nil
 }

@@ -25,7 +25,8 @@ func TestSpans(t *testing.T) {
 		return value
 	}
 	const want = "cdefghijLMNOPQab"
-	m, err := DecodeManifest(Compose(ValueID{2}, slices.Concat(slice(1, 2, 3), slice(1, 5, 5), slice(2, 1, 6), slice(1, 0, 2))).Encode())
+	m, err := DecodeManifest(Compose(ValueID{2},
+		slices.Concat(slice(1, 2, 3), slice(1, 5, 5), slice(2, 1, 6), slice(1, 0, 2))).Encode())
 	require.NoError(t, err)
 	require.Len(t, m.Extents, 3, "adjacent ranges are joined")
 	require.Equal(t, []ValueID{{1}}, m.Shared())

@@ -21,7 +21,13 @@ func aligned(n int) []byte {
 }
 
 func sample() (Object, Place) {
-	return Object{Flags: FlagImmutable, Version: 0x1122334455667788, Expiry: 1700000000123, Key: []byte("key"), Value: []byte("value")},
+	return Object{
+			Flags:   FlagImmutable,
+			Version: 0x1122334455667788,
+			Expiry:  1700000000123,
+			Key:     []byte("key"),
+			Value:   []byte("value"),
+		},
 		Place{Region: 0x0203, Offset: 0x4050}
 }
 
@@ -38,8 +44,19 @@ const (
 
 // TestGoldenBytes pins the format. Changing these bytes requires a new Version.
 func TestGoldenBytes(t *testing.T) {
-	rec := AppendRecord(nil, Record{Term: 1, ServedTerm: 2, ConfigID: 3, Applied: 4, LayoutGen: 5, Shard: 6, Replica: 7, BootID: 0x0807060504030201})
-	require.Equal(t, "01000000000000000200000000000000030000000000000004000000000000000500000000000000060000000000000007000000000000000102030405060708", hex.EncodeToString(rec))
+	rec := AppendRecord(nil, Record{
+		Term:       1,
+		ServedTerm: 2,
+		ConfigID:   3,
+		Applied:    4,
+		LayoutGen:  5,
+		Shard:      6,
+		Replica:    7,
+		BootID:     0x0807060504030201,
+	})
+	require.Equal(t,
+		"01000000000000000200000000000000030000000000000004000000000000000500000000000000060000000000000007000000000000000102030405060708",
+		hex.EncodeToString(rec))
 
 	o, at := sample()
 	b := encoded(o, at)
@@ -50,14 +67,16 @@ func TestGoldenBytes(t *testing.T) {
 		MakeSlot(0xbeef, 9, Place{Region: 0x0102, Offset: 0x030405 * Unit}), 0, 0, 0, 0, 0,
 		MakeSlot(0xffff, MaxClass, Place{Region: MaxRegion, Offset: MaxRegionSize - Unit}),
 	}
-	bucket := binary.LittleEndian.AppendUint64(nil, BucketHeader(0xa1b2c3d4e5f60718, 5, BucketIncomplete, 0x030201, &slots))
+	bucket := binary.LittleEndian.AppendUint64(nil,
+		BucketHeader(0xa1b2c3d4e5f60718, 5, BucketIncomplete, 0x030201, &slots))
 	for _, s := range slots {
 		bucket = binary.LittleEndian.AppendUint64(bucket, uint64(s))
 	}
 	require.Equal(t, goldenBucket, hex.EncodeToString(bucket))
 
 	query := AppendQuery(nil, Table{ID: 1, Place: Place{Region: 2, Offset: 64}, Buckets: 3, Overflow: 4}, 5, []byte("k"))
-	require.Equal(t, "01000000000000004000000000000000020000000300000004000000010000000500000000000000"+"6b", hex.EncodeToString(query))
+	require.Equal(t, "01000000000000004000000000000000020000000300000004000000010000000500000000000000"+"6b",
+		hex.EncodeToString(query))
 
 	h := HashKey(testSeed, []byte("key"))
 	require.Equal(t, goldenHash, fmt.Sprintf("%016x %016x", h.Hi, h.Lo))
@@ -129,7 +148,9 @@ func TestObjectBitFlips(t *testing.T) {
 func TestObjectIsBoundToPlaceAndCluster(t *testing.T) {
 	o, at := sample()
 	b := encoded(o, at)
-	for _, other := range []Place{{at.Region + 1, at.Offset}, {at.Region, at.Offset + Unit}, {uint32(at.Offset), uint64(at.Region)}, {}} {
+	for _, other := range []Place{
+		{at.Region + 1, at.Offset}, {at.Region, at.Offset + Unit}, {uint32(at.Offset), uint64(at.Region)}, {},
+	} {
 		_, verdict := DecodeObject(b, testSeed, other)
 		require.Equal(t, Torn, verdict)
 	}

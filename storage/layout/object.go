@@ -257,5 +257,13 @@ func verifyHead(head []byte, valueSum, seed uint64, at Place) bool {
 
 // Object returns the object that consists of h, key and value, and has no attributes.
 func (h *HeaderInfo) Object(key, value []byte) Object {
-	return Object{State: h.State, Flags: h.Flags, Version: h.Version, Expiry: h.Expiry, ModTime: h.ModTime, Key: key, Value: value}
+	return Object{
+		State:   h.State,
+		Flags:   h.Flags,
+		Version: h.Version,
+		Expiry:  h.Expiry,
+		ModTime: h.ModTime,
+		Key:     key,
+		Value:   value,
+	}
 }

@@ -15,7 +15,10 @@ type testRegion struct {
 }
 
 func newTestRegion(buckets, overflow uint32) *testRegion {
-	w := &testRegion{table: Table{ID: 42, Place: Place{Region: 1, Offset: 64}, Buckets: buckets, Overflow: overflow}, mem: aligned(1 << 16)}
+	w := &testRegion{
+		table: Table{ID: 42, Place: Place{Region: 1, Offset: 64}, Buckets: buckets, Overflow: overflow},
+		mem:   aligned(1 << 16),
+	}
 	w.next = w.table.Offset(buckets + overflow)
 	for i := range buckets + overflow {
 		w.seal(i, 0, 0)

@@ -49,7 +49,9 @@ func (r *Record) Decode(b *[RecordSize]byte) {
 
 // AppendRecord appends the encoded record to dst.
 func AppendRecord(dst []byte, r Record) []byte {
-	for _, w := range [RecordWords]uint64{r.Term, r.ServedTerm, r.ConfigID, r.Applied, r.LayoutGen, r.Shard, r.Replica, r.BootID} {
+	for _, w := range [RecordWords]uint64{
+		r.Term, r.ServedTerm, r.ConfigID, r.Applied, r.LayoutGen, r.Shard, r.Replica, r.BootID,
+	} {
 		dst = binary.LittleEndian.AppendUint64(dst, w)
 	}
 	return dst

@@ -28,7 +28,8 @@ const (
 	maxBackoff  = 750 * time.Millisecond
 )
 
-var errStalled = fmt.Errorf("%w: no response; check the network or mount between the node and the origin", ErrUnavailable)
+var errStalled = fmt.Errorf("%w: no response; check the network or mount between the node and the origin",
+	ErrUnavailable)
 
 // An operation is a call of a driver.
 type operation struct {
@@ -118,7 +119,7 @@ func repeat(ctx context.Context, attempt func() error, inOutage func() bool) err
 			firstFailure = time.Now()
 		}
 		failing := time.Since(firstFailure)
-		if inOutage() || attempts >= minAttempts && failing >= outageAfter {
+		if inOutage() || (attempts >= minAttempts && failing >= outageAfter) {
 			wait, patient := ctx.Value(patienceKey{}).(func(time.Duration, error) bool)
 			if !patient || !wait(failing, err) {
 				return err

@@ -100,9 +100,11 @@ func (d *dirDriver) openRoot() (*os.Root, error) {
 	sub, err := follow(root, d.path, func(name string) (*os.Root, error) { return root.OpenRoot(name + "/.") })
 	switch {
 	case errors.Is(err, ErrNotFound):
-		return nil, fmt.Errorf("%w: %s is not a directory; check its spelling, and mount it on every node", ErrMisconfigured, d.dir())
+		return nil, fmt.Errorf("%w: %s is not a directory; check its spelling, and mount it on every node",
+			ErrMisconfigured, d.dir())
 	case errors.Is(err, ErrInvalidKey):
-		return nil, fmt.Errorf("%w: %s leads outside the store; define a store that contains its target", ErrMisconfigured, d.dir())
+		return nil, fmt.Errorf("%w: %s leads outside the store; define a store that contains its target",
+			ErrMisconfigured, d.dir())
 	}
 	return sub, err
 }

@@ -55,8 +55,13 @@ func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
 		return nil, fmt.Errorf("origin %.256s: %w: %w", name, ErrMisconfigured, err)
 	}
 	return &Origin{
-		name: name, location: Locate(stores, name), driver: driver, memory: newShare(memory),
-		throttle: newThrottle(), writeThrottle: newThrottle(), monitor: newMonitor(),
+		name:          name,
+		location:      Locate(stores, name),
+		driver:        driver,
+		memory:        newShare(memory),
+		throttle:      newThrottle(),
+		writeThrottle: newThrottle(),
+		monitor:       newMonitor(),
 	}, nil
 }
 
@@ -157,7 +162,9 @@ func (o *Origin) ReadRange(ctx context.Context, obj Object, off int64, n int, al
 // ReadFirst returns the current version of the object at key and its first n bytes, or all of them
 // if it is shorter. n must be positive. Unlike Stat followed by ReadAt, it takes one request. It calls
 // alloc at most once, for a buffer of the given size.
-func (o *Origin) ReadFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (Object, []byte, error) {
+func (o *Origin) ReadFirst(
+	ctx context.Context, key string, n int, alloc func(size int) []byte,
+) (Object, []byte, error) {
 	if IsMarker(key) {
 		obj, err := o.Stat(ctx, key)
 		return obj, nil, err

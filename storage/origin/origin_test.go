@@ -59,7 +59,9 @@ func TestCheckKey(t *testing.T) {
 	for _, key := range []string{"a", "a/b.c", ".a", "a..b/ü +%2e", `a\b`} {
 		require.NoError(t, CheckKey(key))
 	}
-	for _, key := range []string{"", ".", "..", "/a", "a/", "a//b", "a/./b", "a/../b", `..\a`, "a\x00", "\xff", strings.Repeat("a", 1<<16)} {
+	for _, key := range []string{
+		"", ".", "..", "/a", "a/", "a//b", "a/./b", "a/../b", `..\a`, "a\x00", "\xff", strings.Repeat("a", 1<<16),
+	} {
 		require.ErrorIs(t, CheckKey(key), ErrInvalidKey, "%q", key)
 	}
 }
@@ -69,7 +71,9 @@ func TestDirList(t *testing.T) {
 	o, _ := tree(t, keys...)
 	for _, prefix := range []string{"", "a", "a/", "a/b", "a/b/c", "b/", "none/"} {
 		for _, after := range append([]string{"", "a", "a/", "a/b"}, keys...) {
-			want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool { return k <= after || !strings.HasPrefix(k, prefix) })
+			want := slices.DeleteFunc(slices.Clone(keys), func(k string) bool {
+				return k <= after || !strings.HasPrefix(k, prefix)
+			})
 			require.Equal(t, want, listKeys(t, o, prefix, after), "prefix %q, after %q", prefix, after)
 		}
 	}
@@ -176,7 +180,9 @@ func TestMountThatReturnsDuringACall(t *testing.T) {
 func TestDirStore(t *testing.T) {
 	_, dir := tree(t, "a/b/key", "a/other", "../secret/key")
 	for name, target := range map[string]string{
-		"out": "../secret", "in": filepath.Join(dir, "a/b"), "a/b/sibling": "../other", "a/b/absolute": filepath.Join(dir, "a/b/key"),
+		"out": "../secret", "in": filepath.Join(
+			dir, "a/b",
+		), "a/b/sibling": "../other", "a/b/absolute": filepath.Join(dir, "a/b/key"),
 	} {
 		require.NoError(t, os.Symlink(target, filepath.Join(dir, name)))
 	}
@@ -186,7 +192,8 @@ func TestDirStore(t *testing.T) {
 	for _, name := range []string{"s/a/b", "s/a/b/", "s/in"} {
 		o := open(t, store, name)
 		require.NoError(t, o.Check(t.Context()))
-		require.Equal(t, []string{"absolute", "key", "!sibling"}, listKeys(t, o, "", ""), "a link cannot reach another origin")
+		require.Equal(t,
+			[]string{"absolute", "key", "!sibling"}, listKeys(t, o, "", ""), "a link cannot reach another origin")
 		_, err := o.Stat(t.Context(), "sibling")
 		require.ErrorIs(t, err, ErrInvalidKey)
 	}
@@ -197,7 +204,9 @@ func TestDirStore(t *testing.T) {
 		_, err := o.Stat(t.Context(), "key")
 		require.ErrorIs(t, err, ErrMisconfigured, name)
 	}
-	for _, name := range []string{"", "other", "s/../secret", "s//a", "s/a/./b", "/etc", "file:///etc", "s3://bucket", "s?endpoint=x"} {
+	for _, name := range []string{
+		"", "other", "s/../secret", "s//a", "s/a/./b", "/etc", "file:///etc", "s3://bucket", "s?endpoint=x",
+	} {
 		_, err := Open([]Store{store}, name, NewMemory(0))
 		require.ErrorIs(t, err, ErrMisconfigured, name)
 	}
@@ -210,7 +219,9 @@ func TestDirVersionsAcrossMounts(t *testing.T) {
 	for _, dir := range []string{first, second} {
 		require.NoError(t, os.Chtimes(dir+"/key", time.Unix(1, 2), time.Unix(1, 2)))
 	}
-	for newStore, want := range map[*func(string, string) Store]error{new(DirStore): nil, new(StrictDirStore): ErrChanged} {
+	for newStore, want := range map[*func(string, string) Store]error{
+		new(DirStore): nil, new(StrictDirStore): ErrChanged,
+	} {
 		obj, err := open(t, (*newStore)("s", first), "s").Stat(t.Context(), "key")
 		require.NoError(t, err)
 		require.ErrorIs(t, open(t, (*newStore)("s", second), "s").ReadAt(t.Context(), obj, make([]byte, 3), 0), want)

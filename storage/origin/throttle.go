@@ -112,7 +112,7 @@ func (t *throttle) release(sent ticket, err error, latency time.Duration) {
 		}
 		holds := latency <= 2*t.lowestLatency+latencySlack
 		limiting := 2*t.inFlight >= t.limit && t.nextLocked() != nil
-		if t.limit < initialConcurrency || holds && limiting {
+		if t.limit < initialConcurrency || (holds && limiting) {
 			t.limit = min(t.limit+1, maxConcurrency)
 		}
 	}
@@ -193,7 +193,7 @@ func (p *pacer) record(sent, now time.Time, refused bool) {
 		p.accepted++
 	}
 	elapsed := now.Sub(p.start)
-	if elapsed < roundTime || elapsed < maxRoundTime && p.accepted+p.refused < roundRequests {
+	if elapsed < roundTime || (elapsed < maxRoundTime && p.accepted+p.refused < roundRequests) {
 		return
 	}
 	if p.accepted > 0 && !p.start.IsZero() { // otherwise it is an outage

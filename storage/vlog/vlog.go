@@ -118,7 +118,8 @@ func (l *Log) ReadUnverified(dst []byte, p Pointer) error {
 }
 
 func (l *Log) mismatch(p Pointer) error {
-	return fmt.Errorf("%w %s: checksum mismatch in %d bytes at offset %d", ErrCorrupt, l.path(p.Segment), p.Length, p.Offset)
+	return fmt.Errorf("%w %s: checksum mismatch in %d bytes at offset %d",
+		ErrCorrupt, l.path(p.Segment), p.Length, p.Offset)
 }
 
 func (l *Log) missing(n uint64) error {

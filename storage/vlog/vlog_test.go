@@ -131,7 +131,9 @@ func (f pickyFile) Write(p []byte) (int, error) {
 }
 
 func TestSyncedPayloadsAreReadable(t *testing.T) {
-	for name, fs := range map[string]vfs.FS{"memory": vfs.NewMem(), "disk": vfs.Default, "misaligned": pickyFS{vfs.Default}} {
+	for name, fs := range map[string]vfs.FS{
+		"memory": vfs.NewMem(), "disk": vfs.Default, "misaligned": pickyFS{vfs.Default},
+	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
 			l, err := Open(fs, dir, 3*fsutil.BufferSize)
@@ -146,7 +148,15 @@ func TestSyncedPayloadsAreReadable(t *testing.T) {
 					require.True(t, bytes.Equal(want, got))
 				}
 			}
-			for _, sizes := range [][]int{{1}, {fsutil.Alignment}, {fsutil.BufferSize}, {5000, fsutil.BufferSize - 5001}, {}, {7, fsutil.BufferSize + 1, 9}, {3}} {
+			for _, sizes := range [][]int{
+				{1},
+				{fsutil.Alignment},
+				{fsutil.BufferSize},
+				{5000, fsutil.BufferSize - 5001},
+				{},
+				{7, fsutil.BufferSize + 1, 9},
+				{3},
+			} {
 				for _, size := range sizes {
 					data := make([]byte, size)
 					_, _ = rng.Read(data)

@@ -49,7 +49,8 @@ func (a Address) Dial(ctx context.Context, _ string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "unix", a.Socket)
 }
 
-var errNoNode = errors.New("not a mount of a URL; name a directory that kvd mount URL serves, or reach a cluster with --endpoints")
+var errNoNode = errors.New(
+	"not a mount of a URL; name a directory that kvd mount URL serves, or reach a cluster with --endpoints")
 
 // Find returns the address of the mount that contains dir.
 func Find(dir string) (Address, error) {

@@ -58,7 +58,9 @@ func requestAttributes(
 		ModifiedUnixMs: q.ModTime,
 		Verify:         q.Verify,
 	}
-	req := &kvdv1.DescribeRequest{NamespaceId: namespace, Keys: []*kvdv1.DescribeRequest_Key{{Key: q.Key, Attributes: query}}}
+	req := &kvdv1.DescribeRequest{
+		NamespaceId: namespace, Keys: []*kvdv1.DescribeRequest_Key{{Key: q.Key, Attributes: query}},
+	}
 	var resp *kvdv1.DescribeResponse
 	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
 		resp, err = call.Describe(req)

@@ -44,7 +44,9 @@ func (r *Reader) describe(ctx context.Context, keys []Unlisted, ask func(context
 	scope := r.Scope()
 	parts := make([]part, len(keys))
 	for i := range keys {
-		span := layout.Span{ID: scope.DescriptionID(keys[i].Key), ChunkLen: layout.DescriptionSize, Length: layout.DescriptionSize}
+		span := layout.Span{
+			ID: scope.DescriptionID(keys[i].Key), ChunkLen: layout.DescriptionSize, Length: layout.DescriptionSize,
+		}
 		parts[i] = part{Span: span, request: i, valueKey: keys[i].Key, dst: make([]byte, layout.DescriptionSize)}
 	}
 	r.callNodes(ctx, parts, math.MaxInt, func(ctx context.Context, n *session.Node, parts []*part, _ func()) {
@@ -77,12 +79,16 @@ func (r *Reader) readDescriptions(
 	})
 }
 
-func (r *Reader) requestDescriptions(ctx context.Context, n *session.Node, req *kvdv1.DescribeRequest, parts []*part, keys []Unlisted) {
+func (r *Reader) requestDescriptions(
+	ctx context.Context, n *session.Node, req *kvdv1.DescribeRequest, parts []*part, keys []Unlisted,
+) {
 	if len(parts) == 0 {
 		return
 	}
 	for _, p := range parts {
-		req.Keys = append(req.Keys, &kvdv1.DescribeRequest_Key{Key: p.valueKey, OutdatedVersion: []byte(keys[p.request].OutdatedVersion)})
+		req.Keys = append(req.Keys, &kvdv1.DescribeRequest_Key{
+			Key: p.valueKey, OutdatedVersion: []byte(keys[p.request].OutdatedVersion),
+		})
 	}
 	var resp *kvdv1.DescribeResponse
 	err := n.CallCache(ctx, func(call *conn.CacheCall) (err error) {
@@ -100,6 +106,8 @@ func (r *Reader) requestDescriptions(ctx context.Context, n *session.Node, req *
 		} else if !result.GetFound() {
 			p.Err = conn.ErrNotFound
 		}
-		keys[p.request].Description = layout.Description{Size: result.GetSize(), ModTime: result.GetModifiedUnixMs(), Version: string(result.GetVersion())}
+		keys[p.request].Description = layout.Description{
+			Size: result.GetSize(), ModTime: result.GetModifiedUnixMs(), Version: string(result.GetVersion()),
+		}
 	}
 }

@@ -24,7 +24,12 @@ func worthStaging(s *session.Session, parts []*part) bool {
 func (r *Reader) fetch(
 	ctx context.Context, n *session.Node, s *session.Session, mode kvdv1.FetchRequest_Mode, parts []*part, waiting func(),
 ) (unread []*part) {
-	req := &kvdv1.FetchRequest{NamespaceId: r.cluster.Namespace().ID, Mode: mode, OneSided: s != nil, ReadAhead: parts[0].ahead}
+	req := &kvdv1.FetchRequest{
+		NamespaceId: r.cluster.Namespace().ID,
+		Mode:        mode,
+		OneSided:    s != nil,
+		ReadAhead:   parts[0].ahead,
+	}
 	req.Revision = r.revision
 	req.Chunks = make([]*kvdv1.FetchRequest_Chunk, len(parts))
 	dsts := make([][]byte, len(parts))

@@ -57,14 +57,23 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 	cluster, err := session.Dial(context.Background(), session.Config{
-		Config: f.ConnConfig(), Namespace: "default", Transport: session.TransportAuto, Providers: []rdma.Provider{f.net},
-		DialTimeout: time.Minute, CallTimeout: 5 * time.Second, StallTimeout: 3 * time.Second,
-		RetryMin: time.Millisecond, RetryMax: 200 * time.Millisecond,
-		Jitter: func(uint64) float64 { return 0.5 }, Clock: clock.System,
+		Config:       f.ConnConfig(),
+		Namespace:    "default",
+		Transport:    session.TransportAuto,
+		Providers:    []rdma.Provider{f.net},
+		DialTimeout:  time.Minute,
+		CallTimeout:  5 * time.Second,
+		StallTimeout: 3 * time.Second,
+		RetryMin:     time.Millisecond,
+		RetryMax:     200 * time.Millisecond,
+		Jitter:       func(uint64) float64 { return 0.5 },
+		Clock:        clock.System,
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, cluster.Close()) })
-	testutil.Eventually(t, "sessions with all nodes", func() bool { return len(cluster.Members.Sessions()) == len(f.Nodes) })
+	testutil.Eventually(t, "sessions with all nodes", func() bool {
+		return len(cluster.Members.Sessions()) == len(f.Nodes)
+	})
 	f.reader = NewReader(cluster)
 	return f
 }

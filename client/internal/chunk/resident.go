@@ -102,7 +102,7 @@ func (a attempt) locate(ctx context.Context, parts []*part) []*part {
 		}
 	}
 	found := make([]*part, 0, len(parts))
-	for depth := 0; depth == 0 || len(walking) > 0 && depth < maxBuckets; depth++ {
+	for depth := 0; depth == 0 || (len(walking) > 0 && depth < maxBuckets); depth++ {
 		for _, p := range walking {
 			p.line = a.Add(layout.Place{Region: p.table.Place.Region, Offset: p.table.Offset(p.bucket)}, layout.BucketSize)
 		}
@@ -116,7 +116,9 @@ func (a attempt) locate(ctx context.Context, parts []*part) []*part {
 			if !b.Valid {
 				continue // the bucket is being written, or the index has moved
 			}
-			i := slices.IndexFunc(b.Slots[:], func(s layout.Slot) bool { return s != 0 && s.Fingerprint() == p.hash.Fingerprint() })
+			i := slices.IndexFunc(b.Slots[:], func(s layout.Slot) bool {
+				return s != 0 && s.Fingerprint() == p.hash.Fingerprint()
+			})
 			if i >= 0 {
 				p.place = b.Slots[i].Place()
 				p.answer = nil

@@ -338,8 +338,12 @@ func (s *Stream) start(off int64, size int, budget *Budget) *prefetch {
 func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, read func()) {
 	ctx, cancel := context.WithCancel(s.ctx)
 	f = &prefetch{
-		start: off, end: off + int64(size), done: make(chan struct{}), cancel: cancel,
-		buf: protoalias.Buffers.Get(size), budget: budget,
+		start:  off,
+		end:    off + int64(size),
+		done:   make(chan struct{}),
+		cancel: cancel,
+		buf:    protoalias.Buffers.Get(size),
+		budget: budget,
 	}
 	f.request[0] = Range{
 		Key:       s.key,

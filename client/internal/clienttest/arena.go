@@ -45,7 +45,11 @@ func newRealMemory(t testing.TB, n *Node, providers []rdma.Provider) *realMemory
 	r.Targets = targets
 	var err error
 	r.arena, err = arena.New(arena.Config{
-		HashSeed: n.Cluster.Seed, BootID: n.Boot, Shards: n.Cluster.Shards, LimitBytes: 256 << 20, Name: "kvd-client-test",
+		HashSeed:      n.Cluster.Seed,
+		BootID:        n.Boot,
+		Shards:        n.Cluster.Shards,
+		LimitBytes:    256 << 20,
+		Name:          "kvd-client-test",
 		OnRegionAdded: func(_ uint32, id rdma.RegionID, m *rdma.Memory) error { return r.register(id, m) },
 	})
 	require.NoError(t, err)
@@ -113,7 +117,11 @@ func (r *realMemory) publish(s uint32, key string, v Value) *kvdv1.Location {
 		return nil
 	}
 	return &kvdv1.Location{
-		BootId: r.records[s].Load().BootID, LayoutGen: l.LayoutGen, Region: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
+		BootId:    r.records[s].Load().BootID,
+		LayoutGen: l.LayoutGen,
+		Region:    l.Place.Region,
+		Offset:    l.Place.Offset,
+		Length:    uint32(l.Length),
 	}
 }
 
@@ -126,7 +134,12 @@ func (r *realMemory) describe(s uint32, l *kvdv1.LocalReplica) {
 	l.Slot = r.records[s].Slot()
 	if t, gen, ok := r.shards[s].Table(); ok {
 		l.Table = &kvdv1.IndexTable{
-			LayoutGen: gen, TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset, Buckets: t.Buckets, Overflow: t.Overflow,
+			LayoutGen: gen,
+			TableId:   t.ID,
+			Region:    t.Place.Region,
+			Offset:    t.Place.Offset,
+			Buckets:   t.Buckets,
+			Overflow:  t.Overflow,
 		}
 	}
 }

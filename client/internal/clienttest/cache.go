@@ -80,7 +80,9 @@ type healthServer struct {
 	node *Node
 }
 
-func (s healthServer) Check(ctx context.Context, _ *healthpb.HealthCheckRequest) (*healthpb.HealthCheckResponse, error) {
+func (s healthServer) Check(
+	ctx context.Context, _ *healthpb.HealthCheckRequest,
+) (*healthpb.HealthCheckResponse, error) {
 	if s.node.hangs() {
 		<-ctx.Done()
 	}

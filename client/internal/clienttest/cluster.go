@@ -128,14 +128,31 @@ func NewCluster(t testing.TB, o Options) *Cluster {
 	o.Shards = cmp.Or(o.Shards, 1)
 	o.Layout = cmp.Or(o.Layout, layout.Version)
 	c := &Cluster{
-		T: t, layout: o.Layout, id: o.ID, Seed: 0x5eed, Transports: []string{"fake", "other"}, Shards: uint32(o.Shards), Immutable: o.Immutable, twoSided: o.TwoSided,
-		Leader: map[uint32]uint64{}, Term: map[uint32]uint64{}, Index: map[uint32]uint64{}, Data: map[string]Value{},
-		writers: map[uint64]map[uint64]*kvdv1.WriteResponse{}, Removed: map[uint64]bool{}, listeners: map[*Node][]chan *kvdv1.Topology{},
+		T:          t,
+		layout:     o.Layout,
+		id:         o.ID,
+		Seed:       0x5eed,
+		Transports: []string{"fake", "other"},
+		Shards:     uint32(o.Shards),
+		Immutable:  o.Immutable,
+		twoSided:   o.TwoSided,
+		Leader:     map[uint32]uint64{},
+		Term:       map[uint32]uint64{},
+		Index:      map[uint32]uint64{},
+		Data:       map[string]Value{},
+		writers:    map[uint64]map[uint64]*kvdv1.WriteResponse{},
+		Removed:    map[uint64]bool{},
+		listeners:  map[*Node][]chan *kvdv1.Topology{},
 	}
 	_, benchmark := t.(*testing.B)
 	c.Sockets = benchmark || o.Targets != nil
 	for i := range o.Nodes {
-		c.Nodes = append(c.Nodes, &Node{Cluster: c, ID: uint64(i + 1), Boot: uint64(100 * (i + 1)), stop: make(chan struct{})})
+		c.Nodes = append(c.Nodes, &Node{
+			Cluster: c,
+			ID:      uint64(i + 1),
+			Boot:    uint64(100 * (i + 1)),
+			stop:    make(chan struct{}),
+		})
 		if i < 3 {
 			c.Voters = append(c.Voters, uint64(i+1))
 		}
@@ -156,7 +173,8 @@ func NewCluster(t testing.TB, o Options) *Cluster {
 			if n.Real != nil {
 				continue
 			}
-			n.WriteRecord(s, layout.Record{Term: 5, ConfigID: 1, Applied: 10, LayoutGen: 1, Shard: uint64(s), Replica: n.ID, BootID: n.Boot})
+			n.WriteRecord(s,
+				layout.Record{Term: 5, ConfigID: 1, Applied: 10, LayoutGen: 1, Shard: uint64(s), Replica: n.ID, BootID: n.Boot})
 			n.MakeTable(s)
 		}
 		c.Elect(s, uint64((s-1)%uint32(min(o.Nodes, 3)))+1, 5)
@@ -339,7 +357,11 @@ func (n *Node) Publish(s uint32, key string, v Value) *kvdv1.Location {
 		flags |= layout.FlagManifest
 	}
 	layout.EncodeObject(n.Region[at.Offset:], n.Cluster.Seed, at, layout.Object{
-		Flags: flags, Version: v.Version, Expiry: v.Expiry, Key: []byte(key), Value: v.Value,
+		Flags:   flags,
+		Version: v.Version,
+		Expiry:  v.Expiry,
+		Key:     []byte(key),
+		Value:   v.Value,
 	})
 	entry := layout.MakeSlot(h.Fingerprint(), class, at)
 	t := n.Tables[s]
@@ -355,7 +377,13 @@ func (n *Node) Publish(s uint32, key string, v Value) *kvdv1.Location {
 	rec := n.ReadRecord(s)
 	rec.Applied = v.Version
 	n.WriteRecord(s, rec)
-	return &kvdv1.Location{BootId: n.Boot, LayoutGen: rec.LayoutGen, Region: at.Region, Offset: at.Offset, Length: uint32(size)}
+	return &kvdv1.Location{
+		BootId:    n.Boot,
+		LayoutGen: rec.LayoutGen,
+		Region:    at.Region,
+		Offset:    at.Offset,
+		Length:    uint32(size),
+	}
 }
 
 func (n *Node) insert(t *Table, number uint32, entry layout.Slot) {

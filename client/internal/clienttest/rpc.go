@@ -36,9 +36,22 @@ func (n *Node) OpenSession(req *kvdv1.OpenSessionRequest, stream grpc.ServerStre
 	version := n.Cluster.Version
 	n.Cluster.Mu.Unlock()
 	o := &kvdv1.SessionOpened{
-		SessionId: []byte("0123456789abcdef"), ClusterId: n.Cluster.ClusterID(), NodeId: n.ID, BootId: n.Boot, NamespaceId: 1,
-		Immutable: n.Cluster.Immutable, OneSided: !n.Cluster.twoSided, Shards: n.Cluster.Shards, HashSeed: n.Cluster.Seed, LayoutVersion: n.Cluster.layout,
-		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: 1 << 20, HostId: "host", Transports: n.Cluster.Transports, Members: n.MemberList(), MembersVersion: version,
+		SessionId:      []byte("0123456789abcdef"),
+		ClusterId:      n.Cluster.ClusterID(),
+		NodeId:         n.ID,
+		BootId:         n.Boot,
+		NamespaceId:    1,
+		Immutable:      n.Cluster.Immutable,
+		OneSided:       !n.Cluster.twoSided,
+		Shards:         n.Cluster.Shards,
+		HashSeed:       n.Cluster.Seed,
+		LayoutVersion:  n.Cluster.layout,
+		MaxKeyBytes:    layout.MaxKeySize,
+		MaxInlineBytes: 1 << 20,
+		HostId:         "host",
+		Transports:     n.Cluster.Transports,
+		Members:        n.MemberList(),
+		MembersVersion: version,
 	}
 	if n.GRPCOnly {
 		o.Transports = nil
@@ -121,7 +134,9 @@ func (n *Node) hangs() bool {
 // leadsLocked returns a NOT_LEADER error unless this node leads the shard.
 func (n *Node) leadsLocked(s uint32) error {
 	if n.Cluster.Leader[s] != n.ID || n.ReadRecord(s).ServedTerm == 0 || n.Partitioned {
-		return FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: n.Cluster.Leader[s]})
+		return FailWith(codes.Unavailable, &kvdv1.ErrorDetail{
+			Reason: kvdv1.ErrorDetail_REASON_NOT_LEADER, LeaderNode: n.Cluster.Leader[s],
+		})
 	}
 	return nil
 }
@@ -239,7 +254,7 @@ func (n *Node) put(req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 	}
 	resp := n.Cluster.writeOnce(req.GetWriter(), func() *kvdv1.WriteResponse {
 		have := n.Cluster.Data[key].Version
-		if p := req.GetPrecondition(); p.GetIfAbsent() && have != 0 || p.GetIfVersion() != 0 && p.GetIfVersion() != have {
+		if p := req.GetPrecondition(); (p.GetIfAbsent() && have != 0) || (p.GetIfVersion() != 0 && p.GetIfVersion() != have) {
 			return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: have}
 		}
 		v, at := n.Cluster.PutLocked(key, req.GetValue(), 0)
@@ -351,5 +366,11 @@ func (n *Node) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kvdv1.Statu
 			return nil, ctx.Err()
 		}
 	}
-	return &kvdv1.StatusResponse{ClusterId: n.Cluster.ClusterID(), NodeId: n.ID, BootId: n.Boot, Address: n.Addr, Members: n.MemberList()}, nil
+	return &kvdv1.StatusResponse{
+		ClusterId: n.Cluster.ClusterID(),
+		NodeId:    n.ID,
+		BootId:    n.Boot,
+		Address:   n.Addr,
+		Members:   n.MemberList(),
+	}, nil
 }

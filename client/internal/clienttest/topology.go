@@ -28,16 +28,24 @@ func (n *Node) Push(t *kvdv1.Topology) {
 func (n *Node) RouteLocked(s uint32) *kvdv1.Route {
 	rec := n.ReadRecord(s)
 	r := &kvdv1.Route{
-		Shard: s, LeaderNode: n.Cluster.Leader[s], ConfigId: rec.ConfigID, Voters: n.Cluster.Voters, VotersOutgoing: n.Cluster.Outgoing,
-		Local: &kvdv1.LocalReplica{Slot: s, Record: layout.AppendRecord(nil, rec)},
+		Shard:          s,
+		LeaderNode:     n.Cluster.Leader[s],
+		ConfigId:       rec.ConfigID,
+		Voters:         n.Cluster.Voters,
+		VotersOutgoing: n.Cluster.Outgoing,
+		Local:          &kvdv1.LocalReplica{Slot: s, Record: layout.AppendRecord(nil, rec)},
 	}
 	if n.Real != nil {
 		n.Real.describe(s, r.Local)
 	}
 	if t := n.Tables[s]; t != nil {
 		r.Local.Table = &kvdv1.IndexTable{
-			LayoutGen: rec.LayoutGen, TableId: t.T.ID, Region: t.T.Place.Region, Offset: t.T.Place.Offset,
-			Buckets: t.T.Buckets, Overflow: t.T.Overflow,
+			LayoutGen: rec.LayoutGen,
+			TableId:   t.T.ID,
+			Region:    t.T.Place.Region,
+			Offset:    t.T.Place.Offset,
+			Buckets:   t.T.Buckets,
+			Overflow:  t.T.Overflow,
 		}
 	}
 	return r
@@ -127,7 +135,9 @@ func (n *Node) PlaceOf(s uint32, key string) layout.Place {
 
 // ConnConfig returns the configuration for connecting to the cluster through its first node.
 func (c *Cluster) ConnConfig() conn.Config {
-	cfg := conn.Config{Endpoints: []string{c.Nodes[0].Addr}, ConnectTimeout: testutil.WaitTimeout, Logger: slog.New(slog.DiscardHandler)}
+	cfg := conn.Config{
+		Endpoints: []string{c.Nodes[0].Addr}, ConnectTimeout: testutil.WaitTimeout, Logger: slog.New(slog.DiscardHandler),
+	}
 	if !c.Sockets {
 		cfg.Dialer = Network.Dial
 		cfg.ConnectTimeout = 2 * time.Second

@@ -25,12 +25,19 @@ type Backlog struct {
 // BacklogOf converts a node's report, which may be nil.
 func BacklogOf(b *kvdv1.Backlog) Backlog {
 	backlog := Backlog{
-		Changes: b.GetChanges(), Bytes: b.GetBytes(), SentBytes: b.GetSentBytes(), Limit: b.GetLimitBytes(),
-		Age: time.Duration(b.GetAgeMs()) * time.Millisecond, BlockedKey: string(b.GetBlockedKey()),
-		Replaced: b.GetReplacements().GetObjects(), LastReplaced: string(b.GetReplacements().GetLastKey()),
+		Changes:      b.GetChanges(),
+		Bytes:        b.GetBytes(),
+		SentBytes:    b.GetSentBytes(),
+		Limit:        b.GetLimitBytes(),
+		Age:          time.Duration(b.GetAgeMs()) * time.Millisecond,
+		BlockedKey:   string(b.GetBlockedKey()),
+		Replaced:     b.GetReplacements().GetObjects(),
+		LastReplaced: string(b.GetReplacements().GetLastKey()),
 	}
 	if e := b.GetError(); e != nil {
-		backlog.Err = &Error{Class: cmp.Or(classes[e.GetDetail().GetReason()], ErrUnavailable), Detail: e.GetDetail(), Message: e.GetMessage()}
+		backlog.Err = &Error{
+			Class: cmp.Or(classes[e.GetDetail().GetReason()], ErrUnavailable), Detail: e.GetDetail(), Message: e.GetMessage(),
+		}
 	}
 	if e := b.GetLoss(); e != nil {
 		backlog.Loss = &Error{Class: ErrPossibleLoss, Detail: e.GetDetail(), Message: e.GetMessage()}

@@ -171,10 +171,11 @@ func (b *bearer) RequireTransportSecurity() bool { return false }
 
 // CheckPlaintext returns an error if connecting to addr would expose the token on the network.
 func (c Config) CheckPlaintext(addr string) error {
-	if c.Token == "" && c.TokenFile == "" || c.TLS != nil || c.AllowPlaintextToken || isLoopback(addr) {
+	if (c.Token == "" && c.TokenFile == "") || c.TLS != nil || c.AllowPlaintextToken || isLoopback(addr) {
 		return nil
 	}
-	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; configure TLS or, on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)",
+	return fmt.Errorf("%w: endpoint %s: refusing to send a token without TLS; configure TLS or, "+
+		"on a trusted network, set AllowPlaintextToken (kvctl: --allow-plaintext-token)",
 		ErrInvalid, addr)
 }
 

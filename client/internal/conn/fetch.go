@@ -131,7 +131,9 @@ func (c *CacheCall) Fetch(req *kvdv1.FetchRequest, dsts [][]byte, handle func(*k
 	return err
 }
 
-func (c *CacheCall) exchange(s *fetchStream, req *kvdv1.FetchRequest, dsts [][]byte, handle func(*kvdv1.FetchResponse)) error {
+func (c *CacheCall) exchange(
+	s *fetchStream, req *kvdv1.FetchRequest, dsts [][]byte, handle func(*kvdv1.FetchResponse),
+) error {
 	if err := s.Send(req); err != nil && !errors.Is(err, io.EOF) { // after io.EOF, Recv has the reason
 		return err
 	}

@@ -122,10 +122,17 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	}
 	bound := boundConn{cc, p}
 	r := &Remote{
-		Addr: addr, cc: cc,
-		KV: kvdv1.NewKVClient(bound), Access: kvdv1.NewAccessClient(bound), Cluster: kvdv1.NewClusterClient(bound),
-		Operator: kvdv1.NewOperatorClient(bound), Backup: kvdv1.NewBackupClient(bound), Integrity: kvdv1.NewIntegrityClient(bound),
-		Gossip: kvdv1.NewGossipClient(bound), Uploads: kvdv1.NewUploadsClient(bound), Cache: kvdv1.NewCacheClient(bound),
+		Addr:      addr,
+		cc:        cc,
+		KV:        kvdv1.NewKVClient(bound),
+		Access:    kvdv1.NewAccessClient(bound),
+		Cluster:   kvdv1.NewClusterClient(bound),
+		Operator:  kvdv1.NewOperatorClient(bound),
+		Backup:    kvdv1.NewBackupClient(bound),
+		Integrity: kvdv1.NewIntegrityClient(bound),
+		Gossip:    kvdv1.NewGossipClient(bound),
+		Uploads:   kvdv1.NewUploadsClient(bound),
+		Cache:     kvdv1.NewCacheClient(bound),
 		Revisions: kvdv1.NewRevisionsClient(bound),
 		WriteBack: kvdv1.NewWriteBackClient(bound),
 	}
@@ -164,7 +171,10 @@ func (p *Pool) options() []grpc.DialOption {
 		grpc.WithReadBufferSize(256 << 10), experimental.WithBufferPool(protoalias.Buffers),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,
+				BaseDelay:  20 * time.Millisecond,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   time.Second,
 			},
 			MinConnectTimeout: p.cfg.ConnectTimeout,
 		}),

@@ -111,7 +111,7 @@ func (p *Pool) dialDirect(ctx context.Context, r *Remote) (c net.Conn, err error
 
 // relayFor returns a directly connected endpoint that can relay a connection to r, or nil.
 func (p *Pool) relayFor(r *Remote) *Remote {
-	if at := r.reach.failedAt.Load(); r.reach.direct.Load() || at != nil && time.Since(*at) < relayRetry {
+	if at := r.reach.failedAt.Load(); r.reach.direct.Load() || (at != nil && time.Since(*at) < relayRetry) {
 		return nil
 	}
 	p.mu.Lock()

@@ -115,7 +115,8 @@ func fromCode(addr string, st *status.Status) error {
 		case prefaceInvalid:
 			return fail(ErrIncompatible, "server at %s does not speak gRPC; check the port", addr)
 		case prefaceClosed, connReset:
-			return fail(ErrUnavailable, "node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings",
+			return fail(ErrUnavailable,
+				"node at %s closed the connection; if it is not restarting or overloaded, check the port and TLS settings",
 				addr)
 		}
 		err := fail(ErrUnavailable, "node at %s cannot be reached: %s", addr, shortDialError(msg))
@@ -163,7 +164,8 @@ var prefaceMessages = []string{"server preface", "client preface", "not a settin
 
 // failedDuringSetup reports whether the connection failed before it could carry a request.
 func failedDuringSetup(msg string) bool {
-	return containsAny(msg, "Error while dialing", "authentication handshake failed") || containsAny(msg, prefaceMessages...)
+	return containsAny(msg, "Error while dialing", "authentication handshake failed") ||
+		containsAny(msg, prefaceMessages...)
 }
 
 // invalidPrefaceMessages are the errors that gRPC reports for a server that does not speak HTTP/2.

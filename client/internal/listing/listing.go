@@ -129,7 +129,9 @@ func merge(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
 	}
 	slices.SortFunc(merged.Items, compareKeys)
 	// Several nodes can report the same common prefix.
-	merged.Items = slices.CompactFunc(merged.Items, func(a, b *kvdv1.ListResponse_Item) bool { return compareKeys(a, b) == 0 })
+	merged.Items = slices.CompactFunc(merged.Items, func(a, b *kvdv1.ListResponse_Item) bool {
+		return compareKeys(a, b) == 0
+	})
 	return merged
 }
 

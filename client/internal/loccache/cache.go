@@ -139,12 +139,19 @@ func (c *Cache) Put(h layout.KeyHash, epoch uint32, l Location) {
 	e := find(s.setLocked(h.Hi, epoch), h, epoch)
 	if e == nil {
 		e = s.allocLocked(h.Hi, epoch, int(c.setsPerShard)*cacheWays)
-	} else if e.gen > l.Gen || e.gen == l.Gen && e.version > l.Version {
+	} else if e.gen > l.Gen || (e.gen == l.Gen && e.version > l.Version) {
 		return
 	}
 	*e = entry{
-		lo: h.Lo, hi: h.Hi, offset: l.Place.Offset, version: l.Version, gen: l.Gen,
-		epoch: epoch, region: l.Place.Region, length: l.Length, used: true,
+		lo:      h.Lo,
+		hi:      h.Hi,
+		offset:  l.Place.Offset,
+		version: l.Version,
+		gen:     l.Gen,
+		epoch:   epoch,
+		region:  l.Place.Region,
+		length:  l.Length,
+		used:    true,
 	}
 }
 

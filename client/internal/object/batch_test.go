@@ -23,7 +23,13 @@ type store struct {
 }
 
 func manifestOf(version string) *layout.Manifest {
-	return &layout.Manifest{ID: layout.ValueID{1}, Size: int64(len(version)), ChunkSize: layout.ChunkSize, InOrigin: true, OriginVersion: version}
+	return &layout.Manifest{
+		ID:            layout.ValueID{1},
+		Size:          int64(len(version)),
+		ChunkSize:     layout.ChunkSize,
+		InOrigin:      true,
+		OriginVersion: version,
+	}
 }
 
 func (s *store) lookup(_ context.Context, key, _ []byte, _ read.Options) (read.Record, error) {
@@ -35,7 +41,9 @@ func (s *store) lookup(_ context.Context, key, _ []byte, _ read.Options) (read.R
 	return read.Record{Manifest: manifestOf(version), Version: uint64(len(version))}, nil
 }
 
-func (s *store) lookupMany(ctx context.Context, keys [][]byte, results []read.Result, _ *read.Packer, opts read.Options) {
+func (s *store) lookupMany(
+	ctx context.Context, keys [][]byte, results []read.Result, _ *read.Packer, opts read.Options,
+) {
 	for i, key := range keys {
 		results[i].Record, results[i].Err = s.lookup(ctx, key, nil, opts)
 	}

@@ -199,7 +199,9 @@ func (f *writableFinder) compareWithOrigin(ctx context.Context, key []byte, vers
 }
 
 // reconcile tells the leader of the written keys what the origin has, and reports which records it removed.
-func (f *writableFinder) reconcile(ctx context.Context, keys ...*kvdv1.ReconcileRequest_Key) (removed []bool, err error) {
+func (f *writableFinder) reconcile(
+	ctx context.Context, keys ...*kvdv1.ReconcileRequest_Key,
+) (removed []bool, err error) {
 	if len(keys) == 0 {
 		return nil, nil
 	}
@@ -235,7 +237,9 @@ func (p originPage) find(key []byte) (Item, bool) {
 
 // withoutOutdated removes the items of an overlay that the next page of the origin's listing
 // contradicts, along with their records. It does nothing unless reads follow the origin.
-func (f *writableFinder) withoutOutdated(ctx context.Context, q Query, written []overlayItem, page originPage) ([]overlayItem, error) {
+func (f *writableFinder) withoutOutdated(
+	ctx context.Context, q Query, written []overlayItem, page originPage,
+) ([]overlayItem, error) {
 	if f.origin.follower == nil || *q.recalled {
 		return written, nil
 	}
@@ -249,7 +253,9 @@ func (f *writableFinder) withoutOutdated(ctx context.Context, q Query, written [
 		case it.IsPrefix && !it.deleted && !found:
 			it.deleted, err = f.isEmpty(ctx, q, it.Key) // which compares the keys below it
 		case !it.IsPrefix && !it.Dirty:
-			clean = append(clean, &kvdv1.ReconcileRequest_Key{Key: it.Key, Version: it.Version, OriginVersion: listed.originVersion})
+			clean = append(clean, &kvdv1.ReconcileRequest_Key{
+				Key: it.Key, Version: it.Version, OriginVersion: listed.originVersion,
+			})
 		}
 		if err != nil {
 			return nil, err

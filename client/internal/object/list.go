@@ -53,8 +53,12 @@ func (q Query) consistency() read.Consistency {
 // request returns the request for the first page of a namespace's records.
 func (q Query) request(namespace uint32) *kvdv1.ListRequest {
 	req := &kvdv1.ListRequest{
-		NamespaceId: namespace, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
-		Limit: uint32(q.pageSize()), Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
+		NamespaceId: namespace,
+		Prefix:      q.Prefix,
+		StartAfter:  q.StartAfter,
+		Delimiter:   q.Delimiter,
+		Limit:       uint32(q.pageSize()),
+		Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
 	}
 	if q.Stale {
 		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
@@ -151,7 +155,9 @@ func (f *originFinder) listCurrent(ctx context.Context, q Query, yield func([]It
 // listed returns the revision from which to list a prefix, and first lists the origin if necessary.
 // The result does not cover a prefix that has no objects. A fixed revision must cover the prefix,
 // because the part that it lists would otherwise pass for a whole dataset.
-func (f *originFinder) listed(ctx context.Context, prefix []byte, consistency read.Consistency) (*revision.Snapshot, error) {
+func (f *originFinder) listed(
+	ctx context.Context, prefix []byte, consistency read.Consistency,
+) (*revision.Snapshot, error) {
 	head, err := f.head(ctx, consistency)
 	switch {
 	case err != nil:
@@ -171,7 +177,9 @@ func (f *originFinder) listed(ctx context.Context, prefix []byte, consistency re
 	return f.revisions.Empty(), nil
 }
 
-func (f *originFinder) listRevision(ctx context.Context, snapshot *revision.Snapshot, q Query, yield func([]Item) bool) error {
+func (f *originFinder) listRevision(
+	ctx context.Context, snapshot *revision.Snapshot, q Query, yield func([]Item) bool,
+) error {
 	prefix := string(q.Prefix)
 	if q.Skipped != nil && f.fixed == nil { // the counts are known only for the current revision
 		n, err := f.revisions.Skipped(ctx, q.Prefix, q.consistency())
@@ -219,7 +227,14 @@ func (f *originFinder) listRevision(ctx context.Context, snapshot *revision.Snap
 func (f *originFinder) item(e index.Entry) Item {
 	key := []byte(e.Key)
 	r := f.record(key, e)
-	return Item{Key: key, Version: r.Version, Size: e.Size, ModTime: e.ModTime, ETag: r.Manifest.ETag(), Handle: r.Manifest.Encode()}
+	return Item{
+		Key:     key,
+		Version: r.Version,
+		Size:    e.Size,
+		ModTime: e.ModTime,
+		ETag:    r.Manifest.ETag(),
+		Handle:  r.Manifest.Encode(),
+	}
 }
 
 // browse streams the origin's own listing.
@@ -257,7 +272,10 @@ func (q Query) filter(page []Item) []Item {
 // last key.
 func (f *originFinder) browseWithMarkers(ctx context.Context, q Query, yield func([]Item) bool) error {
 	req := &kvdv1.ListRequest{
-		NamespaceId: f.cluster.Namespace().ID, Prefix: q.Prefix, StartAfter: q.StartAfter, Delimiter: q.Delimiter,
+		NamespaceId: f.cluster.Namespace().ID,
+		Prefix:      q.Prefix,
+		StartAfter:  q.StartAfter,
+		Delimiter:   q.Delimiter,
 	}
 	left := q.Limit
 	asked := f.cluster.Nanos()
@@ -275,7 +293,10 @@ func (f *originFinder) browseWithMarkers(ctx context.Context, q Query, yield fun
 					continue
 				}
 				listed := f.item(index.Entry{
-					Key: string(it.GetKey()), Size: int64(it.GetSize()), ModTime: it.GetModifiedUnixMs(), Version: string(it.GetOriginVersion()),
+					Key:     string(it.GetKey()),
+					Size:    int64(it.GetSize()),
+					ModTime: it.GetModifiedUnixMs(),
+					Version: string(it.GetOriginVersion()),
 				})
 				listed.Handle = nil // no revision has this version, so reads use the current one
 				listed.originVersion = it.GetOriginVersion()

@@ -80,7 +80,8 @@ func (ns *Namespace) newMultipart(key []byte) *Multipart {
 // ListMultiparts returns the open multipart uploads whose keys start with prefix.
 func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
 	cluster := ns.layers.Cluster
-	uploads, err := ns.layers.Uploads.ListMultiparts(ctx, cluster.Namespace().Shards, cluster.Namespace().StoredKey(prefix))
+	uploads, err := ns.layers.Uploads.ListMultiparts(ctx, cluster.Namespace().Shards,
+		cluster.Namespace().StoredKey(prefix))
 	if err != nil {
 		return nil, fmt.Errorf("list multipart uploads: %w", err)
 	}

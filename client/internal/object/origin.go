@@ -51,7 +51,9 @@ func (f *originFinder) lookup(ctx context.Context, key, _ []byte, opts read.Opti
 	return results[0].Record, results[0].Err
 }
 
-func (f *originFinder) lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options) {
+func (f *originFinder) lookupMany(
+	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
+) {
 	f.find(ctx, keys, results, opts, true)
 	for i := range results {
 		pack.Store(&results[i])
@@ -60,7 +62,9 @@ func (f *originFinder) lookupMany(ctx context.Context, keys [][]byte, results []
 
 // find looks up all keys in one revision. With willRead, a node that has to ask the origin about a
 // key reads its first chunk with the same request.
-func (f *originFinder) find(ctx context.Context, keys [][]byte, results []read.Result, opts read.Options, willRead bool) {
+func (f *originFinder) find(
+	ctx context.Context, keys [][]byte, results []read.Result, opts read.Options, willRead bool,
+) {
 	head, err := f.head(ctx, opts.Consistency)
 	if err != nil {
 		for i := range results {
@@ -130,11 +134,13 @@ func (f *originFinder) record(key []byte, e index.Entry) read.Record {
 func (f *originFinder) invalidate(ctx context.Context, o *Object) {
 	head, err := f.head(ctx, read.Linearizable)
 	if err == nil && !f.reads(head, string(o.Key)) {
-		f.chunks.Describe(ctx, []chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)
+		f.chunks.Describe(ctx,
+			[]chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)
 	}
 }
 
 func (f *originFinder) lost(o *Object) error {
-	return fmt.Errorf("get %q: %w: origin %s no longer has the listed version; run kvctl refresh and read the new revision",
+	return fmt.Errorf(
+		"get %q: %w: origin %s no longer has the listed version; run kvctl refresh and read the new revision",
 		o.Key, conn.ErrChanged, f.cluster.Namespace().Origin)
 }

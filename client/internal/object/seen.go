@@ -171,7 +171,9 @@ func (c *listingCache) implyLocked(q question) *answer {
 }
 
 // describeUnlisted is like chunk.Reader.Describe, but uses the listing cache for a single key.
-func (f *originFinder) describeUnlisted(ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool) {
+func (f *originFinder) describeUnlisted(
+	ctx context.Context, keys []chunk.Unlisted, invalidations uint64, willRead bool,
+) {
 	describe := f.chunks.Describe
 	if f.follower != nil {
 		describe = f.describeRecent

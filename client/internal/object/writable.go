@@ -61,7 +61,9 @@ func (f *writableFinder) lookup(ctx context.Context, key, dst []byte, opts read.
 	return r.Record, r.Err
 }
 
-func (f *writableFinder) lookupMany(ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options) {
+func (f *writableFinder) lookupMany(
+	ctx context.Context, keys [][]byte, results []read.Result, pack *read.Packer, opts read.Options,
+) {
 	if err := f.revalidate(ctx, keys...); err != nil {
 		for i := range results {
 			results[i] = read.Result{Err: err}
@@ -113,7 +115,8 @@ func (f *writableFinder) lost(o *Object) error {
 
 // watermark returns the version up to which all written keys are clean.
 func (f *writableFinder) watermark(ctx context.Context, consistency read.Consistency) (uint64, error) {
-	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil, read.Options{Consistency: consistency})
+	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
+		read.Options{Consistency: consistency})
 	if err != nil && !errors.Is(err, conn.ErrNotFound) {
 		return 0, fmt.Errorf("check whether the origin has the value: %w", err)
 	}
@@ -191,7 +194,9 @@ func (f *writableFinder) list(ctx context.Context, q Query, yield func([]Item) b
 }
 
 // merge yields the items in the range of an overlay. It reports whether the caller wants more.
-func (f *writableFinder) merge(ctx context.Context, q Query, written overlay, yield func([]Item) bool) (more bool, err error) {
+func (f *writableFinder) merge(
+	ctx context.Context, q Query, written overlay, yield func([]Item) bool,
+) (more bool, err error) {
 	var merged []Item
 	pending := written.items
 	takeWritten := func() {
@@ -261,7 +266,12 @@ func (f *writableFinder) isEmpty(ctx context.Context, q Query, prefix []byte) (b
 
 func listedItem(it *kvdv1.ListResponse_Item) Item {
 	return Item{
-		Key: it.GetKey(), IsPrefix: it.GetIsPrefix(), Version: it.GetVersion(), Size: int64(it.GetSize()),
-		Expiry: it.GetExpiresUnixMs(), ModTime: it.GetModifiedUnixMs(), ETag: it.GetEtag(),
+		Key:      it.GetKey(),
+		IsPrefix: it.GetIsPrefix(),
+		Version:  it.GetVersion(),
+		Size:     int64(it.GetSize()),
+		Expiry:   it.GetExpiresUnixMs(),
+		ModTime:  it.GetModifiedUnixMs(),
+		ETag:     it.GetEtag(),
 	}
 }

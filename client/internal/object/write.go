@@ -210,7 +210,9 @@ func (ns *Namespace) Delete(ctx context.Context, key []byte, opts WriteOptions) 
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}
-	req := &kvdv1.DeleteRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Key: ns.layers.Cluster.Namespace().StoredKey(key)}
+	req := &kvdv1.DeleteRequest{
+		NamespaceId: ns.layers.Cluster.Namespace().ID, Key: ns.layers.Cluster.Namespace().StoredKey(key),
+	}
 	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, opts.precondition())
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)

@@ -138,7 +138,9 @@ func (ns *Namespace) callQueue(
 
 // withUnwrittenVersion completes the condition, which may be nil, of a write that depends on the key's
 // current value. A shard knows nothing of the keys that only the origin has.
-func (ns *Namespace) withUnwrittenVersion(ctx context.Context, key []byte, p *kvdv1.Precondition) (*kvdv1.Precondition, error) {
+func (ns *Namespace) withUnwrittenVersion(
+	ctx context.Context, key []byte, p *kvdv1.Precondition,
+) (*kvdv1.Precondition, error) {
 	if !ns.WritesBack() {
 		return p, nil
 	}

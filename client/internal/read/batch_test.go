@@ -149,7 +149,9 @@ func TestHedge(t *testing.T) {
 		require.Less(t, s.Hedges, uint64(5), "the slow voter must be avoided")
 		require.EqualValues(t, 20, s.Confirmed)
 		h.Release()
-		testutil.Eventually(t, "the voter's slow flag to clear", func() bool { return f.c.cluster.Members.Session(2).Health.State() == nodehealth.Healthy })
+		testutil.Eventually(t, "the voter's slow flag to clear", func() bool {
+			return f.c.cluster.Members.Session(2).Health.State() == nodehealth.Healthy
+		})
 		f.Nodes[1].Kill()
 		s = f.during(func() {
 			for range 20 {
@@ -164,7 +166,9 @@ func TestHedge(t *testing.T) {
 func TestHangingLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		h := &clienttest.Gate{}
-		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) { c.ConnectTimeout = 300 * time.Millisecond })
+		f := start(t, clienttest.Options{}, netOptions{run: h.Run}, func(c *config) {
+			c.ConnectTimeout = 300 * time.Millisecond
+		})
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 		h.Set(1, false)
@@ -299,15 +303,22 @@ func TestStalledConnection(t *testing.T) {
 			drop.set(1)
 			old := f.c.cluster.Members.Session(1)
 			require.NoError(t, c.read(f))
-			testutil.Eventually(t, "the connection to be marked stalled", func() bool { return old.Health.State() == nodehealth.Failed })
+			testutil.Eventually(t, "the connection to be marked stalled", func() bool {
+				return old.Health.State() == nodehealth.Failed
+			})
 			began := time.Now()
 			for range 5 {
 				require.NoError(t, c.read(f))
 			}
 			require.Less(t, time.Since(began), 4*session.AttemptTimeout, "gets must avoid a stalled connection")
-			testutil.Eventually(t, "a new connection", func() bool { s := f.c.cluster.Members.Session(1); return s != nil && s != old })
+			testutil.Eventually(t, "a new connection", func() bool {
+				s := f.c.cluster.Members.Session(1)
+				return s != nil && s != old
+			})
 			drop.set()
-			testutil.Eventually(t, "the stalled batches to complete", func() bool { return old.Health.State() != nodehealth.Failed })
+			testutil.Eventually(t, "the stalled batches to complete", func() bool {
+				return old.Health.State() != nodehealth.Failed
+			})
 			testutil.Eventually(t, "one-sided reads", func() bool {
 				s := f.during(func() { require.NoError(t, c.read(f)) })
 				return s.gets(Linearizable, "fake")+s.gets(Stale, "fake") == 1
@@ -331,7 +342,8 @@ func TestStalledVoters(t *testing.T) {
 		drop.set(2, 3)
 		f.want(t, theKey, "1")
 		testutil.Eventually(t, "both voters to be marked stalled", func() bool {
-			return f.c.cluster.Members.Session(2).Health.State() == nodehealth.Failed && f.c.cluster.Members.Session(3).Health.State() == nodehealth.Failed
+			return f.c.cluster.Members.Session(2).Health.State() == nodehealth.Failed &&
+				f.c.cluster.Members.Session(3).Health.State() == nodehealth.Failed
 		})
 		began := time.Now()
 		f.want(t, theKey, "1")

@@ -187,7 +187,9 @@ func (rd *Reader) confirmable(rt *session.Route) bool {
 
 // bestVoter returns the nearest voter that has not been tried. The first result is the voter's bit
 // in the voter bitmask, or zero if there is no such voter.
-func (rd *Reader) bestVoter(shard uint32, rt *session.Route, tried uint8) (bit uint8, best *session.Session, slot uint32) {
+func (rd *Reader) bestVoter(
+	shard uint32, rt *session.Route, tried uint8,
+) (bit uint8, best *session.Session, slot uint32) {
 	for i, id := range rt.Voters {
 		b := uint8(1) << i
 		if b == rt.Self || tried&b != 0 {

@@ -21,7 +21,12 @@ func (r *readCall) overGRPC(why reason) error {
 	r.why = why
 	r.g = r.g.nextAttempt() // other gets must not wait for this attempt's batches
 	sh := r.g.sh
-	req := &kvdv1.GetRequest{NamespaceId: r.cluster.Namespace().ID, Key: r.key, Fallback: why.String(), OmitValue: r.OmitValue}
+	req := &kvdv1.GetRequest{
+		NamespaceId: r.cluster.Namespace().ID,
+		Key:         r.key,
+		Fallback:    why.String(),
+		OmitValue:   r.OmitValue,
+	}
 	var resp *kvdv1.GetResponse
 	var from *session.Node
 	rpc := func(ctx context.Context, n *session.Node, rem *conn.Remote) (err error) {
@@ -126,7 +131,9 @@ func (r *readCall) callReplicas(rpc session.RPC) error {
 }
 
 // NoteLocation remembers where an RPC response says that a key is stored. The next read validates it.
-func (rd *Reader) NoteLocation(sh *session.Shard, h layout.KeyHash, n *session.Node, l *kvdv1.Location, version uint64) {
+func (rd *Reader) NoteLocation(
+	sh *session.Shard, h layout.KeyHash, n *session.Node, l *kvdv1.Location, version uint64,
+) {
 	s := n.Live()
 	if l == nil || s == nil || s.Conn == nil || l.GetBootId() != s.BootID {
 		return
@@ -137,7 +144,10 @@ func (rd *Reader) NoteLocation(sh *session.Shard, h layout.KeyHash, n *session.N
 		return
 	}
 	rd.locations.Put(h, s.Epoch, loccache.Location{
-		Place: at, Length: l.GetLength(), Version: version, Gen: l.GetLayoutGen(),
+		Place:   at,
+		Length:  l.GetLength(),
+		Version: version,
+		Gen:     l.GetLayoutGen(),
 	})
 	s.PrefetchRegion(at)
 	if info := s.Replica(sh.ID).Info(); info == nil || info.TableGen < l.GetLayoutGen() {

@@ -48,7 +48,9 @@ func TestOneSidedReadsResume(t *testing.T) {
 func TestHungLeaderOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		const limit = time.Second
-		f := start(t, clienttest.Options{Shards: 8}, netOptions{}, func(c *config) { c.Transport, c.ConnectTimeout = session.TransportGRPC, limit })
+		f := start(t, clienttest.Options{Shards: 8}, netOptions{}, func(c *config) {
+			c.Transport, c.ConnectTimeout = session.TransportGRPC, limit
+		})
 		f.Locked(func() {
 			for s := uint32(1); s <= f.Shards; s++ {
 				f.Elect(s, 1, 6)
@@ -115,7 +117,9 @@ func TestUnregisteredRegion(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		var calls atomic.Int64
 		c := clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 1, Server: []grpc.ServerOption{
-			grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
+			grpc.ChainUnaryInterceptor(func(
+				ctx context.Context, req any, info *grpc.UnaryServerInfo, h grpc.UnaryHandler,
+			) (any, error) {
 				resp, err := h(ctx, req)
 				if strings.HasSuffix(info.FullMethod, "/Regions") && err == nil {
 					calls.Add(1)

@@ -104,7 +104,8 @@ func TestGetManyMixed(t *testing.T) {
 		}
 		f.Locked(func() { f.ObjectAt(1, "torn")[layout.HeaderSize+1] ^= 1 })
 		f.Put("moved", "4")
-		r := f.readMany(context.Background(), [][]byte{[]byte("good"), []byte("torn"), nil, []byte("moved"), []byte("missing")})
+		r := f.readMany(context.Background(),
+			[][]byte{[]byte("good"), []byte("torn"), nil, []byte("moved"), []byte("missing")})
 		require.Equal(t, "1", string(r[0].Data))
 		require.Equal(t, "2", string(r[1].Data))
 		require.ErrorIs(t, r[2].Err, conn.ErrInvalid)

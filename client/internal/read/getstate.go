@@ -184,7 +184,9 @@ func (g *getState) scratch(n int) []byte {
 }
 
 // readOne posts a single unbatched READ and waits for it.
-func (g *getState) readOne(ctx context.Context, s *session.Session, at layout.Place, dst []byte, limit time.Duration) reason {
+func (g *getState) readOne(
+	ctx context.Context, s *session.Session, at layout.Place, dst []byte, limit time.Duration,
+) reason {
 	g.direct.Reset()
 	g.reads[0] = rdma.Read{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}
 	g.direct.Reads = g.reads[:]

@@ -70,7 +70,7 @@ func (r *readCall) walk(s *session.Session, t layout.Table, f *chainWalk) reason
 // add collects the bucket's slots that match fingerprint fp and moves on to the next bucket.
 func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
 	f.torn = f.torn || !b.Valid
-	f.incomplete = f.incomplete || b.Valid && !b.Complete()
+	f.incomplete = f.incomplete || (b.Valid && !b.Complete())
 	for _, slot := range b.Slots {
 		if slot == 0 || slot.Fingerprint() != fp || layout.ClassSize(slot.Class()) == 0 || slot.Place().Region == 0 {
 			continue
@@ -81,7 +81,7 @@ func (f *chainWalk) add(b layout.Bucket, t layout.Table, fp uint16) {
 	next, more := t.Next(b.Chain)
 	f.next, f.ended = next, !more
 	// An overflow bucket link that points outside the index table indicates a torn read.
-	f.torn = f.torn || b.Chain != 0 && !more
+	f.torn = f.torn || (b.Chain != 0 && !more)
 }
 
 // slotBuffer returns a buffer for the slot's object, sized to its size class but not beyond the end

@@ -168,7 +168,7 @@ func (r *readCall) retryWithTable(rt *session.Route) bool {
 		}
 	}
 	r.tables++
-	if r.why == reasonNoTable && r.tables > 1 || r.tables > maxSpins {
+	if (r.why == reasonNoTable && r.tables > 1) || r.tables > maxSpins {
 		return false
 	}
 	r.ensureDeadline()

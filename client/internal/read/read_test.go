@@ -282,7 +282,9 @@ func scenarios() []scenario {
 			change: func(f *fixture) {
 				f.Nodes[1].Kill()
 				f.Nodes[2].Kill()
-				testutil.Eventually(f.T, "the voters' sessions to end", func() bool { return len(f.c.cluster.Members.Sessions()) == 1 })
+				testutil.Eventually(f.T, "the voters' sessions to end", func() bool {
+					return len(f.c.cluster.Members.Sessions()) == 1
+				})
 			},
 			value: "old", retry: reasonVoters, grpc: reasonVoters,
 		},
@@ -392,7 +394,9 @@ func TestReadValidation(t *testing.T) {
 // readable.
 func TestNoLeader(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *config) { c.CallTimeout = 300 * time.Millisecond })
+		f := start(t, clienttest.Options{}, netOptions{sync: true}, func(c *config) {
+			c.CallTimeout = 300 * time.Millisecond
+		})
 		f.Put(theKey, "old")
 		f.want(t, theKey, "old")
 		for name, change := range map[string]func(){
@@ -548,7 +552,8 @@ func TestBlockReusedDuringLookup(t *testing.T) {
 func reuseBlock(n *clienttest.Node, place layout.Place, other string) {
 	n.Publish(1, theKey, clienttest.Value{Value: []byte("2"), Version: 90})
 	n.Cluster.Data[theKey] = clienttest.Value{Value: []byte("2"), Version: 90}
-	layout.EncodeObject(n.Region[place.Offset:], n.Cluster.Seed, place, layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
+	layout.EncodeObject(n.Region[place.Offset:], n.Cluster.Seed, place,
+		layout.Object{Version: 91, Key: []byte(other), Value: []byte("x")})
 	n.SetState(place, layout.StateLive)
 }
 

@@ -158,7 +158,9 @@ func (r *readCall) attemptUnconfirmed(s *session.Session, p *session.Replica, in
 	}
 }
 
-func (r *readCall) attemptSlotUnconfirmed(s *session.Session, p *session.Replica, slot layout.Slot, gen uint64) (verdict, bool) {
+func (r *readCall) attemptSlotUnconfirmed(
+	s *session.Session, p *session.Replica, slot layout.Slot, gen uint64,
+) (verdict, bool) {
 	buf, why := r.slotBuffer(s, slot)
 	if why != reasonNone {
 		return r.fail(why), true

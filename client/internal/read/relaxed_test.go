@@ -170,7 +170,8 @@ func TestRelaxedRetriesReplicas(t *testing.T) {
 		f.ready(t)
 		f.prefer()
 		f.want(t, theKey, "1", Stale)
-		require.NotEmpty(t, f.c.cluster.Routes.Nearest(f.c.cluster.Namespace().Shard(1), time.Now()), "an empty replica order must be rebuilt")
+		require.NotEmpty(t, f.c.cluster.Routes.Nearest(f.c.cluster.Namespace().Shard(1), time.Now()),
+			"an empty replica order must be rebuilt")
 
 		refuse.Store(true) // makes the first attempt fail
 		d := f.during(func() { f.want(t, theKey, "1", Stale) })
@@ -212,7 +213,9 @@ func TestStaleOverGRPC(t *testing.T) {
 // Over gRPC, a hung replica delays only the first read.
 func TestHungReplicaOverGRPC(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) { c.Transport, c.ConnectTimeout = session.TransportGRPC, 200*time.Millisecond })
+		f := start(t, clienttest.Options{}, netOptions{}, func(c *config) {
+			c.Transport, c.ConnectTimeout = session.TransportGRPC, 200*time.Millisecond
+		})
 		keys := f.KeysInShard(1, 30) // enough that some are read from each replica
 		for _, key := range keys {
 			f.Put(key, "1")

@@ -132,7 +132,13 @@ func (r *round) release() {
 	for i := range r.shards {
 		r.byID[r.shards[i].ID] = nil
 	}
-	*r = round{items: emptied(r.items), shards: emptied(r.shards), byID: r.byID, nodes: emptied(r.nodes), voters: emptied(r.voters)}
+	*r = round{
+		items:  emptied(r.items),
+		shards: emptied(r.shards),
+		byID:   r.byID,
+		nodes:  emptied(r.nodes),
+		voters: emptied(r.voters),
+	}
 	rounds.Put(r)
 }
 
@@ -460,7 +466,7 @@ func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
 // complete stores the result for the item's key. It returns false if this round produced no valid
 // result for the key.
 func (r *round) complete(it *roundItem) bool {
-	if !it.sh.valid || it.gen != it.sh.gen && !chaos.Broken(chaos.LayoutGenIgnored) {
+	if !it.sh.valid || (it.gen != it.sh.gen && !chaos.Broken(chaos.LayoutGenIgnored)) {
 		return false
 	}
 	if it.state == itemSized {
@@ -486,7 +492,7 @@ func (r *round) complete(it *roundItem) bool {
 	if status == expired && it.sh.rt != nil {
 		return r.notFound(it)
 	}
-	if status != live || onlyImmutable && o.Flags&layout.FlagImmutable == 0 {
+	if status != live || (onlyImmutable && o.Flags&layout.FlagImmutable == 0) {
 		return false
 	}
 	r.accept(it, &o)
@@ -506,7 +512,10 @@ func (r *round) accept(it *roundItem, o *layout.Object) {
 	s.NoteRead(it.hash.Tag(it.sh.ID), len(o.Value))
 	if it.version == 0 && !s.Sync {
 		r.locations.Put(it.hash, s.Epoch, loccache.Location{
-			Place: it.at, Length: uint32(o.Size()), Version: o.Version, Gen: it.gen,
+			Place:   it.at,
+			Length:  uint32(o.Size()),
+			Version: o.Version,
+			Gen:     it.gen,
 		})
 	}
 	res.Err = res.describe(o, r.Options)

@@ -51,9 +51,13 @@ type Store struct {
 // NewStore returns the Store of the cluster's namespace.
 func NewStore(cluster *session.Cluster, records *read.Reader) *Store {
 	return &Store{
-		cluster: cluster, records: records, chunks: chunk.NewReader(cluster), blocks: index.NewCache(blockCacheBytes),
+		cluster:   cluster,
+		records:   records,
+		chunks:    chunk.NewReader(cluster),
+		blocks:    index.NewCache(blockCacheBytes),
 		headKey:   layout.HeadKey(cluster.Namespace().Seed, cluster.Namespace().Shards),
-		snapshots: map[string]*Snapshot{}, indexes: map[uint64]*index.Reader{},
+		snapshots: map[string]*Snapshot{},
+		indexes:   map[uint64]*index.Reader{},
 	}
 }
 
@@ -77,7 +81,9 @@ func (s *Store) Head(ctx context.Context, consistency read.Consistency) (*Head, 
 	if err := proto.Unmarshal(record.Data, &stored); err != nil {
 		return nil, fmt.Errorf("decode the namespace's head: %w: %w", conn.ErrCorrupt, err)
 	}
-	head := &Head{Snapshot: s.snapshot(stored.Revision, stored.Parts), Invalidations: stored.Invalidations, version: record.Version}
+	head := &Head{
+		Snapshot: s.snapshot(stored.Revision, stored.Parts), Invalidations: stored.Invalidations, version: record.Version,
+	}
 	s.head.Store(head)
 	return head, nil
 }
@@ -144,7 +150,8 @@ func (s *Store) resolve(c *kvdv1.Catalog, name string) (*Snapshot, error) {
 	}
 	r := Find(c, id)
 	if r == nil {
-		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected; see kvctl revisions", conn.ErrUnknownRevision, name)
+		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected; see kvctl revisions",
+			conn.ErrUnknownRevision, name)
 	}
 	return s.snapshot(id, PartsOf(c, r)), nil
 }

@@ -78,9 +78,16 @@ func (c *connector) openSession(
 func (c *connector) newSession(r *conn.Remote, st *stream) *Session {
 	boot := c.transports.bootOf(st.opened.GetNodeId(), st.opened.GetBootId())
 	s := &Session{
-		c: c, boot: boot, Epoch: boot.epoch,
-		NodeID: st.opened.GetNodeId(), BootID: boot.id, id: st.opened.GetSessionId(),
-		remote: r, stream: st, broken: make(chan struct{}), reads: newReadLog(),
+		c:      c,
+		boot:   boot,
+		Epoch:  boot.epoch,
+		NodeID: st.opened.GetNodeId(),
+		BootID: boot.id,
+		id:     st.opened.GetSessionId(),
+		remote: r,
+		stream: st,
+		broken: make(chan struct{}),
+		reads:  newReadLog(),
 	}
 	s.replicas = make([]Replica, c.Namespace().Shards+1)
 	s.ChunkTable.Store(st.opened.GetChunkTable())
@@ -131,7 +138,8 @@ func (c *connector) startStream(ctx, lifetime context.Context, r *conn.Remote) (
 func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	switch {
 	case o.GetLayoutVersion() != layout.Version:
-		return fmt.Errorf("%w: node uses memory layout %d but this client reads layout %d; use a client that matches the node's version",
+		return fmt.Errorf(
+			"%w: node uses memory layout %d but this client reads layout %d; use a client that matches the node's version",
 			conn.ErrIncompatible, o.GetLayoutVersion(), layout.Version)
 	case o.GetShards() == 0 || o.GetShards() > maxShards:
 		return fmt.Errorf("%w: shard count %d is not between 1 and %d", conn.ErrIncompatible, o.GetShards(), maxShards)
@@ -140,9 +148,16 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		return err
 	}
 	k := &Namespace{
-		ID: o.GetNamespaceId(), Immutable: o.GetImmutable(), OneSided: o.GetOneSided(),
-		Seed: o.GetHashSeed(), Shards: o.GetShards(), Origin: o.GetOrigin(), WritesBack: o.GetWritable(),
-		maxKey: int(o.GetMaxKeyBytes()), maxName: int(o.GetMaxNameBytes()), MaxValue: int(o.GetMaxInlineBytes()),
+		ID:         o.GetNamespaceId(),
+		Immutable:  o.GetImmutable(),
+		OneSided:   o.GetOneSided(),
+		Seed:       o.GetHashSeed(),
+		Shards:     o.GetShards(),
+		Origin:     o.GetOrigin(),
+		WritesBack: o.GetWritable(),
+		maxKey:     int(o.GetMaxKeyBytes()),
+		maxName:    int(o.GetMaxNameBytes()),
+		MaxValue:   int(o.GetMaxInlineBytes()),
 		ChunkGrace: time.Duration(o.GetChunkGraceMs()) * time.Millisecond,
 		OriginTTL:  time.Duration(o.GetOriginTtlMs()) * time.Millisecond,
 		shardState: make([]Shard, o.GetShards()+1),
@@ -156,7 +171,8 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	have := c.namespace.Load()
 	if have.Seed != k.Seed || have.Shards != k.Shards || have.ID != k.ID ||
 		have.Immutable != k.Immutable {
-		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again", conn.ErrIncompatible)
+		return fmt.Errorf("%w: namespace or shard configuration differs between nodes; close this client and dial again",
+			conn.ErrIncompatible)
 	}
 	return nil
 }

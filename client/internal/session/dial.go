@@ -51,7 +51,7 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 		if e, ok := errors.AsType[*conn.Error](err); ok && e.Misconfigured {
 			return false
 		}
-		return conn.Retryable(err) || errors.Is(err, conn.ErrUnknownNamespace) && time.Now().Before(graceEnds)
+		return conn.Retryable(err) || (errors.Is(err, conn.ErrUnknownNamespace) && time.Now().Before(graceEnds))
 	}
 	backoff := c.cfg.NewBackoff(0, reopenMin, c.cfg.RetryMax)
 	var last error
@@ -67,7 +67,8 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 			last = conn.Join(failures)
 		}
 		if !slices.ContainsFunc(failures, mayBeListening) {
-			return fmt.Errorf("%w; check the endpoints (KVD_ENDPOINTS) and that the nodes are running; kvd dev starts a local cluster", last)
+			return fmt.Errorf(
+				"%w; check the endpoints (KVD_ENDPOINTS) and that the nodes are running; kvd dev starts a local cluster", last)
 		}
 		if !slices.ContainsFunc(failures, temporary) || !syncutil.Sleep(ctx, backoff.Next()) {
 			return last

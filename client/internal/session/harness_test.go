@@ -45,10 +45,18 @@ func start(t testing.TB, o clienttest.Options, edit func(*Config)) *fixture {
 
 func (f *fixture) dial(t testing.TB, net rdma.Provider, edit func(*Config)) *Cluster {
 	cfg := Config{
-		Config: f.ConnConfig(), Namespace: "default", Transport: TransportAuto, Providers: []rdma.Provider{net}, HostID: "host",
-		DialTimeout: testutil.WaitTimeout, CallTimeout: 5 * time.Second, StallTimeout: 3 * time.Second,
-		RetryMin: 2 * time.Millisecond, RetryMax: 200 * time.Millisecond,
-		Jitter: func(uint64) float64 { return rand.Float64() }, Clock: clock.System,
+		Config:       f.ConnConfig(),
+		Namespace:    "default",
+		Transport:    TransportAuto,
+		Providers:    []rdma.Provider{net},
+		HostID:       "host",
+		DialTimeout:  testutil.WaitTimeout,
+		CallTimeout:  5 * time.Second,
+		StallTimeout: 3 * time.Second,
+		RetryMin:     2 * time.Millisecond,
+		RetryMax:     200 * time.Millisecond,
+		Jitter:       func(uint64) float64 { return rand.Float64() },
+		Clock:        clock.System,
 	}
 	if edit != nil {
 		edit(&cfg)

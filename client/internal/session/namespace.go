@@ -58,7 +58,7 @@ func (ns *Namespace) CheckKey(key []byte) error {
 	switch limit := ns.maxKey; {
 	case len(key) == 0:
 		return fmt.Errorf("%w: empty key: keys must be 1 to %d bytes", conn.ErrInvalid, ns.keyLimit())
-	case len(key) > layout.MaxKeySize || limit > 0 && len(key) > limit:
+	case len(key) > layout.MaxKeySize || (limit > 0 && len(key) > limit):
 		return fmt.Errorf("%w: key of %d bytes exceeds the limit of %d", conn.ErrKeyTooLong, len(key), ns.keyLimit())
 	case layout.IsChunkKey(key):
 		return fmt.Errorf("%w: keys that start with %d 0xff bytes are reserved", conn.ErrInvalid, len(layout.ChunkPrefix))

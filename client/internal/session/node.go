@@ -178,7 +178,7 @@ func (n *Node) countFallbacks(s, before *Session) {
 		})
 		// Skipping a transport that the node does not offer counts as a fallback only if
 		// Config.Transport requested it explicitly.
-		missed := p.why.fallback() || p.why == pathNotServed && n.c.cfg.Transport != TransportAuto
+		missed := p.why.fallback() || (p.why == pathNotServed && n.c.cfg.Transport != TransportAuto)
 		if missed && !known {
 			n.c.transports.fallbacks[p.transport+1][p.why].Add(1)
 		}

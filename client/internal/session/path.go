@@ -33,15 +33,25 @@ const (
 )
 
 var pathReasonNames = [pathReasonCount]string{
-	pathUsable: "none", pathNotServed: "not_served", pathOtherHost: "another_host", pathPlain: "plaintext",
-	pathUnsupported: "unsupported", pathDenied: "denied", pathExhausted: "exhausted", pathRevoked: "revoked",
-	pathLost: "connection_lost", pathStalled: "stalled", pathHandshake: "handshake",
-	pathTimeout: "timeout", pathFailed: "failed",
+	pathUsable:      "none",
+	pathNotServed:   "not_served",
+	pathOtherHost:   "another_host",
+	pathPlain:       "plaintext",
+	pathUnsupported: "unsupported",
+	pathDenied:      "denied",
+	pathExhausted:   "exhausted",
+	pathRevoked:     "revoked",
+	pathLost:        "connection_lost",
+	pathStalled:     "stalled",
+	pathHandshake:   "handshake",
+	pathTimeout:     "timeout",
+	pathFailed:      "failed",
 }
 
 func (r pathReason) String() string { return pathReasonNames[r] }
 
-const plaintextReason = "transport sends plain text but TLS is required; set AllowPlaintextReads if the network is trusted"
+const plaintextReason = "transport sends plain text but TLS is required; " +
+	"set AllowPlaintextReads if the network is trusted"
 
 // fallback reports whether r counts as a transport fallback in Stats. It does not if the transport
 // was never an option for the node, such as shared memory on another host.
@@ -144,7 +154,7 @@ func (b *nodeBoot) failed(i int, why pathReason, text string) (before path) {
 	p := &b.mu.paths[i]
 	before = *p
 	now := time.Now()
-	if p.backoff == nil || !p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter {
+	if p.backoff == nil || (!p.connectedAt.IsZero() && now.Sub(p.connectedAt) >= stableAfter) {
 		p.backoff = b.cfg.NewBackoff(b.id+uint64(i), retryPathMin, retryPathMax)
 	}
 	p.why = why

@@ -23,7 +23,10 @@ type twoPaths struct {
 }
 
 func startTwoPaths(t *testing.T, prepare func(*twoPaths), edit func(*Config)) *twoPaths {
-	f := &twoPaths{fixture: &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4})}, log: &clienttest.LogBuffer{}}
+	f := &twoPaths{
+		fixture: &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 4})},
+		log:     &clienttest.LogBuffer{},
+	}
 	f.fast = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 	f.slow = &clienttest.Net{Cluster: f.Cluster, Transport: "other", Query: true}
 	if prepare != nil {
@@ -162,7 +165,9 @@ func TestUnservedTransport(t *testing.T) {
 // The client counts a fallback if a node does not offer the explicitly configured transport.
 func TestNamedTransport(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		f := startTwoPaths(t, func(f *twoPaths) { f.Transports = []string{"other"} }, func(c *Config) { c.Transport = "fake" })
+		f := startTwoPaths(t, func(f *twoPaths) { f.Transports = []string{"other"} }, func(c *Config) {
+			c.Transport = "fake"
+		})
 		f.via(t, TransportGRPC, 1, 2, 3)
 		require.EqualValues(t, 3, f.c.Stats().fallbacks("fake", pathNotServed))
 		require.Contains(t, f.c.Stats().Peers[0].Reason, "which serves other")

@@ -16,9 +16,13 @@ import (
 
 func startTwoTransports(t *testing.T, edit func(*Config)) *fixture {
 	dir := t.TempDir()
-	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 3, Shards: 2, Targets: func(n *clienttest.Node) []rdma.Provider {
-		return []rdma.Provider{&shm.Provider{SocketPath: filepath.Join(dir, fmt.Sprint(n.ID))}, tcp.Provider{}}
-	}})}
+	f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{
+		Nodes:  3,
+		Shards: 2,
+		Targets: func(n *clienttest.Node) []rdma.Provider {
+			return []rdma.Provider{&shm.Provider{SocketPath: filepath.Join(dir, fmt.Sprint(n.ID))}, tcp.Provider{}}
+		},
+	})}
 	f.c = f.dial(t, nil, func(cfg *Config) {
 		cfg.Providers = []rdma.Provider{&shm.Provider{}, tcp.Provider{}}
 		if edit != nil {
@@ -97,7 +101,9 @@ func TestProbeTransportsUnusable(t *testing.T) {
 		})
 		f.Locked(func() { f.Nodes[1].Refuse = 1 << 20 })
 		f.Nodes[2].Kill()
-		testutil.Eventually(t, "the dead node's session ends", func() bool { return len(f.c.Members.Sessions()) == 2 && f.c.Members.Session(3) == nil })
+		testutil.Eventually(t, "the dead node's session ends", func() bool {
+			return len(f.c.Members.Sessions()) == 2 && f.c.Members.Session(3) == nil
+		})
 		list := f.c.ProbeTransports(t.Context(), 1)
 		require.Equal(t, "not_served", result(list[0], "tcp").Reason)
 		require.True(t, result(list[0], "fake").Usable)

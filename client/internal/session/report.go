@@ -140,7 +140,7 @@ func (s *Session) fallback() string {
 		return "relayed"
 	}
 	for _, p := range s.skipped {
-		if p.why.fallback() || s.Conn == nil && s.c.cfg.Transport != TransportAuto {
+		if p.why.fallback() || (s.Conn == nil && s.c.cfg.Transport != TransportAuto) {
 			return p.why.String()
 		}
 	}

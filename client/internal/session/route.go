@@ -79,7 +79,7 @@ func (rs *Routes) bestRoute(sh *Shard) *Route {
 			continue
 		}
 		info := s.replicas[sh.ID].info.Load()
-		if info == nil || !info.local || best != nil && info.record.ServedTerm <= best.Term {
+		if info == nil || !info.local || (best != nil && info.record.ServedTerm <= best.Term) {
 			continue
 		}
 		if r := info.route(s); r != nil {
@@ -293,7 +293,7 @@ func (rs *Routes) advance(sh *Shard) {
 	for {
 		have := sh.route.Load()
 		next := rs.bestRoute(sh)
-		if next == nil || have != nil && !next.newer(have) {
+		if next == nil || (have != nil && !next.newer(have)) {
 			return
 		}
 		if sh.route.CompareAndSwap(have, next) {

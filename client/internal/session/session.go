@@ -366,7 +366,10 @@ func (s *Session) Identifies(rec *layout.Record, shard uint32) bool {
 
 func decodeRoute(r *kvdv1.Route) *ReplicaInfo {
 	info := &ReplicaInfo{
-		leader: r.GetLeaderNode(), configID: r.GetConfigId(), voters: r.GetVoters(), outgoing: r.GetVotersOutgoing(),
+		leader:   r.GetLeaderNode(),
+		configID: r.GetConfigId(),
+		voters:   r.GetVoters(),
+		outgoing: r.GetVotersOutgoing(),
 	}
 	l := r.GetLocal()
 	if l == nil {

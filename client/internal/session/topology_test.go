@@ -144,7 +144,9 @@ func TestPlaintextTokenNotSentToMembers(t *testing.T) {
 // given Stats were taken.
 func (f *fixture) awaitUpdates(t testing.TB, before Stats, times uint64) {
 	t.Helper()
-	testutil.Eventually(t, "topology updates", func() bool { return f.c.Stats().TopologyUpdates-before.TopologyUpdates == times })
+	testutil.Eventually(t, "topology updates", func() bool {
+		return f.c.Stats().TopologyUpdates-before.TopologyUpdates == times
+	})
 }
 
 func (f *fixture) routedLeader() uint64 {

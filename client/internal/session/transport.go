@@ -216,7 +216,7 @@ func sameHost(a, b string) bool {
 // Allocator returns the first usable transport that registers memory, or nil, and its name.
 func (ts *Transports) Allocator() (a rdma.Allocator, name string) {
 	for _, t := range ts.list {
-		if !ts.enabled(t) || t.plain && !ts.mayReadPlain() {
+		if !ts.enabled(t) || (t.plain && !ts.mayReadPlain()) {
 			continue
 		}
 		initiator, _ := t.start() // nil if the transport is unavailable

@@ -17,9 +17,11 @@ import (
 
 // Errors of multipart uploads. Package client documents them.
 var (
-	ErrNoSuchUpload = errors.New("no such multipart upload: it was completed or aborted, has expired, or belongs to another key")
+	ErrNoSuchUpload = errors.New(
+		"no such multipart upload: it was completed or aborted, has expired, or belongs to another key")
 	ErrInvalidPart  = fmt.Errorf("%w: invalid part", conn.ErrInvalid)
-	ErrPartTooLarge = fmt.Errorf("%w: a part can have at most %d GiB; use more parts", conn.ErrInvalid, layout.MaxPartSize>>30)
+	ErrPartTooLarge = fmt.Errorf("%w: a part can have at most %d GiB; use more parts",
+		conn.ErrInvalid, layout.MaxPartSize>>30)
 )
 
 // Multipart names a multipart upload. All of its state is in the cluster.
@@ -103,7 +105,9 @@ func (m *Multipart) Parts(ctx context.Context) (parts []Part, attributes []byte,
 
 // Assemble returns the manifest that concatenates the selected parts, and the attributes given to
 // Create. Committing the manifest completes the upload.
-func (m *Multipart) Assemble(ctx context.Context, selected []Selection) (_ layout.Manifest, attributes []byte, _ error) {
+func (m *Multipart) Assemble(
+	ctx context.Context, selected []Selection,
+) (_ layout.Manifest, attributes []byte, _ error) {
 	parts, attributes, err := m.Parts(ctx)
 	if err != nil {
 		return layout.Manifest{}, nil, err
@@ -129,9 +133,11 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 		case used[i]:
 			return layout.Manifest{}, fmt.Errorf("%w: part %d is listed twice", ErrInvalidPart, want.Number)
 		case want.ETag != "" && want.ETag != part.ETag():
-			return layout.Manifest{}, fmt.Errorf("%w: part %d has ETag %s, not %s", ErrInvalidPart, want.Number, part.ETag(), want.ETag)
+			return layout.Manifest{}, fmt.Errorf("%w: part %d has ETag %s, not %s",
+				ErrInvalidPart, want.Number, part.ETag(), want.ETag)
 		case want.Size != 0 && want.Size != part.Size:
-			return layout.Manifest{}, fmt.Errorf("%w: part %d has %d bytes, not %d", ErrInvalidPart, want.Number, part.Size, want.Size)
+			return layout.Manifest{}, fmt.Errorf("%w: part %d has %d bytes, not %d",
+				ErrInvalidPart, want.Number, part.Size, want.Size)
 		}
 		used[i] = true
 		extents = append(extents, part.Slice(0, part.Size)...)

@@ -69,7 +69,10 @@ func (u *Upload) reference(extents []layout.Extent) error {
 func (u *Upload) coverWritten() {
 	written := u.own.Size + int64(len(u.pending))
 	u.extents = append(u.extents, layout.Extent{
-		ID: u.own.ID, ChunkSize: u.own.ChunkSize, Offset: u.covered, Length: written - u.covered,
+		ID:        u.own.ID,
+		ChunkSize: u.own.ChunkSize,
+		Offset:    u.covered,
+		Length:    written - u.covered,
 	})
 	u.covered = written
 }

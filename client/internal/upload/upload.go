@@ -38,9 +38,11 @@ const (
 var (
 	// ErrExpired means that the cluster discarded an upload because the client did not renew it
 	// within its TTL.
-	ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again", conn.ErrUnavailable)
+	ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again",
+		conn.ErrUnavailable)
 	// ErrTooManyExtents means that a value does not fit in a manifest.
-	ErrTooManyExtents = fmt.Errorf("%w: the value would consist of more than %d pieces; read it and write it again to join them",
+	ErrTooManyExtents = fmt.Errorf(
+		"%w: the value would consist of more than %d pieces; read it and write it again to join them",
 		conn.ErrInvalid, layout.MaxExtents)
 )
 
@@ -254,7 +256,12 @@ func (u *Upload) putChunk(index int64, chunk mem.Buffer) error {
 	// TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
 	ctx, cancel := context.WithTimeout(u.ctx, max(u.ttl, u.up.CallTimeout))
 	defer cancel()
-	req := &kvdv1.PutChunkRequest{NamespaceId: u.target.NamespaceId, Id: u.target.Id, Index: index, Data: chunk.ReadOnlyData()}
+	req := &kvdv1.PutChunkRequest{
+		NamespaceId: u.target.NamespaceId,
+		Id:          u.target.Id,
+		Index:       index,
+		Data:        chunk.ReadOnlyData(),
+	}
 	shard := u.up.ShardOf(layout.ChunkKey(u.own.ID, index))
 	resp, err := call(ctx, u.up, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
 	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {

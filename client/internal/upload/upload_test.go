@@ -39,7 +39,9 @@ func newUploader(node kvdv1.UploadsClient) *Uploader {
 // window is the number of tiny chunks that fit in a new write.Window.
 const window = 4 << 20 / minChunkCost
 
-func (*stalledNode) Begin(context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption) (*kvdv1.UploadResponse, error) {
+func (*stalledNode) Begin(
+	context.Context, *kvdv1.BeginUploadRequest, ...grpc.CallOption,
+) (*kvdv1.UploadResponse, error) {
 	return &kvdv1.UploadResponse{Id: make([]byte, 16), TtlMs: 1000}, nil
 }
 
@@ -47,7 +49,9 @@ func (*stalledNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOpt
 	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
 }
 
-func (n *stalledNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ ...grpc.CallOption) (*kvdv1.WriteResponse, error) {
+func (n *stalledNode) PutChunk(
+	ctx context.Context, _ *kvdv1.PutChunkRequest, _ ...grpc.CallOption,
+) (*kvdv1.WriteResponse, error) {
 	if ctx.Err() == nil {
 		n.chunks.Add(1)
 	}
@@ -108,7 +112,9 @@ func (*electingNode) Renew(context.Context, *kvdv1.UploadRequest, ...grpc.CallOp
 	return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil
 }
 
-func (*electingNode) PutChunk(ctx context.Context, _ *kvdv1.PutChunkRequest, _ ...grpc.CallOption) (*kvdv1.WriteResponse, error) {
+func (*electingNode) PutChunk(
+	ctx context.Context, _ *kvdv1.PutChunkRequest, _ ...grpc.CallOption,
+) (*kvdv1.WriteResponse, error) {
 	select {
 	case <-time.After(3 * time.Second):
 		return &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED}, nil

@@ -145,7 +145,8 @@ func (s *Sender) WriteMany(ctx context.Context, b *Batch) []Result {
 			for _, i := range r.indexes {
 				switch err := results[i].Err; {
 				case errors.Is(err, context.DeadlineExceeded), errors.Is(err, conn.ErrOutcomeUnknown):
-					down.Store(r.sh, fmt.Errorf("%w: not sent because another write to shard %d failed: %v", conn.ErrUnavailable, r.sh.ID, err))
+					down.Store(r.sh,
+						fmt.Errorf("%w: not sent because another write to shard %d failed: %v", conn.ErrUnavailable, r.sh.ID, err))
 				case errors.Is(err, conn.ErrReadOnly):
 					down.Store(r.sh, err)
 				}

@@ -211,7 +211,8 @@ func (w *Streams) start(ctx context.Context, r *conn.Remote, frame *kvdv1.WriteF
 		}
 	}
 	call := s.owner.calls.Get().(*streamCall)
-	call.size = len(frame.GetPut().GetKey()) + len(frame.GetPut().GetValue()) + len(frame.GetDelete().GetKey()) + frameOverhead
+	call.size = len(frame.GetPut().GetKey()) + len(frame.GetPut().GetValue()) +
+		len(frame.GetDelete().GetKey()) + frameOverhead
 	frame.TimeoutMs = timeoutMs(ctx)
 	if err := s.send(call, frame, alone); err != nil {
 		s.owner.calls.Put(call)

@@ -76,7 +76,7 @@ func (s *Sender) Stats() Stats {
 // that wait does not count toward the call timeout.
 func (s *Sender) Put(ctx context.Context, req *kvdv1.PutRequest, bulk bool) (*kvdv1.WriteResponse, error) {
 	w := s.newPut(req)
-	if req.GetManifest() || !bulk && !w.large {
+	if req.GetManifest() || (!bulk && !w.large) {
 		return w.run(ctx)
 	}
 	wait := ctx
@@ -175,7 +175,8 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 	if w.large {
 		// Use a longer backoff for large values. A node must receive the whole value
 		// before it can reject it, so early retries would make an overload worse.
-		call.Overload = w.cluster.Config().NewBackoff(uint64(w.sh.ID), w.cluster.Config().RetryMax, 8*w.cluster.Config().RetryMax)
+		call.Overload = w.cluster.Config().NewBackoff(uint64(w.sh.ID), w.cluster.Config().RetryMax,
+			8*w.cluster.Config().RetryMax)
 	}
 	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
 		*w.stamp = w.sequencers[w.sh.ID].Stamp(w.ticket)

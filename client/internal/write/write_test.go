@@ -109,7 +109,9 @@ func TestWriteResponseLost(t *testing.T) {
 }
 
 func TestWriteOutcomes(t *testing.T) {
-	outcomeUnknown := clienttest.FailWith(codes.Unknown, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN})
+	outcomeUnknown := clienttest.FailWith(codes.Unknown, &kvdv1.ErrorDetail{
+		Reason: kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+	})
 	notReady := clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_NOT_READY})
 	expired := &kvdv1.WriteResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED}
 	for _, c := range []struct {
@@ -119,14 +121,18 @@ func TestWriteOutcomes(t *testing.T) {
 		tries   int                                         // expected attempts, or zero to skip the check
 		not     error
 	}{
-		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, outcomeUnknown }, err: conn.ErrOutcomeUnknown, not: conn.ErrUnavailable},
+		{name: "unknown forever", respond: func(int) (*kvdv1.WriteResponse, error) {
+			return nil, outcomeUnknown
+		}, err: conn.ErrOutcomeUnknown, not: conn.ErrUnavailable},
 		{name: "unknown, then applied", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 1 {
 				return nil, outcomeUnknown
 			}
 			return nil, nil
 		}},
-		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) { return nil, notReady }, err: conn.ErrUnavailable, not: conn.ErrOutcomeUnknown},
+		{name: "not ready forever", respond: func(int) (*kvdv1.WriteResponse, error) {
+			return nil, notReady
+		}, err: conn.ErrUnavailable, not: conn.ErrOutcomeUnknown},
 		{name: "lost forever", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, status.Error(codes.Unavailable, "transport is closing")
 		}, err: conn.ErrOutcomeUnknown, not: conn.ErrUnavailable},
@@ -143,7 +149,9 @@ func TestWriteOutcomes(t *testing.T) {
 			return expired, nil
 		}, err: conn.ErrOutcomeUnknown, tries: 2},
 		{name: "exhausted", respond: func(int) (*kvdv1.WriteResponse, error) {
-			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
+			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{
+				Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			})
 		}, err: conn.ErrExhausted, not: conn.ErrOutcomeUnknown},
 		{name: "backpressure", respond: func(try int) (*kvdv1.WriteResponse, error) {
 			if try == 3 {
@@ -156,7 +164,9 @@ func TestWriteOutcomes(t *testing.T) {
 			if try == 1 {
 				return nil, outcomeUnknown
 			}
-			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED})
+			return nil, clienttest.FailWith(codes.ResourceExhausted, &kvdv1.ErrorDetail{
+				Reason: kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			})
 		}, err: conn.ErrOutcomeUnknown},
 		{name: "read only", respond: func(int) (*kvdv1.WriteResponse, error) {
 			return nil, clienttest.FailWith(codes.Unavailable, &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY})
@@ -331,7 +341,9 @@ func (f *fixture) leaderRemote(t testing.TB) *conn.Remote {
 }
 
 func putFrame(key string, value []byte) *kvdv1.WriteFrame {
-	return &kvdv1.WriteFrame{Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: value}}}
+	return &kvdv1.WriteFrame{
+		Op: &kvdv1.WriteFrame_Put{Put: &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: value}},
+	}
 }
 
 // Concurrent writes share one stream and receive their own results in any order.
@@ -392,17 +404,50 @@ func TestBrokenStream(t *testing.T) {
 		ambiguous bool
 		class     error
 	}{
-		{name: "connection lost after apply", apply: true, end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: conn.ErrUnavailable},
-		{name: "connection lost before apply", end: status.Error(codes.Unavailable, "transport is closing"), ambiguous: true, class: conn.ErrUnavailable},
+		{
+			name:      "connection lost after apply",
+			apply:     true,
+			end:       status.Error(codes.Unavailable, "transport is closing"),
+			ambiguous: true,
+			class:     conn.ErrUnavailable,
+		},
+		{
+			name:      "connection lost before apply",
+			end:       status.Error(codes.Unavailable, "transport is closing"),
+			ambiguous: true,
+			class:     conn.ErrUnavailable,
+		},
 		{name: "closed without an error", end: nil, ambiguous: true, class: conn.ErrUnavailable},
 		{name: "graceful shutdown", end: notReady, class: conn.ErrUnavailable},
 		{name: "refused: denied", refuse: true, end: status.Error(codes.PermissionDenied, "no"), class: conn.ErrDenied},
 		{name: "refused: not ready", refuse: true, end: notReady, class: conn.ErrUnavailable},
-		{name: "refused by a proxy", refuse: true, end: status.Error(codes.Unavailable, "proxy"), ambiguous: true, class: conn.ErrUnavailable},
+		{
+			name:      "refused by a proxy",
+			refuse:    true,
+			end:       status.Error(codes.Unavailable, "proxy"),
+			ambiguous: true,
+			class:     conn.ErrUnavailable,
+		},
 		// These errors end an accepted stream, so they may concern a different frame.
-		{name: "another frame was malformed", end: status.Error(codes.InvalidArgument, "id 0"), ambiguous: true, class: conn.ErrUnavailable},
-		{name: "another frame was too large", end: status.Error(codes.ResourceExhausted, "large"), ambiguous: true, class: conn.ErrUnavailable},
-		{name: "unimplemented after accepting", apply: true, end: status.Error(codes.Unimplemented, "?"), ambiguous: true, class: conn.ErrUnavailable},
+		{
+			name:      "another frame was malformed",
+			end:       status.Error(codes.InvalidArgument, "id 0"),
+			ambiguous: true,
+			class:     conn.ErrUnavailable,
+		},
+		{
+			name:      "another frame was too large",
+			end:       status.Error(codes.ResourceExhausted, "large"),
+			ambiguous: true,
+			class:     conn.ErrUnavailable,
+		},
+		{
+			name:      "unimplemented after accepting",
+			apply:     true,
+			end:       status.Error(codes.Unimplemented, "?"),
+			ambiguous: true,
+			class:     conn.ErrUnavailable,
+		},
 	} {
 		runVirtual(t, c.name, func(t *testing.T) {
 			f := start(t, clienttest.Options{}, nil)

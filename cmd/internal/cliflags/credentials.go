@@ -40,14 +40,18 @@ type Credentials struct {
 
 // Define adds the flags to fs.
 func (c *Credentials) Define(fs *pflag.FlagSet) {
-	fs.BoolVar(&c.tls, "tls", os.Getenv("KVD_TLS") == "1", "use TLS and verify servers with the system CAs (or set KVD_TLS=1)")
+	fs.BoolVar(&c.tls, "tls", os.Getenv("KVD_TLS") == "1",
+		"use TLS and verify servers with the system CAs (or set KVD_TLS=1)")
 	fs.StringVar(&c.files.CA, "ca", os.Getenv("KVD_CA"), "use TLS with this PEM CA bundle (KVD_CA)")
 	fs.StringVar(&c.files.Cert, "cert", os.Getenv("KVD_CERT"), "use TLS with this client certificate (KVD_CERT)")
 	fs.StringVar(&c.files.Key, "key", os.Getenv("KVD_KEY"), "private key for --cert (KVD_KEY)")
-	fs.StringVar(&c.files.ServerName, "server-name", os.Getenv("KVD_SERVER_NAME"), "name to verify in server certificates instead of the address (KVD_SERVER_NAME)")
+	fs.StringVar(&c.files.ServerName, "server-name", os.Getenv("KVD_SERVER_NAME"),
+		"name to verify in server certificates instead of the address (KVD_SERVER_NAME)")
 	fs.BoolVar(&c.requireTLS, "require-tls", false, "refuse to send requests or read values over unencrypted connections")
-	fs.BoolVar(&c.plainReads, "allow-plaintext-reads", false, "allow unencrypted reads over the RDMA and TCP transports despite --require-tls")
-	fs.StringVar(&c.tokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"), "file containing the access token (KVD_TOKEN_FILE; or set KVD_TOKEN)")
+	fs.BoolVar(&c.plainReads, "allow-plaintext-reads", false,
+		"allow unencrypted reads over the RDMA and TCP transports despite --require-tls")
+	fs.StringVar(&c.tokenFile, "token-file", os.Getenv("KVD_TOKEN_FILE"),
+		"file containing the access token (KVD_TOKEN_FILE; or set KVD_TOKEN)")
 	fs.BoolVar(&c.plainToken, "allow-plaintext-token", false, "allow sending the token to other hosts without TLS")
 	c.token = os.Getenv("KVD_TOKEN")
 }

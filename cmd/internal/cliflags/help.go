@@ -131,7 +131,8 @@ func Reference(root *cobra.Command) string {
 	b.WriteString("<!-- Generated from the command definitions by \"make generate\". Do not edit. -->\n")
 	var write func(cmd *cobra.Command, heading string)
 	write = func(cmd *cobra.Command, heading string) {
-		fmt.Fprintf(&b, "\n%s %s\n\n```text\n%s\n\n%s```\n", heading, cmd.CommandPath(), cmp.Or(cmd.Long, cmd.Short), usage(cmd))
+		fmt.Fprintf(&b, "\n%s %s\n\n```text\n%s\n\n%s```\n",
+			heading, cmd.CommandPath(), cmp.Or(cmd.Long, cmd.Short), usage(cmd))
 		for _, sub := range cmd.Commands() {
 			write(sub, heading+"#")
 		}

@@ -20,15 +20,28 @@ func TestEverySettingHasAFlag(t *testing.T) {
 	require.NoError(t, fs.Parse([]string{
 		"--rdma-devices=mlx5_*,rxe0", "--rdma-deny-devices=mlx5_3", "--rdma-port=2", "--rdma-gid-index=0,3",
 		"--rdma-gid-address=10.0.0.1,::ffff:10.0.0.2", "--rdma-gid-address=fd00::1",
-		"--rdma-pkey=0x8001", "--rdma-max-mtu=1024", "--rdma-max-read-depth=16", "--rdma-traffic-class=0x68", "--rdma-service-level=3",
+		"--rdma-pkey=0x8001", "--rdma-max-mtu=1024", "--rdma-max-read-depth=16", "--rdma-traffic-class=0x68",
+		"--rdma-service-level=3",
 		"--rdma-timeout=15", "--rdma-retry=5", "--rdma-cm-port=7402", "--rdma-max-queue-pairs=64",
 	}))
 	require.NoError(t, p.Validate())
 	want := verbs.Provider{
-		Devices: []string{"mlx5_*", "rxe0"}, DenyDevices: []string{"mlx5_3"}, Port: 2, GIDIndexes: []int{0, 3},
-		GIDAddresses: []netip.Addr{netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::1")},
-		PKey:         0x8001, MaxMTU: 1024, MaxReadDepth: 16, TrafficClass: 0x68, ServiceLevel: 3,
-		Timeout: 15, Retry: 5, CMPort: 7402, MaxQueuePairs: 64,
+		Devices:     []string{"mlx5_*", "rxe0"},
+		DenyDevices: []string{"mlx5_3"},
+		Port:        2,
+		GIDIndexes:  []int{0, 3},
+		GIDAddresses: []netip.Addr{
+			netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::1"),
+		},
+		PKey:          0x8001,
+		MaxMTU:        1024,
+		MaxReadDepth:  16,
+		TrafficClass:  0x68,
+		ServiceLevel:  3,
+		Timeout:       15,
+		Retry:         5,
+		CMPort:        7402,
+		MaxQueuePairs: 64,
 	}
 	require.Equal(t, want, p)
 	// PreferAddress has no flag, because kvd derives it from its advertised address. The others

@@ -17,7 +17,8 @@ const chart = repo + "/deploy/helm/kvd"
 
 func TestChartRejectsBadValues(t *testing.T) {
 	const valid = "--set=image=kvd,insecure=true"
-	run(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml", "--set=podMonitor.enabled=true,podMonitor.labels.a=b")
+	run(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml",
+		"--set=podMonitor.enabled=true,podMonitor.labels.a=b")
 	for values, setting := range map[string]string{
 		"image=":                             "image",
 		"insecure=false":                     "credentialsSecret",
@@ -64,7 +65,8 @@ func TestChartOnKubernetes(t *testing.T) {
 	t.Run("restricted pod security", func(t *testing.T) {
 		run(t, "kubectl", "create", "namespace", "strict")
 		run(t, "kubectl", "label", "namespace", "strict", "pod-security.kubernetes.io/enforce=restricted")
-		run(t, "helm", "install", "-n", "strict", "one", chart, "--set=image=kvd,insecure=true,replicas=1,antiAffinity=preferred")
+		run(t, "helm", "install", "-n", "strict", "one", chart,
+			"--set=image=kvd,insecure=true,replicas=1,antiAffinity=preferred")
 		get[pod](t, "-n", "strict", "pod", "one-0")
 	})
 	t.Run("RDMA and scaling", func(t *testing.T) {

@@ -40,8 +40,12 @@ func TestCompose(t *testing.T) {
 
 	run(t, nodes["kvd1"].sh("kvctl put greeting hello")...)
 	client := net.start(container{
-		image: "kvd", dnsName: "client", user: "1000:1000", entrypoint: []string{"sleep", "infinity"},
-		env: []string{"KVD_ENDPOINTS=kvd2:7400"}, mounts: []mount{bind(volumes+"shm", "/run/kvd", true)},
+		image:      "kvd",
+		dnsName:    "client",
+		user:       "1000:1000",
+		entrypoint: []string{"sleep", "infinity"},
+		env:        []string{"KVD_ENDPOINTS=kvd2:7400"},
+		mounts:     []mount{bind(volumes+"shm", "/run/kvd", true)},
 	})
 	requireRead(t, client, "greeting", "hello", "shm")
 }

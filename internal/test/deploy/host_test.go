@@ -65,7 +65,10 @@ func TestTutorial(t *testing.T) {
 	source, err := filepath.Abs(repo)
 	require.NoError(t, err)
 	host := newNetwork(t).start(container{
-		image: "tutorial", dnsName: "laptop", user: "1000:1000", entrypoint: []string{"sleep", "infinity"},
+		image:      "tutorial",
+		dnsName:    "laptop",
+		user:       "1000:1000",
+		entrypoint: []string{"sleep", "infinity"},
 		mounts: []mount{
 			kernelFS("tmpfs", "/dev/shm", "mode=1777"),
 			bind(os.Getenv("KVD_TEST_TORCH"), "/opt/torch", true),

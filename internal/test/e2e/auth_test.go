@@ -114,7 +114,9 @@ func TestTokensAndTLS(t *testing.T) {
 	require.Equal(t, "value", s.kvctl(t, "-n", "secrets", "get", "k").stdout)
 	for _, n := range s.Nodes() {
 		await(t, "the certificate is reloaded", func() error {
-			conn, err := (&tls.Dialer{Config: &tls.Config{RootCAs: s.creds.TLS().RootCAs, NextProtos: []string{"h2"}}}).DialContext(context.Background(), "tcp", n.Address)
+			conn, err := (&tls.Dialer{
+				Config: &tls.Config{RootCAs: s.creds.TLS().RootCAs, NextProtos: []string{"h2"}},
+			}).DialContext(context.Background(), "tcp", n.Address)
 			if err != nil {
 				return err
 			}
@@ -137,7 +139,9 @@ func TestTokensWithoutTLS(t *testing.T) {
 	require.Zero(t, kvctl(t, nil, "token", "generate", "--file", root).code)
 	require.NoError(t, os.WriteFile(secret, []byte(strings.Repeat("s", 40)), 0o600))
 	require.NoError(t, os.WriteFile(wrong, []byte(strings.Repeat("w", 40)), 0o600))
-	c := newOpenCluster(t, devcluster.Config{Args: []string{"--auth", "tokens", "--auth-root-token-file", root, "--auth-peer-secret-file", secret}})
+	c := newOpenCluster(t, devcluster.Config{
+		Args: []string{"--auth", "tokens", "--auth-root-token-file", root, "--auth-peer-secret-file", secret},
+	})
 	c.kvctl(t, "put", "k", "v").failed(t, 6, "token")
 	put := func(value string) {
 		await(t, "a put succeeds", func() error {
@@ -174,11 +178,15 @@ func TestInvalidAuthFlags(t *testing.T) {
 	require.NoError(t, os.Chmod(open, 0o644))
 	kvctl(t, nil, "token", "generate", "--file", open).failed(t, 2, "already exists")
 	start := func(args ...string) result {
-		return command{bin: kvdBin, args: append([]string{"start", "--data-dir", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0"}, args...)}.run(t)
+		return command{
+			bin:  kvdBin,
+			args: append([]string{"start", "--data-dir", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0"}, args...),
+		}.run(t)
 	}
 	start("--auth", "tokens", "--auth-root-token-file", open).startFailed(t, 2, "0644", "chmod 600")
 	start("--auth", "on").startFailed(t, 2, "off or tokens")
-	start("--tls-cert", filepath.Join(dir, "none.pem"), "--tls-key", filepath.Join(dir, "none.pem")).startFailed(t, 2, "no such file")
+	start("--tls-cert", filepath.Join(dir, "none.pem"), "--tls-key", filepath.Join(dir, "none.pem")).startFailed(t,
+		2, "no such file")
 	start("--tls-key", open).startFailed(t, 2, "tls-cert")
 	start("--auth-allow-plaintext").startFailed(t, 2, "--auth=tokens")
 }

@@ -63,9 +63,11 @@ func TestBackupRestore(t *testing.T) {
 	testutil.Slow(t)
 	a := newCluster(t, devcluster.Config{})
 	for _, args := range [][]string{
-		{"namespace", "create", "fixed", "--immutable"}, {"namespace", "create", "short", "--default-ttl", "1h"}, {"namespace", "create", "two-sided", "--two-sided-only"},
+		{"namespace", "create", "fixed", "--immutable"}, {"namespace", "create", "short", "--default-ttl", "1h"},
+		{"namespace", "create", "two-sided", "--two-sided-only"},
 		{"put", "lives", "an hour", "--ttl", "1h"},
-		{"-n", "fixed", "put", "image", "pixels"}, {"-n", "short", "put", "s", "gone in an hour"}, {"-n", "two-sided", "put", "t", "u"}, {"put", "empty", ""},
+		{"-n", "fixed", "put", "image", "pixels"}, {"-n", "short", "put", "s", "gone in an hour"},
+		{"-n", "two-sided", "put", "t", "u"}, {"put", "empty", ""},
 	} {
 		require.Zero(t, a.kvctl(t, args...).code, "%q", args)
 	}
@@ -184,7 +186,8 @@ func checkCorruptRestore(t *testing.T, c *cluster, file string) {
 		name, words string
 		content     []byte
 	}{
-		{"flipped", "corrupt", flipped}, {"cut", "truncated", whole[:len(whole)-1]}, {"newer", "newer", newer}, {"other", "not a kvd backup", []byte("hello")}, {"nothing", "not a kvd backup", nil},
+		{"flipped", "corrupt", flipped}, {"cut", "truncated", whole[:len(whole)-1]}, {"newer", "newer", newer},
+		{"other", "not a kvd backup", []byte("hello")}, {"nothing", "not a kvd backup", nil},
 	} {
 		bad := filepath.Join(tempDir(t), tc.name)
 		require.NoError(t, os.WriteFile(bad, tc.content, 0o600))

@@ -12,7 +12,9 @@ import (
 
 func TestBenchWithoutRDMA(t *testing.T) {
 	c := newCluster(t, devcluster.Config{})
-	for i, step := range []struct{ transport, says string }{{"shm", "through shared memory"}, {"tcp", "over TCP, not RDMA"}} {
+	for i, step := range []struct{ transport, says string }{
+		{"shm", "through shared memory"}, {"tcp", "over TCP, not RDMA"},
+	} {
 		out, report := c.runBench(t, "--transport", step.transport)
 		require.Zero(t, out.code)
 		require.Contains(t, out.stdout, step.says)

@@ -36,7 +36,8 @@ func TestCopiedDirectory(t *testing.T) {
 	dir := copyOf(t, n.DataDir)
 	c.restart(t, 1) // Peers must accept node 1 even if they still think its old process is alive.
 	own := freeAddr(t)
-	args := withFlags(n.Args(), "--data-dir", dir, "--listen", own, "--tcp-listen", "127.0.0.1:0", "--gossip-listen", "off", "--http-listen", "off")
+	args := withFlags(n.Args(), "--data-dir", dir, "--listen", own, "--tcp-listen", "127.0.0.1:0",
+		"--gossip-listen", "off", "--http-listen", "off")
 	r := command{bin: kvdBin, args: args, limit: 2 * waitTimeout}.run(t)
 	r.startFailed(t, 3, "node 1 is already running", "is a copy")
 	checkValues(t, c.dial(t, nil), values)

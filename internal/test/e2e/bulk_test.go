@@ -161,7 +161,8 @@ func TestBulkDumpStaysInDirectory(t *testing.T) {
 	outer := writeTree(t, tempDir(t), map[string]string{"victim": "intact", "dst/dir/file": "intact"})
 	require.NoError(t, os.Symlink("..", outer+"/dst/up"))
 	require.NoError(t, os.Symlink("../victim", outer+"/dst/link"))
-	bad := []string{"", "../victim", outer + "/victim", "up/victim", "a//b", "a/", "nul\x00", "dir", "dir/file/x", strings.Repeat("n", 300)}
+	bad := []string{"", "../victim", outer +
+		"/victim", "up/victim", "a//b", "a/", "nul\x00", "dir", "dir/file/x", strings.Repeat("n", 300)}
 	var entries []client.Entry
 	for _, name := range append(bad, "link") {
 		entries = append(entries, client.Entry{Key: []byte("escape/" + name), Value: []byte("new")})
@@ -179,7 +180,8 @@ func TestBulkStalledPut(t *testing.T) {
 	c, data := sharedNodes(t), noise(4<<20)
 	require.Zero(t, c.kvctl(t, "put", "stalled", "old").code)
 	for _, signal := range []os.Signal{os.Interrupt, os.Kill, nil} {
-		cmd := exec.CommandContext(t.Context(), kvctlBin, "--endpoints", c.Node(1).Address, "--timeout", timeout.String(), "put", "stalled", "-")
+		cmd := exec.CommandContext(t.Context(), kvctlBin, "--endpoints", c.Node(1).Address,
+			"--timeout", timeout.String(), "put", "stalled", "-")
 		cmd.Env = append(os.Environ(), c.env()...)
 		stdin, err := cmd.StdinPipe()
 		require.NoError(t, err)

@@ -18,8 +18,11 @@ func TestProductionBuildHasNoChaos(t *testing.T) {
 	for _, bin := range []string{kvdBin, kvctlBin} {
 		b, err := os.ReadFile(bin)
 		require.NoError(t, err)
-		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Stop")) || bin == kvctlBin, "%s contains no function names, so this test cannot inspect it", bin)
-		for _, trace := range []string{"kvd/internal/chaos", "kvd/internal/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation"} {
+		require.True(t, bytes.Contains(b, []byte("kvd/server.(*Node).Stop")) || bin == kvctlBin,
+			"%s contains no function names, so this test cannot inspect it", bin)
+		for _, trace := range []string{
+			"kvd/internal/chaos", "kvd/internal/test/faults", "KVD_CHAOS", "chaos-socket", "no-confirmation",
+		} {
 			require.False(t, bytes.Contains(b, []byte(trace)), "%s contains %q", bin, trace)
 		}
 		f, err := elf.Open(bin)
@@ -33,7 +36,8 @@ func TestProductionBuildHasNoChaos(t *testing.T) {
 	}
 	// The node cannot listen on this reserved address, so it exits after parsing its settings.
 	args := []string{"start", "--data-dir", filepath.Join(tempDir(t), "data"), "--listen", "192.0.2.1:7400"}
-	command{bin: kvdBin, args: append(args, "--chaos-socket", "x")}.run(t).startFailed(t, 2, "unknown flag: --chaos-socket")
+	command{bin: kvdBin, args: append(args, "--chaos-socket", "x")}.run(t).startFailed(t, 2,
+		"unknown flag: --chaos-socket")
 	r := command{bin: kvdBin, args: args, env: []string{"KVD_CHAOS_BREAK=no-confirmation", "KVD_CHAOS_SOCKET=x"}}.run(t)
 	require.NotZero(t, r.code)
 	for _, name := range []string{"KVD_CHAOS_BREAK", "KVD_CHAOS_SOCKET"} {

@@ -32,7 +32,8 @@ func TestInvalidConfigFile(t *testing.T) {
 		{"wrong duration", "tick: 5\n", 1, "tick"},
 		{"wrong bool", "bootstrap: perhaps\n", 1, "bootstrap"},
 		{"nested", "net:\n  cert: x\n", 1, "net"},
-		{"invalid value in a section", "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n", 4, `rdma-retry: "often"`},
+		{"invalid value in a section", "bootstrap-expect: 1\nrdma:\n  devices: [rxe0]\n  retry: often\n",
+			4, `rdma-retry: "often"`},
 		{"unknown key in a section", "bootstrap-expect: 1\ntcp:\n  lissen: x\n", 3, `unknown setting "tcp-lissen"`},
 		{"nested value", "bootstrap-expect: 1\nlisten:\n  host: x\n", 3, "scalar"},
 		{"a list", "- bootstrap-expect: 1\n", 1, "mapping"},
@@ -50,7 +51,8 @@ func TestInvalidConfigFile(t *testing.T) {
 			command{bin: kvdBin, args: []string{"start", "--config", file}}.run(t).startFailed(t, 2, words...)
 		})
 	}
-	command{bin: kvdBin, args: []string{"start", "--config", "/nonexistent/kvd.yaml"}}.run(t).startFailed(t, 2, "no such file")
+	command{bin: kvdBin, args: []string{"start", "--config", "/nonexistent/kvd.yaml"}}.run(t).startFailed(t,
+		2, "no such file")
 	command{bin: kvdBin, args: []string{"start"}, env: []string{"KVD_TICK=often"}}.run(t).startFailed(t, 2, "KVD_TICK")
 }
 
@@ -92,7 +94,9 @@ func TestInvalidStartFlags(t *testing.T) {
 	}
 	t.Run("address in use", func(t *testing.T) {
 		c := sharedNodes(t)
-		r := command{bin: kvdBin, args: []string{"start", "--data-dir", dir, "--listen", c.Node(1).Address, "--http-listen", "off"}}.run(t)
+		r := command{
+			bin: kvdBin, args: []string{"start", "--data-dir", dir, "--listen", c.Node(1).Address, "--http-listen", "off"},
+		}.run(t)
 		r.startFailed(t, 2, "address already in use", "another node")
 	})
 	t.Run("malformed address", func(t *testing.T) {
@@ -128,11 +132,13 @@ func TestConfigPrecedence(t *testing.T) {
 	testutil.Slow(t)
 	dir := tempDir(t)
 	file := filepath.Join(dir, "kvd.yaml")
-	require.NoError(t, os.WriteFile(file, []byte("# all four\nmemory-reuse-delay: 11s\nlock-ttl: 11m\nblock-cache-size: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
+	require.NoError(t, os.WriteFile(file,
+		[]byte("# all four\nmemory-reuse-delay: 11s\nlock-ttl: 11m\nblock-cache-size: 11MiB\nshm-uids: [11, 12]\n"), 0o600))
 	c := newClusterIn(t, dir, devcluster.Config{
 		Nodes: 1,
-		Env:   []string{"KVD_CONFIG=" + file, "KVD_MEMORY_REUSE_DELAY=12s", "KVD_LOCK_TTL=12m", "KVD_STOP_TIMEOUT=12s", "KVD_SERVICE_PORT=tcp://10.0.0.1:1"},
-		Args:  []string{"--memory-reuse-delay", "13s"},
+		Env: []string{"KVD_CONFIG=" +
+			file, "KVD_MEMORY_REUSE_DELAY=12s", "KVD_LOCK_TTL=12m", "KVD_STOP_TIMEOUT=12s", "KVD_SERVICE_PORT=tcp://10.0.0.1:1"},
+		Args: []string{"--memory-reuse-delay", "13s"},
 	})
 	log := c.logOf(t, 1)
 	require.Equal(t, 1, strings.Count(log, "effective configuration"))
@@ -167,7 +173,8 @@ func TestStopWhileStarting(t *testing.T) {
 	log := filepath.Join(dir, "waiting.log")
 	go func() {
 		// Use exec so that the recorded PID is that of kvd.
-		start <- command{bin: "/bin/sh", args: []string{"-c", `echo $$ > "$0.pid"; exec "$@" 2> "$0"`, log, kvdBin, "start", "--data-dir", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0",
+		start <- command{bin: "/bin/sh", args: []string{"-c", `echo $$ > "$0.pid"; exec "$@" 2> "$0"`,
+			log, kvdBin, "start", "--data-dir", filepath.Join(dir, "data"), "--listen", "127.0.0.1:0",
 			"--join", freeAddr(t), "--shm-dir", filepath.Join(dir, "shm")}}.run(t)
 	}()
 	await(t, "the node waits for its peer", func() error {

@@ -101,7 +101,8 @@ func writeAttributed(t *testing.T, c *client.Client) attributed {
 	all := attributed{}
 	for key, size := range map[string]int{"small": 10, "medium": 100 << 10, "chunked": 2 << 20, "composed": 2<<20 + 1} {
 		key = "attributes/" + key
-		_, err := c.Put(t.Context(), []byte(key), []byte(noise(size)), client.ContentType("a/b"), client.Metadata(map[string]string{"key": key}))
+		_, err := c.Put(t.Context(), []byte(key), []byte(noise(size)), client.ContentType("a/b"),
+			client.Metadata(map[string]string{"key": key}))
 		require.NoError(t, err)
 		if key == "attributes/composed" {
 			_, err = c.Append(t.Context(), []byte(key), []byte("tail"))

@@ -70,7 +70,8 @@ func TestDevKeepsDataAndPorts(t *testing.T) {
 	require.Contains(t, dev.hints, "kept in "+filepath.Join(home, "kvd/dev"))
 	put := kvctl(t, nil, endpoint, "put", "model.pt", "weights")
 	require.Zero(t, put.code, put.text())
-	command{bin: kvdBin, args: []string{"dev", hosts, "--dir", tempDir(t)}}.run(t).startFailed(t, 2, host+":7400", "--temporary")
+	command{bin: kvdBin, args: []string{"dev", hosts, "--dir", tempDir(t)}}.run(t).startFailed(t, 2,
+		host+":7400", "--temporary")
 	command{bin: kvdBin, args: []string{"dev", "--port=0"}}.run(t).startFailed(t, 2, "kvd/dev is in use", "--temporary")
 	dev.stop(t)
 
@@ -91,7 +92,8 @@ func TestDevRestartsAfterItIsKilled(t *testing.T) {
 		return strings.Contains(kvctl(t, nil, "--endpoints", endpoint, "get", "k").text(), "kvd dev starts a local cluster")
 	})
 
-	require.Contains(t, startDev(t, args...).hints, "namespace runs cannot reach its origin; start kvd dev again with --store files=URL")
+	require.Contains(t, startDev(t, args...).hints,
+		"namespace runs cannot reach its origin; start kvd dev again with --store files=URL")
 }
 
 func TestDevAnnouncesDeletion(t *testing.T) {

@@ -18,7 +18,8 @@ func TestRDMADoctor(t *testing.T) {
 	testutil.Slow(t)
 	c := rdmaNodes(t)
 	args := []string{"--timeout", "100s", "--connect-timeout", "30s", "-o", "json", "doctor", "--reads", "100"}
-	r := doctorReport(t, command{bin: kvctlBin, args: args, env: append(c.env(), "KVD_RDMA_DEVICES=rxe*"), limit: 2 * time.Minute}.run(t))
+	r := doctorReport(t,
+		command{bin: kvctlBin, args: args, env: append(c.env(), "KVD_RDMA_DEVICES=rxe*"), limit: 2 * time.Minute}.run(t))
 	require.True(t, r.RDMA.Usable, r.RDMA.Verdict)
 	require.Contains(t, r.Host.Devices, "rxe0")
 	require.NotEmpty(t, r.Host.DeviceFiles)

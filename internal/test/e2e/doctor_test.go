@@ -88,7 +88,8 @@ func TestDoctorWithoutCluster(t *testing.T) {
 	with := func(env string, args ...string) result {
 		return command{bin: kvctlBin, args: args, env: []string{env}}.run(t)
 	}
-	required := doctorReport(t, with("KVD_RDMA_DEVICES=no_such_device", "-o", "json", "doctor", "--local", "--require-rdma"))
+	required := doctorReport(t,
+		with("KVD_RDMA_DEVICES=no_such_device", "-o", "json", "doctor", "--local", "--require-rdma"))
 	require.False(t, required.Healthy)
 	require.NotEmpty(t, findingsIn(required, "devices"))
 
@@ -158,10 +159,11 @@ func TestDoctorSecured(t *testing.T) {
 		what string
 		do   string
 	}{
-		"no token":      {[]string{"--ca", s.creds.CAFile()}, "token", "--token-file"},
-		"no permission": {[]string{"--ca", s.creds.CAFile(), "--token-file", reads, "-n", "elsewhere"}, "elsewhere", "--token-file"},
-		"no TLS":        {nil, "TLS", "--ca"},
-		"wrong CA":      {[]string{"--ca", newCredentials(t).CAFile(), "--token-file", reads}, "unknown authority", "--ca"},
+		"no token": {[]string{"--ca", s.creds.CAFile()}, "token", "--token-file"},
+		"no permission": {[]string{"--ca", s.creds.CAFile(), "--token-file", reads, "-n", "elsewhere"},
+			"elsewhere", "--token-file"},
+		"no TLS":   {nil, "TLS", "--ca"},
+		"wrong CA": {[]string{"--ca", newCredentials(t).CAFile(), "--token-file", reads}, "unknown authority", "--ca"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := doctorReport(t, s.anonymous(t, append(tc.args, doctor...)...))

@@ -120,7 +120,10 @@ func startCluster(dir string, creds *testcreds.Set, cfg devcluster.Config) (*clu
 	if cfg.Shards == 0 {
 		cfg.Shards = 4
 	}
-	common := []string{"--tick", tick, "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB", "--shm-dir", filepath.Join(dir, "shm")}
+	common := []string{
+		"--tick", tick, "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB",
+		"--shm-dir", filepath.Join(dir, "shm"),
+	}
 	if cfg.Nodes != 1 {
 		// Disable rebalancing in a fixed-size cluster so that tests can choose the leaders.
 		common = append(common, "--no-auto-balance")
@@ -274,7 +277,8 @@ func (c *cluster) setLeader(t testing.TB, node uint64) {
 		}
 		for shard, leader := range leaders {
 			if leader != node {
-				err = errors.Join(err, fmt.Errorf("shard %d is led by node %d: want node %d", shard, leader, node), a.TransferLeader(ctx, shard, node))
+				err = errors.Join(err, fmt.Errorf("shard %d is led by node %d: want node %d", shard, leader, node),
+					a.TransferLeader(ctx, shard, node))
 			}
 		}
 		return err
@@ -331,7 +335,8 @@ func (c *cluster) awaitConverged(t testing.TB) {
 			}
 			for _, s := range n.Status.GetShards() {
 				if have, ok := applied[s.GetShard()]; ok && have != s.GetApplied() {
-					return fmt.Errorf("replicas of shard %d have different applied indexes: %d and %d", s.GetShard(), have, s.GetApplied())
+					return fmt.Errorf("replicas of shard %d have different applied indexes: %d and %d",
+						s.GetShard(), have, s.GetApplied())
 				}
 				applied[s.GetShard()] = s.GetApplied()
 			}

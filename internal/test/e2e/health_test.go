@@ -23,7 +23,8 @@ func (c *cluster) health(t testing.TB, args ...string) (health.Report, result) {
 	r := c.kvctl(t, append([]string{"-o", "json", "cluster", "health"}, args...)...)
 	var report health.Report
 	require.NoError(t, json.Unmarshal([]byte(r.stdout), &report), "%s", r.text())
-	require.Equal(t, map[health.Verdict]int{health.Healthy: 0, health.Degraded: 10, health.Unavailable: 5}[report.Verdict], r.code, r.text())
+	require.Equal(t, map[health.Verdict]int{health.Healthy: 0, health.Degraded: 10, health.Unavailable: 5}[report.Verdict],
+		r.code, r.text())
 	if report.Verdict == health.Healthy {
 		require.Empty(t, r.stderr)
 	} else {
@@ -35,7 +36,9 @@ func (c *cluster) health(t testing.TB, args ...string) (health.Report, result) {
 }
 
 // awaitHealth waits for a report with the given verdict, number of serving shards and reason codes.
-func (c *cluster) awaitHealth(t testing.TB, verdict health.Verdict, serving int, codes ...health.Code) (report health.Report) {
+func (c *cluster) awaitHealth(
+	t testing.TB, verdict health.Verdict, serving int, codes ...health.Code,
+) (report health.Report) {
 	t.Helper()
 	await(t, fmt.Sprintf("verdict %s with reasons %v", verdict, codes), func() error {
 		var r result
@@ -75,7 +78,8 @@ func TestClusterHealth(t *testing.T) {
 	awaitHealthy()
 	table := func(code int) (r result) {
 		t.Helper()
-		await(t, fmt.Sprintf("table output with exit code %d", code), func() error { // An election can briefly change the verdict.
+		await(t, fmt.Sprintf("table output with exit code %d", code), func() error {
+			// An election can briefly change the verdict.
 			if r = c.kvctl(t, "cluster", "health"); r.code != code {
 				return fmt.Errorf("exit code %d: %s", r.code, r.text())
 			}
@@ -83,7 +87,8 @@ func TestClusterHealth(t *testing.T) {
 		})
 		return r
 	}
-	require.Contains(t, table(0).stdout, fmt.Sprintf("healthy: 3 of 3 nodes reachable, %d of %d shards serving\n", shards, shards))
+	require.Contains(t, table(0).stdout,
+		fmt.Sprintf("healthy: 3 of 3 nodes reachable, %d of %d shards serving\n", shards, shards))
 
 	// With gossip enabled, the member table has a GOSSIP column.
 	await(t, "gossip reports all nodes alive", func() error {
@@ -138,10 +143,12 @@ func TestClusterHealth(t *testing.T) {
 			Live       bool
 			LastSeenMs *uint64 `json:"last_seen_ms"`
 		}
-		if err := json.Unmarshal([]byte(members.stdout), &rows); err != nil || len(rows) != 3 || rows[1].LastSeenMs == nil || *rows[1].LastSeenMs < 3000 {
+		err := json.Unmarshal([]byte(members.stdout), &rows)
+		if err != nil || len(rows) != 3 || rows[1].LastSeenMs == nil || *rows[1].LastSeenMs < 3000 {
 			return fmt.Errorf("unexpected member list (%v): %s", err, members.text())
 		}
-		t.Logf("paused node 2: live %t, last seen %d ms ago; node 3: last seen %d ms ago", rows[1].Live, *rows[1].LastSeenMs, *rows[2].LastSeenMs)
+		t.Logf("paused node 2: live %t, last seen %d ms ago; node 3: last seen %d ms ago",
+			rows[1].Live, *rows[1].LastSeenMs, *rows[2].LastSeenMs)
 		return nil
 	})
 	require.NoError(t, c.Node(2).Signal(syscall.SIGCONT))

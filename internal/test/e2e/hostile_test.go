@@ -57,7 +57,9 @@ func TestHostileBytes(t *testing.T) {
 	testutil.Slow(t)
 	c := newCluster(t, devcluster.Config{})
 	values := fill(t, c.dial(t, nil), "hostile", 40, 1500)
-	clients := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC))}
+	clients := []*client.Client{
+		c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC)),
+	}
 	for _, cl := range clients[:2] {
 		warmUp(t, cl, values)
 	}
@@ -183,7 +185,8 @@ func testStreamFaults(t *testing.T, kinds ...fault) {
 		require.Positive(t, injected)
 		require.Positive(t, right)
 		warmUp(t, cl, values) // One-sided reads must resume.
-		t.Logf("%s: %d gets succeeded, %d failed, %d faults injected; retries %v, fallbacks %v", mode, right, failed, injected, cl.Stats().Retries, cl.Stats().Fallbacks)
+		t.Logf("%s: %d gets succeeded, %d failed, %d faults injected; retries %v, fallbacks %v",
+			mode, right, failed, injected, cl.Stats().Retries, cl.Stats().Fallbacks)
 	}
 }
 

@@ -48,7 +48,8 @@ func TestKvctlBinary(t *testing.T) {
 		transport := []string{"auto", "shm", "tcp", "grpc"}[i%4]
 		got := c.kvctl(t, "get", key, "--transport", transport)
 		require.Zero(t, got.code, got.stderr)
-		require.True(t, string(value) == got.stdout, "value mismatch: wrote %d bytes, read %d over %s", size, len(got.stdout), transport)
+		require.True(t, string(value) == got.stdout, "value mismatch: wrote %d bytes, read %d over %s",
+			size, len(got.stdout), transport)
 		require.Empty(t, got.stderr)
 
 		require.NoError(t, os.WriteFile(file, value, 0o600))
@@ -163,7 +164,8 @@ func TestKvctlBadInput(t *testing.T) {
 		{"bad timeout", nil, []string{"get", "x", "--timeout", "0"}, 2, "timeout"},
 		{"bad limit", nil, []string{"ls", "--limit", "-1"}, 2, "limit"},
 		{"bad version", nil, []string{"put", "x", "y", "--if-version", "z"}, 2, "if-version"},
-		{"both conditions", nil, []string{"put", "x", "y", "--if-version", "1", "--if-absent"}, 2, "--if-absent and --if-version"},
+		{"both conditions",
+			nil, []string{"put", "x", "y", "--if-version", "1", "--if-absent"}, 2, "--if-absent and --if-version"},
 		{"bad endpoint", nil, []string{"--endpoints", "nonsense", "get", "x"}, 2, "host:port"},
 		{"namespace without a command", nil, []string{"namespace"}, 2, "expected a command"},
 		{"conflict by version", nil, []string{"put", "absent", "y", "--if-version", "7"}, 4, "conflict"},
@@ -270,7 +272,9 @@ func TestKvctlWithoutQuorum(t *testing.T) {
 	}
 	const timeout = 2 * time.Second
 	for _, transport := range []string{"auto", "tcp", "grpc"} {
-		for _, args := range [][]string{{"get", "half/000003"}, {"put", "half/000003", "x"}, {"del", "half/000003"}, {"ls", "half/"}} {
+		for _, args := range [][]string{
+			{"get", "half/000003"}, {"put", "half/000003", "x"}, {"del", "half/000003"}, {"ls", "half/"},
+		} {
 			if transport != "auto" && args[0] != "get" {
 				continue
 			}

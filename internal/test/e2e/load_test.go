@@ -137,7 +137,8 @@ func (l *load) verify(t testing.TB, c *client.Client) {
 		if v.Version == h.version {
 			require.Equal(t, h.acked, seq, "%s has the acknowledged version but a different value", h.key)
 		} else {
-			require.True(t, h.unknown[seq], "%s holds put %d (version %d), want the last acknowledged put %d (version %d); put %d is not among those with an unknown outcome",
+			require.True(t, h.unknown[seq], "%s holds put %d (version %d), "+
+				"want the last acknowledged put %d (version %d); put %d is not among those with an unknown outcome",
 				h.key, seq, v.Version, h.acked, h.version, seq)
 		}
 	}

@@ -266,7 +266,8 @@ func TestKillsWhileMoving(t *testing.T) {
 		succeeded(t, c.kvctl(t, "drain", id, "--yes", "--no-wait"))
 		await(t, "a move has begun", func() error {
 			for _, n := range c.Nodes() {
-				if strings.Contains(n.LogTail(6), "created replica") || strings.Contains(n.LogTail(6), "changed the Raft membership of a shard") {
+				if strings.Contains(n.LogTail(6), "created replica") ||
+					strings.Contains(n.LogTail(6), "changed the Raft membership of a shard") {
 					return nil
 				}
 			}

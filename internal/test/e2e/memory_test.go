@@ -26,7 +26,10 @@ func TestMemoryBudget(t *testing.T) {
 	}
 	const budget = 640 << 20
 	c := newCluster(t, devcluster.Config{
-		Nodes: 1, Shards: 8, Memory: budget, Args: []string{"--replication", "1", "--arena-size", "256MiB"},
+		Nodes:  1,
+		Shards: 8,
+		Memory: budget,
+		Args:   []string{"--replication", "1", "--arena-size", "256MiB"},
 	})
 	clients := make([]*client.Client, 50)
 	for i := range clients {

@@ -34,7 +34,8 @@ func TestMetrics(t *testing.T) {
 			`kvd_shard_is_leader{shard="4"}`,
 			"kvd_arena_limit_bytes 6.7108864e+07", "kvd_arena_used_bytes", "kvd_arena_evictions_total",
 			"kvd_sessions", `kvd_transport_reads_total{transport="tcp"}`, `kvd_transport_reads_total{transport="shm"} 0`,
-			"kvd_log_sync_seconds_count", "kvd_log_bytes", "kvd_state_bytes", "kvd_read_only 0", "kvd_rpc_total{", "kvd_rpc_seconds_bucket{", "kvd_leader_changes_total",
+			"kvd_log_sync_seconds_count", "kvd_log_bytes", "kvd_state_bytes", "kvd_read_only 0",
+			"kvd_rpc_total{", "kvd_rpc_seconds_bucket{", "kvd_leader_changes_total",
 			`kvd_raft_groups{state="active"}`, `kvd_raft_groups{state="quiesced"}`,
 			"process_cpu_seconds_total", "go_goroutines",
 		} {
@@ -58,7 +59,8 @@ func TestHealthAndReflection(t *testing.T) {
 
 		stream, err := reflectpb.NewServerReflectionClient(conn).ServerReflectionInfo(ctx)
 		require.NoError(t, err)
-		require.NoError(t, stream.Send(&reflectpb.ServerReflectionRequest{MessageRequest: &reflectpb.ServerReflectionRequest_ListServices{}}))
+		require.NoError(t,
+			stream.Send(&reflectpb.ServerReflectionRequest{MessageRequest: &reflectpb.ServerReflectionRequest_ListServices{}}))
 		answer, err := stream.Recv()
 		require.NoError(t, err)
 		var names []string
@@ -66,7 +68,9 @@ func TestHealthAndReflection(t *testing.T) {
 			names = append(names, s.GetName())
 		}
 		require.Subset(t, names, []string{"kvd.v1.KV", "kvd.v1.Access", "kvd.v1.Cluster", "grpc.health.v1.Health"})
-		require.NoError(t, stream.Send(&reflectpb.ServerReflectionRequest{MessageRequest: &reflectpb.ServerReflectionRequest_FileContainingSymbol{FileContainingSymbol: "kvd.v1.KV"}}))
+		require.NoError(t, stream.Send(&reflectpb.ServerReflectionRequest{
+			MessageRequest: &reflectpb.ServerReflectionRequest_FileContainingSymbol{FileContainingSymbol: "kvd.v1.KV"},
+		}))
 		answer, err = stream.Recv()
 		require.NoError(t, err)
 		require.NotEmpty(t, answer.GetFileDescriptorResponse().GetFileDescriptorProto())

@@ -63,8 +63,10 @@ func TestShardsAndTransfer(t *testing.T) {
 		for _, r := range rows {
 			for _, rep := range r.Replicas {
 				// An election can happen at any time on a busy machine, so retry on a mismatch.
-				if want := map[bool]string{true: "leader", false: "follower"}[rep.Node == r.Leader]; r.Leader == 0 || rep.State != want || rep.Lag == nil || *rep.Lag != 0 {
-					return fmt.Errorf("shard %d: node %d leads, node %d is %q and %d entries behind", r.Shard, r.Leader, rep.Node, rep.State, rep.Lag)
+				want := map[bool]string{true: "leader", false: "follower"}[rep.Node == r.Leader]
+				if r.Leader == 0 || rep.State != want || rep.Lag == nil || *rep.Lag != 0 {
+					return fmt.Errorf("shard %d: node %d leads, node %d is %q and %d entries behind",
+						r.Shard, r.Leader, rep.Node, rep.State, rep.Lag)
 				}
 			}
 		}

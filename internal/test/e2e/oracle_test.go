@@ -74,7 +74,8 @@ func (model *oracle) get(ctx context.Context, c *client.Client, i int) (round in
 		return 0, nil, err
 	}
 	if v.Version < floor {
-		return 0, fmt.Errorf("stale read: %s has version %d after version %d was observed", model.keys[i], v.Version, floor), nil
+		return 0, fmt.Errorf("stale read: %s has version %d after version %d was observed",
+			model.keys[i], v.Version, floor), nil
 	}
 	raise(&model.floors[i], v.Version)
 	round, violation = model.roundOf(i, v)

@@ -29,7 +29,8 @@ func TestRDMABadInput(t *testing.T) {
 		dir := tempDir(t)
 		return command{bin: kvdBin, limit: waitTimeout, args: append([]string{
 			"start", "--data-dir", filepath.Join(dir, "data"), "--listen", host + ":0",
-			"--shards", "1", "--replication", "1", "--arena-size", "64MiB", "--max-region-size", "4MiB", "--min-free-disk", "16MiB",
+			"--shards", "1", "--replication", "1", "--arena-size", "64MiB", "--max-region-size", "4MiB",
+			"--min-free-disk", "16MiB",
 			"--transports", "verbs,tcp", "--require-rdma",
 		}, args...)}.run(t)
 	}
@@ -106,7 +107,9 @@ func TestRDMAFallsBack(t *testing.T) {
 		values := fill(t, c.dial(t, overAuto), "lesser", 4, 3000)
 		cl := c.dial(t, func(cfg *client.Config) {
 			overVerbs(cfg)
-			cfg.Providers = []rdma.Provider{verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}, MaxReadDepth: 1, MaxMTU: 256}}
+			cfg.Providers = []rdma.Provider{
+				verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}, MaxReadDepth: 1, MaxMTU: 256},
+			}
 		})
 		warmUp(t, cl, values)
 		require.NotZero(t, getsVia(cl.Stats(), "verbs"))

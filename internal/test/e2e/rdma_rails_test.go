@@ -135,7 +135,8 @@ func received(t *testing.T, cables []cable, f func()) []int {
 // railsConfig describes one node that sees only the devices at its end of the cables.
 func railsConfig(t *testing.T) devcluster.Config {
 	wrapper := filepath.Join(tempDir(t), "kvd")
-	script := fmt.Sprintf("#!/usr/bin/sh\nexec unshare -m sh -c 'mount --bind %s /dev/infiniband && exec %s \"$@\"' kvd \"$@\"\n",
+	script := fmt.Sprintf(
+		"#!/usr/bin/sh\nexec unshare -m sh -c 'mount --bind %s /dev/infiniband && exec %s \"$@\"' kvd \"$@\"\n",
 		nodeDevices, kvdBin)
 	require.NoError(t, os.WriteFile(wrapper, []byte(script), 0o755))
 	return devcluster.Config{Binary: wrapper, Nodes: 1, Args: []string{

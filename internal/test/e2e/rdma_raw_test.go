@@ -51,7 +51,9 @@ func (s rawSession) open(t testing.TB, addr string) (*rawClient, error) {
 		s.layout = layout.Version
 	}
 	c := &rawClient{t: t, ctx: ctx, access: kvdv1.NewAccessClient(conn)}
-	stream, err := c.access.OpenSession(ctx, &kvdv1.OpenSessionRequest{Namespace: s.namespace, LayoutVersion: s.layout, ClientName: "raw"})
+	stream, err := c.access.OpenSession(ctx, &kvdv1.OpenSessionRequest{
+		Namespace: s.namespace, LayoutVersion: s.layout, ClientName: "raw",
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +62,9 @@ func (s rawSession) open(t testing.TB, addr string) (*rawClient, error) {
 		return nil, err
 	}
 	c.opened = first.GetOpened()
-	c.in, err = verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}}.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
+	c.in, err = verbs.Provider{Devices: []string{guestEnv(t, "KVD_GUEST_RXE")}}.NewInitiator(rdma.InitiatorConfig{
+		ConnectTimeout: waitTimeout,
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, c.in.Close()) })
 	return c, nil
@@ -82,7 +86,9 @@ func (c *rawClient) connect() (rdma.Conn, error) {
 	ctx, cancel := c.withTimeout()
 	defer cancel()
 	return rdma.Connect(ctx, c.in, rdma.Remote{Accept: func(ctx context.Context, offer []byte) ([]byte, error) {
-		r, err := c.access.Connect(ctx, &kvdv1.ConnectRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Offer: offer})
+		r, err := c.access.Connect(ctx, &kvdv1.ConnectRequest{
+			SessionId: c.opened.GetSessionId(), Transport: "verbs", Offer: offer,
+		})
 		return r.GetAnswer(), err
 	}})
 }
@@ -92,7 +98,9 @@ func (c *rawClient) control() *kvdv1.Region {
 	c.t.Helper()
 	ctx, cancel := c.withTimeout()
 	defer cancel()
-	r, err := c.access.Regions(ctx, &kvdv1.RegionsRequest{SessionId: c.opened.GetSessionId(), Transport: "verbs", Regions: []uint32{uint32(rdma.ControlRegion)}})
+	r, err := c.access.Regions(ctx, &kvdv1.RegionsRequest{
+		SessionId: c.opened.GetSessionId(), Transport: "verbs", Regions: []uint32{uint32(rdma.ControlRegion)},
+	})
 	require.NoError(c.t, err)
 	require.Len(c.t, r.GetRegions(), 1)
 	return r.GetRegions()[0]
@@ -199,8 +207,10 @@ func (d *fenceProbe) requireFenced(t testing.TB, n *devcluster.Node) {
 	for _, err := range append(errs, d.mu.errs...) {
 		require.ErrorIs(t, err, rdma.ErrConnLost)
 	}
-	require.True(t, d.mu.last.Before(info.ModTime()), "a READ posted at %v succeeded after the new process took over at %v", d.mu.last, info.ModTime())
-	t.Logf("%d READs, the last one %v before the new process took over", d.mu.reads, info.ModTime().Sub(d.mu.last).Round(time.Millisecond))
+	require.True(t, d.mu.last.Before(info.ModTime()),
+		"a READ posted at %v succeeded after the new process took over at %v", d.mu.last, info.ModTime())
+	t.Logf("%d READs, the last one %v before the new process took over",
+		d.mu.reads, info.ModTime().Sub(d.mu.last).Round(time.Millisecond))
 }
 
 // queuePairs returns the kernel's count of queue pairs for each node.

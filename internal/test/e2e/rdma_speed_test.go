@@ -160,8 +160,10 @@ func TestRDMASpeedRead(t *testing.T) {
 			copied = minNonzero(copied, read(size.reads, make([]byte, size.n)))
 			base = minNonzero(base, parseColumn(t, perftest(t, "ib_read_lat", size.n, size.reads), 4))
 		}
-		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into a registered buffer, p50 (us)", direct, "ib_read_lat", base), 1.5*tolerance())
-		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into ordinary memory, p50 (us)", copied, "ib_read_lat", base), 1.5*tolerance())
+		require.LessOrEqual(t,
+			ratio(t, "READ of "+size.name+" into a registered buffer, p50 (us)", direct, "ib_read_lat", base), 1.5*tolerance())
+		require.LessOrEqual(t, ratio(t, "READ of "+size.name+" into ordinary memory, p50 (us)", copied, "ib_read_lat", base),
+			1.5*tolerance())
 	}
 }
 
@@ -198,7 +200,7 @@ func TestRDMASpeedGet(t *testing.T) {
 	const atMost = 1.25
 	// Repeat the measurement and keep the best result. For an unknown reason, every get takes 6 or
 	// 12 us longer in some rounds.
-	for round := 0; round < 5 || round < 20 && ours > atMost*three; round++ {
+	for round := 0; round < 5 || (round < 20 && ours > atMost*three); round++ {
 		var times []time.Duration
 		before := c.cpuTime(t)
 		for i := range gets + 100 {
@@ -222,7 +224,8 @@ func TestRDMASpeedGet(t *testing.T) {
 		require.NoError(t, json.Unmarshal([]byte(out), &r), out)
 		three = minNonzero(three, r.Three)
 	}
-	require.LessOrEqual(t, ratio(t, "confirmed get of 1 KiB, p50 (us)", ours, "three READs in C", three), atMost*tolerance())
+	require.LessOrEqual(t, ratio(t, "confirmed get of 1 KiB, p50 (us)", ours, "three READs in C", three),
+		atMost*tolerance())
 	t.Logf("CPU time of all nodes per get: %v", cpu/time.Duration(done))
 
 	const large, size, rounds = 48, 64 << 10, 6

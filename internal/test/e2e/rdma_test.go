@@ -147,9 +147,14 @@ func TestRDMATree(t *testing.T) {
 	t.Logf("%d files", len(files))
 
 	// kvctl can also read over verbs.
-	r := command{bin: kvctlBin, limit: waitTimeout, env: c.env(), args: []string{
-		"--transport", "verbs", "--require-rdma", "--timeout", "60s", "-v", "get", files[0],
-	}}.run(t)
+	r := command{
+		bin:   kvctlBin,
+		limit: waitTimeout,
+		env:   c.env(),
+		args: []string{
+			"--transport", "verbs", "--require-rdma", "--timeout", "60s", "-v", "get", files[0],
+		},
+	}.run(t)
 	require.Zero(t, r.code, r.stderr)
 	require.Equal(t, want[files[0]], sha256.Sum256([]byte(r.stdout)))
 	require.Contains(t, r.stderr, "verbs")
@@ -211,7 +216,8 @@ func TestRDMAImmutableReadCounts(t *testing.T) {
 	await(t, "each hit is exactly one READ", func() error {
 		d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 		if n := uint64(len(values)); getsVia(d, "verbs") != n || d.TotalReads() != n || d.Confirmations+d.Queries > 0 {
-			return fmt.Errorf("%d hits: %d over verbs, %d READs, %d confirmations, %d lookups", n, getsVia(d, "verbs"), d.TotalReads(), d.Confirmations, d.Queries)
+			return fmt.Errorf("%d hits: %d over verbs, %d READs, %d confirmations, %d lookups",
+				n, getsVia(d, "verbs"), d.TotalReads(), d.Confirmations, d.Queries)
 		}
 		return nil
 	})
@@ -317,7 +323,9 @@ func TestRDMAStoppedLeader(t *testing.T) {
 	writer := c.dial(t, func(cfg *client.Config) { overAuto(cfg); cfg.Endpoints = c.Endpoints()[1:] })
 	model.putAll(t, writer, 1)
 	c.setLeader(t, stopped)
-	w := &watcher{name: "verbs", model: model, c: c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CallTimeout = waitTimeout })}
+	w := &watcher{
+		name: "verbs", model: model, c: c.dial(t, func(cfg *client.Config) { overVerbs(cfg); cfg.CallTimeout = waitTimeout }),
+	}
 	w.warm(t)
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
@@ -383,7 +391,8 @@ func rdmaKill(t *testing.T, c *cluster) {
 	for _, p := range reader.Stats().Peers {
 		require.Equal(t, "verbs", p.Transport, "%+v", p)
 	}
-	t.Logf("%d gets; %d puts acknowledged, %d of unknown outcome, %d refused", gets, l.acked.Load(), l.unknown.Load(), l.refused.Load())
+	t.Logf("%d gets; %d puts acknowledged, %d of unknown outcome, %d refused",
+		gets, l.acked.Load(), l.unknown.Load(), l.refused.Load())
 }
 
 // rdmaDeviceLost removes the RDMA device under load. Gets must fall back to TCP and return to verbs
@@ -402,7 +411,8 @@ func rdmaDeviceLost(t *testing.T, c *cluster) {
 	device := guestEnv(t, "KVD_GUEST_RXE")
 	addrs := rxeAddrs(t)
 	index := rxeGID(t, addrs[0])
-	took := timed(func() { runTool(t, "/usr/sbin/rdma", "link", "delete", device) }) // This blocks until all users close the device.
+	// This blocks until all users close the device.
+	took := timed(func() { runTool(t, "/usr/sbin/rdma", "link", "delete", device) })
 	t.Logf("device removed in %v", took.Round(time.Millisecond))
 	added := false
 	add := func() {
@@ -563,7 +573,8 @@ func TestRDMAReconnects(t *testing.T) {
 		for i, now := range usage() {
 			// Allow some slack, because the Raft streams between nodes also use these resources.
 			was := before[i]
-			if now["go_goroutines"] > was["go_goroutines"]+clients/2 || now["process_open_fds"] > was["process_open_fds"]+clients/10 ||
+			if now["go_goroutines"] > was["go_goroutines"]+clients/2 ||
+				now["process_open_fds"] > was["process_open_fds"]+clients/10 ||
 				now["go_memstats_alloc_bytes"] > was["go_memstats_alloc_bytes"]+heap {
 				return fmt.Errorf("resource usage of node %d is %v, above the baseline %v", i+1, now, was)
 			}

@@ -74,7 +74,8 @@ func TestReadCounts(t *testing.T) {
 			warmUp(t, cl, values)
 			var d client.Stats
 			await(t, "locations on the nearest replica are cached", func() error { // Retry if the client switches replicas.
-				if d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(client.Stale)) }); d.LocationMisses > 0 {
+				d = steadyStats(t, cl, func() { checkValues(t, cl, values, client.WithConsistency(client.Stale)) })
+				if d.LocationMisses > 0 {
 					return fmt.Errorf("%d cache misses", d.LocationMisses)
 				}
 				return nil
@@ -159,7 +160,8 @@ func TestImmutableReadCounts(t *testing.T) {
 			d := steadyStats(t, cl, func() { checkValues(t, cl, values) })
 			require.Equal(t, uint64(len(values)), getsVia(d, name))
 			if d.TotalReads() != uint64(len(values)) || d.Confirmations+d.Queries > 0 {
-				return fmt.Errorf("%s: %d hits cost %d READs, %d confirmations, %d lookups", name, len(values), d.TotalReads(), d.Confirmations, d.Queries)
+				return fmt.Errorf("%s: %d hits cost %d READs, %d confirmations, %d lookups",
+					name, len(values), d.TotalReads(), d.Confirmations, d.Queries)
 			}
 			return nil
 		})
@@ -270,7 +272,9 @@ func BenchmarkFollowerKill(b *testing.B) {
 
 // followerKill runs gets for d before and after killing a follower. It returns both p99 latencies,
 // the worst latency after the kill and the number of gets served over gRPC.
-func followerKill(t testing.TB, transport string, d time.Duration) (before, after, worst time.Duration, twoSided uint64) {
+func followerKill(
+	t testing.TB, transport string, d time.Duration,
+) (before, after, worst time.Duration, twoSided uint64) {
 	c := newCluster(t, devcluster.Config{})
 	values := fill(t, c.dial(t, nil), "follower", 64, 1024)
 	c.setLeader(t, 1)
@@ -303,7 +307,9 @@ func followerKill(t testing.TB, transport string, d time.Duration) (before, afte
 // keys from missing keys.
 func TestTinyArena(t *testing.T) {
 	testutil.Slow(t)
-	c := newCluster(t, devcluster.Config{Args: []string{"--arena-size", "8MiB", "--max-region-size", "2MiB", "--memory-reuse-delay", "500ms"}})
+	c := newCluster(t, devcluster.Config{
+		Args: []string{"--arena-size", "8MiB", "--max-region-size", "2MiB", "--memory-reuse-delay", "500ms"},
+	})
 	cl := c.dial(t, nil)
 	values := fill(t, cl, "tiny", 4000, 5000) // 20 MB in total
 	for _, transport := range []string{"shm", "tcp"} {
@@ -341,6 +347,7 @@ func TestTinyArena(t *testing.T) {
 	require.NoError(t, err)
 	for _, n := range nodes {
 		require.NoError(t, n.Err)
-		require.LessOrEqual(t, n.Status.GetArena().GetRegisteredBytes(), uint64(8<<20), "node %d exceeded its arena size", n.NodeID)
+		require.LessOrEqual(t, n.Status.GetArena().GetRegisteredBytes(), uint64(8<<20), "node %d exceeded its arena size",
+			n.NodeID)
 	}
 }

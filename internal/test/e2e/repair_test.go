@@ -139,7 +139,9 @@ func TestRepairWhileRunning(t *testing.T) {
 	r.stop(2)
 	r.restart(t, 2)
 	r.awaitHealth(t, health.Healthy, shards)
-	_, err := corrupt.File(r.Node(2).DataDir, "values/*", func([]byte, int) []byte { return nil }, rand.New(rand.NewPCG(1, 1)))
+	_, err := corrupt.File(r.Node(2).DataDir, "values/*", func([]byte, int) []byte {
+		return nil
+	}, rand.New(rand.NewPCG(1, 1)))
 	require.NoError(t, err)
 	require.NotZero(t, r.kvctl(t, "cluster", "verify").code)
 	r.awaitHealth(t, health.Healthy, shards)

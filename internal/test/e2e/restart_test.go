@@ -62,7 +62,8 @@ func TestFullRestart(t *testing.T) {
 func TestLockedDirectory(t *testing.T) {
 	c := sharedNodes(t)
 	n := c.Node(2)
-	r := command{bin: kvdBin, args: withFlags(n.Args(), "--listen", freeAddr(t), "--tcp-listen", "127.0.0.1:0", "--gossip-listen", "off", "--http-listen", "off")}.run(t)
+	r := command{bin: kvdBin, args: withFlags(n.Args(), "--listen", freeAddr(t),
+		"--tcp-listen", "127.0.0.1:0", "--gossip-listen", "off", "--http-listen", "off")}.run(t)
 	r.startFailed(t, 4, n.DataDir, "is locked by process", fmt.Sprint(n.PID()))
 	checkValues(t, c.dial(t, nil), fill(t, c.dial(t, nil), "locked", 4, 100))
 }

@@ -59,10 +59,12 @@ func newS3Fixture(t *testing.T) *s3Fixture {
 
 	const profile = "[%s]\naws_access_key_id=" + seaweed.AccessKey + "\naws_secret_access_key=%s\n"
 	credentials := filepath.Join(tempDir(t), "credentials")
-	require.NoError(t, os.WriteFile(credentials, fmt.Appendf(nil, profile+profile, "right", seaweed.SecretKey, "wrong", wrongSecret), 0o600))
+	require.NoError(t,
+		os.WriteFile(credentials, fmt.Appendf(nil, profile+profile, "right", seaweed.SecretKey, "wrong", wrongSecret), 0o600))
 	cfg := devcluster.Config{Env: []string{"AWS_SHARED_CREDENTIALS_FILE=" + credentials}}
 	origins := map[string]string{
-		"images": seaweed.Bucket + "/root?profile=right", "locked": seaweed.Bucket + "/root?profile=wrong", "typo": "none?profile=right",
+		"images": seaweed.Bucket + "/root?profile=right", "locked": seaweed.Bucket + "/root?profile=wrong",
+		"typo": "none?profile=right",
 	}
 	for name, location := range origins {
 		cfg.Args = append(cfg.Args, fmt.Sprintf("--store=%s=s3://%s&endpoint=%s", name, location, proxy.URL))
@@ -132,7 +134,8 @@ func (f *s3Fixture) testReplaced(t *testing.T) {
 	_, err = r.ReadAt(p, layout.ChunkSize+7)
 	require.NoError(t, err)
 	require.Equal(t, old[layout.ChunkSize+7:][:len(p)], p)
-	require.EqualValues(t, 2*layout.ChunkSize, f.served.Load()-before, "Open fetches the first chunk, and a range read only its own")
+	require.EqualValues(t, 2*layout.ChunkSize, f.served.Load()-before,
+		"Open fetches the first chunk, and a range read only its own")
 
 	current := f.upload(t, "replaced", len(old))
 	_, err = r.ReadAt(p, 2*layout.ChunkSize)
@@ -149,7 +152,8 @@ func (f *s3Fixture) testBadRequests(t *testing.T) {
 	require.NoError(t, f.s3.Put(t.Context(), "outside", []byte("private")))
 	c := f.open(t, "images")
 	for key, want := range map[string]error{
-		"missing": client.ErrNotFound, "%2e%2e/outside": client.ErrNotFound, "../outside": client.ErrInvalid, "/outside": client.ErrInvalid,
+		"missing": client.ErrNotFound, "%2e%2e/outside": client.ErrNotFound, "../outside": client.ErrInvalid,
+		"/outside": client.ErrInvalid,
 	} {
 		_, err := c.Get(t.Context(), []byte(key))
 		require.ErrorIs(t, err, want, key)
@@ -175,7 +179,8 @@ func s3Error(status int, code string) func(*http.Response) {
 	return func(resp *http.Response) {
 		_ = resp.Body.Close()
 		resp.StatusCode, resp.ContentLength, resp.Header = status, -1, http.Header{"Location": {resp.Request.URL.String()}}
-		resp.Body = io.NopCloser(strings.NewReader("<Error><Code>" + code + "</Code><Message>" + seaweed.AccessKey + "</Message></Error>"))
+		resp.Body = io.NopCloser(strings.NewReader("<Error><Code>" + code + "</Code><Message>" +
+			seaweed.AccessKey + "</Message></Error>"))
 	}
 }
 

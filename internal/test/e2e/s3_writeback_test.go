@@ -40,7 +40,9 @@ func (b realBucket) sdk() *s3.Client {
 }
 
 func (b realBucket) put(t *testing.T, key string, data []byte) {
-	_, err := b.sdk().PutObject(t.Context(), &s3.PutObjectInput{Bucket: &b.name, Key: new("runs/" + key), Body: bytes.NewReader(data)})
+	_, err := b.sdk().PutObject(t.Context(), &s3.PutObjectInput{
+		Bucket: &b.name, Key: new("runs/" + key), Body: bytes.NewReader(data),
+	})
 	require.NoError(t, err)
 }
 
@@ -77,10 +79,12 @@ func (b realBucket) requireHolds(t *testing.T, want map[string][]byte) {
 func (b realBucket) startCluster(t *testing.T, reader string) *cluster {
 	const profile = "[%s]\naws_access_key_id=%s\naws_secret_access_key=%s\n"
 	file := filepath.Join(tempDir(t), "credentials")
-	require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, profile+profile, "writer", b.accessKey, b.secretKey, "reader", seaweed.AccessKey, seaweed.SecretKey), 0o600))
+	require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, profile+profile, "writer", b.accessKey,
+		b.secretKey, "reader", seaweed.AccessKey, seaweed.SecretKey), 0o600))
 	url := fmt.Sprintf("s3://%s?endpoint=%s&", b.name, b.endpoint)
 	c := newCluster(t, devcluster.Config{
-		Env: []string{"AWS_SHARED_CREDENTIALS_FILE=" + file}, Args: []string{"--store=bucket=" + url + "profile=writer", "--store=reader=" + url + reader},
+		Env:  []string{"AWS_SHARED_CREDENTIALS_FILE=" + file},
+		Args: []string{"--store=bucket=" + url + "profile=writer", "--store=reader=" + url + reader},
 	})
 	r := c.kvctl(t, "namespace", "create", "runs", "--origin", "bucket/runs", "--writable")
 	require.Zero(t, r.code, r.text())
@@ -94,7 +98,10 @@ func TestS3WriteBackToSeaweedFS(t *testing.T) {
 	bucket := realBucket{seaweed.Bucket, s.Endpoint, seaweed.WriterAccessKey, seaweed.WriterSecretKey}
 	// For some seconds after it has started, SeaweedFS holds back such writes.
 	_, err = bucket.sdk().PutObject(t.Context(), &s3.PutObjectInput{
-		Bucket: &bucket.name, Key: new("warm/up"), Body: strings.NewReader("data"), IfNoneMatch: new("*"),
+		Bucket:      &bucket.name,
+		Key:         new("warm/up"),
+		Body:        strings.NewReader("data"),
+		IfNoneMatch: new("*"),
 	})
 	require.NoError(t, err)
 	testWriteBack(t, bucket, "profile=reader", nil)

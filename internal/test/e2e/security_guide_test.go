@@ -26,7 +26,8 @@ func TestSecurityGuide(t *testing.T) {
 	}
 	script = strings.ReplaceAll(script, "# denied", "&& exit 1; test $? = 6")
 	// Wait for a node started in the background to listen, as a person typing the commands would.
-	script = strings.ReplaceAll(script, " &\n", " &\nuntil (: </dev/tcp/${KVD_LISTEN/://}); do kill -0 $!; sleep 0.1; done\n")
+	script = strings.ReplaceAll(script, " &\n",
+		" &\nuntil (: </dev/tcp/${KVD_LISTEN/://}); do kill -0 $!; sleep 0.1; done\n")
 	addrs, err := ports.TakeAddrs("127.0.0.1", 1)
 	require.NoError(t, err)
 	dir := tempDir(t)

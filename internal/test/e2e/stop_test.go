@@ -33,7 +33,10 @@ func TestStoppedLeader(t *testing.T) {
 	c.setLeader(t, stopped)
 
 	shm := &watcher{name: "shm", model: model, c: c.dial(t, overTransport("shm"))}
-	tcp := &watcher{name: "tcp", model: model, c: c.dial(t, func(cfg *client.Config) { cfg.Transport, cfg.CallTimeout = "tcp", time.Second })}
+	tcp := &watcher{name: "tcp", model: model, c: c.dial(t, func(cfg *client.Config) {
+		cfg.Transport = "tcp"
+		cfg.CallTimeout = time.Second
+	})}
 	mixed := &watcher{name: "auto", model: model, c: c.dial(t, nil)}
 	watchers := []*watcher{shm, tcp, mixed}
 	for _, w := range watchers {
@@ -81,6 +84,7 @@ func TestStoppedLeader(t *testing.T) {
 			require.ErrorIs(t, err, client.ErrUnavailable)
 		}
 		w.warm(t) // One-sided reads resume on the new leader.
-		t.Logf("%s: %d passes, %d failed gets, retries %v, fallbacks %v", w.name, w.rounds.Load(), len(w.failures), w.c.Stats().Retries, w.c.Stats().Fallbacks)
+		t.Logf("%s: %d passes, %d failed gets, retries %v, fallbacks %v",
+			w.name, w.rounds.Load(), len(w.failures), w.c.Stats().Retries, w.c.Stats().Fallbacks)
 	}
 }

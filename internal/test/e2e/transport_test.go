@@ -59,7 +59,8 @@ func TestVerboseTransport(t *testing.T) {
 	}
 	r := c.kvctl(t, "get", "transport/x", "--transport", "verbs")
 	require.Equal(t, 1, strings.Count(r.stderr, "warning"), "a fallback is visible without -v: %s", r.stderr)
-	c.awaitVerboseGet(t, "verbs", "node is read over grpc", "verbs: not served by the node", "served via grpc", "fell back to gRPC 1 time: no_transport")
+	c.awaitVerboseGet(t, "verbs", "node is read over grpc", "verbs: not served by the node",
+		"served via grpc", "fell back to gRPC 1 time: no_transport")
 }
 
 // awaitVerboseGet repeats kvctl -v get until stderr contains all the given words. On a busy

@@ -47,12 +47,14 @@ func buildBaseline(t testing.TB) binaries {
 		return string(out), err
 	}
 	out, err := run(moduleRoot, "git", "cat-file", "-e", commit+"^{commit}")
-	require.NoError(t, err, "baseline commit %s not found (%s); run git fetch --unshallow or update internal/test/e2e/%s", commit, strings.TrimSpace(out), upgradeFrom)
+	require.NoError(t, err, "baseline commit %s not found (%s); run git fetch --unshallow or update internal/test/e2e/%s",
+		commit, strings.TrimSpace(out), upgradeFrom)
 	out, err = run(moduleRoot, "git", "archive", "--prefix=tree/", "--output", tree+".tar", commit)
 	require.NoError(t, err, out)
 	out, err = run(dir, "tar", "-xf", "tree.tar")
 	require.NoError(t, err, out)
-	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=earlier -X main.commit=" + commit[:12], "-o", bin + string(filepath.Separator)}
+	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", "-X main.version=earlier -X main.commit=" +
+		commit[:12], "-o", bin + string(filepath.Separator)}
 	if os.Getenv("KVD_E2E_RACE") == "1" {
 		args = append(args, "-race")
 	}
@@ -80,12 +82,15 @@ func (c *cluster) awaitCaughtUp(t testing.TB, id uint64) {
 	var want map[uint32]uint64
 	await(t, "all nodes report their commit indexes", func() error {
 		want = map[uint32]uint64{}
-		return forEachShard(func(_ uint64, s *kvdv1.ShardReplica) { want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit()) })
+		return forEachShard(func(_ uint64, s *kvdv1.ShardReplica) {
+			want[s.GetShard()] = max(want[s.GetShard()], s.GetCommit())
+		})
 	})
 	await(t, fmt.Sprintf("node %d has caught up", id), func() (behind error) {
 		err := forEachShard(func(node uint64, s *kvdv1.ShardReplica) {
 			if node == id && s.GetApplied() < want[s.GetShard()] {
-				behind = fmt.Errorf("shard %d has applied index %d, want at least %d", s.GetShard(), s.GetApplied(), want[s.GetShard()])
+				behind = fmt.Errorf("shard %d has applied index %d, want at least %d",
+					s.GetShard(), s.GetApplied(), want[s.GetShard()])
 			}
 		})
 		return errors.Join(behind, err)
@@ -136,7 +141,8 @@ func (c *cluster) forceSnapshot(t testing.TB, id uint64) {
 				return errors.Join(errs...)
 			}
 		}
-		return errors.Join(append(errs, fmt.Errorf("logs are not compacted yet: first indexes are %v, the stopped node's indexes are %v", first, at))...)
+		return errors.Join(append(errs,
+			fmt.Errorf("logs are not compacted yet: first indexes are %v, the stopped node's indexes are %v", first, at))...)
 	})
 	before := len(c.logOf(t, id))
 	c.restart(t, id)
@@ -189,8 +195,12 @@ func TestUpgrade(t *testing.T) {
 	}
 	inTime := func(cfg *client.Config) { cfg.CallTimeout = 5 * time.Second }
 	values := fill(t, c.dial(t, nil), "held", 200, 1500)
-	r := startReaders(t, values, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport("grpc")))
-	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *client.Config) { cfg.Transport = "tcp"; inTime(cfg) }))
+	r := startReaders(t, values, c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")),
+		c.dial(t, overTransport("grpc")))
+	l := startLoad(t, "load", c.dial(t, inTime), c.dial(t, func(cfg *client.Config) {
+		cfg.Transport = "tcp"
+		inTime(cfg)
+	}))
 	l.awaitProgress(t)
 	useTools("before")
 

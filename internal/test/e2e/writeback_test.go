@@ -58,7 +58,9 @@ func TestKvctlWriteBack(t *testing.T) {
 	require.Equal(t, "one two", stored("a")+" "+stored("b"))
 	require.Contains(t, run("stat", "a", "-o", "json"), `"uploaded": true`)
 
-	for key, resolution := range map[string]struct{ flag, want string }{"a": {"--overwrite", "ours"}, "b": {"--discard", "theirs"}} {
+	for key, resolution := range map[string]struct{ flag, want string }{
+		"a": {"--overwrite", "ours"}, "b": {"--discard", "theirs"},
+	} {
 		version := strings.TrimSpace(run("put", key, "first"))
 		run("flush")
 		bucket.Put("runs/"+key, []byte("theirs"))

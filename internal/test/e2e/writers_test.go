@@ -25,7 +25,9 @@ func TestExpiry(t *testing.T) {
 	testutil.Slow(t)
 	t.Parallel()
 	c := sharedNodes(t)
-	clients := []*client.Client{c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC))}
+	clients := []*client.Client{
+		c.dial(t, overTransport("shm")), c.dial(t, overTransport("tcp")), c.dial(t, overTransport(client.TransportGRPC)),
+	}
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()
 	key := []byte("expiry/a")
@@ -93,11 +95,19 @@ func (w *rawWriter) atLeader(t testing.TB, f func(ctx context.Context, kv kvdv1.
 	})
 }
 
-func (w *rawWriter) put(t testing.TB, value string, stamp *kvdv1.WriterStamp, p *kvdv1.Precondition) *kvdv1.WriteResponse {
+func (w *rawWriter) put(
+	t testing.TB, value string, stamp *kvdv1.WriterStamp, p *kvdv1.Precondition,
+) *kvdv1.WriteResponse {
 	t.Helper()
 	var r *kvdv1.WriteResponse
 	w.atLeader(t, func(ctx context.Context, kv kvdv1.KVClient) (err error) {
-		r, err = kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: w.key, Value: []byte(value), Writer: stamp, Precondition: p})
+		r, err = kv.Put(ctx, &kvdv1.PutRequest{
+			NamespaceId:  1,
+			Key:          w.key,
+			Value:        []byte(value),
+			Writer:       stamp,
+			Precondition: p,
+		})
 		return err
 	})
 	return r
@@ -159,7 +169,8 @@ func TestRetriedWriteAppliesOnce(t *testing.T) {
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, third.GetOutcome())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED, w.put(t, "one", stamp(1, 1), absent).GetOutcome())
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED,
-		w.put(t, "one", &kvdv1.WriterStamp{WriterId: writer + 1<<40, Sequence: 1, AckedBelow: 1}, nil).GetOutcome(), "unknown writer ID")
+		w.put(t, "one", &kvdv1.WriterStamp{WriterId: writer + 1<<40, Sequence: 1, AckedBelow: 1}, nil).GetOutcome(),
+		"unknown writer ID")
 }
 
 // TestBadRequests checks that the server rejects invalid requests that the SDK would never send.
@@ -172,15 +183,22 @@ func TestBadRequests(t *testing.T) {
 	kv, access, admin := kvdv1.NewKVClient(conn), kvdv1.NewAccessClient(conn), kvdv1.NewClusterClient(conn)
 	key := []byte("bad")
 	for name, call := range map[string]func() error{
-		"no key":            func() error { _, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1}); return err },
-		"no namespace":      func() error { _, err := kv.Get(ctx, &kvdv1.GetRequest{Key: key}); return err },
-		"unknown namespace": func() error { _, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 4711, Key: key}); return err },
+		"no key":       func() error { _, err := kv.Get(ctx, &kvdv1.GetRequest{NamespaceId: 1}); return err },
+		"no namespace": func() error { _, err := kv.Get(ctx, &kvdv1.GetRequest{Key: key}); return err },
+		"unknown namespace": func() error {
+			_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 4711, Key: key})
+			return err
+		},
 		"delete if absent": func() error {
-			_, err := kv.Delete(ctx, &kvdv1.DeleteRequest{NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true}})
+			_, err := kv.Delete(ctx, &kvdv1.DeleteRequest{
+				NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true},
+			})
 			return err
 		},
 		"both preconditions": func() error {
-			_, err := kv.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true, IfVersion: 1}})
+			_, err := kv.Put(ctx, &kvdv1.PutRequest{
+				NamespaceId: 1, Key: key, Precondition: &kvdv1.Precondition{IfAbsent: true, IfVersion: 1},
+			})
 			return err
 		},
 		"list of shard 0": func() error {
@@ -196,9 +214,15 @@ func TestBadRequests(t *testing.T) {
 			_, err := access.Routes(ctx, &kvdv1.RoutesRequest{SessionId: []byte("nonsense")})
 			return err
 		},
-		"connect, no session": func() error { _, err := access.Connect(ctx, &kvdv1.ConnectRequest{Transport: "tcp"}); return err },
+		"connect, no session": func() error {
+			_, err := access.Connect(ctx, &kvdv1.ConnectRequest{Transport: "tcp"})
+			return err
+		},
 		"regions, no session": func() error { _, err := access.Regions(ctx, &kvdv1.RegionsRequest{}); return err },
-		"namespace, no name":  func() error { _, err := admin.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{}); return err },
+		"namespace, no name": func() error {
+			_, err := admin.CreateNamespace(ctx, &kvdv1.CreateNamespaceRequest{})
+			return err
+		},
 		"transfer of shard 99": func() error {
 			_, err := admin.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 99, ToNode: 2})
 			return err
@@ -207,7 +231,9 @@ func TestBadRequests(t *testing.T) {
 		err := call()
 		require.Error(t, err, name)
 		code := status.Code(err)
-		require.Contains(t, []codes.Code{codes.InvalidArgument, codes.NotFound, codes.Unauthenticated, codes.FailedPrecondition}, code, "%s: %v", name, err)
+		require.Contains(t, []codes.Code{
+			codes.InvalidArgument, codes.NotFound, codes.Unauthenticated, codes.FailedPrecondition,
+		}, code, "%s: %v", name, err)
 		require.NotEmpty(t, status.Convert(err).Message(), name)
 	}
 }

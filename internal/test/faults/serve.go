@@ -119,8 +119,12 @@ func (s *Listener) configure(cfg Config) State {
 	s.Clock.shift.Store(int64(cfg.Shift))
 	d := s.Disk
 	return State{
-		Slowed: d.slowed.Load(), Stalled: d.stalled.Load(), Failed: d.failed.Load(), Refused: d.refused.Load(),
-		Shifted: s.Clock.shifted.Load(), Now: s.Clock.Clock.Now().Add(cfg.Shift),
+		Slowed:  d.slowed.Load(),
+		Stalled: d.stalled.Load(),
+		Failed:  d.failed.Load(),
+		Refused: d.refused.Load(),
+		Shifted: s.Clock.shifted.Load(),
+		Now:     s.Clock.Clock.Now().Add(cfg.Shift),
 	}
 }
 

@@ -24,10 +24,12 @@ var layers = map[string][]string{
 		"activity", "gossip", "placement",
 		"rpcerr", "router", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "chunks", "catalog", "cache", "revision", "writeback",
+		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "chunks", "catalog", "cache",
+		"revision", "writeback",
 		"sweeper", "quota", "controller", "grpcapi",
 	},
-	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk", "listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
+	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",
+		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }
 
 // utilities may be imported by any package, so they import only each other.
@@ -80,17 +82,19 @@ var allowed = map[string][]string{
 	"internal/tools/s3test": {"internal/test/s3test"},
 	"internal/test":         {"..."},
 
-	"cmd":    {"..."},
-	"bench":  {"api/...", "client/...", "rdma/...", "app/devcluster", "internal/ports", "internal/test/netns", "internal/test/s3test", "internal/test/seaweed"},
-	"demo":   {"client/...", "app/devcluster", "internal/test/s3test"},
-	"jepsen": {"api/...", "client/...", "jepsen/...", "app/health", "internal/ports", "internal/test/corrupt", "internal/test/faults", "internal/test/netns", "internal/test/s3test", "internal/test/testcreds"},
-	"model":  nil,
+	"cmd": {"..."},
+	"bench": {"api/...", "client/...", "rdma/...", "app/devcluster", "internal/ports",
+		"internal/test/netns", "internal/test/s3test", "internal/test/seaweed"},
+	"demo": {"client/...", "app/devcluster", "internal/test/s3test"},
+	"jepsen": {"api/...", "client/...", "jepsen/...", "app/health", "internal/ports", "internal/test/corrupt",
+		"internal/test/faults", "internal/test/netns", "internal/test/s3test", "internal/test/testcreds"},
+	"model": nil,
 }
 
 func matches(pkg string, patterns ...string) bool {
 	return slices.ContainsFunc(patterns, func(p string) bool {
 		prefix, wildcard := strings.CutSuffix(p, "...")
-		return p == pkg || wildcard && strings.HasPrefix(pkg+"/", prefix)
+		return p == pkg || (wildcard && strings.HasPrefix(pkg+"/", prefix))
 	})
 }
 
@@ -101,7 +105,7 @@ func checkImport(file, to string) error {
 	parent, component, isComponent := strings.Cut(from, "/internal/")
 	if strings.HasSuffix(file, "_test.go") {
 		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...")
-		if isComponent && to == parent || lowLevel && matches(to, "server/...", "client/...", "jepsen/...") {
+		if (isComponent && to == parent) || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
 			return fmt.Errorf("%s: a test that needs %s belongs in a higher layer", file, to)
 		}
 		return nil

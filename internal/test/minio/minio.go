@@ -30,7 +30,8 @@ const (
 )
 
 const publicPolicy = `{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Principal": "*",
-	"Action": ["s3:GetObject", "s3:ListBucket"], "Resource": ["arn:aws:s3:::` + Bucket + `", "arn:aws:s3:::` + Bucket + `/*"]}]}`
+	"Action": ["s3:GetObject", "s3:ListBucket"], "Resource": ["arn:aws:s3:::` + Bucket +
+	`", "arn:aws:s3:::` + Bucket + `/*"]}]}`
 
 // Server is a running MinIO process.
 type Server struct {
@@ -53,7 +54,8 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 	var log bytes.Buffer
 	cmd.Stderr = &log
 	cmd.Env = []string{
-		"HOME=" + dir, "MINIO_ROOT_USER=" + AccessKey, "MINIO_ROOT_PASSWORD=" + SecretKey, "MINIO_BROWSER=off", "MINIO_UPDATE=off",
+		"HOME=" + dir, "MINIO_ROOT_USER=" + AccessKey, "MINIO_ROOT_PASSWORD=" + SecretKey,
+		"MINIO_BROWSER=off", "MINIO_UPDATE=off",
 		"MINIO_KMS_SECRET_KEY=" + KMSKey + ":" + strings.Repeat("A", 43) + "=",
 	}
 	if err := cmd.Start(); err != nil {
@@ -83,12 +85,14 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 
 // SetQuota limits the bucket to the given size in bytes. Zero removes the limit.
 func (s *Server) SetQuota(ctx context.Context, size int64) error {
-	return s.put(ctx, "/minio/admin/v3/set-bucket-quota?bucket="+Bucket, fmt.Sprintf(`{"size": %d, "quota": %[1]d, "quotatype": "hard"}`, size))
+	return s.put(ctx, "/minio/admin/v3/set-bucket-quota?bucket="+Bucket,
+		fmt.Sprintf(`{"size": %d, "quota": %[1]d, "quotatype": "hard"}`, size))
 }
 
 // KeepVersions turns on versioning in the bucket.
 func (s *Server) KeepVersions(ctx context.Context) error {
-	return s.put(ctx, "/"+Bucket+"?versioning", "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
+	return s.put(ctx, "/"+Bucket+"?versioning",
+		"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>")
 }
 
 func objectPath(key string) string { return httpbinding.EscapePath("/"+Bucket+"/"+key, false) }

@@ -276,7 +276,8 @@ func TestBackground(t *testing.T) {
 	refused(ns.name, dir, "already mounted")
 	shell(t, "/", "umount "+dir)
 
-	withoutDevice := fmt.Sprintf("! unshare --mount sh -c 'mount -t tmpfs none /dev; %s mount %s %s'", kvdBin, ns.name, dir)
+	withoutDevice := fmt.Sprintf("! unshare --mount sh -c 'mount -t tmpfs none /dev; %s mount %s %s'",
+		kvdBin, ns.name, dir)
 	require.Contains(t, shell(t, "/", withoutDevice), "modprobe fuse")
 }
 

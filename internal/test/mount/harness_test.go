@@ -119,7 +119,11 @@ func startCluster(t testing.TB, nodes int, args ...string) *cluster {
 	defer cancel()
 	var err error
 	c.Cluster, err = devcluster.Start(ctx, devcluster.Config{
-		Binary: kvdBin, Dir: dir, Nodes: nodes, Shards: 4, TLS: creds.TLS(),
+		Binary: kvdBin,
+		Dir:    dir,
+		Nodes:  nodes,
+		Shards: 4,
+		TLS:    creds.TLS(),
 		Args: slices.Concat(creds.NodeArgs(), []string{
 			"--arena-size=256MiB", "--min-free-disk=16MiB", "--shm-dir", filepath.Join(dir, "shm"),
 			"--replication", fmt.Sprint(nodes), "--store=files=file://" + c.origin,

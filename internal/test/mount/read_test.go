@@ -64,7 +64,8 @@ func TestOpenDuringOverwrites(t *testing.T) {
 				data, err := os.ReadFile(m.path("f"))
 				var got int64
 				_, _ = fmt.Sscan(string(data), &got)
-				if !assert.NoError(t, err) || !assert.True(t, got >= oldest && string(data) == version(got), "read %d after %d", got, oldest) {
+				if !assert.NoError(t, err) ||
+					!assert.True(t, got >= oldest && string(data) == version(got), "read %d after %d", got, oldest) {
 					return
 				}
 			}
@@ -111,7 +112,9 @@ func TestOpenDuringLocalReplacement(t *testing.T) {
 
 func TestNamesThatAreNotPaths(t *testing.T) {
 	ns := newNamespace(t)
-	for _, key := range []string{"a", "a.txt", "a/hidden", "b//c", "b/./c", "b/../c", "b/ok", "b/nul\x00", "/abs", "c/", strings.Repeat("n", 256)} {
+	for _, key := range []string{
+		"a", "a.txt", "a/hidden", "b//c", "b/./c", "b/../c", "b/ok", "b/nul\x00", "/abs", "c/", strings.Repeat("n", 256),
+	} {
 		ns.put(key, "x")
 	}
 	m := ns.mount()
@@ -155,7 +158,8 @@ func TestRevision(t *testing.T) {
 	revision, err := ns.At(t.Context(), "")
 	require.NoError(t, err)
 	for _, source := range []string{ns.name + "/unlisted", ns.name} {
-		unlisted := exec.Command(kvdBin, "mount", source, tempDir(t), ns.endpoints(), "--revision", revision.Revision(), "--background")
+		unlisted := exec.Command(kvdBin, "mount", source, tempDir(t), ns.endpoints(),
+			"--revision", revision.Revision(), "--background")
 		unlisted.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := unlisted.CombinedOutput()
 		require.Error(t, err)

@@ -324,7 +324,8 @@ func TestLeftoverUploadsAreFound(t *testing.T) {
 	b.strand("/runs", "model")
 
 	overlapping := b.mount("")
-	remedy := regexp.MustCompile(`warning: an earlier mount .* --write-back (--cache-dir \S+)`).FindStringSubmatch(overlapping.log())
+	remedy := regexp.MustCompile(`warning: an earlier mount .* --write-back (--cache-dir \S+)`).FindStringSubmatch(
+		overlapping.log())
 	require.NotNil(t, remedy, overlapping.log())
 	elsewhere := append([]string{"mount", b.url("/other"), tempDir(t), "--writable"}, strings.Fields(remedy[1])...)
 	out, err := exec.Command(kvdBin, elsewhere...).CombinedOutput()

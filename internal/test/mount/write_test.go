@@ -42,7 +42,8 @@ func TestCommitsAtCloseAndSync(t *testing.T) {
 	requireSame(t, random(3*mib)+"more", ns.stored("f"))
 
 	// The shell closes a descriptor right after it opens a file for redirection.
-	require.Equal(t, "3145732\n", shell(t, m.dir, "exec 3>&1; { stat -c %s "+ns.mount().path("f")+" >&3; echo new; } >f; : >empty"))
+	require.Equal(t,
+		"3145732\n", shell(t, m.dir, "exec 3>&1; { stat -c %s "+ns.mount().path("f")+" >&3; echo new; } >f; : >empty"))
 	require.Equal(t, "new\n", ns.stored("f"))
 	require.Equal(t, "", ns.stored("empty"))
 }

@@ -66,7 +66,8 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 	bucket.Put("README", []byte("runs"))
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	defer origin.Close()
-	ns := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket")).namespace(t, admin.NamespaceSpec{Origin: "s3", Writable: true})
+	ns := ownCluster(t, 1, "--store=s3="+origin.BucketURL("bucket")).namespace(t,
+		admin.NamespaceSpec{Origin: "s3", Writable: true})
 	_, err := ns.Refresh(t.Context(), nil, client.RefreshOptions{})
 	require.NoError(t, err)
 	m := ns.mount("--timeout=10s")
@@ -82,7 +83,8 @@ func TestCheckpointDuringAnOutage(t *testing.T) {
 	origin.SetFaults(s3test.Faults{})
 	require.NoError(t, ns.Flush(t.Context(), nil, nil))
 	bucket.Watch(nil)
-	require.Equal(t, []string{"tmp/shard", "tmp/.done", "1/shard", "1/.done", "tmp/.done", "tmp/shard"}, slices.Compact(changed))
+	require.Equal(t,
+		[]string{"tmp/shard", "tmp/.done", "1/shard", "1/.done", "tmp/.done", "tmp/shard"}, slices.Compact(changed))
 }
 
 func TestEmbeddedNodeFlushesBeforeItExits(t *testing.T) {

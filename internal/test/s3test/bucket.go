@@ -100,7 +100,10 @@ func etagOf(data []byte) string { return fmt.Sprintf("%x", xxh3.Hash128(data).By
 
 func objectOf(key string, data []byte) Object {
 	return Object{
-		Key: key, Size: int64(len(data)), ETag: etagOf(data), ModTime: time.Now(),
+		Key:     key,
+		Size:    int64(len(data)),
+		ETag:    etagOf(data),
+		ModTime: time.Now(),
 		WriteRange: func(w io.Writer, off, n int64) error {
 			_, err := w.Write(data[off : off+n])
 			return err
@@ -253,7 +256,12 @@ var pattern = sync.OnceValue(func() []byte {
 
 func (g Generated) object(i int) Object {
 	key := g.Key(i)
-	return Object{Key: key, Size: g.Size, ETag: fmt.Sprintf("%x", xxh3.HashString128(key).Bytes()), ModTime: time.Unix(1.7e9, 0)}
+	return Object{
+		Key:     key,
+		Size:    g.Size,
+		ETag:    fmt.Sprintf("%x", xxh3.HashString128(key).Bytes()),
+		ModTime: time.Unix(1.7e9, 0),
+	}
 }
 
 // Get implements Bucket.

@@ -158,7 +158,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !isWrite && (failure == LostResponse || failure == Late) {
 		failure = ""
 	}
-	if failure != "" || isWrite && faults.ReadOnly || r.Method == http.MethodPut && faults.Full {
+	if failure != "" || (isWrite && faults.ReadOnly) || (r.Method == http.MethodPut && faults.Full) {
 		s.add(&s.counts.Failed, 1)
 	}
 	w, ok := faults.inject(failure, w, r)

@@ -135,7 +135,10 @@ func (m *Memory) apply(r writeRequest) reply {
 			m.uploads = map[string]*upload{}
 		}
 		m.uploads[id] = &upload{key: r.key, header: r.attributes(), parts: map[int]Object{}}
-		return reply{status: http.StatusOK, body: "<InitiateMultipartUploadResult><UploadId>" + id + "</UploadId></InitiateMultipartUploadResult>"}
+		return reply{
+			status: http.StatusOK,
+			body:   "<InitiateMultipartUploadResult><UploadId>" + id + "</UploadId></InitiateMultipartUploadResult>",
+		}
 	case r.method == http.MethodPost, r.header.Get("X-Amz-Copy-Source") != "":
 		return notImplemented
 	}
@@ -236,7 +239,10 @@ func (m *Memory) complete(r writeRequest, id string) reply {
 	obj.Header = u.header
 	m.store(obj)
 	delete(m.uploads, id)
-	return reply{status: http.StatusOK, body: `<CompleteMultipartUploadResult><ETag>"` + obj.ETag + `"</ETag></CompleteMultipartUploadResult>`}
+	return reply{
+		status: http.StatusOK,
+		body:   `<CompleteMultipartUploadResult><ETag>"` + obj.ETag + `"</ETag></CompleteMultipartUploadResult>`,
+	}
 }
 
 // concatenate returns an object that shares the data of its parts.

@@ -56,11 +56,14 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	cmd := exec.Command("weed", "-logtostderr", "server", "-dir="+dir, "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", "-s3.config="+config,
-		"-master.peers=none", "-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=64", "-s3.port.iceberg=0",
+	cmd := exec.Command("weed", "-logtostderr", "server", "-dir="+dir,
+		"-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", "-s3.config="+config,
+		"-master.peers=none", "-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=64",
+		"-s3.port.iceberg=0",
 		"-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock")
 	for i, service := range []string{"s3", "master", "volume", "filer"} {
-		cmd.Args = append(cmd.Args, fmt.Sprintf("-%s.port=%d", service, port[2*i]), fmt.Sprintf("-%s.port.grpc=%d", service, port[2*i+1]))
+		cmd.Args = append(cmd.Args, fmt.Sprintf("-%s.port=%d", service, port[2*i]),
+			fmt.Sprintf("-%s.port.grpc=%d", service, port[2*i+1]))
 	}
 	var log bytes.Buffer
 	cmd.Dir = dir

@@ -17,7 +17,8 @@ import (
 )
 
 var (
-	variantFlag  = flag.String("variant", "", "comma-separated broken variants to run (default: all that the simulator can catch)")
+	variantFlag = flag.String("variant", "",
+		"comma-separated broken variants to run (default: all that the simulator can catch)")
 	controlSeeds = flag.Uint64("control-seeds", 400, "maximum number of seeds to try per variant")
 )
 
@@ -80,7 +81,8 @@ func TestControl(t *testing.T) {
 				if what := violation(t, seed, optionsFor(v)); what != "" {
 					restore()
 					require.Empty(t, violation(t, seed, optionsFor(v)), "seed %d also fails without the variant", seed)
-					fmt.Printf("%s: caught by seed %d, attempt %d, after %v: %s\n", v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
+					fmt.Printf("%s: caught by seed %d, attempt %d, after %v: %s\n",
+						v, seed, i+1, time.Since(began).Round(time.Millisecond), what)
 					return
 				}
 			}

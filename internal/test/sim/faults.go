@@ -387,7 +387,8 @@ func (s *sim) bulkKey(shard uint32) []byte {
 	for {
 		s.bulk++
 		key := fmt.Appendf(nil, "bulk-%d", s.bulk)
-		if h := layout.HashKey(s.spec.HashSeed, key); h.Shard(uint32(s.opt.shards)) == shard && h.HomeBucket(bulkBuckets) == 0 {
+		h := layout.HashKey(s.spec.HashSeed, key)
+		if h.Shard(uint32(s.opt.shards)) == shard && h.HomeBucket(bulkBuckets) == 0 {
 			return key
 		}
 	}
@@ -464,14 +465,16 @@ func (s *sim) heal() {
 	}
 	for shard := range uint32(s.opt.shards) {
 		if s.opt.moves && !s.placed(shard+1) {
-			s.violation("no progress: shard %d has not moved to nodes %v within %d ticks of removing all faults", shard+1, s.desired[shard+1], healBound)
+			s.violation("no progress: shard %d has not moved to nodes %v within %d ticks of removing all faults",
+				shard+1, s.desired[shard+1], healBound)
 		}
 	}
 	for _, a := range s.clients {
 		if todo[a] == 2*len(s.keys) {
 			continue
 		}
-		s.violation("no progress: client %d completed %d of %d operations within %d ticks of removing all faults", a.id, todo[a], 2*len(s.keys), healBound)
+		s.violation("no progress: client %d completed %d of %d operations within %d ticks of removing all faults",
+			a.id, todo[a], 2*len(s.keys), healBound)
 	}
 }
 
@@ -550,7 +553,7 @@ func (s *sim) compareReplicas() {
 		hashes := map[uint64]uint64{}
 		for _, n := range s.live() {
 			applied, hash, err := n.boot.core.Hash(n.boot.ctx, shard)
-			if other, ok := hashes[applied]; err != nil || ok && other != hash {
+			if other, ok := hashes[applied]; err != nil || (ok && other != hash) {
 				s.violation("node %d: shard %d differs from other replicas at index %d (error: %v)", n.id, shard, applied, err)
 			}
 			hashes[applied] = hash

@@ -138,8 +138,14 @@ func (p *params) specialize(opt Options) {
 		return
 	}
 	*p = params{
-		nodes: 3, actors: 3, shards: 1, keys: 4, arenaBytes: 8 << 20, sizes: []int{8, 64, 1000},
-		logEntries: 1, quiesce: p.quiesce,
+		nodes:      3,
+		actors:     3,
+		shards:     1,
+		keys:       4,
+		arenaBytes: 8 << 20,
+		sizes:      []int{8, 64, 1000},
+		logEntries: 1,
+		quiesce:    p.quiesce,
 	}
 	if opt.Damage {
 		p.nodes, p.actors = 4, 1

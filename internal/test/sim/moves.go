@@ -62,7 +62,8 @@ func (s *sim) report(shard uint32) {
 		s.count("configuration changed")
 	}
 	// Format the fields individually: protobuf text output differs between builds.
-	s.trace("node %d: shard %d has configuration %d: voters %v, outgoing %v, learners %v", n.id, shard, conf.GetConfigId(), conf.GetVoters(), conf.GetVotersOutgoing(), conf.GetLearners())
+	s.trace("node %d: shard %d has configuration %d: voters %v, outgoing %v, learners %v",
+		n.id, shard, conf.GetConfigId(), conf.GetVoters(), conf.GetVotersOutgoing(), conf.GetLearners())
 	s.proposeMeta(&kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{conf}})
 }
 
@@ -118,7 +119,8 @@ func (s *sim) placed(shard uint32) bool {
 	}
 	conf := n.boot.core.Configuration(shard)
 	desired := slices.Sorted(slices.Values(s.desired[shard]))
-	return len(desired) == 0 || len(conf.GetVotersOutgoing())+len(conf.GetLearners()) == 0 && slices.Equal(desired, slices.Sorted(slices.Values(conf.GetVoters())))
+	return len(desired) == 0 || (len(conf.GetVotersOutgoing())+len(conf.GetLearners()) == 0 &&
+		slices.Equal(desired, slices.Sorted(slices.Values(conf.GetVoters()))))
 }
 
 // finishMoves advances pending replica moves and reports whether all are complete.
@@ -229,7 +231,9 @@ func (s *sim) recreateReplica(n *node) {
 		return
 	}
 	live := s.live()
-	away, ok := pick(s, slices.DeleteFunc(slices.Clone(live), func(o *node) bool { return o == n || !slices.Contains(conf.GetVoters(), uint64(o.id)) }))
+	away, ok := pick(s, slices.DeleteFunc(slices.Clone(live), func(o *node) bool {
+		return o == n || !slices.Contains(conf.GetVoters(), uint64(o.id))
+	}))
 	if !ok || len(live) < len(s.nodes) {
 		return // this scenario requires every node to be running at the start
 	}

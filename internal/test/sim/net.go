@@ -63,7 +63,9 @@ func (m *outbox) take() []*packet {
 	m.sent = nil
 	m.mu.Unlock()
 	slices.SortStableFunc(sent, func(a, b *packet) int {
-		return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.to, b.to), cmp.Compare(a.label, b.label), cmp.Compare(a.parent.number(), b.parent.number()), slices.Compare(a.stack, b.stack), cmp.Compare(a.text, b.text), cmp.Compare(a.seq, b.seq))
+		return cmp.Or(cmp.Compare(a.from, b.from), cmp.Compare(a.to, b.to), cmp.Compare(a.label, b.label),
+			cmp.Compare(a.parent.number(), b.parent.number()), slices.Compare(a.stack, b.stack),
+			cmp.Compare(a.text, b.text), cmp.Compare(a.seq, b.seq))
 	})
 	return sent
 }
@@ -150,7 +152,13 @@ func (c *call) begin() {
 		label += fmt.Sprintf(" %016x", sum(c.request[0]))
 	}
 	c.s.outbox.post(&packet{
-		call: c, from: c.from, to: c.to, label: label, stack: c.stack, read: isRead(c.method), place: isPlacing(c.method),
+		call:   c,
+		from:   c.from,
+		to:     c.to,
+		label:  label,
+		stack:  c.stack,
+		read:   isRead(c.method),
+		place:  isPlacing(c.method),
 		arrive: func() { c.s.serve(c) },
 		lose:   func() { c.fail(errLost) },
 	})
@@ -200,7 +208,9 @@ func (w wire) Invoke(ctx context.Context, method string, args, reply any, _ ...g
 }
 
 // NewStream implements grpc.ClientConnInterface.
-func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+func (w wire) NewStream(
+	ctx context.Context, d *grpc.StreamDesc, method string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
@@ -212,11 +222,17 @@ func (w wire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, 
 	c.deadline = time.Now().Add(openTimeout)
 	// Cancellation reaches the handler as a packet.
 	context.AfterFunc(ctx, func() {
-		c.s.outbox.post(&packet{from: c.from, to: c.to, label: "cancel " + c.short(), parent: c, arrive: func() {
-			if c.stop != nil {
-				c.stop()
-			}
-		}})
+		c.s.outbox.post(&packet{
+			from:   c.from,
+			to:     c.to,
+			label:  "cancel " + c.short(),
+			parent: c,
+			arrive: func() {
+				if c.stop != nil {
+					c.stop()
+				}
+			},
+		})
 	})
 	return clientStream{c}, nil
 }
@@ -322,7 +338,9 @@ type service struct {
 }
 
 func newService() *service {
-	return &service{map[string]func(context.Context, *call) (proto.Message, error){}, map[string]func(grpc.ServerStream) error{}}
+	return &service{
+		map[string]func(context.Context, *call) (proto.Message, error){}, map[string]func(grpc.ServerStream) error{},
+	}
 }
 
 // RegisterService implements grpc.ServiceRegistrar.
@@ -430,9 +448,13 @@ func (n *node) sendRaft(b *boot, to raft.NodeID, msgs []raft.GroupMessage) {
 	for _, gm := range msgs {
 		m := proto.Clone(gm.Message).(*raftpb.Message)
 		quiesce := gm.Quiesce
-		what := fmt.Sprintf("g%d %v term %d index %d commit %d entries %d mark %d", gm.Group, m.GetType(), m.GetTerm(), m.GetIndex(), m.GetCommit(), len(m.GetEntries()), quiesce)
+		what := fmt.Sprintf("g%d %v term %d index %d commit %d entries %d mark %d",
+			gm.Group, m.GetType(), m.GetTerm(), m.GetIndex(), m.GetCommit(), len(m.GetEntries()), quiesce)
 		s.outbox.post(&packet{
-			from: n.id, to: int(to), label: "raft", text: what,
+			from:  n.id,
+			to:    int(to),
+			label: "raft",
+			text:  what,
 			arrive: func() {
 				s.trace("%s", what)
 				if o := s.node(int(to)); o.boot != nil {

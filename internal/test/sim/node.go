@@ -96,13 +96,27 @@ func (n *node) start() {
 	cfg := server.CoreConfig{
 		NodeID: uint64(n.id),
 		Config: server.Config{
-			DataDir: "data", ListenAddr: address(n.id), FS: b.disk, Clock: n.clock, Logger: slog.New(slog.DiscardHandler),
-			ArenaBytes: s.opt.arenaBytes, MaxRegionBytes: 4 << 20, CacheBytes: 1 << 20, MinFreeDisk: 1, MemoryReuseDelay: reuseDelay,
-			TickInterval: tickInterval, ElectionTicks: electionTicks, QuiesceTicks: s.opt.quiesce,
-			LogRetainEntries: s.opt.logEntries, LogRetainBytes: 1 << 20,
-			HostID: n.host(),
+			DataDir:          "data",
+			ListenAddr:       address(n.id),
+			FS:               b.disk,
+			Clock:            n.clock,
+			Logger:           slog.New(slog.DiscardHandler),
+			ArenaBytes:       s.opt.arenaBytes,
+			MaxRegionBytes:   4 << 20,
+			CacheBytes:       1 << 20,
+			MinFreeDisk:      1,
+			MemoryReuseDelay: reuseDelay,
+			TickInterval:     tickInterval,
+			ElectionTicks:    electionTicks,
+			QuiesceTicks:     s.opt.quiesce,
+			LogRetainEntries: s.opt.logEntries,
+			LogRetainBytes:   1 << 20,
+			HostID:           n.host(),
 		},
-		Spec: cmp.Or(n.foreign, s.spec), Reopened: n.opened, BootID: s.rnd.Uint64() | 1, Seed: s.rnd.Uint64() | 1,
+		Spec:          cmp.Or(n.foreign, s.spec),
+		Reopened:      n.opened,
+		BootID:        s.rnd.Uint64() | 1,
+		Seed:          s.rnd.Uint64() | 1,
 		Send:          func(to raft.NodeID, msgs []raft.GroupMessage) { n.sendRaft(b, to, msgs) },
 		SendHeartbeat: func(to raft.NodeID, hb raft.NodeHeartbeat) { n.sendHeartbeat(b, to, hb) },
 		OnStore:       func(inRecord bool) { s.onStore(b, inRecord) },
@@ -171,7 +185,8 @@ func (n *node) work() bool {
 	at := s.rnd.IntN(len(kinds))
 	for i := range kinds {
 		k := kinds[(at+i)%len(kinds)]
-		if k.name == "late" && !s.chance(4) || k.name == "apply" && (s.faulty || s.run.Focus != "") && s.steps < n.applyAfter {
+		if (k.name == "late" && !s.chance(4)) ||
+			(k.name == "apply" && (s.faulty || s.run.Focus != "") && s.steps < n.applyAfter) {
 			continue
 		}
 		s.applying.Store(k.name == "apply")

@@ -89,7 +89,9 @@ func (s *sim) readFrom(n *node, key string) (reads []*history.Op) {
 // evictDuringRead evicts a new value while a client's READ of its bucket is in flight. It uses new
 // keys in order to reach index buckets in which nothing has been evicted yet.
 func (s *sim) evictDuringRead() {
-	a, ok := pick(s, slices.DeleteFunc(slices.Clone(s.clients), func(a *actor) bool { return !a.tears || !a.dialed.Load() }))
+	a, ok := pick(s, slices.DeleteFunc(slices.Clone(s.clients), func(a *actor) bool {
+		return !a.tears || !a.dialed.Load()
+	}))
 	if !ok {
 		return
 	}
@@ -511,8 +513,17 @@ func (s *sim) write(n *node, key string, size int) bool {
 	s.logicalTime++
 	s.values++
 	op := &history.Op{
-		ID: uint64(len(s.ops) + 1), Process: directWriter, Client: "direct", Transport: "grpc", Kind: history.Put, Key: key, Shard: s.shardOf(key),
-		Value: s.values, Size: size, Call: s.logicalTime, Outcome: history.Unknown,
+		ID:        uint64(len(s.ops) + 1),
+		Process:   directWriter,
+		Client:    "direct",
+		Transport: "grpc",
+		Kind:      history.Put,
+		Key:       key,
+		Shard:     s.shardOf(key),
+		Value:     s.values,
+		Size:      size,
+		Call:      s.logicalTime,
+		Outcome:   history.Unknown,
 	}
 	s.trace("put(%s) value %d at node %d", key, op.Value, n.id)
 	req := &kvdv1.PutRequest{NamespaceId: 1, Key: []byte(key), Value: payload(op.Value, op.Size)}
@@ -578,7 +589,7 @@ func (s *sim) hiddenRestart() {
 	var l *node
 	for range 300 {
 		l = s.leader(shard, nil)
-		if l != nil && l.serves(shard) || len(s.res.Violations) > 0 {
+		if (l != nil && l.serves(shard)) || len(s.res.Violations) > 0 {
 			break
 		}
 		s.advance(time.Duration(1 + s.rnd.IntN(500_000)))

@@ -49,16 +49,19 @@ func buildPatched(t *testing.T) string {
 	require.NoError(t, err)
 	changed := string(text)
 	for _, d := range runtimePatches {
-		require.Equal(t, 1, strings.Count(changed, d.from), "%s must contain %q exactly once; update runtimePatches for this Go version", name, d.from)
+		require.Equal(t, 1, strings.Count(changed, d.from),
+			"%s must contain %q exactly once; update runtimePatches for this Go version", name, d.from)
 		changed = strings.Replace(changed, d.from, d.to, 1)
 	}
 	dir := t.TempDir()
-	proc, overlay, program := filepath.Join(dir, "proc.go"), filepath.Join(dir, "overlay.json"), filepath.Join(dir, "sim.test")
+	proc, overlay, program := filepath.Join(dir, "proc.go"), filepath.Join(dir, "overlay.json"),
+		filepath.Join(dir, "sim.test")
 	require.NoError(t, os.WriteFile(proc, []byte(changed), 0o644))
 	list, err := json.Marshal(map[string]map[string]string{"Replace": {name: proc}})
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(overlay, list, 0o644))
-	out, err := exec.Command("go", "test", "-c", "-tags", "disorder", "-overlay", overlay, "-o", program, ".").CombinedOutput()
+	out, err := exec.Command("go", "test", "-c", "-tags", "disorder", "-overlay", overlay, "-o", program,
+		".").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return program
 }

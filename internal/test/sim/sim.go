@@ -180,9 +180,16 @@ func (r *seededReader) Read(p []byte) (int, error) {
 
 func newSim(seed uint64, opt Options, res *Result) *sim {
 	s := &sim{
-		seed: seed, rnd: rand.New(rand.NewPCG(seed, 0x6b7664)), run: opt, res: res, sum: fnv.New64a(),
-		began: time.Now(), clock: clock.NewManual(time.Now()), cuts: map[[2]int]bool{},
-		desired: map[uint32][]uint64{}, configs: map[uint32]uint64{},
+		seed:    seed,
+		rnd:     rand.New(rand.NewPCG(seed, 0x6b7664)),
+		run:     opt,
+		res:     res,
+		sum:     fnv.New64a(),
+		began:   time.Now(),
+		clock:   clock.NewManual(time.Now()),
+		cuts:    map[[2]int]bool{},
+		desired: map[uint32][]uint64{},
+		configs: map[uint32]uint64{},
 	}
 	var key [32]byte
 	for i := range 8 {
@@ -275,11 +282,19 @@ func (s *sim) addActor(id int) {
 	tear := []int{0, 1, 2, 8}[s.rnd.IntN(4)]
 	pause := time.Duration(1+s.rnd.IntN(300)) * time.Microsecond
 	cfg := simnic.Config{
-		Seed: s.rnd.Uint64(), Clock: s.clock, Stepped: true,
+		Seed:    s.rnd.Uint64(),
+		Clock:   s.clock,
+		Stepped: true,
 		// A fixed delay uses no randomness, so goroutines may post READs in any order.
-		Delay: simnic.Range{Min: time.Microsecond, Max: time.Microsecond},
-		Gap:   simnic.Range{Max: pause}, Return: simnic.Range{Max: pause}, Pause: simnic.Range{Max: pause},
-		TearOneIn: tear, LoseOneIn: 300, RevokeOneIn: 400, Timeout: 8 * time.Millisecond, AcceptTimeout: time.Second,
+		Delay:         simnic.Range{Min: time.Microsecond, Max: time.Microsecond},
+		Gap:           simnic.Range{Max: pause},
+		Return:        simnic.Range{Max: pause},
+		Pause:         simnic.Range{Max: pause},
+		TearOneIn:     tear,
+		LoseOneIn:     300,
+		RevokeOneIn:   400,
+		Timeout:       8 * time.Millisecond,
+		AcceptTimeout: time.Second,
 	}
 	cfg.Mapped = s.opt.mapped
 	cfg.Ended = simnic.Range{Max: maxDisconnectDelay}
@@ -288,8 +303,15 @@ func (s *sim) addActor(id int) {
 		panic(fmt.Sprintf("sim: %v", err)) // bug: the configuration above is invalid
 	}
 	s.clients = append(s.clients, &actor{
-		s: s, id: id, fabric: f, tears: tear > 0, noCache: s.chance(3), clock: clock.NewManual(time.Now().Add(s.skew())),
-		work: make(chan *history.Op), exited: make(chan struct{}), versions: map[string]uint64{},
+		s:        s,
+		id:       id,
+		fabric:   f,
+		tears:    tear > 0,
+		noCache:  s.chance(3),
+		clock:    clock.NewManual(time.Now().Add(s.skew())),
+		work:     make(chan *history.Op),
+		exited:   make(chan struct{}),
+		versions: map[string]uint64{},
 	})
 }
 
@@ -411,13 +433,16 @@ func (s *sim) recordResult(a *actor, op *history.Op) {
 	if op.Outcome == history.OK {
 		a.versions[op.Key] = op.Version
 	}
-	s.trace("client %d: %s(%s) consistency %q value %d -> %s value %d version %d %s", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Outcome, op.Got, op.Version, op.Corruption)
+	s.trace("client %d: %s(%s) consistency %q value %d -> %s value %d version %d %s",
+		a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Outcome, op.Got, op.Version, op.Corruption)
 }
 
 // call starts op on an idle client.
 func (s *sim) call(a *actor, op *history.Op) {
 	if a.busy != nil {
-		panic(fmt.Sprintf("sim: client %d cannot start %s(%s) while %s(%s) is in flight", a.id, op.Kind, op.Key, a.busy.Kind, a.busy.Key)) // bug: the client must be idle
+		// bug: the client must be idle
+		panic(fmt.Sprintf("sim: client %d cannot start %s(%s) while %s(%s) is in flight",
+			a.id, op.Kind, op.Key, a.busy.Kind, a.busy.Key))
 	}
 	s.logicalTime++
 	op.ID = uint64(len(s.ops) + 1)
@@ -450,7 +475,8 @@ func (s *sim) call(a *actor, op *history.Op) {
 		a.expiry = &expiry{at: time.Now().Add(a.ttl - callTimeout).Truncate(time.Millisecond)}
 		s.expiries = append(s.expiries, a.expiry)
 	}
-	s.trace("client %d: calls %s(%s) consistency %q value %d expect %d ttl %v", a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Expect, a.ttl)
+	s.trace("client %d: calls %s(%s) consistency %q value %d expect %d ttl %v",
+		a.id, op.Kind, op.Key, op.Consistency, op.Value, op.Expect, a.ttl)
 	a.busy = op
 	a.work <- op
 }
@@ -586,7 +612,7 @@ func (s *sim) deliverable(p *packet) bool {
 // waits reports whether p must wait for another RPC on its node. See isRead and node.move.
 func (s *sim) waits(p *packet) bool {
 	b := s.node(p.to).boot
-	return b != nil && (b.reading && p.read || p.place && b.placing.Load())
+	return b != nil && ((b.reading && p.read) || (p.place && b.placing.Load()))
 }
 
 func (s *sim) lose(i int) {

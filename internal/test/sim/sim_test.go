@@ -99,13 +99,15 @@ func runWith(t *testing.T, seed uint64, opt Options) *Result {
 	r := Run(t, seed, opt)
 	ran := time.Since(began)
 	report := check.Analyze(r.History, check.Options{})
-	t.Logf("seed %d hash %016x: %s, %d operations, healed in %d ticks, ran %v, checked %v: %v", seed, r.Hash, report.Verdict, len(r.History.Ops), r.Healed,
+	t.Logf("seed %d hash %016x: %s, %d operations, healed in %d ticks, ran %v, checked %v: %v",
+		seed, r.Hash, report.Verdict, len(r.History.Ops), r.Healed,
 		ran.Round(time.Millisecond), (time.Since(began) - ran).Round(time.Millisecond), r.Counts)
 	if len(r.Violations) > 0 || report.Verdict != check.Pass {
 		for _, l := range r.Tail {
 			t.Log(l)
 		}
-		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run %s -seed %d", seed, report.Verdict, report.Findings, report.Problems, r.Violations, t.Name(), seed)
+		t.Errorf("seed %d: %v %v %v %v\nreplay: go test ./internal/test/sim -run %s -seed %d",
+			seed, report.Verdict, report.Findings, report.Problems, r.Violations, t.Name(), seed)
 	}
 	return r
 }
@@ -148,9 +150,13 @@ func TestSim(t *testing.T) {
 	if seeds < 50 {
 		return // too few seeds to cover every kind of event
 	}
-	for _, kind := range []string{"get ok", "put ok", "put unknown", "crash", "power failure", "isolate", "pause", "transfer", "restart", "message lost", "READ between stores", "get via READ", "snapshot installed", "evicted", "woken",
-		"fast election", "stale leader", "lagging follower", "laggard recovered", "logs truncated", "delayed apply", "grow", "direct put ok", "reelected between READs", "hidden election", "hidden reelection",
-		"move", "configuration changed", "stale quorum", "stale quorum formed", "repeated moves", "replica recreated", "rejoined empty replica", "caught up", "eviction during read", "hidden overwrite"} {
+	for _, kind := range []string{"get ok", "put ok", "put unknown", "crash", "power failure",
+		"isolate", "pause", "transfer", "restart", "message lost", "READ between stores", "get via READ",
+		"snapshot installed", "evicted", "woken",
+		"fast election", "stale leader", "lagging follower", "laggard recovered", "logs truncated",
+		"delayed apply", "grow", "direct put ok", "reelected between READs", "hidden election", "hidden reelection",
+		"move", "configuration changed", "stale quorum", "stale quorum formed", "repeated moves",
+		"replica recreated", "rejoined empty replica", "caught up", "eviction during read", "hidden overwrite"} {
 		require.NotZero(t, total[kind], kind)
 	}
 }
@@ -168,7 +174,8 @@ func childOf(t *testing.T, program string, from uint64, n int) string {
 	if n <= 0 {
 		return ""
 	}
-	cmd := exec.Command(program, "-test.run", "^TestSim$", "-test.v", "-child", "-from", fmt.Sprint(from), "-seeds", fmt.Sprint(n), "-steps", fmt.Sprint(*stepsFlag))
+	cmd := exec.Command(program, "-test.run", "^TestSim$", "-test.v", "-child", "-from", fmt.Sprint(from),
+		"-seeds", fmt.Sprint(n), "-steps", fmt.Sprint(*stepsFlag))
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Errorf("seeds %d to %d: %v\n%s", from, from+uint64(n)-1, err, out)

@@ -20,7 +20,9 @@ type clientWire struct {
 }
 
 // NewStream implements grpc.ClientConnInterface.
-func (w clientWire) NewStream(ctx context.Context, d *grpc.StreamDesc, method string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+func (w clientWire) NewStream(
+	ctx context.Context, d *grpc.StreamDesc, method string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	switch method {
 	case kvdv1.KV_Write_FullMethodName:
 		return &writeStream{conn: w, ctx: ctx, results: make(chan *kvdv1.WriteResult)}, nil

@@ -24,7 +24,8 @@ import (
 
 func main() {
 	each := flag.Duration("time", 5*time.Second, "how long each fuzz function runs")
-	unguided := flag.String("unguided", "", "comma-separated packages (./dir) to fuzz without coverage instrumentation, which is slow to build")
+	unguided := flag.String("unguided", "",
+		"comma-separated packages (./dir) to fuzz without coverage instrumentation, which is slow to build")
 	flag.Parse()
 	targets, err := find(".")
 	if err == nil && len(targets) == 0 {
@@ -111,7 +112,8 @@ func build(dir, path string, guided bool) (binary, []byte, error) {
 
 func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 	for range attempts {
-		cmd := exec.Command(b.path, "-test.paniconexit0", "-test.run=^$", "-test.fuzz=^"+fn+"$", "-test.fuzztime="+d.String(), "-test.fuzzcachedir="+b.cache)
+		cmd := exec.Command(b.path, "-test.paniconexit0", "-test.run=^$", "-test.fuzz=^"+fn+"$",
+			"-test.fuzztime="+d.String(), "-test.fuzzcachedir="+b.cache)
 		cmd.Dir = b.dir
 		out, err = cmd.CombinedOutput()
 		if err == nil || !spuriousDeadline(out) {
@@ -125,7 +127,8 @@ func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 // happen before Go 1.27 (go.dev/issue/75804). After a real failure, the fuzzer also reports that it
 // saved the failing input.
 func spuriousDeadline(out []byte) bool {
-	return bytes.Contains(out, []byte("context deadline exceeded")) && !bytes.Contains(out, []byte("Failing input written"))
+	return bytes.Contains(out, []byte("context deadline exceeded")) &&
+		!bytes.Contains(out, []byte("Failing input written"))
 }
 
 // find returns the fuzz tests under root in sorted order.

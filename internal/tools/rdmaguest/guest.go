@@ -107,7 +107,12 @@ func (j *job) setUp() (*os.File, error) {
 			return nil, fmt.Errorf("mount %s: %w", m.dir, err)
 		}
 	}
-	for name, target := range map[string]string{"/dev/fd": "/proc/self/fd", "/dev/stdin": "/proc/self/fd/0", "/dev/stdout": "/proc/self/fd/1", "/dev/stderr": "/proc/self/fd/2"} {
+	for name, target := range map[string]string{
+		"/dev/fd":     "/proc/self/fd",
+		"/dev/stdin":  "/proc/self/fd/0",
+		"/dev/stdout": "/proc/self/fd/1",
+		"/dev/stderr": "/proc/self/fd/2",
+	} {
 		if err := os.Symlink(target, name); err != nil && !errors.Is(err, os.ErrExist) {
 			return nil, err
 		}
@@ -121,7 +126,9 @@ func (j *job) setUp() (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	for resource, limit := range map[int]uint64{unix.RLIMIT_MEMLOCK: unix.RLIM_INFINITY, unix.RLIMIT_NOFILE: 65536, unix.RLIMIT_CORE: 0} {
+	for resource, limit := range map[int]uint64{
+		unix.RLIMIT_MEMLOCK: unix.RLIM_INFINITY, unix.RLIMIT_NOFILE: 65536, unix.RLIMIT_CORE: 0,
+	} {
 		if err := unix.Setrlimit(resource, &unix.Rlimit{Cur: limit, Max: limit}); err != nil {
 			return port, fmt.Errorf("set resource limit %d to %d: %w", resource, limit, err)
 		}
@@ -218,10 +225,12 @@ func (j *job) guestEnv() []string {
 		"KVD_GUEST=1",
 	}
 	if j.RXE {
-		env = append(env, "KVD_GUEST_RXE=rxe0", "KVD_GUEST_RXE_NETDEV=roce0", "KVD_GUEST_RXE_ADDRS="+strings.Join(addresses(rxeNet), ","))
+		env = append(env, "KVD_GUEST_RXE=rxe0",
+			"KVD_GUEST_RXE_NETDEV=roce0", "KVD_GUEST_RXE_ADDRS="+strings.Join(addresses(rxeNet), ","))
 	}
 	if j.SIW {
-		env = append(env, "KVD_GUEST_SIW=siw0", "KVD_GUEST_SIW_NETDEV=iwarp0", "KVD_GUEST_SIW_ADDRS="+strings.Join(addresses(siwNet), ","))
+		env = append(env, "KVD_GUEST_SIW=siw0",
+			"KVD_GUEST_SIW_NETDEV=iwarp0", "KVD_GUEST_SIW_ADDRS="+strings.Join(addresses(siwNet), ","))
 	}
 	return append(env, j.Env...)
 }
@@ -251,7 +260,9 @@ func (j *job) run(out *frameWriter) (int, error) {
 		return cmd.ProcessState.ExitCode(), nil
 	case errors.As(err, &exit):
 		if s, ok := exit.Sys().(syscall.WaitStatus); ok && s.Signaled() {
-			_ = out.send(frame{Kind: kindStderr, Data: fmt.Appendf(nil, "%s was terminated by signal %v\n", j.Argv[0], s.Signal())})
+			_ = out.send(frame{
+				Kind: kindStderr, Data: fmt.Appendf(nil, "%s was terminated by signal %v\n", j.Argv[0], s.Signal()),
+			})
 			return 128 + int(s.Signal()), nil
 		}
 		return exit.ExitCode(), nil

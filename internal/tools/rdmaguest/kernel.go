@@ -68,7 +68,8 @@ func ensureKernel(ctx context.Context, logf func(format string, args ...any)) (*
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
-	logf("building guest modules for Debian kernel %s (%s); this takes about a minute and is cached", packages.release, packages.deps["linux-image-"+packages.release])
+	logf("building guest modules for Debian kernel %s (%s); this takes about a minute and is cached",
+		packages.release, packages.deps["linux-image-"+packages.release])
 	work, err := os.MkdirTemp(base, "building-")
 	if err != nil {
 		return nil, err
@@ -112,7 +113,8 @@ func anyKernel(base string) *kernel {
 }
 
 func (k kernelPackages) key() string {
-	return "kernel-" + cacheVersion + "-" + k.release + "-" + strings.ReplaceAll(k.deps["linux-image-"+k.release], "/", "_")
+	return "kernel-" + cacheVersion + "-" + k.release + "-" +
+		strings.ReplaceAll(k.deps["linux-image-"+k.release], "/", "_")
 }
 
 // loadKernel reads the output of buildKernel and resolves its paths against dir.
@@ -123,7 +125,8 @@ func loadKernel(dir string) (*kernel, error) {
 	}
 	var k kernel
 	if err := json.Unmarshal(b, &k); err != nil {
-		return nil, fmt.Errorf("parse %s: %w; remove its directory to rebuild the kernel cache", filepath.Join(dir, "kernel.json"), err)
+		return nil, fmt.Errorf("parse %s: %w; remove its directory to rebuild the kernel cache",
+			filepath.Join(dir, "kernel.json"), err)
 	}
 	k.Image = filepath.Join(dir, k.Image)
 	for i, m := range k.Modules {
@@ -210,7 +213,9 @@ func buildSIW(ctx context.Context, p kernelPackages, work string) (string, error
 		return "", err
 	}
 	dir := filepath.Join(work, tree, siwDir)
-	if err := runIn(ctx, headers, nil, "make", "-j"+strconv.Itoa(runtime.NumCPU()), "M="+dir, "CONFIG_RDMA_SIW=m", "modules"); err != nil {
+	if err := runIn(
+		ctx, headers, nil, "make", "-j"+strconv.Itoa(runtime.NumCPU()), "M="+dir, "CONFIG_RDMA_SIW=m", "modules",
+	); err != nil {
 		return "", err
 	}
 	return filepath.Join(dir, "siw.ko"), nil

@@ -13,7 +13,9 @@ import (
 )
 
 // libDirs lists the host's default shared library directories.
-var libDirs = []string{"/usr/lib/x86_64-linux-gnu", "/lib/x86_64-linux-gnu", "/usr/lib64", "/lib64", "/usr/lib", "/lib", "/usr/local/lib"}
+var libDirs = []string{
+	"/usr/lib/x86_64-linux-gnu", "/lib/x86_64-linux-gnu", "/usr/lib64", "/lib64", "/usr/lib", "/lib", "/usr/local/lib",
+}
 
 // guestLibDir is a directory that the guest's dynamic loader searches without ld.so.cache.
 const guestLibDir = "/usr/lib/x86_64-linux-gnu"

@@ -116,11 +116,13 @@ variables except KVD_RDMAGUEST_*. Set KVD_RDMAGUEST_FLAGS to pass extra flags to
 	f.StringVar(&device, "device", "both", "RDMA devices to create: rxe, siw, both or none")
 	f.IntVar(&mem, "mem", 2048, "memory in MiB")
 	f.IntVar(&cpus, "cpus", 2, "number of CPUs")
-	f.BoolVar(&counted, "counted", false, "use one emulated CPU whose clock advances 2 ns per instruction, so timings are independent of host load")
+	f.BoolVar(&counted, "counted", false,
+		"use one emulated CPU whose clock advances 2 ns per instruction, so timings are independent of host load")
 	f.IntVar(&mtu, "mtu", 1500, "network MTU in bytes (1500 gives an RDMA path MTU of 1024, 4200 gives 4096)")
 	f.DurationVar(&timeout, "timeout", 5*time.Minute, "kill the program after this time")
 	f.StringVar(&kernelArgs, "append", "", "extra kernel command-line arguments")
-	f.StringArrayVar(&copies, "copy", nil, "copy a host file or directory into the guest, as SRC[:DST] (default DST "+jobDir+"/NAME)")
+	f.StringArrayVar(&copies, "copy", nil,
+		"copy a host file or directory into the guest, as SRC[:DST] (default DST "+jobDir+"/NAME)")
 	f.StringArrayVar(&env, "env", nil, "set an environment variable, as NAME=VALUE")
 	return cmd
 }
@@ -152,7 +154,8 @@ func checkCommand() *cobra.Command {
 func checkPackages() error {
 	if missing := missingPackages(); len(missing) > 0 {
 		list := strings.Join(missing, " ")
-		return fmt.Errorf("missing packages %s; run apt-get install --no-install-recommends %s", strings.Join(missing, ", "), list)
+		return fmt.Errorf("missing packages %s; run apt-get install --no-install-recommends %s",
+			strings.Join(missing, ", "), list)
 	}
 	return nil
 }
@@ -190,7 +193,8 @@ func forwardedEnv(env []string) []string {
 	var pass []string
 	for _, kv := range env {
 		name, _, _ := strings.Cut(kv, "=")
-		if strings.HasPrefix(name, "KVD_") && !strings.HasPrefix(name, "KVD_RDMAGUEST_") && !strings.HasPrefix(name, "KVD_GUEST") {
+		if strings.HasPrefix(name, "KVD_") && !strings.HasPrefix(name, "KVD_RDMAGUEST_") &&
+			!strings.HasPrefix(name, "KVD_GUEST") {
 			pass = append(pass, kv)
 		}
 	}

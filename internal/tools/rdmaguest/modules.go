@@ -41,7 +41,9 @@ func moduleName(s string) string { return strings.ReplaceAll(s, "-", "_") }
 // loadOrder returns the paths of the wanted modules and their dependencies, dependencies first.
 // Every module must be in one of the two maps: index (loadable modules) or builtin (compiled into
 // the kernel).
-func loadOrder(want []string, index map[string]string, builtin map[string]bool, depends func(file string) ([]string, error)) ([]string, error) {
+func loadOrder(
+	want []string, index map[string]string, builtin map[string]bool, depends func(file string) ([]string, error),
+) ([]string, error) {
 	var order []string
 	state := map[string]int{} // 1: being visited, 2: done
 	var visit func(name, by string) error

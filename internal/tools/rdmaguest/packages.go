@@ -132,7 +132,8 @@ func resolveKernel(show func(pkg string) (control, error)) (kernelPackages, erro
 		}
 	}
 	if k.release == "" {
-		return k, fmt.Errorf("linux-image-amd64 %s has no linux-image-VERSION-amd64 among its dependencies: %s", meta.version, strings.Join(meta.depends, ", "))
+		return k, fmt.Errorf("linux-image-amd64 %s has no linux-image-VERSION-amd64 among its dependencies: %s",
+			meta.version, strings.Join(meta.depends, ", "))
 	}
 	image, err := show("linux-image-" + k.release)
 	if err != nil {
@@ -170,7 +171,8 @@ func aptShow(ctx context.Context) func(string) (control, error) {
 	return func(pkg string) (control, error) {
 		out, err := exec.CommandContext(ctx, "apt-cache", "show", "--no-all-versions", pkg).Output()
 		if err != nil {
-			return control{}, fmt.Errorf("apt-cache show %s: %w; check that this host runs Debian and run apt-get update", pkg, err)
+			return control{}, fmt.Errorf("apt-cache show %s: %w; check that this host runs Debian and run apt-get update",
+				pkg, err)
 		}
 		c, err := parseControl(string(out))
 		if err != nil {

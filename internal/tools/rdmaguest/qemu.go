@@ -49,7 +49,9 @@ var (
 // writeRoot writes the guest's root file system.
 func (c *guestConfig) writeRoot(w io.Writer) error {
 	a := newArchive(w)
-	for _, d := range []string{"usr/bin", "usr/sbin", "usr/lib", "usr/lib64", "etc", "proc", "sys", "dev", "tmp", "run", "root", jobDir, "busybox"} {
+	for _, d := range []string{
+		"usr/bin", "usr/sbin", "usr/lib", "usr/lib64", "etc", "proc", "sys", "dev", "tmp", "run", "root", jobDir, "busybox",
+	} {
 		a.dir(d)
 	}
 	for _, d := range []string{"bin", "sbin", "lib", "lib64"} {
@@ -116,7 +118,8 @@ func (c *guestConfig) addTools(a *archive) error {
 		}
 	}
 	// Add the libibverbs provider configuration and libraries.
-	for _, pattern := range []string{"/etc/libibverbs.d/rxe.driver", "/etc/libibverbs.d/siw.driver", guestLibDir + "/libibverbs/librxe-rdmav*.so", guestLibDir + "/libibverbs/libsiw-rdmav*.so"} {
+	for _, pattern := range []string{"/etc/libibverbs.d/rxe.driver", "/etc/libibverbs.d/siw.driver", guestLibDir +
+		"/libibverbs/librxe-rdmav*.so", guestLibDir + "/libibverbs/libsiw-rdmav*.so"} {
 		files, err := filepath.Glob(pattern)
 		if err != nil {
 			return err
@@ -169,7 +172,8 @@ func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, 
 	}
 	// Unpacking the initramfs temporarily needs twice its size in memory.
 	if need := int(2*st.Size()>>20) + 256; need > c.MemoryMiB {
-		return 0, fmt.Errorf("%d MiB of guest memory is too little for a %d MiB initramfs; set --mem to at least %d", c.MemoryMiB, st.Size()>>20, need)
+		return 0, fmt.Errorf("%d MiB of guest memory is too little for a %d MiB initramfs; set --mem to at least %d",
+			c.MemoryMiB, st.Size()>>20, need)
 	}
 	socket := filepath.Join(dir, "port")
 	l, err := net.Listen("unix", socket)
@@ -202,7 +206,8 @@ func (c *guestConfig) boot(ctx context.Context, stdout, stderr io.Writer) (int, 
 	var fromGuest guestError
 	if err != nil && !errors.As(err, &fromGuest) {
 		text, _ := os.ReadFile(console)
-		err = fmt.Errorf("%w: %w (%v)\n--- QEMU:\n%s--- end of the guest's console:\n%s", errNoExit, err, ctx.Err(), qemuOut.String(), tail(string(text), 40))
+		err = fmt.Errorf("%w: %w (%v)\n--- QEMU:\n%s--- end of the guest's console:\n%s",
+			errNoExit, err, ctx.Err(), qemuOut.String(), tail(string(text), 40))
 	}
 	return code, err
 }

@@ -88,7 +88,9 @@ Package: linux-headers-6.1.0-57-amd64
 Version: 6.1.1
 `)
 	require.NoError(t, err)
-	require.Equal(t, control{"linux-headers-6.1.0-57-amd64", "6.1.192-3", []string{"linux-headers-6.1.0-57-common", "linux-kbuild-6.1", "gcc"}}, c)
+	require.Equal(t, control{
+		"linux-headers-6.1.0-57-amd64", "6.1.192-3", []string{"linux-headers-6.1.0-57-common", "linux-kbuild-6.1", "gcc"},
+	}, c)
 	for _, bad := range []string{"", "N: no package\n", "Package: x\n"} {
 		_, err := parseControl(bad)
 		require.Error(t, err)
@@ -107,7 +109,8 @@ func TestResolveKernel(t *testing.T) {
 	add("linux-image-amd64", "6.1.192-3", "linux-image-6.1.0-57-amd64")
 	add("linux-image-6.1.0-57-amd64", "6.1.192-3", "kmod", "initramfs-tools")
 	add("linux-source-6.1", "6.1.192-3", "xz-utils")
-	add("linux-headers-6.1.0-57-amd64", "6.1.192-3", "linux-headers-6.1.0-57-common", "linux-kbuild-6.1", "linux-compiler-gcc-12-x86")
+	add("linux-headers-6.1.0-57-amd64", "6.1.192-3", "linux-headers-6.1.0-57-common", "linux-kbuild-6.1",
+		"linux-compiler-gcc-12-x86")
 	add("linux-headers-6.1.0-57-common", "6.1.192-3")
 	add("linux-kbuild-6.1", "6.1.192-3", "libelf1")
 	k, err := resolveKernel(show)
@@ -116,7 +119,8 @@ func TestResolveKernel(t *testing.T) {
 	require.Equal(t, "6.1", k.series)
 	require.Equal(t, map[string]string{
 		"linux-image-6.1.0-57-amd64": "6.1.192-3", "linux-source-6.1": "6.1.192-3",
-		"linux-headers-6.1.0-57-amd64": "6.1.192-3", "linux-headers-6.1.0-57-common": "6.1.192-3", "linux-kbuild-6.1": "6.1.192-3",
+		"linux-headers-6.1.0-57-amd64": "6.1.192-3", "linux-headers-6.1.0-57-common": "6.1.192-3",
+		"linux-kbuild-6.1": "6.1.192-3",
 	}, k.deps)
 	before := k.key()
 
@@ -135,8 +139,12 @@ func TestResolveKernel(t *testing.T) {
 }
 
 func TestLoadOrder(t *testing.T) {
-	deps := map[string][]string{"rxe.ko": {"uverbs", "tunnel"}, "uverbs.ko": {"core"}, "core.ko": nil, "tunnel.ko": nil, "siw-x.ko": {"core", "crc"}}
-	index := map[string]string{"rxe": "rxe.ko", "uverbs": "uverbs.ko", "core": "core.ko", "tunnel": "tunnel.ko", "siw_x": "siw-x.ko"}
+	deps := map[string][]string{
+		"rxe.ko": {"uverbs", "tunnel"}, "uverbs.ko": {"core"}, "core.ko": nil, "tunnel.ko": nil, "siw-x.ko": {"core", "crc"},
+	}
+	index := map[string]string{
+		"rxe": "rxe.ko", "uverbs": "uverbs.ko", "core": "core.ko", "tunnel": "tunnel.ko", "siw_x": "siw-x.ko",
+	}
 	builtin := parseBuiltin("kernel/lib/crc.ko\nkernel/x/some-thing.ko\n")
 	require.True(t, builtin["some_thing"])
 	read := func(f string) ([]string, error) { return deps[f], nil }
@@ -268,7 +276,9 @@ func TestCachedKernel(t *testing.T) {
 	dir := filepath.Join(base, "kernel-"+cacheVersion+"-6.1-x")
 	require.NoError(t, os.Mkdir(dir, 0o755))
 	require.Nil(t, anyKernel(base), "an empty directory is not a kernel")
-	for name, text := range map[string]string{"kernel.json": `{"Release":"6.1-x","Image":"vmlinux","Modules":["a.ko","b.ko"]}`, "vmlinux": "k", "a.ko": "a"} {
+	for name, text := range map[string]string{
+		"kernel.json": `{"Release":"6.1-x","Image":"vmlinux","Modules":["a.ko","b.ko"]}`, "vmlinux": "k", "a.ko": "a",
+	} {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644))
 	}
 	_, err := loadKernel(dir)
@@ -276,7 +286,11 @@ func TestCachedKernel(t *testing.T) {
 	require.NotErrorIs(t, err, os.ErrNotExist, "a damaged cache must not be reported as missing")
 	require.Nil(t, anyKernel(base))
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "b.ko"), []byte("b"), 0o644))
-	require.Equal(t, &kernel{Release: "6.1-x", Image: filepath.Join(dir, "vmlinux"), Modules: []string{filepath.Join(dir, "a.ko"), filepath.Join(dir, "b.ko")}}, anyKernel(base))
+	require.Equal(t, &kernel{
+		Release: "6.1-x",
+		Image:   filepath.Join(dir, "vmlinux"),
+		Modules: []string{filepath.Join(dir, "a.ko"), filepath.Join(dir, "b.ko")},
+	}, anyKernel(base))
 }
 
 func TestProgram(t *testing.T) {

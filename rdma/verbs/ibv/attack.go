@@ -25,7 +25,8 @@ func (a Attack) String() string {
 // PostAttack posts the forbidden operation a with the addresses in wr and requests a completion.
 // Atomic operations require a length of 8 bytes.
 func (q *QP) PostAttack(a Attack, wr ReadWR) error {
-	errno := C.kvd_post_attack(C.uintptr_t(q.handle()), C.int(a), C.uint64_t(wr.ID), C.uint64_t(wr.LocalAddr), C.uint32_t(wr.Length),
+	errno := C.kvd_post_attack(C.uintptr_t(q.handle()), C.int(a), C.uint64_t(wr.ID),
+		C.uint64_t(wr.LocalAddr), C.uint32_t(wr.Length),
 		C.uint32_t(wr.LKey), C.uint64_t(wr.RemoteAddr), C.uint32_t(wr.RKey))
 	return callError(errnoT(errno), "ibv_post_send", "%s", fmt.Sprintf("%s on queue pair %d", a, q.num))
 }

@@ -183,8 +183,11 @@ type rawCMEvent struct {
 // event's ID is closed.
 func (c *CMChannel) decodeLocked(raw *rawCMEvent) (ev CMEvent, ok bool) {
 	ev = CMEvent{
-		Type: CMEventType(raw.typ), Status: int(raw.status), PrivateData: append([]byte(nil), raw.private[:raw.privateLen]...),
-		ResponderResources: int(raw.responderResources), InitiatorDepth: int(raw.initiatorDepth),
+		Type:               CMEventType(raw.typ),
+		Status:             int(raw.status),
+		PrivateData:        append([]byte(nil), raw.private[:raw.privateLen]...),
+		ResponderResources: int(raw.responderResources),
+		InitiatorDepth:     int(raw.initiatorDepth),
 	}
 	if ev.Type == CMConnectRequest {
 		ev.Listen = c.mu.ids[uintptr(raw.listen)]

@@ -14,7 +14,12 @@ var live struct {
 // Live returns the number of objects open in this process.
 func Live() Counts {
 	return Counts{
-		Contexts: live.contexts.Load(), PDs: live.pds.Load(), CQs: live.cqs.Load(), MRs: live.mrs.Load(),
-		QPs: live.qps.Load(), CMChannels: live.cmChannels.Load(), CMIDs: live.cmIDs.Load(),
+		Contexts:   live.contexts.Load(),
+		PDs:        live.pds.Load(),
+		CQs:        live.cqs.Load(),
+		MRs:        live.mrs.Load(),
+		QPs:        live.qps.Load(),
+		CMChannels: live.cmChannels.Load(),
+		CMIDs:      live.cmIDs.Load(),
 	}
 }

@@ -96,7 +96,13 @@ func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, targe
 		return e
 	}
 	params := func(e *end, private string) CMParams {
-		p := CMParams{PrivateData: []byte(private), ResponderResources: 16, InitiatorDepth: 16, RetryCount: 6, RNRRetryCount: 6}
+		p := CMParams{
+			PrivateData:        []byte(private),
+			ResponderResources: 16,
+			InitiatorDepth:     16,
+			RetryCount:         6,
+			RNRRetryCount:      6,
+		}
 		if !cmOwnsQP {
 			p.QP = e.qp
 			acc := AccessRemoteRead
@@ -112,11 +118,13 @@ func siwPair(t *testing.T, cmOwnsQP bool) (client, server *cmSide, reader, targe
 	if !bytes.HasPrefix(req.PrivateData, []byte("a token of up to 56 bytes")) || req.Listen != listener {
 		t.Fatalf("%+v: want the private data and the listener", req)
 	}
-	t.Logf("request: responder resources %d, initiator depth %d, %d bytes of private data", req.ResponderResources, req.InitiatorDepth, len(req.PrivateData))
+	t.Logf("request: responder resources %d, initiator depth %d, %d bytes of private data",
+		req.ResponderResources, req.InitiatorDepth, len(req.PrivateData))
 	target = mk(server.id, AccessLocalWrite|AccessRemoteRead)
 	must(t, server.id.Accept(params(target, "welcome")))
 	ev := client.expect(t, CMEstablished)
-	t.Logf("established: responder resources %d, initiator depth %d, private %q", ev.ResponderResources, ev.InitiatorDepth, ev.PrivateData)
+	t.Logf("established: responder resources %d, initiator depth %d, private %q",
+		ev.ResponderResources, ev.InitiatorDepth, ev.PrivateData)
 	server.expect(t, CMEstablished)
 	for i := range target.mem {
 		target.mem[i] = byte(i*7 + i>>9)

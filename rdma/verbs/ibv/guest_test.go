@@ -113,8 +113,16 @@ func connect(t testing.TB, port int, mtu MTU, timeout int, ends ...*end) {
 		peer := ends[1-i]
 		must(t, e.qp.ToInit(InitParams{Port: port, Access: AccessRemoteRead}))
 		must(t, e.qp.ToRTR(RTRParams{
-			DestQPN: peer.qp.Num(), PSN: peer.psn, PathMTU: mtu, MaxDestRdAtomic: 16, MinRNRTimer: 12, Port: port,
-			Global: true, DGID: peer.gid.GID, SGIDIndex: e.gid.Index, HopLimit: 64,
+			DestQPN:         peer.qp.Num(),
+			PSN:             peer.psn,
+			PathMTU:         mtu,
+			MaxDestRdAtomic: 16,
+			MinRNRTimer:     12,
+			Port:            port,
+			Global:          true,
+			DGID:            peer.gid.GID,
+			SGIDIndex:       e.gid.Index,
+			HopLimit:        64,
 		}))
 		must(t, e.qp.ToRTS(RTSParams{PSN: e.psn, Timeout: timeout, RetryCount: 6, RNRRetry: 6, MaxRdAtomic: 16}))
 	}
@@ -154,8 +162,13 @@ func routable(t testing.TB, c *Context) []GIDEntry {
 
 func (e *end) read(id uint64, target *end, localOff, remoteOff, n int) ReadWR {
 	return ReadWR{
-		ID: id, LocalAddr: e.mr.Addr() + uint64(localOff), RemoteAddr: target.mr.Addr() + uint64(remoteOff),
-		Length: uint32(n), LKey: e.mr.LKey(), RKey: target.mr.RKey(), Flags: WRSignaled,
+		ID:         id,
+		LocalAddr:  e.mr.Addr() + uint64(localOff),
+		RemoteAddr: target.mr.Addr() + uint64(remoteOff),
+		Length:     uint32(n),
+		LKey:       e.mr.LKey(),
+		RKey:       target.mr.RKey(),
+		Flags:      WRSignaled,
 	}
 }
 
@@ -208,7 +221,8 @@ func TestGuestDevices(t *testing.T) {
 		a, err := c.QueryDevice()
 		must(t, err)
 		t.Logf("%s: %+v", name, a)
-		if a.Ports != 1 || a.MaxQP <= 0 || a.MaxCQE <= 0 || a.MaxMR <= 0 || a.MaxMRSize == 0 || a.MaxQPRdAtomic <= 0 || a.MaxQPInitRdAtomic <= 0 || a.MaxQPWR <= 0 {
+		if a.Ports != 1 || a.MaxQP <= 0 || a.MaxCQE <= 0 || a.MaxMR <= 0 || a.MaxMRSize == 0 ||
+			a.MaxQPRdAtomic <= 0 || a.MaxQPInitRdAtomic <= 0 || a.MaxQPWR <= 0 {
 			t.Errorf("%s: got attributes %+v, want one port and positive limits", name, a)
 		}
 		p, err := c.QueryPort(1)
@@ -280,7 +294,8 @@ func TestGuestRead(t *testing.T) {
 	posted, n, err := r.qp.PostAndPoll(chain, out[:], 5*time.Second)
 	must(t, err)
 	if posted != links || n != 1 || out[0].ID != links-1 || out[0].Status != WCSuccess || out[0].QPN != r.qp.Num() {
-		t.Fatalf("posted %d READs and got %d completions (first: %+v), want one successful completion for the last READ", posted, n, out[0])
+		t.Fatalf("posted %d READs and got %d completions (first: %+v), want one successful completion for the last READ",
+			posted, n, out[0])
 	}
 	for i := range chain {
 		if !bytes.Equal(r.mem[i*each:(i+1)*each], target.mem[i*5000:i*5000+each]) {
@@ -386,8 +401,12 @@ func TestGuestInvalidRequests(t *testing.T) {
 			w.RKey ^= 0x55
 			return r.one(t, w)
 		}, []WCStatus{WCRemAccessErr}},
-		"beyond the end":   {func(t *testing.T, r, target *end) WCStatus { return r.one(t, r.read(5, target, 0, testSize-8, 64)) }, []WCStatus{WCRemAccessErr}},
-		"before the start": {func(t *testing.T, r, target *end) WCStatus { return r.one(t, r.read(5, target, 0, -8, 64)) }, []WCStatus{WCRemAccessErr}},
+		"beyond the end": {func(t *testing.T, r, target *end) WCStatus {
+			return r.one(t, r.read(5, target, 0, testSize-8, 64))
+		}, []WCStatus{WCRemAccessErr}},
+		"before the start": {func(t *testing.T, r, target *end) WCStatus {
+			return r.one(t, r.read(5, target, 0, -8, 64))
+		}, []WCStatus{WCRemAccessErr}},
 		"another domain's rkey": {func(t *testing.T, r, target *end) WCStatus {
 			pd, err := target.pd.Context().NewPD()
 			must(t, err)
@@ -500,7 +519,17 @@ func TestGuestBadPaths(t *testing.T) {
 	gids := routable(t, c)
 	e := newEnd(t, c, AccessLocalWrite, gids[0])
 	must(t, e.qp.ToInit(InitParams{Port: 1}))
-	p := RTRParams{DestQPN: 77, PathMTU: MTU1024, MaxDestRdAtomic: 1, MinRNRTimer: 12, Port: 1, Global: true, DGID: gids[1].GID, SGIDIndex: 250, HopLimit: 64}
+	p := RTRParams{
+		DestQPN:         77,
+		PathMTU:         MTU1024,
+		MaxDestRdAtomic: 1,
+		MinRNRTimer:     12,
+		Port:            1,
+		Global:          true,
+		DGID:            gids[1].GID,
+		SGIDIndex:       250,
+		HopLimit:        64,
+	}
 	if err := e.qp.ToRTR(p); err == nil || !strings.Contains(err.Error(), "index 250") {
 		t.Errorf("GID index 250: %v: want an error that names it", err)
 	}

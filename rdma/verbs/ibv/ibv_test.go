@@ -15,7 +15,8 @@ import (
 func TestLayouts(t *testing.T) {
 	for _, l := range layouts() {
 		if l.goSize != l.cSize || l.goFieldOffset != l.cFieldOffset {
-			t.Errorf("%s: Go has size %d and field offset %d, C %d and %d", l.name, l.goSize, l.goFieldOffset, l.cSize, l.cFieldOffset)
+			t.Errorf("%s: Go has size %d and field offset %d, C %d and %d",
+				l.name, l.goSize, l.goFieldOffset, l.cSize, l.cFieldOffset)
 		}
 	}
 	// C indexes arrays of these types, so their exact sizes matter.
@@ -132,9 +133,22 @@ func TestPortDecode(t *testing.T) {
 			t.Errorf("speed %d width %d: %d bit/s, want %d", c.speed, c.width, a.BitsPerSecond, c.want)
 		}
 	}
-	a := rawPort{state: 4, maxMTU: 5, activeMTU: 3, linkLayer: 2, lid: 7, smLID: 1, physState: 5, gidTblLen: 16, pkeyTblLen: 2, flags: 1}.attr()
-	if a.State != PortActive || a.State.String() != "active" || a.LinkLayer != LinkEthernet || a.ActiveMTU.Bytes() != 1024 ||
-		a.MaxMTU.Bytes() != 4096 || a.PhysState != "link up" || a.LID != 7 || a.SMLID != 1 || a.GIDTableLen != 16 || a.PKeyTblLen != 2 || !a.GRHRequired {
+	a := rawPort{
+		state:      4,
+		maxMTU:     5,
+		activeMTU:  3,
+		linkLayer:  2,
+		lid:        7,
+		smLID:      1,
+		physState:  5,
+		gidTblLen:  16,
+		pkeyTblLen: 2,
+		flags:      1,
+	}.attr()
+	if a.State != PortActive || a.State.String() != "active" || a.LinkLayer != LinkEthernet ||
+		a.ActiveMTU.Bytes() != 1024 ||
+		a.MaxMTU.Bytes() != 4096 || a.PhysState != "link up" || a.LID != 7 || a.SMLID != 1 ||
+		a.GIDTableLen != 16 || a.PKeyTblLen != 2 || !a.GRHRequired {
 		t.Errorf("%+v", a)
 	}
 	if l := (rawPort{linkLayer: 77}).attr().LinkLayer; l != LinkUnspecified {
@@ -154,7 +168,9 @@ func TestParseRate(t *testing.T) {
 }
 
 func TestMTU(t *testing.T) {
-	for n, want := range map[int]MTU{255: 0, 256: MTU256, 1023: MTU512, 1024: MTU1024, 4095: MTU2048, 4096: MTU4096, 9000: MTU4096} {
+	for n, want := range map[int]MTU{
+		255: 0, 256: MTU256, 1023: MTU512, 1024: MTU1024, 4095: MTU2048, 4096: MTU4096, 9000: MTU4096,
+	} {
 		if got := MTUOf(n); got != want {
 			t.Errorf("MTUOf(%d) = %d, want %d", n, got, want)
 		}
@@ -194,7 +210,8 @@ func TestGID(t *testing.T) {
 		want GIDType
 	}{
 		{"RoCE v2\n", LinkEthernet, GIDTypeRoCEv2}, {"IB/RoCE v1\n", LinkEthernet, GIDTypeRoCEv1},
-		{"IB/RoCE v1\n", LinkInfiniBand, GIDTypeIB}, {"RoCE v9", LinkEthernet, GIDTypeUnknown}, {"", LinkInfiniBand, GIDTypeUnknown},
+		{"IB/RoCE v1\n", LinkInfiniBand, GIDTypeIB}, {"RoCE v9",
+			LinkEthernet, GIDTypeUnknown}, {"", LinkInfiniBand, GIDTypeUnknown},
 	} {
 		if got := parseGIDType(c.word, c.link); got != c.want {
 			t.Errorf("%q on %s: %s, want %s", c.word, c.link, got, c.want)
@@ -207,7 +224,8 @@ func TestDeviceInfo(t *testing.T) {
 	if in.Transport != TransportIB || in.NodeType != "channel adapter" || in.Unusable != "" || in.NUMANode != -1 {
 		t.Errorf("%+v", in)
 	}
-	if in := (rawDevice{name: "kvd-none0", nodeType: 4, transport: 1}).info(); in.Transport != TransportIWARP || in.Unusable != "" {
+	if in := (rawDevice{name: "kvd-none0", nodeType: 4, transport: 1}).info(); in.Transport != TransportIWARP ||
+		in.Unusable != "" {
 		t.Errorf("%+v", in)
 	}
 	in = rawDevice{name: "kvd-none0", nodeType: 7, transport: 4}.info() // as reported by EFA
@@ -242,7 +260,8 @@ func TestQPParamsRefused(t *testing.T) {
 		}
 	}
 	for want, p := range map[string]RTSParams{
-		"retry count 8": {RetryCount: 8}, "timeout 32": {Timeout: 32}, "RNR retry 9": {RNRRetry: 9}, "PSN 0x1000000": {PSN: 1 << 24},
+		"retry count 8": {RetryCount: 8}, "timeout 32": {Timeout: 32}, "RNR retry 9": {RNRRetry: 9},
+		"PSN 0x1000000":     {PSN: 1 << 24},
 		"max_rd_atomic 256": {MaxRdAtomic: 256},
 	} {
 		if err := q.ToRTS(p); err == nil || !strings.Contains(err.Error(), want) {
@@ -256,7 +275,8 @@ func TestQPParamsRefused(t *testing.T) {
 		t.Errorf("57 bytes of private data: %v", err)
 	}
 	r, err := (CMParams{PrivateData: []byte("token"), QP: &QP{num: 9}, ResponderResources: 1, InitiatorDepth: 16}).raw()
-	if err != nil || r.privateLen != 5 || string(r.private[:5]) != "token" || r.qpn != 9 || r.responderResources != 1 || r.initiatorDepth != 16 {
+	if err != nil || r.privateLen != 5 || string(r.private[:5]) != "token" || r.qpn != 9 ||
+		r.responderResources != 1 || r.initiatorDepth != 16 {
 		t.Errorf("%+v %v", r, err)
 	}
 }
@@ -326,8 +346,15 @@ func TestCMEvents(t *testing.T) {
 	if _, ok := c.decodeLocked(&rawCMEvent{id: 16, typ: int32(CMDisconnected)}); ok {
 		t.Error("an event of a closed id was delivered")
 	}
-	ev, ok = c.decodeLocked(&rawCMEvent{id: 24, listen: 8, typ: int32(CMConnectRequest), initiatorDepth: 16, responderResources: 4})
-	if !ok || ev.Listen != known || ev.ID == nil || c.mu.ids[24] != ev.ID || ev.InitiatorDepth != 16 || ev.ResponderResources != 4 || ev.Err() != nil {
+	ev, ok = c.decodeLocked(&rawCMEvent{
+		id:                 24,
+		listen:             8,
+		typ:                int32(CMConnectRequest),
+		initiatorDepth:     16,
+		responderResources: 4,
+	})
+	if !ok || ev.Listen != known || ev.ID == nil || c.mu.ids[24] != ev.ID || ev.InitiatorDepth != 16 ||
+		ev.ResponderResources != 4 || ev.Err() != nil {
 		t.Errorf("%+v %v", ev, ok)
 	}
 	if got := Live().CMIDs - before; got != 1 {
@@ -341,7 +368,8 @@ func TestNames(t *testing.T) {
 		WCRemAccessErr.String(): "remote access refused", WCStatus(99).String(): "completion status 99",
 		AsyncDeviceFatal.String(): "device fatal", AsyncEventType(77).String(): "async event 77",
 		CMTimewaitExit.String(): "timewait exit", CMEventType(77).String(): "cm event 77",
-		WCRetryExcErr.String(): "retries exceeded", AsyncGIDChange.String(): "GID change", QPError.String(): "ERR", QPState(9).String(): "state 9",
+		WCRetryExcErr.String(): "retries exceeded", AsyncGIDChange.String(): "GID change",
+		QPError.String(): "ERR", QPState(9).String(): "state 9",
 		(AccessLocalWrite | AccessRemoteRead).String(): "local write+remote read", Access(0).String(): "local read",
 		TransportIWARP.String(): "iwarp", GIDTypeRoCEv2.String(): "RoCE v2", WCGeneralErr.String(): "general error",
 	} {

@@ -6,7 +6,8 @@ import "fmt"
 // and wakes a peer that has called ArmSolicited. The peer must have called PostRecv. iWARP does not
 // support it; use PostInline instead.
 func (q *QP) PostMessage(id uint64, imm uint32) error {
-	return callError(cPostMessage(q.handle(), id, imm), "ibv_post_send", "%s queue pair %d (SEND with immediate)", q.pd.ctx.name, q.num)
+	return callError(cPostMessage(q.handle(), id, imm), "ibv_post_send", "%s queue pair %d (SEND with immediate)",
+		q.pd.ctx.name, q.num)
 }
 
 // MaxInline is the maximum payload of PostInline, in bytes.
@@ -18,13 +19,15 @@ func (q *QP) PostInline(id uint64, payload []byte) error {
 	if len(payload) > MaxInline {
 		return fmt.Errorf("ibv: inline payload of %d bytes exceeds the limit of %d", len(payload), MaxInline)
 	}
-	return callError(cPostInline(q.handle(), id, payload), "ibv_post_send", "%s queue pair %d (inline SEND)", q.pd.ctx.name, q.num)
+	return callError(cPostInline(q.handle(), id, payload), "ibv_post_send", "%s queue pair %d (inline SEND)",
+		q.pd.ctx.name, q.num)
 }
 
 // PostRecvInto posts a receive request for the buffer with the given address and length, in the
 // memory region identified by lkey.
 func (q *QP) PostRecvInto(id, addr uint64, length, lkey uint32) error {
-	return callError(cPostRecvInto(q.handle(), id, addr, length, lkey), "ibv_post_recv", "%s queue pair %d", q.pd.ctx.name, q.num)
+	return callError(cPostRecvInto(q.handle(), id, addr, length, lkey), "ibv_post_recv", "%s queue pair %d",
+		q.pd.ctx.name, q.num)
 }
 
 // PostRecv posts a receive request for a message without a payload. The completion carries its

@@ -144,10 +144,21 @@ func (r rawPort) attr() PortAttr {
 	lanes := widthLanes(r.activeWidth)
 	laneRate := laneBits(r.activeSpeed)
 	return PortAttr{
-		State: PortState(r.state), PhysState: physStateName(r.physState), LinkLayer: LinkLayer(min(r.linkLayer, 3) % 3),
-		MaxMTU: MTU(r.maxMTU), ActiveMTU: MTU(r.activeMTU), LID: r.lid, SMLID: r.smLID, LMC: r.lmc, SMSL: r.smSL,
-		GIDTableLen: int(r.gidTblLen), PKeyTblLen: int(r.pkeyTblLen), MaxMsgSize: r.maxMsgSize,
-		BitsPerSecond: uint64(lanes) * laneRate, ActiveWidth: lanes, GRHRequired: r.flags&portGRHRequired != 0,
+		State:         PortState(r.state),
+		PhysState:     physStateName(r.physState),
+		LinkLayer:     LinkLayer(min(r.linkLayer, 3) % 3),
+		MaxMTU:        MTU(r.maxMTU),
+		ActiveMTU:     MTU(r.activeMTU),
+		LID:           r.lid,
+		SMLID:         r.smLID,
+		LMC:           r.lmc,
+		SMSL:          r.smSL,
+		GIDTableLen:   int(r.gidTblLen),
+		PKeyTblLen:    int(r.pkeyTblLen),
+		MaxMsgSize:    r.maxMsgSize,
+		BitsPerSecond: uint64(lanes) * laneRate,
+		ActiveWidth:   lanes,
+		GRHRequired:   r.flags&portGRHRequired != 0,
 	}
 }
 
@@ -207,7 +218,9 @@ func parseRate(s string) uint64 {
 }
 
 func physStateName(s uint8) string {
-	names := [...]string{1: "sleep", 2: "polling", 3: "disabled", 4: "training", 5: "link up", 6: "error recovery", 7: "phy test"}
+	names := [...]string{
+		1: "sleep", 2: "polling", 3: "disabled", 4: "training", 5: "link up", 6: "error recovery", 7: "phy test",
+	}
 	if int(s) < len(names) && s > 0 {
 		return names[s]
 	}
@@ -312,7 +325,8 @@ func (c *Context) GID(port, index int) (e GIDEntry, ok bool, err error) {
 		return GIDEntry{}, false, err
 	}
 	if index < 0 || index >= a.GIDTableLen {
-		return GIDEntry{}, false, fmt.Errorf("ibv: %s port %d: GID index %d: want 0 to %d", c.name, port, index, a.GIDTableLen-1)
+		return GIDEntry{}, false, fmt.Errorf("ibv: %s port %d: GID index %d: want 0 to %d",
+			c.name, port, index, a.GIDTableLen-1)
 	}
 	return c.gid(c.handle(), port, index, a.LinkLayer)
 }

@@ -31,7 +31,8 @@ func (p *PD) NewQP(cfg QPConfig) (*QP, error) {
 
 func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 	if cfg.SendCQ == nil || cfg.RecvCQ == nil || cfg.MaxSendWR <= 0 || cfg.MaxRecvWR < 0 {
-		return nil, fmt.Errorf("ibv: queue pair requires send and receive completion queues and a positive MaxSendWR (got %d)", cfg.MaxSendWR)
+		return nil, fmt.Errorf(
+			"ibv: queue pair requires send and receive completion queues and a positive MaxSendWR (got %d)", cfg.MaxSendWR)
 	}
 	var cmHandle uintptr
 	op := "ibv_create_qp"
@@ -39,7 +40,8 @@ func (p *PD) newQP(cfg QPConfig, id *CMID) (*QP, error) {
 		cmHandle = id.handle()
 		op = "rdma_create_qp"
 	}
-	h, num, sendWR, errno := cCreateQP(cmHandle, p.handle(), cfg.SendCQ.handle(), cfg.RecvCQ.handle(), cfg.MaxSendWR, cfg.MaxRecvWR)
+	h, num, sendWR, errno := cCreateQP(cmHandle, p.handle(), cfg.SendCQ.handle(), cfg.RecvCQ.handle(),
+		cfg.MaxSendWR, cfg.MaxRecvWR)
 	if errno != 0 {
 		return nil, callError(errno, op, "%s with %d send requests", p.ctx.name, cfg.MaxSendWR)
 	}
@@ -217,10 +219,17 @@ func (q *QP) ToInit(p InitParams) error {
 func (q *QP) ToRTR(p RTRParams) error {
 	var err error
 	a := rawQPAttr{
-		state: uint8(QPRTR), destQPN: p.DestQPN, rqPSN: p.PSN, pathMTU: uint8(p.PathMTU), dlid: p.DLID,
-		maxDestRd: byteOf(p.MaxDestRdAtomic, "max_dest_rd_atomic", 255, &err), minRNR: byteOf(p.MinRNRTimer, "min_rnr_timer", 31, &err),
-		port: byteOf(p.Port, "port", 255, &err), sl: byteOf(p.SL, "service level", 15, &err),
-		srcPathBits: byteOf(p.SrcPathBits, "source path bits", 127, &err), staticRate: byteOf(p.StaticRate, "static rate", 255, &err),
+		state:       uint8(QPRTR),
+		destQPN:     p.DestQPN,
+		rqPSN:       p.PSN,
+		pathMTU:     uint8(p.PathMTU),
+		dlid:        p.DLID,
+		maxDestRd:   byteOf(p.MaxDestRdAtomic, "max_dest_rd_atomic", 255, &err),
+		minRNR:      byteOf(p.MinRNRTimer, "min_rnr_timer", 31, &err),
+		port:        byteOf(p.Port, "port", 255, &err),
+		sl:          byteOf(p.SL, "service level", 15, &err),
+		srcPathBits: byteOf(p.SrcPathBits, "source path bits", 127, &err),
+		staticRate:  byteOf(p.StaticRate, "static rate", 255, &err),
 	}
 	if p.PathMTU.Bytes() == 0 {
 		err = fmt.Errorf("ibv: path MTU code %d: want 1 to 5", p.PathMTU)
@@ -254,8 +263,12 @@ func (q *QP) ToRTR(p RTRParams) error {
 func (q *QP) ToRTS(p RTSParams) error {
 	var err error
 	a := rawQPAttr{
-		state: uint8(QPRTS), sqPSN: p.PSN, timeout: byteOf(p.Timeout, "timeout", 31, &err), retry: byteOf(p.RetryCount, "retry count", 7, &err),
-		rnrRetry: byteOf(p.RNRRetry, "RNR retry", 7, &err), maxRd: byteOf(p.MaxRdAtomic, "max_rd_atomic", 255, &err),
+		state:    uint8(QPRTS),
+		sqPSN:    p.PSN,
+		timeout:  byteOf(p.Timeout, "timeout", 31, &err),
+		retry:    byteOf(p.RetryCount, "retry count", 7, &err),
+		rnrRetry: byteOf(p.RNRRetry, "RNR retry", 7, &err),
+		maxRd:    byteOf(p.MaxRdAtomic, "max_rd_atomic", 255, &err),
 	}
 	if p.PSN > maxPSN {
 		err = fmt.Errorf("ibv: PSN %#x does not fit in 24 bits", p.PSN)
@@ -291,8 +304,12 @@ func (q *QP) Query() (QPAttr, error) {
 		return QPAttr{}, callError(errno, "ibv_query_qp", "%s number %d", q.pd.ctx.name, q.num)
 	}
 	return QPAttr{
-		State: QPState(a.state), PathMTU: MTU(a.pathMTU), MaxRdAtomic: int(a.maxRd), MaxDestRdAtomic: int(a.maxDestRd),
-		DestQPN: a.destQPN, Access: Access(a.access),
+		State:           QPState(a.state),
+		PathMTU:         MTU(a.pathMTU),
+		MaxRdAtomic:     int(a.maxRd),
+		MaxDestRdAtomic: int(a.maxDestRd),
+		DestQPN:         a.destQPN,
+		Access:          Access(a.access),
 	}, nil
 }
 
@@ -341,7 +358,8 @@ func (q *QP) Post(wrs []ReadWR) (posted int, err error) {
 func (q *QP) PostAndPoll(wrs []ReadWR, out []Completion, spin time.Duration) (posted, n int, err error) {
 	posted, n, postErrno := cPostAndPoll(q.handle(), q.scq.handle(), wrs, out, spin)
 	if postErrno != 0 {
-		return posted, 0, callError(postErrno, "ibv_post_send", "%s queue pair %d: %d READs, of which %d were posted", q.pd.ctx.name, q.num, len(wrs), posted)
+		return posted, 0, callError(postErrno, "ibv_post_send", "%s queue pair %d: %d READs, of which %d were posted",
+			q.pd.ctx.name, q.num, len(wrs), posted)
 	}
 	if n < 0 {
 		return posted, 0, callError(errnoT(-n), "ibv_poll_cq", "%s", q.pd.ctx.name)
@@ -378,7 +396,8 @@ const (
 )
 
 var wcNames = [...]string{
-	"success", "local length error", "local queue pair operation error", "local EE context error", "local protection error",
+	"success", "local length error", "local queue pair operation error", "local EE context error",
+	"local protection error",
 	"flushed", "memory window bind error", "bad response", "local access error", "remote invalid request",
 	"remote access refused", "remote operation error", "retries exceeded", "receiver not ready, retries exceeded",
 	"local RDD violation", "remote invalid RD request", "remote aborted", "invalid EE context number",

@@ -34,9 +34,16 @@ var cStatus = sync.OnceValue(func() LibraryStatus {
 	C.kvd_load(&c)
 	if c.built == 0 {
 		const note = "built without verbs headers"
-		return LibraryStatus{BuildNote: note, Verbs: Library{Name: libVerbs, Err: note}, RDMACM: Library{Name: libRDMACM, Err: note}}
+		return LibraryStatus{
+			BuildNote: note, Verbs: Library{Name: libVerbs, Err: note}, RDMACM: Library{Name: libRDMACM, Err: note},
+		}
 	}
-	return LibraryStatus{Built: true, BuildNote: "built with verbs", Verbs: goLibrary(libVerbs, &c.verbs), RDMACM: goLibrary(libRDMACM, &c.rdmacm)}
+	return LibraryStatus{
+		Built:     true,
+		BuildNote: "built with verbs",
+		Verbs:     goLibrary(libVerbs, &c.verbs),
+		RDMACM:    goLibrary(libRDMACM, &c.rdmacm),
+	}
 })
 
 func goLibrary(name string, c *C.kvd_library) Library {
@@ -61,7 +68,12 @@ func cDevices() ([]rawDevice, error) {
 		out := make([]rawDevice, n)
 		for i := range out {
 			d := &list[i]
-			out[i] = rawDevice{name: C.GoString(&d.name[0]), nodeType: int32(d.node_type), transport: int32(d.transport), guid: uint64(d.guid)}
+			out[i] = rawDevice{
+				name:      C.GoString(&d.name[0]),
+				nodeType:  int32(d.node_type),
+				transport: int32(d.transport),
+				guid:      uint64(d.guid),
+			}
 		}
 		return out, nil
 	}
@@ -89,13 +101,31 @@ func cQueryDevice(h uintptr) (DeviceAttr, errnoT) {
 		return DeviceAttr{}, errno
 	}
 	return DeviceAttr{
-		FirmwareVersion: C.GoString(&a.fw_ver[0]), NodeGUID: uint64(a.node_guid), VendorID: uint32(a.vendor_id),
-		VendorPartID: uint32(a.vendor_part_id), HWVersion: uint32(a.hw_ver), Ports: int(a.ports),
-		MaxQP: int(a.max_qp), MaxQPWR: int(a.max_qp_wr), MaxSGE: int(a.max_sge), MaxCQ: int(a.max_cq), MaxCQE: int(a.max_cqe),
-		MaxMR: int(a.max_mr), MaxMRSize: uint64(a.max_mr_size), MaxPD: int(a.max_pd), MaxMW: int(a.max_mw),
-		PageSizeCap: uint64(a.page_size_cap), MaxQPRdAtomic: int(a.max_qp_rd_atom), MaxQPInitRdAtomic: int(a.max_qp_init_rd_atom),
-		MaxResRdAtomic: int(a.max_res_rd_atom), MaxPKeys: int(a.max_pkeys), AtomicCap: int(a.atomic_cap),
-		CapFlags: uint32(a.cap_flags), LocalCAAckDelay: int(a.ack_delay), ODP: a.odp != 0, ODPReadRC: a.odp_read_rc != 0,
+		FirmwareVersion:   C.GoString(&a.fw_ver[0]),
+		NodeGUID:          uint64(a.node_guid),
+		VendorID:          uint32(a.vendor_id),
+		VendorPartID:      uint32(a.vendor_part_id),
+		HWVersion:         uint32(a.hw_ver),
+		Ports:             int(a.ports),
+		MaxQP:             int(a.max_qp),
+		MaxQPWR:           int(a.max_qp_wr),
+		MaxSGE:            int(a.max_sge),
+		MaxCQ:             int(a.max_cq),
+		MaxCQE:            int(a.max_cqe),
+		MaxMR:             int(a.max_mr),
+		MaxMRSize:         uint64(a.max_mr_size),
+		MaxPD:             int(a.max_pd),
+		MaxMW:             int(a.max_mw),
+		PageSizeCap:       uint64(a.page_size_cap),
+		MaxQPRdAtomic:     int(a.max_qp_rd_atom),
+		MaxQPInitRdAtomic: int(a.max_qp_init_rd_atom),
+		MaxResRdAtomic:    int(a.max_res_rd_atom),
+		MaxPKeys:          int(a.max_pkeys),
+		AtomicCap:         int(a.atomic_cap),
+		CapFlags:          uint32(a.cap_flags),
+		LocalCAAckDelay:   int(a.ack_delay),
+		ODP:               a.odp != 0,
+		ODPReadRC:         a.odp_read_rc != 0,
 	}, 0
 }
 
@@ -160,7 +190,8 @@ func cCreateCQ(ctx uintptr, depth int, channel bool, vector int) (h, ch uintptr,
 	if channel {
 		with = 1
 	}
-	errno = toErrno(C.kvd_create_cq(C.uintptr_t(ctx), C.int(min(depth, 1<<30)), with, C.int(vector), &cq, &cch, &cfd, &cgot))
+	errno = toErrno(C.kvd_create_cq(C.uintptr_t(ctx), C.int(min(depth, 1<<30)), with, C.int(vector),
+		&cq, &cch, &cfd, &cgot))
 	return uintptr(cq), uintptr(cch), int(cfd), int(cgot), errno
 }
 
@@ -182,11 +213,13 @@ func cGetCQEvent(channel uintptr) (bool, errnoT) {
 }
 
 func cPoll(h uintptr, out []Completion, spin time.Duration) int {
-	return int(C.kvd_poll(C.uintptr_t(h), (*C.kvd_wc)(unsafe.Pointer(unsafe.SliceData(out))), C.int(len(out)), C.int64_t(spin)))
+	return int(C.kvd_poll(C.uintptr_t(h), (*C.kvd_wc)(unsafe.Pointer(unsafe.SliceData(out))),
+		C.int(len(out)), C.int64_t(spin)))
 }
 
 func cPostAndPoll(qp, cq uintptr, wrs []ReadWR, out []Completion, spin time.Duration) (posted, n int, errno errnoT) {
-	d := C.kvd_post_and_poll(C.uintptr_t(qp), C.uintptr_t(cq), (*C.kvd_read)(unsafe.Pointer(unsafe.SliceData(wrs))), C.int(len(wrs)),
+	d := C.kvd_post_and_poll(C.uintptr_t(qp), C.uintptr_t(cq),
+		(*C.kvd_read)(unsafe.Pointer(unsafe.SliceData(wrs))), C.int(len(wrs)),
 		(*C.kvd_wc)(unsafe.Pointer(unsafe.SliceData(out))), C.int(len(out)), C.int64_t(spin))
 	return int(d.posted), int(d.n), errnoT(d.err)
 }

@@ -73,7 +73,8 @@ func (t *TLS) SetAddress(addr string) error {
 		// Without a peer CA, only clients verify the certificate. They can be configured to expect
 		// another name, so a mismatch is only a warning.
 		if err := m.checkHost(host); err != nil {
-			t.log.Warn("the certificate does not cover the advertised host; clients must set --server-name to verify this node", "err", err)
+			t.log.Warn("the certificate does not cover the advertised host; clients must set --server-name to verify this node",
+				"err", err)
 		}
 		return nil
 	}

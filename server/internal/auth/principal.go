@@ -67,7 +67,7 @@ func (p Principal) Account() admission.Account {
 
 // Allows reports whether p has at least one of the given rights in the namespace.
 func (p Principal) Allows(want meta.Right, namespace string) bool {
-	return p.Peer || p.Unrestricted || p.Token != nil && p.Token.Allows(want, namespace)
+	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.Allows(want, namespace))
 }
 
 // IsOperator reports whether p has admin rights in all namespaces.
@@ -90,7 +90,7 @@ func (p Principal) RequireOperator() error { return p.Require(meta.RightAdmin, m
 // RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one
 // namespace.
 func (p Principal) RequireAnywhere(want meta.Right) error {
-	if p.Peer || p.Unrestricted || p.Token != nil && p.Token.AllowsAnywhere(want) {
+	if p.Peer || p.Unrestricted || (p.Token != nil && p.Token.AllowsAnywhere(want)) {
 		return nil
 	}
 	return denied("%v has no %v permission on any namespace", p, want)

@@ -51,7 +51,8 @@ func (c TLSConfig) validate(nodes int) error {
 	case c.ClientCerts != "" && c.ClientCAFile == "":
 		return fmt.Errorf("--tls-client-certs=%s requires --tls-client-ca", c.ClientCerts)
 	case nodes > 1 && c.PeerCAFile == "":
-		return fmt.Errorf("TLS on a cluster of %d nodes requires --tls-peer-ca, a CA that signs only node certificates", nodes)
+		return fmt.Errorf("TLS on a cluster of %d nodes requires --tls-peer-ca, a CA that signs only node certificates",
+			nodes)
 	}
 	return nil
 }
@@ -287,5 +288,6 @@ func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("the certificate of %q is not valid for the host of any cluster member (%v)", leaf.Subject.String(), hosts)
+	return fmt.Errorf("the certificate of %q is not valid for the host of any cluster member (%v)",
+		leaf.Subject.String(), hosts)
 }

@@ -88,7 +88,8 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 			// The version is gone. What the client writes will replace its successor.
 			return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(current.Attributes)}
 		default:
-			attributes, err = st.noncurrentAttributes(ctx, origin.Object{Key: record.key, Size: m.Size, Version: m.OriginVersion})
+			attributes, err = st.noncurrentAttributes(ctx,
+				origin.Object{Key: record.key, Size: m.Size, Version: m.OriginVersion})
 			if err != nil {
 				return &kvdv1.DescribeResponse_Result{Error: ItemError(err)}
 			}

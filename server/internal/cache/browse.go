@@ -68,7 +68,9 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 
 // browse sends a listing in byte order, on which clients rely to resume it and to merge it with
 // written keys.
-func browse(ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error) error {
+func browse(
+	ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
+) error {
 	prefix := string(req.GetPrefix())
 	delimiter := string(req.GetDelimiter())
 	last := string(req.GetStartAfter())
@@ -88,7 +90,10 @@ func browse(ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, 
 			continue
 		}
 		item := &kvdv1.ListResponse_Item{
-			Key: []byte(o.Key), Size: uint64(o.Size), ModifiedUnixMs: ModTime(o), OriginVersion: []byte(o.Version),
+			Key:            []byte(o.Key),
+			Size:           uint64(o.Size),
+			ModifiedUnixMs: ModTime(o),
+			OriginVersion:  []byte(o.Version),
 		}
 		if common, ok := index.CommonPrefix(o.Key, prefix, delimiter); ok {
 			if common == last || common <= string(req.GetStartAfter()) {

@@ -50,7 +50,12 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 				return
 			}
 			d, err := st.describe(ctx, key, opts)
-			result := &kvdv1.DescribeResponse_Result{Found: err == nil, Size: d.Size, Version: []byte(d.Version), ModifiedUnixMs: d.ModTime}
+			result := &kvdv1.DescribeResponse_Result{
+				Found:          err == nil,
+				Size:           d.Size,
+				Version:        []byte(d.Version),
+				ModifiedUnixMs: d.ModTime,
+			}
 			if err != nil && !errors.Is(err, origin.ErrNotFound) {
 				result.Error = ItemError(err)
 			}

@@ -62,10 +62,13 @@ func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
 		func() uint64 { return stats().Evictions })
 	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",
 		func() uint64 { return stats().Corruptions })
-	counter("kvd_cache_disk_abandoned_reads_total", "Reads of the disk tier that missed because the drive did not answer in time.",
+	counter("kvd_cache_disk_abandoned_reads_total",
+		"Reads of the disk tier that missed because the drive did not answer in time.",
 		func() uint64 { return stats().AbandonedReads })
-	counter("kvd_cache_disk_declined_writes_total", "Chunks not written to the disk tier because it is full of chunks that are in use.",
+	counter("kvd_cache_disk_declined_writes_total",
+		"Chunks not written to the disk tier because it is full of chunks that are in use.",
 		func() uint64 { return stats().DeclinedWrites })
-	counter("kvd_cache_disk_dropped_writes_total", "Chunks not written to the disk tier because the drive could not keep up or was out of use.",
+	counter("kvd_cache_disk_dropped_writes_total",
+		"Chunks not written to the disk tier because the drive could not keep up or was out of use.",
 		func() uint64 { return stats().DroppedWrites })
 }

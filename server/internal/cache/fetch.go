@@ -190,7 +190,9 @@ func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
 // The first response tells the client that the node is waiting for the origin. Later arrivals travel
 // with the heartbeats or the last response: the client waits for all of them anyway, and a response
 // costs both sides about as much CPU time as a sample.
-func gather(ready []*chunk, arrivals <-chan *chunk, loaded <-chan struct{}, respond func(chunks []*chunk, done bool) error) (err error) {
+func gather(
+	ready []*chunk, arrivals <-chan *chunk, loaded <-chan struct{}, respond func(chunks []*chunk, done bool) error,
+) (err error) {
 	timer := time.NewTimer(gatherTime)
 	defer timer.Stop()
 	for done := false; !done; {
@@ -227,7 +229,8 @@ func parseChunks(
 		c.revision = req.GetRevision()
 		c.readAhead = req.GetReadAhead()
 		if !identify(c, wanted) {
-			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index", wanted.GetKey())
+			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index",
+				wanted.GetKey())
 		}
 		c.length = c.size
 		if part := wanted.GetRange(); part != nil {

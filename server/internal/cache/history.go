@@ -31,7 +31,9 @@ const (
 
 // readVersion calls read with obj. If that is no longer current, and the revision has a tag and lists
 // it, it calls read again with the noncurrent version.
-func (st *store) readVersion(ctx context.Context, obj origin.Object, revision string, read func(origin.Object) error) error {
+func (st *store) readVersion(
+	ctx context.Context, obj origin.Object, revision string, read func(origin.Object) error,
+) error {
 	if revision == "" {
 		return read(obj)
 	}

@@ -74,7 +74,9 @@ func newLoadFixture(t *testing.T) *loadFixture {
 	object, err := o.Stat(t.Context(), "key")
 	require.NoError(t, err)
 	counts := newMetrics(prometheus.NewRegistry()).forNamespace("data")
-	return &loadFixture{t, &store{source: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}, backfill: &backfill{}}, object}
+	return &loadFixture{
+		t, &store{source: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}, backfill: &backfill{}}, object,
+	}
 }
 
 // load loads some chunks of the object, and returns the number that were answered with data.
@@ -82,7 +84,12 @@ func (f *loadFixture) load(d demand, indexes ...int64) int {
 	var chunks []*chunk
 	for _, i := range indexes {
 		c := &chunk{}
-		f.store.identify(c, &kvdv1.FetchRequest_Chunk{Key: []byte("key"), Version: []byte(f.object.Version), Size: f.object.Size, Index: i})
+		f.store.identify(c, &kvdv1.FetchRequest_Chunk{
+			Key:     []byte("key"),
+			Version: []byte(f.object.Version),
+			Size:    f.object.Size,
+			Index:   i,
+		})
 		chunks = append(chunks, c)
 	}
 	var loaded atomic.Int64

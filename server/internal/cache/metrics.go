@@ -35,8 +35,10 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		reads: counter("kvd_cache_reads_total",
 			"Chunks sent to clients, by tier: memory, disk, peer (another node's cache) or origin. "+
 				"Chunks that clients find in memory by themselves are not included.", "tier"),
-		readBytes:    counter("kvd_cache_read_bytes_total", "Total size of the chunks counted by kvd_cache_reads_total.", "tier"),
-		inlineBytes:  counter("kvd_cache_grpc_bytes_total", "The part of kvd_cache_read_bytes_total that gRPC carried instead of one-sided READs."),
+		readBytes: counter("kvd_cache_read_bytes_total", "Total size of the chunks counted by kvd_cache_reads_total.",
+			"tier"),
+		inlineBytes: counter("kvd_cache_grpc_bytes_total",
+			"The part of kvd_cache_read_bytes_total that gRPC carried instead of one-sided READs."),
 		originBytes:  counter("kvd_origin_read_bytes_total", "Bytes read from the origin, including by warm-ups."),
 		originErrors: counter("kvd_origin_errors_total", "Origin requests that failed after all retries."),
 		noncurrentReads: counter("kvd_origin_noncurrent_reads_total",

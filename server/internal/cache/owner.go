@@ -12,7 +12,9 @@ import (
 // DescribeAtOwner returns the description of an unlisted key that clients get: the one that its owner
 // has cached, or else the origin's. The version is empty if the key does not exist. If the owner fails,
 // this node answers. DescribeAtOwner performs no authorization.
-func (s *Service) DescribeAtOwner(ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64) (layout.Description, error) {
+func (s *Service) DescribeAtOwner(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
+) (layout.Description, error) {
 	st, err := s.store(ns)
 	if err != nil {
 		return layout.Description{}, err

@@ -34,7 +34,9 @@ func (p *pendingRequests) begin(namespace string) (done func()) {
 }
 
 // watch returns listing, and records a request whenever its consumer is waiting for an object.
-func (p *pendingRequests) watch(namespace string, listing iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
+func (p *pendingRequests) watch(
+	namespace string, listing iter.Seq2[origin.Object, error],
+) iter.Seq2[origin.Object, error] {
 	return func(yield func(origin.Object, error) bool) {
 		done := p.begin(namespace)
 		for o, err := range listing {

@@ -16,7 +16,9 @@ type Replicas interface {
 }
 
 // fetchReplicated serves a request with MODE_READ_REPLICATED.
-func (s *Service) fetchReplicated(stream kvdv1.Cache_FetchServer, ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, r *reply) error {
+func (s *Service) fetchReplicated(
+	stream kvdv1.Cache_FetchServer, ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, r *reply,
+) error {
 	ctx := stream.Context()
 	chunks, size, err := parseChunks(req, func(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 		c.size = int(wanted.GetSize())

@@ -50,7 +50,9 @@ func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, er
 	return obj, s.noteFailure(ctx, err)
 }
 
-func (s *meteredOrigin) readRange(ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte) error {
+func (s *meteredOrigin) readRange(
+	ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte,
+) error {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
 	if err := s.origin.ReadRange(ctx, obj, off, n, alloc); err != nil {
@@ -60,7 +62,9 @@ func (s *meteredOrigin) readRange(ctx context.Context, obj origin.Object, off in
 	return nil
 }
 
-func (s *meteredOrigin) readFirst(ctx context.Context, key string, n int, alloc func(size int) []byte) (origin.Object, []byte, error) {
+func (s *meteredOrigin) readFirst(
+	ctx context.Context, key string, n int, alloc func(size int) []byte,
+) (origin.Object, []byte, error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
 	obj, data, err := s.origin.ReadFirst(ctx, key, n, alloc)
@@ -87,7 +91,9 @@ func (s *meteredOrigin) listDir(ctx context.Context, prefix, after string) iter.
 	return s.observe(ctx, s.origin.ListDir(ctx, prefix, after))
 }
 
-func (s *meteredOrigin) observe(ctx context.Context, objects iter.Seq2[origin.Object, error]) iter.Seq2[origin.Object, error] {
+func (s *meteredOrigin) observe(
+	ctx context.Context, objects iter.Seq2[origin.Object, error],
+) iter.Seq2[origin.Object, error] {
 	return func(yield func(origin.Object, error) bool) {
 		watched := s.counts.pending.watch(s.counts.name, objects)
 		watched(func(o origin.Object, err error) bool { return yield(o, s.noteFailure(ctx, err)) })
@@ -161,7 +167,8 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 	defer cancel()
 	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
-			"node %d: %v; namespace %s exists but may be unable to upload, so drop it and create it again", s.cfg.NodeID, err, ns.GetName())
+			"node %d: %v; namespace %s exists but may be unable to upload, so drop it and create it again",
+			s.cfg.NodeID, err, ns.GetName())
 	}
 	return nil
 }

@@ -149,7 +149,13 @@ func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 	reads := make([]diskcache.Read, len(staged))
 	for i, s := range staged {
 		s.slot.retain() // for the drive, which may write to it after ReadMany has given up
-		reads[i] = diskcache.Read{Key: s.key, Offset: s.chunk.skip, Length: s.chunk.length, Buf: s.slot.data, Release: s.slot.release}
+		reads[i] = diskcache.Read{
+			Key:     s.key,
+			Offset:  s.chunk.skip,
+			Length:  s.chunk.length,
+			Buf:     s.slot.data,
+			Release: s.slot.release,
+		}
 	}
 	st.disk.ReadMany(ctx, reads)
 	for i, s := range staged {
@@ -159,7 +165,8 @@ func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 		}
 		e := reads[i].Extent
 		s.chunk.result.Tier = kvdv1.Tier_TIER_DISK
-		r.deliverSlot(s.chunk, blocks{buf: s.slot, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums})
+		r.deliverSlot(s.chunk,
+			blocks{buf: s.slot, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums})
 	}
 }
 
@@ -279,7 +286,11 @@ func (st *store) table() *kvdv1.IndexTable {
 		return nil
 	}
 	return &kvdv1.IndexTable{
-		TableId: t.ID, Region: t.Place.Region, Offset: t.Place.Offset, Buckets: t.Buckets, Overflow: t.Overflow,
+		TableId:  t.ID,
+		Region:   t.Place.Region,
+		Offset:   t.Place.Offset,
+		Buckets:  t.Buckets,
+		Overflow: t.Overflow,
 	}
 }
 

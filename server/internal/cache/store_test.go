@@ -28,7 +28,9 @@ func TestSlotOutlivesAbandonedDiskRead(t *testing.T) {
 			}
 			return nil
 		}))
-		disk := diskcache.Open(diskcache.Config{Dirs: []string{"drive"}, FS: roomyFS{fs}, Capacity: func(int64) int64 { return 1 << 30 }})
+		disk := diskcache.Open(diskcache.Config{Dirs: []string{"drive"}, FS: roomyFS{fs}, Capacity: func(int64) int64 {
+			return 1 << 30
+		}})
 		defer disk.Close()
 		memory := a.OpenNamespace(1)
 		st := &store{namespace: 1, disk: disk, memory: memory.OpenLocal()}

@@ -93,7 +93,8 @@ func (c Catalog) Resolve(name string) (*kvdv1.Revision, error) {
 	case r != nil:
 		return r, nil
 	case name == "":
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION, "no prefix has been listed yet; run kvctl refresh PREFIX")
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
+			"no prefix has been listed yet; run kvctl refresh PREFIX")
 	}
 	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION,
 		"revision %.80q does not exist or has been collected; see kvctl revisions", name)
@@ -109,8 +110,9 @@ func IsRevisionID(s string) bool { return revisionID.MatchString(s) }
 
 func checkTagName(name string) error {
 	if !tagName.MatchString(name) || IsRevisionID(name) {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_TAG, "invalid tag name %.80q: use 1 to 64 letters, digits and .-_ "+
-			"that start with a letter or digit and do not look like a revision ID", name)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_TAG,
+			"invalid tag name %.80q: use 1 to 64 letters, digits and .-_ "+
+				"that start with a letter or digit and do not look like a revision ID", name)
 	}
 	return nil
 }

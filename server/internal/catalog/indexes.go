@@ -50,7 +50,10 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 		var window errgroup.Group
 		for end := min(next+uploadWindow, m.Chunks()); next < end; next++ {
 			op := &kvdv1.PutOp{
-				NamespaceId: namespace, Key: layout.ChunkKey(m.ID, next), Value: make([]byte, m.ChunkLen(next)), Immutable: true,
+				NamespaceId: namespace,
+				Key:         layout.ChunkKey(m.ID, next),
+				Value:       make([]byte, m.ChunkLen(next)),
+				Immutable:   true,
 			}
 			if n, err := data.ReadAt(op.Value, next*layout.ChunkSize); n < len(op.Value) {
 				_ = window.Wait()

@@ -58,15 +58,19 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 	for _, prefix := range boundaries {
 		listing := Longest(c.Listings, prefix)
 		part := Longest(current, prefix)
-		wins := listing == nil || refresh && listing.Order < finished.Order
+		wins := listing == nil || (refresh && listing.Order < finished.Order)
 		if wins && bytes.HasPrefix(prefix, finished.Prefix) {
 			listing = finished
 			part = &kvdv1.IndexPart{Prefix: prefix, Index: index}
 		}
 		if Longest(listings, prefix).GetOrder() != listing.Order {
 			listings = append(listings, &kvdv1.Listing{
-				Prefix: prefix, Order: listing.Order, StartedUnixMs: listing.StartedUnixMs, Skipped: listing.Skipped,
-				RefreshError: listing.RefreshError, Watermark: listing.Watermark,
+				Prefix:        prefix,
+				Order:         listing.Order,
+				StartedUnixMs: listing.StartedUnixMs,
+				Skipped:       listing.Skipped,
+				RefreshError:  listing.RefreshError,
+				Watermark:     listing.Watermark,
 			})
 		}
 		if Longest(parts, prefix).GetIndex() == part.Index {

@@ -58,8 +58,12 @@ func (s *Store) Peek(ctx context.Context, namespace uint32) (Catalog, error) {
 	return c, err
 }
 
-func (s *Store) read(ctx context.Context, namespace uint32, consistency kvdv1.Consistency) (Catalog, *kvdv1.GetResponse, error) {
-	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: []byte(layout.CatalogKey), Consistency: consistency})
+func (s *Store) read(
+	ctx context.Context, namespace uint32, consistency kvdv1.Consistency,
+) (Catalog, *kvdv1.GetResponse, error) {
+	stored, err := s.get(ctx, &kvdv1.GetRequest{
+		NamespaceId: namespace, Key: []byte(layout.CatalogKey), Consistency: consistency,
+	})
 	if err != nil {
 		return Catalog{}, nil, err
 	}
@@ -135,7 +139,9 @@ func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64,
 // Deleted reports whether a key of a writable namespace has a tombstone. The answer may be outdated.
 func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (bool, error) {
 	key := layout.WrittenKey(namespace, []byte(name))
-	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE})
+	stored, err := s.get(ctx, &kvdv1.GetRequest{
+		NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
+	})
 	return bytes.Equal(stored.GetManifest(), layout.Tombstone().Encode()), err
 }
 

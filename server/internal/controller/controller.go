@@ -82,7 +82,10 @@ type Controller struct {
 // New returns a Controller.
 func New(cfg Config) *Controller {
 	return &Controller{
-		cfg: cfg, wake: syncutil.NewSignal(), reschedule: syncutil.NewSignal(), stateChange: make(chan struct{}, 1),
+		cfg:         cfg,
+		wake:        syncutil.NewSignal(),
+		reschedule:  syncutil.NewSignal(),
+		stateChange: make(chan struct{}, 1),
 	}
 }
 

@@ -36,7 +36,10 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 	for _, node := range v.nodes {
 		id := node.GetNodeId()
 		m := &kvdv1.MemberStatus{
-			Node: proto.CloneOf(node), Voter: isVoter(st.Conf, id), Live: members.Connected(id), Bytes: v.bytesOn(id),
+			Node:  proto.CloneOf(node),
+			Voter: isVoter(st.Conf, id),
+			Live:  members.Connected(id),
+			Bytes: v.bytesOn(id),
 		}
 		if addr, ok := members.AddressOf(id); ok {
 			m.Node.Address = addr
@@ -209,7 +212,8 @@ func validateTransfer(st raft.Status, to uint64, state kvdv1.NodeState) error {
 		return rpcerr.Invalid("shard %d: node %d is not one of the voters %v", st.ID, to, voters)
 	case !f.Active:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, retryDelay,
-			"shard %d: node %d is not responding; check that it is running or choose another of the voters %v", st.ID, to, voters)
+			"shard %d: node %d is not responding; check that it is running or choose another of the voters %v",
+			st.ID, to, voters)
 	case f.Snapshot:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, retryDelay,
 			"shard %d: node %d is still receiving a snapshot; wait or choose another of the voters %v", st.ID, to, voters)

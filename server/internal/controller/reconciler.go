@@ -100,7 +100,7 @@ func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 func (c *Controller) shedMetaLeadership(ctx context.Context) error {
 	st := c.metaStatus()
 	state := c.cfg.Registry.Find(c.cfg.Members.NodeID()).GetState()
-	if !st.Leading || state != meta.Draining && state != meta.Decommissioning {
+	if !st.Leading || (state != meta.Draining && state != meta.Decommissioning) {
 		return nil
 	}
 	to := successor(st, func(id uint64) bool { return c.cfg.Registry.Find(id).GetState() == meta.Active })

@@ -66,14 +66,25 @@ func TestPlanMetaReplacesVoters(t *testing.T) {
 		"one draining, one dead":       {voters: ids(1, 2, 3), draining: ids(2), dead: ids(3), want: ids(1)},
 		"draining leaders only":        {voters: ids(1, 2, 3), learners: ids(4), leaders: ids(2)},
 		"two draining, one learner": {
-			voters: ids(1, 2, 3), learners: ids(4), draining: ids(2, 3), want: ids(1, 2, 4),
+			voters:   ids(1, 2, 3),
+			learners: ids(4),
+			draining: ids(2, 3),
+			want:     ids(1, 2, 4),
 		},
 		"live spare preferred": {
-			voters: ids(1, 2, 3), learners: ids(4), dead: ids(2), draining: ids(3), want: ids(1, 3, 4),
+			voters:   ids(1, 2, 3),
+			learners: ids(4),
+			dead:     ids(2),
+			draining: ids(3),
+			want:     ids(1, 3, 4),
 		},
 		"only voter draining": {voters: ids(1), learners: ids(2), draining: ids(1), want: ids(2)},
 		"one removed, one dead": {
-			voters: ids(1, 2, 3), learners: ids(4, 5), dead: ids(2), removed: ids(3), want: ids(1, 4, 5),
+			voters:   ids(1, 2, 3),
+			learners: ids(4, 5),
+			dead:     ids(2),
+			removed:  ids(3),
+			want:     ids(1, 4, 5),
 		},
 		"one removed, one down": {voters: ids(1, 2, 3), removed: ids(3), down: ids(2)},
 	} {
@@ -221,10 +232,10 @@ func TestPlanMetaConverges(t *testing.T) {
 				}
 				switch n.GetState() {
 				case meta.Removed:
-					require.False(t, votes && len(conf.GetVoters()) > 1 || learns,
+					require.False(t, (votes && len(conf.GetVoters()) > 1) || learns,
 						"seed %d: node %d is removed", seed, id)
 				case meta.Decommissioning:
-					require.True(t, learns || votes && len(conf.GetVoters()) == 1, "seed %d: node %d", seed, id)
+					require.True(t, learns || (votes && len(conf.GetVoters()) == 1), "seed %d: node %d", seed, id)
 				default:
 					require.True(t, votes || learns, "seed %d: node %d", seed, id)
 				}

@@ -95,7 +95,7 @@ func (v *view) plan(balance bool) placement.Result {
 	}
 	plan.Moves = moves
 	plan.Transfers = slices.DeleteFunc(plan.Transfers, func(t placement.Transfer) bool {
-		return !v.responded(t.To) || !balance && v.healthy(t.From)
+		return !v.responded(t.To) || (!balance && v.healthy(t.From))
 	})
 	return plan
 }

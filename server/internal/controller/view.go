@@ -98,7 +98,7 @@ func (s *shard) target() []uint64 {
 }
 
 func (s *shard) moving() bool {
-	return !meta.Settled(s.desired, s.recorded) || s.reported != nil && !meta.Settled(s.desired, s.reported)
+	return !meta.Settled(s.desired, s.recorded) || (s.reported != nil && !meta.Settled(s.desired, s.reported))
 }
 
 // involves reports whether a node has a replica of the shard or is about to get one.
@@ -162,7 +162,7 @@ func (v *view) lost(node uint64) bool {
 // shedsLeadersOnly reports whether a node should give up leadership but keep its replicas.
 func (v *view) shedsLeadersOnly(node uint64) bool {
 	r := meta.FindNode(v.nodes, node)
-	return r.GetLeadersOnly() || r.GetState() == meta.Active && !v.healthy(node)
+	return r.GetLeadersOnly() || (r.GetState() == meta.Active && !v.healthy(node))
 }
 
 func (v *view) bytesOn(node uint64) (bytes uint64) {

@@ -54,9 +54,9 @@ func (d *DiskMonitor) Refresh() (changed bool, err error) {
 	}
 	d.logRoom.Store(int64(min(free-min(free, d.minFree/2), math.MaxInt64)))
 	d.critical.Store(free < d.deleteReserve())
-	d.low.Store(free < d.minFree+d.minFree/4 || d.low.Load() && free <= d.resumeThreshold())
+	d.low.Store(free < d.minFree+d.minFree/4 || (d.low.Load() && free <= d.resumeThreshold()))
 	wasReadOnly := d.readOnly.Load() != nil
-	if free > d.resumeThreshold() || !wasReadOnly && free >= d.minFree {
+	if free > d.resumeThreshold() || (!wasReadOnly && free >= d.minFree) {
 		d.readOnly.Store(nil)
 		return wasReadOnly, nil
 	}
@@ -87,7 +87,7 @@ func (d *DiskMonitor) Critical() bool { return d.critical.Load() }
 // are queued. Its leader does not know of this disk, and would otherwise fill it and leave no space
 // to recover with.
 func (d *DiskMonitor) AdmitsAppend(size, queued int64) bool {
-	return size+queued <= d.logRoom.Load() || size <= maxDeleteBytes && !d.Critical()
+	return size+queued <= d.logRoom.Load() || (size <= maxDeleteBytes && !d.Critical())
 }
 
 // FullReason returns why the disk cannot take a new replica, or "" if it can. It measures free

@@ -62,7 +62,8 @@ func (id *Identity) Validate() error {
 	case m.GetShards() == 0 || m.GetShards() > MaxShards:
 		return fmt.Errorf("shard count %d must be between 1 and %d", m.GetShards(), MaxShards)
 	case initial%2 == 0 || int(initial) > min(MaxReplication, len(m.GetNodes())):
-		return fmt.Errorf("replication factor %d is invalid for %d nodes: it must be 1, 3, 5 or 7 and not exceed the number of nodes", initial, len(m.GetNodes()))
+		return fmt.Errorf("replication factor %d is invalid for %d nodes: it must be 1, 3, "+
+			"5 or 7 and not exceed the number of nodes", initial, len(m.GetNodes()))
 	case target != 0 && (target%2 == 0 || target > MaxReplication || target <= initial):
 		return fmt.Errorf("target replication factor %d must be odd, above the initial factor %d and at most %d",
 			target, initial, MaxReplication)
@@ -75,7 +76,8 @@ func (id *Identity) Validate() error {
 		seen[n.GetNodeId()] = true
 	}
 	if id.NodeID == 0 || seen[id.NodeID] == (id.Joined != 0) {
-		return fmt.Errorf("node %d must be recorded either as a founding member in the cluster spec or as having joined later, but not both", id.NodeID)
+		return fmt.Errorf("node %d must be recorded either as a founding member in the cluster spec or "+
+			"as having joined later, but not both", id.NodeID)
 	}
 	return nil
 }
@@ -137,7 +139,8 @@ func decodeIdentity(b []byte) (*Identity, error) {
 		return nil, err
 	}
 	if got := j.checksum(); got != j.Checksum {
-		return nil, fmt.Errorf("the file's contents have checksum %s, but the checksum stored in the file is %s", got, j.Checksum)
+		return nil, fmt.Errorf("the file's contents have checksum %s, but the checksum stored in the file is %s",
+			got, j.Checksum)
 	}
 	j.Spec = &kvdv1.ClusterSpec{}
 	return &j.Identity, protojson.Unmarshal(j.RawSpec, j.Spec)

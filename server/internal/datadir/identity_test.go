@@ -17,8 +17,11 @@ import (
 
 func testIdentity() *Identity {
 	return &Identity{NodeID: 1, Spec: &kvdv1.ClusterSpec{
-		Format: SpecFormat, ClusterId: strings.Repeat("ab", 16), Shards: 2, Replication: 1,
-		Nodes: []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 11, Address: "a:1"}},
+		Format:      SpecFormat,
+		ClusterId:   strings.Repeat("ab", 16),
+		Shards:      2,
+		Replication: 1,
+		Nodes:       []*kvdv1.NodeRecord{{NodeId: 1, Incarnation: 11, Address: "a:1"}},
 	}}
 }
 

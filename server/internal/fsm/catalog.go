@@ -18,7 +18,12 @@ func (s *Shard) replaceCatalog(b *engine.Batch, index uint64, now int64, op *kvd
 		return WriteResult{}, err
 	}
 	unchanged := &kvdv1.Precondition{IfAbsent: op.GetIfVersion() == 0, IfVersion: op.GetIfVersion()}
-	r, err := s.put(b, index, now, &kvdv1.PutOp{NamespaceId: namespace, Key: key, Value: op.GetCatalog(), Precondition: unchanged})
+	r, err := s.put(b, index, now, &kvdv1.PutOp{
+		NamespaceId:  namespace,
+		Key:          key,
+		Value:        op.GetCatalog(),
+		Precondition: unchanged,
+	})
 	if err != nil || r.Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		return r, err
 	}

@@ -117,7 +117,9 @@ func (s *Shard) enqueueBorrowed(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1.Chang
 }
 
 // finishBorrowed moves the value of a change, and all copies of that, to the object that it has become.
-func (s *Shard) finishBorrowed(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState) error {
+func (s *Shard) finishBorrowed(
+	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
+) error {
 	own := s.placeholder(namespace, c.Key, state)
 	if err := s.setStub(b, index, namespace, c, own.Data); err != nil {
 		return err
@@ -134,7 +136,9 @@ func (s *Shard) finishBorrowed(b *engine.Batch, index uint64, namespace uint32, 
 			continue
 		}
 		other.Stub = borrowed
-		if err := errors.Join(s.saveChange(b, namespace, other), s.setStub(b, index, namespace, other, borrowed)); err != nil {
+		if err := errors.Join(
+			s.saveChange(b, namespace, other), s.setStub(b, index, namespace, other, borrowed),
+		); err != nil {
 			return err
 		}
 		pending = append(pending, other.Copies...)

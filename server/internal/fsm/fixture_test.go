@@ -47,7 +47,12 @@ func (r *fixture) open() {
 	r.eng, err = engine.Open(engine.Config{Dir: "data", FS: r.fs, CacheBytes: 1 << 20, DisableWALPrefill: true})
 	require.NoError(r.t, err)
 	r.arena, err = arena.New(arena.Config{
-		HashSeed: hashSeed, BootID: 7, Shards: r.shards, Slots: 8, LimitBytes: r.bytes, ReuseDelay: time.Nanosecond,
+		HashSeed:   hashSeed,
+		BootID:     7,
+		Shards:     r.shards,
+		Slots:      8,
+		LimitBytes: r.bytes,
+		ReuseDelay: time.Nanosecond,
 	})
 	require.NoError(r.t, err)
 	r.record, err = r.arena.NewRecord(1, 1, 1)
@@ -58,13 +63,21 @@ func (r *fixture) open() {
 	if meta.Conf == nil {
 		b := g.NewBatch()
 		require.NoError(r.t, b.SetMeta(engine.Meta{
-			Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}},
+			Applied:     1,
+			AppliedTerm: 1,
+			ConfigID:    1,
+			Conf:        &raftpb.ConfState{Voters: []uint64{1}},
 		}))
 		require.NoError(r.t, b.Commit())
 		require.NoError(r.t, r.eng.Flush())
 	}
 	r.shard = NewShard(ShardConfig{
-		Number: 1, HashSeed: hashSeed, NumShards: r.shards, Store: g, Arena: r.arena, Record: r.record,
+		Number:    1,
+		HashSeed:  hashSeed,
+		NumShards: r.shards,
+		Store:     g,
+		Arena:     r.arena,
+		Record:    r.record,
 	})
 	r.shard.writers.limits = r.limits
 	st, err := r.shard.Open()

@@ -36,7 +36,7 @@ func (m *StateMachine) AddPending(s *engine.Incoming, index uint64) ([]byte, boo
 	m.mu.pending = append(m.mu.pending, pendingSnapshot{token: token, index: index, Incoming: s})
 	closed := m.mu.closed
 	drop := m.removePendingLocked(func(s pendingSnapshot) bool {
-		return closed || s.dropped || s.token != token && s.index <= applied
+		return closed || s.dropped || (s.token != token && s.index <= applied)
 	})
 	m.mu.Unlock()
 	_ = abort(drop)

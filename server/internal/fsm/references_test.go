@@ -17,7 +17,12 @@ func (r *fixture) uploadOp(op *kvdv1.UploadOp) any {
 func TestReferenceKeepsUpload(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	share := func(namespace uint32, ids ...[]byte) any {
-		return r.uploadOp(&kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_SHARE, NamespaceId: namespace, Id: uploadID(9), Shared: ids})
+		return r.uploadOp(&kvdv1.UploadOp{
+			Action:      kvdv1.UploadOp_ACTION_SHARE,
+			NamespaceId: namespace,
+			Id:          uploadID(9),
+			Shared:      ids,
+		})
 	}
 	r.upload(uploadBegin, 1, 100)
 	require.Equal(t, uploadNotFound, share(1, uploadID(1)), "not committed")
@@ -71,8 +76,11 @@ func TestCompleteRejectsReplacedPart(t *testing.T) {
 		begin(part.ID, nil)
 		for range 2 { // the second is a retry
 			require.Equal(t, uploadApplied, r.uploadOp(&kvdv1.UploadOp{
-				Action: kvdv1.UploadOp_ACTION_COMMIT_PART, NamespaceId: 1, Key: []byte("key"), PartOf: parent[:],
-				Part: &kvdv1.Part{Number: 1, Manifest: part.Encode()},
+				Action:      kvdv1.UploadOp_ACTION_COMMIT_PART,
+				NamespaceId: 1,
+				Key:         []byte("key"),
+				PartOf:      parent[:],
+				Part:        &kvdv1.Part{Number: 1, Manifest: part.Encode()},
 			}))
 		}
 	}

@@ -318,7 +318,8 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	mayAssume := !layout.IsWrittenKey(op.GetKey()) && !chaos.Broken(chaos.EngineAhead)
 	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssume {
 		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
-			b.Assume(op.GetNamespaceId(), op.GetKey(), engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
+			b.Assume(op.GetNamespaceId(), op.GetKey(),
+				engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
 		}
 	}
 	old, stored, live, err := currentValue(b, op, now)
@@ -360,7 +361,9 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 }
 
 // store publishes and stores v. The caller must have released the key's previous value.
-func (s *Shard) store(b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value) (WriteResult, error) {
+func (s *Shard) store(
+	b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value,
+) (WriteResult, error) {
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	s.lastWrite[s.stripe(key)] = index
 	sp := s.openSpace(namespace)
@@ -440,7 +443,7 @@ func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error 
 		// The key needs no validation by checkKey: it has an effect only if it matches a stored
 		// key, and stored keys were validated when they were written.
 		same := old.Version == k.GetVersion() || chaos.Broken(chaos.ExpiryUnfenced)
-		if !stored || !same || old.Expiry == 0 && !op.GetEvict() {
+		if !stored || !same || (old.Expiry == 0 && !op.GetEvict()) {
 			continue
 		}
 		if id, i, ok := layout.ParseChunkKey(k.GetKey()); ok {

@@ -315,12 +315,22 @@ func (r *fixture) requireModel(s *generator) {
 				expiries++
 			}
 			require.Equal(r.t, engine.Value{
-				Data: v.Data, Version: want.version, Expiry: want.expiry, Flags: flags, ModTime: o.ModTime, Digest: layout.Digest(v.Data),
+				Data:    v.Data,
+				Version: want.version,
+				Expiry:  want.expiry,
+				Flags:   flags,
+				ModTime: o.ModTime,
+				Digest:  layout.Digest(v.Data),
 			}, v)
 			require.NotZero(r.t, v.ModTime)
 			require.Equal(r.t, want.data, string(v.Data))
 			require.Equal(r.t, layout.Object{
-				State: layout.StateLive, Flags: flags, Version: want.version, Expiry: want.expiry, Key: o.Key, Value: o.Value,
+				State:   layout.StateLive,
+				Flags:   flags,
+				Version: want.version,
+				Expiry:  want.expiry,
+				Key:     o.Key,
+				Value:   o.Value,
 				ModTime: v.ModTime,
 			}, o)
 			require.Equal(r.t, want.data, string(o.Value))

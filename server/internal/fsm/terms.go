@@ -19,7 +19,8 @@ func recordTermEnd(b *engine.Batch, old, next engine.Meta) error {
 	if next.AppliedTerm == old.AppliedTerm {
 		return nil
 	}
-	return b.PutAux(auxTermEnd, binary.BigEndian.AppendUint64(nil, old.AppliedTerm), binary.BigEndian.AppendUint64(nil, old.Applied))
+	return b.PutAux(auxTermEnd, binary.BigEndian.AppendUint64(nil, old.AppliedTerm),
+		binary.BigEndian.AppendUint64(nil, old.Applied))
 }
 
 // TermEnds returns the last entry of each of the latest terms before the snapshot's own, oldest

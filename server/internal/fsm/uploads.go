@@ -176,7 +176,8 @@ func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 	case kvdv1.UploadOp_ACTION_RESTORE_REFERENCES:
 		return uploadApplied, s.restoreReferences(b, op)
 	}
-	return WriteResult{}, fmt.Errorf("%w: unknown upload action %v; upgrade kvd on this node", engine.ErrCorrupt, op.GetAction())
+	return WriteResult{}, fmt.Errorf("%w: unknown upload action %v; upgrade kvd on this node",
+		engine.ErrCorrupt, op.GetAction())
 }
 
 func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (WriteResult, error) {

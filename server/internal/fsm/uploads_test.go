@@ -20,13 +20,20 @@ func uploadID(n byte) []byte { return []byte{15: n} }
 
 func (r *fixture) upload(action kvdv1.UploadOp_Action, n byte, deadline int64) any {
 	return r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: &kvdv1.UploadOp{
-		Action: action, Id: uploadID(n), NamespaceId: 1, Key: []byte("key"), DeadlineUnixMs: deadline,
+		Action:         action,
+		Id:             uploadID(n),
+		NamespaceId:    1,
+		Key:            []byte("key"),
+		DeadlineUnixMs: deadline,
 	}}})
 }
 
 func (r *fixture) commit(n byte, contents string, edits ...func(*kvdv1.PutOp)) WriteResult {
 	m := layout.Manifest{
-		ID: layout.ValueID(uploadID(n)), Size: int64(len(contents)), ChunkSize: 1, Digest: layout.Digest([]byte(contents)),
+		ID:        layout.ValueID(uploadID(n)),
+		Size:      int64(len(contents)),
+		ChunkSize: 1,
+		Digest:    layout.Digest([]byte(contents)),
 	}
 	op := &kvdv1.PutOp{NamespaceId: 1, Key: []byte("key"), Value: m.Encode(), Manifest: true}
 	for _, edit := range edits {
@@ -96,7 +103,10 @@ func TestImmutableUploadComparesDigests(t *testing.T) {
 	}
 	same := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: r.commit(0, "abc", immutable).Version}
 	require.Equal(t, same, r.commit(1, "abc", immutable))
-	require.Equal(t, same, r.commit(1, "", immutable, func(op *kvdv1.PutOp) { op.Value, op.Manifest = []byte("abc"), false }))
+	require.Equal(t, same, r.commit(1, "", immutable, func(op *kvdv1.PutOp) {
+		op.Value = []byte("abc")
+		op.Manifest = false
+	}))
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, r.commit(2, "abd", immutable).Outcome)
 	for n := range byte(3) {
 		require.Equal(t, n == 0, r.survivesSweep(n, 0), "only the stored upload keeps its chunks")

@@ -34,8 +34,13 @@ func newValue(op *kvdv1.PutOp, index uint64, now int64) engine.Value {
 // reader has the data and can compute one.
 func arenaItem(key []byte, v engine.Value) arena.Item {
 	return arena.Item{
-		Key: key, Value: v.Data, Version: v.Version, Expiry: v.Expiry, Flags: v.Flags,
-		ModTime: v.ModTime, Attributes: v.Attributes,
+		Key:        key,
+		Value:      v.Data,
+		Version:    v.Version,
+		Expiry:     v.Expiry,
+		Flags:      v.Flags,
+		ModTime:    v.ModTime,
+		Attributes: v.Attributes,
 	}
 }
 

@@ -212,7 +212,8 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 			return err
 		}
 	}
-	return errors.Join(s.dropClean(b, namespace, v.Version), b.DeleteAux(auxOrigin, key), b.DeleteAux(auxReplacements, key))
+	return errors.Join(s.dropClean(b, namespace, v.Version), b.DeleteAux(auxOrigin, key),
+		b.DeleteAux(auxReplacements, key))
 }
 
 // applyWriteBack applies the steps of op. It reports a conflict if op is from an earlier term.
@@ -315,7 +316,9 @@ func strayRequests(c *kvdv1.Change, applied uint32) bool {
 }
 
 // finish records that the origin has a change, even if the key has been changed again since.
-func (s *Shard) finish(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState) error {
+func (s *Shard) finish(
+	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
+) error {
 	if err := errors.Join(s.dequeue(b, namespace, c), putRecord(b, auxOrigin, c.Key, state)); err != nil {
 		return err
 	}
@@ -348,7 +351,9 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 
 // discard drops a change. If it is the key's latest, the key becomes what the origin has. Removing the
 // record instead would bring back whatever older version the revision lists.
-func (s *Shard) discard(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState) error {
+func (s *Shard) discard(
+	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
+) error {
 	if c.Next == 0 {
 		state.Index = cmp.Or(state.Index, index)
 	}

@@ -27,7 +27,9 @@ func (r *fixture) putLarge(n byte, name, contents string, edits ...func(*kvdv1.P
 }
 
 func (r *fixture) deleteWritten(name string, unwritten uint64) WriteResult {
-	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: unwritten}}
+	op := &kvdv1.DeleteOp{
+		NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: unwritten},
+	}
 	return r.applyOne(deleteCommand(0, op)).(WriteResult)
 }
 
@@ -39,7 +41,9 @@ func (r *fixture) steps(term uint64, steps ...*kvdv1.WriteBackOp_Step) WriteResu
 }
 
 func (r *fixture) step(action kvdv1.WriteBackOp_Action, index uint64, originVersion string) {
-	r.steps(1, &kvdv1.WriteBackOp_Step{Action: action, Index: index, Origin: &kvdv1.OriginState{Version: []byte(originVersion), Size: 3}})
+	r.steps(1, &kvdv1.WriteBackOp_Step{
+		Action: action, Index: index, Origin: &kvdv1.OriginState{Version: []byte(originVersion), Size: 3},
+	})
 }
 
 func (r *fixture) queued() (changes []*kvdv1.Change) {
@@ -247,7 +251,9 @@ func TestPurgeEmptiesTheQueue(t *testing.T) {
 
 	for _, name := range []string{"", "clean", "dirty"} {
 		o, _ := r.lookup(1, written(name))
-		r.applyOne(expireCommand(0, &kvdv1.ExpireOp{Evict: true, Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: written(name), Version: o.Version}}}))
+		r.applyOne(expireCommand(0, &kvdv1.ExpireOp{
+			Evict: true, Keys: []*kvdv1.ExpireOp_Key{{NamespaceId: 1, Key: written(name), Version: o.Version}},
+		}))
 	}
 	require.Zero(t, r.shard.Usage(1))
 	require.False(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000))

@@ -58,7 +58,8 @@ func (w *writers) load(g *engine.Group) error {
 	byID := map[uint64]*writer{}
 	err := g.ScanAux(auxWriter, nil, nil, func(key, value []byte) (bool, error) {
 		if len(key) != 8 || len(value) < 16 || len(value) > 16+maxOwner {
-			return false, fmt.Errorf("%w: write deduplication state has a malformed writer record of %d bytes", engine.ErrCorrupt, len(value))
+			return false, fmt.Errorf("%w: write deduplication state has a malformed writer record of %d bytes",
+				engine.ErrCorrupt, len(value))
 		}
 		byID[binary.BigEndian.Uint64(key)] = &writer{
 			lastUse:    int64(binary.BigEndian.Uint64(value)),
@@ -73,7 +74,8 @@ func (w *writers) load(g *engine.Group) error {
 	}
 	err = g.ScanAux(auxResult, nil, nil, func(key, value []byte) (bool, error) {
 		if len(key) != 16 || len(value) != 12 {
-			return false, fmt.Errorf("%w: write deduplication state has a malformed result record of %d bytes", engine.ErrCorrupt, len(value))
+			return false, fmt.Errorf("%w: write deduplication state has a malformed result record of %d bytes",
+				engine.ErrCorrupt, len(value))
 		}
 		if wr := byID[binary.BigEndian.Uint64(key)]; wr != nil {
 			wr.results[binary.BigEndian.Uint64(key[8:])] = WriteResult{
@@ -104,7 +106,8 @@ func checkWriterRecord(it engine.Item) error {
 		more = 0
 	}
 	if len(it.Key) != key || len(it.Value) < value || len(it.Value) > value+more {
-		return fmt.Errorf("%w: write deduplication record of kind %q has key size %d and value size %d, want key size %d and value size %d to %d",
+		return fmt.Errorf("%w: write deduplication record of kind %q has key size %d and value size %d, "+
+			"want key size %d and value size %d to %d",
 			engine.ErrCorrupt, it.Aux, len(it.Key), len(it.Value), key, value, value+more)
 	}
 	return nil
@@ -142,7 +145,7 @@ func (w *writers) oldestLocked() uint64 {
 	var oldest uint64
 	for id, wr := range w.mu.byID {
 		o := w.mu.byID[oldest]
-		if o == nil || wr.lastUse < o.lastUse || wr.lastUse == o.lastUse && id < oldest {
+		if o == nil || wr.lastUse < o.lastUse || (wr.lastUse == o.lastUse && id < oldest) {
 			oldest = id
 		}
 	}

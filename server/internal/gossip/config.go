@@ -81,18 +81,28 @@ type Timing struct {
 // 20 seconds after its last response.
 func BusyLAN() Timing {
 	return Timing{
-		ProbeInterval: 2 * time.Second, ProbeTimeout: time.Second, SuspicionMult: 6, AwarenessMax: 8,
-		GossipInterval: 200 * time.Millisecond, PushPullInterval: 30 * time.Second,
-		StreamTimeout: 10 * time.Second, RejoinInterval: 10 * time.Second,
+		ProbeInterval:    2 * time.Second,
+		ProbeTimeout:     time.Second,
+		SuspicionMult:    6,
+		AwarenessMax:     8,
+		GossipInterval:   200 * time.Millisecond,
+		PushPullInterval: 30 * time.Second,
+		StreamTimeout:    10 * time.Second,
+		RejoinInterval:   10 * time.Second,
 	}
 }
 
 // Loopback returns fast timing for tests on one machine.
 func Loopback() Timing {
 	return Timing{
-		ProbeInterval: 200 * time.Millisecond, ProbeTimeout: 100 * time.Millisecond, SuspicionMult: 5, AwarenessMax: 2,
-		GossipInterval: 20 * time.Millisecond, PushPullInterval: time.Second,
-		StreamTimeout: 2 * time.Second, RejoinInterval: 200 * time.Millisecond,
+		ProbeInterval:    200 * time.Millisecond,
+		ProbeTimeout:     100 * time.Millisecond,
+		SuspicionMult:    5,
+		AwarenessMax:     2,
+		GossipInterval:   20 * time.Millisecond,
+		PushPullInterval: time.Second,
+		StreamTimeout:    2 * time.Second,
+		RejoinInterval:   200 * time.Millisecond,
 	}
 }
 
@@ -138,12 +148,15 @@ func (c Config) Validate() error {
 	case c.ClusterID == "" || len(c.ClusterID) > maxLabel:
 		return bad("cluster ID has %d bytes, want 1 to %d", len(c.ClusterID), maxLabel)
 	case c.NodeID == 0 || c.Incarnation == 0 || c.BootSeq == 0:
-		return bad("node ID %d, incarnation %016x and boot sequence number %d must all be nonzero", c.NodeID, c.Incarnation, c.BootSeq)
+		return bad("node ID %d, incarnation %016x and boot sequence number %d must all be nonzero",
+			c.NodeID, c.Incarnation, c.BootSeq)
 	case c.Key == Key{}:
 		return bad("encryption key must not be all zeros")
 	case c.Timing.ProbeInterval <= 0 || c.Timing.ProbeTimeout <= 0 || c.Timing.ProbeTimeout > c.Timing.ProbeInterval:
-		return bad("probe interval %v and probe timeout %v must be positive, and the timeout must not exceed the interval", c.Timing.ProbeInterval, c.Timing.ProbeTimeout)
-	case c.Timing.SuspicionMult < 1 || c.Timing.AwarenessMax < 1 || c.Timing.GossipInterval <= 0 || c.Timing.PushPullInterval <= 0 || c.Timing.StreamTimeout <= 0 || c.Timing.RejoinInterval <= 0:
+		return bad("probe interval %v and probe timeout %v must be positive, and the timeout must not exceed the interval",
+			c.Timing.ProbeInterval, c.Timing.ProbeTimeout)
+	case c.Timing.SuspicionMult < 1 || c.Timing.AwarenessMax < 1 || c.Timing.GossipInterval <= 0 ||
+		c.Timing.PushPullInterval <= 0 || c.Timing.StreamTimeout <= 0 || c.Timing.RejoinInterval <= 0:
 		return bad("all timing parameters must be positive, got %+v", c.Timing)
 	}
 	listen, err := netip.ParseAddrPort(c.ListenAddr)

@@ -269,9 +269,11 @@ func (g *Gossip) joinError(a netip.AddrPort, err error) error {
 	}
 	switch {
 	case has("no installed keys", "not encrypted", "encryption is not configured"):
-		return fmt.Errorf("%w: the node at %s uses a different gossip key; configure this node with the cluster's key", ErrForeign, a)
+		return fmt.Errorf("%w: the node at %s uses a different gossip key; configure this node with the cluster's key",
+			ErrForeign, a)
 	case has("EOF", "connection reset by peer"):
-		return fmt.Errorf("%w: %s closed the connection; it is not in cluster %s or is not a kvd gossip port", ErrForeign, a, g.cfg.ClusterID)
+		return fmt.Errorf("%w: %s closed the connection; it is not in cluster %s or is not a kvd gossip port",
+			ErrForeign, a, g.cfg.ClusterID)
 	}
 	return fmt.Errorf("%w at %s: %s", ErrUnreachable, a, strings.Join(strings.Fields(text), " "))
 }
@@ -308,7 +310,7 @@ func (g *Gossip) resolve(ctx context.Context, hostPort string) ([]netip.AddrPort
 // name often resolves to every node, including this one.
 func (g *Gossip) isSelf(a netip.AddrPort) bool {
 	listen := netip.MustParseAddrPort(g.cfg.ListenAddr).Addr()
-	if a == g.transport.advertise || a.Port() == uint16(g.transport.GetAutoBindPort()) && a.Addr() == listen {
+	if a == g.transport.advertise || (a.Port() == uint16(g.transport.GetAutoBindPort()) && a.Addr() == listen) {
 		return true
 	}
 	if a.Port() != uint16(g.transport.GetAutoBindPort()) || !listen.IsUnspecified() {

@@ -35,11 +35,15 @@ type node struct {
 
 func config(id uint64) Config {
 	return Config{
-		ClusterID: clusterA, NodeID: id, Incarnation: 1000 + id, BootSeq: 1, Key: Key{31: 1},
-		ListenAddr: fmt.Sprintf("127.0.0.%d:0", id),
-		Meta:       Meta{Address: fmt.Sprintf("127.0.0.%d:7400", id)},
-		Timing:     Loopback(),
-		Logger:     testLog(),
+		ClusterID:   clusterA,
+		NodeID:      id,
+		Incarnation: 1000 + id,
+		BootSeq:     1,
+		Key:         Key{31: 1},
+		ListenAddr:  fmt.Sprintf("127.0.0.%d:0", id),
+		Meta:        Meta{Address: fmt.Sprintf("127.0.0.%d:7400", id)},
+		Timing:      Loopback(),
+		Logger:      testLog(),
 	}
 }
 
@@ -85,7 +89,8 @@ func (n *node) await(what string, ok func(Event) bool) Event {
 		select {
 		case <-n.news:
 		case <-time.After(time.Minute):
-			require.FailNow(n.t, "timed out waiting for "+what, "node %d: events %+v\nmembers %+v", n.cfg.NodeID, events, n.Members())
+			require.FailNow(n.t, "timed out waiting for "+what, "node %d: events %+v\nmembers %+v",
+				n.cfg.NodeID, events, n.Members())
 		}
 	}
 }
@@ -212,7 +217,9 @@ func TestAddressChange(t *testing.T) {
 			moved := start(t, cfg)
 			moved.join(ns[0])
 			for _, n := range ns[:2] {
-				e := n.await("the new address", func(e Event) bool { return e.Member.NodeID == 3 && e.Member.Address == "127.0.0.33:7400" })
+				e := n.await("the new address", func(e Event) bool {
+					return e.Member.NodeID == 3 && e.Member.Address == "127.0.0.33:7400"
+				})
 				require.True(t, e.Moved())
 				require.EqualValues(t, 2, e.Member.BootSeq)
 				n.await("the node to be alive at the new address", func(e Event) bool {
@@ -222,7 +229,9 @@ func TestAddressChange(t *testing.T) {
 			moved.await("peer discovery", is(1, Alive))
 			moved.await("peer discovery", is(2, Alive))
 			// Stale messages must not restore the old address.
-			testutil.Eventually(t, "a probe response", func() bool { return !ns[0].find(3).LastSeen.IsZero() && ns[0].find(3).State == Alive })
+			testutil.Eventually(t, "a probe response", func() bool {
+				return !ns[0].find(3).LastSeen.IsZero() && ns[0].find(3).State == Alive
+			})
 			require.Equal(t, moved.Addr(), ns[0].find(3).GossipAddr)
 		})
 	}

@@ -32,7 +32,8 @@ var logPatterns = []struct {
 	{logSuspect, regexp.MustCompile(`memberlist: Suspect (\S+) has failed, no acks received`)},
 	{logTCPAck, regexp.MustCompile(`memberlist: Was able to connect to (\S+) over TCP`)},
 	{logWrongLabel, regexp.MustCompile(`memberlist: discarding (?:stream|packet) with unacceptable label .*from=(\S+)`)},
-	{logWrongKey, regexp.MustCompile(`memberlist: (?:Decrypt packet failed|failed to receive): .*(?:no installed keys|not encrypted).* from=(\S+)`)},
+	{logWrongKey, regexp.MustCompile(
+		`memberlist: (?:Decrypt packet failed|failed to receive): .*(?:no installed keys|not encrypted).* from=(\S+)`)},
 }
 
 // Enabled always returns true because Handle must scan memberlist's log lines of every level for a

@@ -141,7 +141,8 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	case have == nil && len(t.mu.members) >= maxMembers:
 		err = fmt.Errorf("member limit of %d reached", maxMembers)
 	case have != nil && m.BootSeq < have.BootSeq:
-		return fmt.Errorf("stale message from boot %d, but the current one is %d", m.BootSeq, have.BootSeq) // normal after a peer restarts, so not logged
+		// normal after a peer restarts, so not logged
+		return fmt.Errorf("stale message from boot %d, but the current one is %d", m.BootSeq, have.BootSeq)
 	case have != nil && m.Leaving && m.BootSeq == have.BootSeq && have.State == Dead:
 		t.setStateLocked(n.Name, have, Left) // the peer was declared dead before its leave message arrived
 	}
@@ -158,7 +159,8 @@ func (t *table) admit(n *memberlist.Node) (Meta, error) {
 		return Meta{}, err
 	}
 	if m.name() != n.Name {
-		return Meta{}, fmt.Errorf("member name %s does not match node ID %d and incarnation %016x", n.Name, m.NodeID, m.Incarnation)
+		return Meta{}, fmt.Errorf("member name %s does not match node ID %d and incarnation %016x",
+			n.Name, m.NodeID, m.Incarnation)
 	}
 	return m, t.cfg.Admit(m)
 }
@@ -250,7 +252,8 @@ func (t *table) NotifyConflict(existing, other *memberlist.Node) {
 
 func (t *table) conflictLocked(existing, other *memberlist.Node) {
 	t.mu.conflicts++
-	t.cfg.Logger.Warn("two processes are gossiping with the same node identity; check for a copied data directory", "name", other.Name, "existing_address", addrOf(existing).String(), "other_address", addrOf(other).String())
+	t.cfg.Logger.Warn("two processes are gossiping with the same node identity; check for a copied data directory",
+		"name", other.Name, "existing_address", addrOf(existing).String(), "other_address", addrOf(other).String())
 }
 
 // NotifyPingComplete implements memberlist.PingDelegate.

@@ -30,15 +30,20 @@ func (m Meta) name() string { return fmt.Sprintf("%d-%016x", m.NodeID, m.Incarna
 // encode serializes m. It returns ErrConfig if the result is too large.
 func (m Meta) encode() ([]byte, error) {
 	b, err := proto.Marshal(&kvdv1.GossipMeta{
-		Format: metaFormat, NodeId: m.NodeID, Incarnation: m.Incarnation, BootSeq: m.BootSeq,
-		Address: m.Address, Leaving: m.Leaving,
+		Format:      metaFormat,
+		NodeId:      m.NodeID,
+		Incarnation: m.Incarnation,
+		BootSeq:     m.BootSeq,
+		Address:     m.Address,
+		Leaving:     m.Leaving,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: encode node metadata: %w", ErrConfig, err)
 	}
 	const spare = 4 // bytes kept free so that Leaving and a larger BootSeq still fit later
 	if len(b)+spare > maxMeta {
-		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; advertise a shorter address", ErrConfig, len(b), maxMeta-spare)
+		return nil, fmt.Errorf("%w: node metadata of %d bytes exceeds the limit of %d; advertise a shorter address",
+			ErrConfig, len(b), maxMeta-spare)
 	}
 	return b, nil
 }
@@ -60,7 +65,8 @@ func decodeMeta(b []byte) (Meta, error) {
 	case p.GetFormat() != metaFormat:
 		return Meta{}, fmt.Errorf("unsupported metadata format %d, want %d", p.GetFormat(), metaFormat)
 	case m.NodeID == 0 || m.Incarnation == 0 || m.BootSeq == 0:
-		return Meta{}, fmt.Errorf("invalid metadata: node ID %d, incarnation %016x and boot sequence number %d must all be nonzero", m.NodeID, m.Incarnation, m.BootSeq)
+		return Meta{}, fmt.Errorf("invalid metadata: node ID %d, "+
+			"incarnation %016x and boot sequence number %d must all be nonzero", m.NodeID, m.Incarnation, m.BootSeq)
 	}
 	if host, port, err := net.SplitHostPort(m.Address); m.Address != "" && (err != nil || host == "" || port == "") {
 		return Meta{}, fmt.Errorf("invalid metadata: node %d has address %q, want HOST:PORT", m.NodeID, m.Address)

@@ -12,8 +12,11 @@ import (
 
 func fullMeta() Meta {
 	return Meta{
-		NodeID: 1 << 63, Incarnation: 1<<64 - 1, BootSeq: 1<<64 - 1, Address: "kvd-12.kvd.some-namespace.svc.cluster.local:7400",
-		Leaving: true,
+		NodeID:      1 << 63,
+		Incarnation: 1<<64 - 1,
+		BootSeq:     1<<64 - 1,
+		Address:     "kvd-12.kvd.some-namespace.svc.cluster.local:7400",
+		Leaving:     true,
 	}
 }
 
@@ -57,9 +60,10 @@ func TestMetaRefused(t *testing.T) {
 		"garbage":                 {[]byte{0xff}, "decode"},
 		"no id":                   {enc(&kvdv1.GossipMeta{Format: 1, Incarnation: 1, BootSeq: 1}), "nonzero"},
 		"no boot sequence number": {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1}), "nonzero"},
-		"no port":                 {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1, BootSeq: 1, Address: "host"}), "want HOST:PORT"},
-		"too large":               {make([]byte, maxMeta+1), "513 bytes"},
-		"wrong type":              {[]byte{0x0a, 0x01, 'x'}, "format 0"}, // the format field encoded as a string
+		"no port": {enc(&kvdv1.GossipMeta{Format: 1, NodeId: 1, Incarnation: 1, BootSeq: 1, Address: "host"}),
+			"want HOST:PORT"},
+		"too large":  {make([]byte, maxMeta+1), "513 bytes"},
+		"wrong type": {[]byte{0x0a, 0x01, 'x'}, "format 0"}, // the format field encoded as a string
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := decodeMeta(test.b)

@@ -52,13 +52,18 @@ const bindAttempts = 20
 
 func newTransport(listen netip.AddrPort, advertise string, log slog.Handler) (*transport, error) {
 	t := &transport{
-		packets: make(chan *memberlist.Packet), streams: make(chan net.Conn), slots: make(chan struct{}, maxStreams), ended: make(chan struct{}),
+		packets: make(chan *memberlist.Packet),
+		streams: make(chan net.Conn),
+		slots:   make(chan struct{}, maxStreams),
+		ended:   make(chan struct{}),
 	}
 	t.mu.open = map[net.Conn]struct{}{}
 	var err error
 	for range bindAttempts {
 		t.NetTransport, err = memberlist.NewNetTransport(&memberlist.NetTransportConfig{
-			BindAddrs: []string{listen.Addr().String()}, BindPort: int(listen.Port()), Logger: slog.NewLogLogger(log, slog.LevelDebug),
+			BindAddrs: []string{listen.Addr().String()},
+			BindPort:  int(listen.Port()),
+			Logger:    slog.NewLogLogger(log, slog.LevelDebug),
 		})
 		if err == nil || listen.Port() != 0 {
 			break

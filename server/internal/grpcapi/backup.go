@@ -167,7 +167,11 @@ func (b *backupService) OpenExport(
 		return nil, err
 	}
 	return &kvdv1.OpenExportResponse{ExportId: id, NeedsHold: hasUploads, Shard: &kvdv1.BackupShard{
-		Shard: req.GetShard(), Index: stored.Applied, Term: stored.AppliedTerm, Keys: stored.Keys, Bytes: stored.Bytes,
+		Shard: req.GetShard(),
+		Index: stored.Applied,
+		Term:  stored.AppliedTerm,
+		Keys:  stored.Keys,
+		Bytes: stored.Bytes,
 	}}, nil
 }
 
@@ -216,8 +220,13 @@ func (b *backupService) ReadExport(
 		}
 		size += len(key) + len(v.Data) + len(v.Attributes)
 		r.Items = append(r.Items, &kvdv1.BackupItem{
-			NamespaceId: namespace, Key: bytes.Clone(key), Value: bytes.Clone(v.Data), ExpiresUnixMs: v.Expiry,
-			Manifest: v.Flags&layout.FlagManifest != 0, Attributes: bytes.Clone(v.Attributes), ModifiedUnixMs: v.ModTime,
+			NamespaceId:    namespace,
+			Key:            bytes.Clone(key),
+			Value:          bytes.Clone(v.Data),
+			ExpiresUnixMs:  v.Expiry,
+			Manifest:       v.Flags&layout.FlagManifest != 0,
+			Attributes:     bytes.Clone(v.Attributes),
+			ModifiedUnixMs: v.ModTime,
 		})
 		return true, ctx.Err()
 	})

@@ -64,8 +64,13 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.Replication = uint32(s.backend().Controller.Replication())
 	resp.TargetReplication = max(spec.GetReplication(), spec.GetTargetReplication())
 	resp.Arena = &kvdv1.ArenaStatus{
-		LimitBytes: s.cfg.ArenaBytes, RegisteredBytes: a.RegisteredBytes, UsedBytes: a.UsedBytes,
-		ObjectBytes: a.ObjectBytes, IndexBytes: a.IndexBytes, Objects: a.Objects, Evictions: a.Evictions,
+		LimitBytes:      s.cfg.ArenaBytes,
+		RegisteredBytes: a.RegisteredBytes,
+		UsedBytes:       a.UsedBytes,
+		ObjectBytes:     a.ObjectBytes,
+		IndexBytes:      a.IndexBytes,
+		Objects:         a.Objects,
+		Evictions:       a.Evictions,
 	}
 	resp.Shards = s.describeReplicas(nil)
 	return resp, nil

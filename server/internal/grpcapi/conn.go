@@ -59,8 +59,11 @@ type connCredentials struct {
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c := &conn{
-		Conn: raw, in: readBuffer{source: raw}, unauthenticated: cc.srv.unauthenticated, closed: make(chan struct{}),
-		budget: rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),
+		Conn:            raw,
+		in:              readBuffer{source: raw},
+		unauthenticated: cc.srv.unauthenticated,
+		closed:          make(chan struct{}),
+		budget:          rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),
 	}
 	c.responses.onStall = func() {
 		cc.srv.shedLog.Warn("disconnecting a client that does not read its responses", "from", raw.RemoteAddr().String())

@@ -125,7 +125,9 @@ func TestUnauthenticatedDataLimit(t *testing.T) {
 		require.Zero(t, f.unauthenticated.Len())
 
 		health := healthpb.NewHealthClient(f.conn)
-		_, err := health.Check(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", maxUnauthenticatedBytes)})
+		_, err := health.Check(t.Context(), &healthpb.HealthCheckRequest{
+			Service: strings.Repeat("x", maxUnauthenticatedBytes),
+		})
 		require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, rpcerr.ReasonOf(err))
 		for range 1000 { // periodic health checks can share a connection indefinitely
 			_, err := health.Check(t.Context(), &healthpb.HealthCheckRequest{})

@@ -68,7 +68,8 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 		p.ForClients = p.Peer && r.forwarded
 		return p, err
 	}
-	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "cannot authorize the request: this method has no access rule defined on the server")
+	return auth.Principal{}, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+		"cannot authorize the request: this method has no access rule defined on the server")
 }
 
 // arrivedKey is the context key of a func() to call once the whole request has arrived. It lifts
@@ -161,7 +162,8 @@ func requestReceived(ctx context.Context, r rule, req any) error {
 	}
 	if r.audience == anyone {
 		if size := proto.Size(req.(proto.Message)); size > maxUnauthenticatedBytes {
-			return rpcerr.Invalid("request of %d bytes exceeds the limit of %d for unauthenticated requests", size, maxUnauthenticatedBytes)
+			return rpcerr.Invalid("request of %d bytes exceeds the limit of %d for unauthenticated requests",
+				size, maxUnauthenticatedBytes)
 		}
 	}
 	return nil

@@ -68,7 +68,10 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 		Members: membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
 		Backend: func() *Backend { return nil },
 		Stalls:  new(lifecycle.Stalls),
-		Life:    life, Clock: clock.System, Logger: log, Metrics: f.metrics,
+		Life:    life,
+		Clock:   clock.System,
+		Logger:  log,
+		Metrics: f.metrics,
 	})
 	f.unauthenticated = connlimit.NewSet(fixtureSlots)
 	f.Serve(l)

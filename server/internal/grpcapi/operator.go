@@ -51,9 +51,18 @@ func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
 	}
 	st := g.Status()
 	r := &kvdv1.ShardReplica{
-		Shard: shard, Leading: st.Leading, LeaderNode: uint64(st.Leader), Term: st.Term, ConfigId: st.ConfigID,
-		Voters: st.Conf.GetVoters(), VotersOutgoing: st.Conf.GetVotersOutgoing(), Learners: st.Conf.GetLearners(),
-		Applied: st.Applied, Commit: st.Commit, FirstIndex: st.FirstIndex, LastIndex: st.LastIndex,
+		Shard:          shard,
+		Leading:        st.Leading,
+		LeaderNode:     uint64(st.Leader),
+		Term:           st.Term,
+		ConfigId:       st.ConfigID,
+		Voters:         st.Conf.GetVoters(),
+		VotersOutgoing: st.Conf.GetVotersOutgoing(),
+		Learners:       st.Conf.GetLearners(),
+		Applied:        st.Applied,
+		Commit:         st.Commit,
+		FirstIndex:     st.FirstIndex,
+		LastIndex:      st.LastIndex,
 	}
 	if !st.ConfigSince.IsZero() {
 		r.ConfigAgeMs = uint64(max(0, s.cfg.Clock.Now().Sub(st.ConfigSince).Milliseconds()))
@@ -75,7 +84,11 @@ func (s *Server) describeReplica(shard uint32) *kvdv1.ShardReplica {
 	for _, f := range st.Followers {
 		if uint64(f.Node) != s.cfg.Members.NodeID() {
 			r.Followers = append(r.Followers, &kvdv1.ReplicaProgress{
-				NodeId: uint64(f.Node), Match: f.Match, Learner: f.Learner, Active: f.Active, Snapshot: f.Snapshot,
+				NodeId:   uint64(f.Node),
+				Match:    f.Match,
+				Learner:  f.Learner,
+				Active:   f.Active,
+				Snapshot: f.Snapshot,
 			})
 		}
 	}

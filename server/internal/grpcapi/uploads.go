@@ -41,7 +41,9 @@ func (s uploadService) ListParts(ctx context.Context, req *kvdv1.ListPartsReques
 	return s.backend().KV.ListParts(ctx, auth.FromContext(ctx), req)
 }
 
-func (s uploadService) ListMultiparts(ctx context.Context, req *kvdv1.ListMultipartsRequest) (*kvdv1.ListMultipartsResponse, error) {
+func (s uploadService) ListMultiparts(
+	ctx context.Context, req *kvdv1.ListMultipartsRequest,
+) (*kvdv1.ListMultipartsResponse, error) {
 	return s.backend().KV.ListMultiparts(ctx, auth.FromContext(ctx), req)
 }
 

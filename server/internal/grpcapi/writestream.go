@@ -205,7 +205,9 @@ var (
 
 // start begins one streamed write, with the same semantics as the unary Put or Delete RPC. It
 // returns the proposal that it added to the Raft batch, or nil if it added none.
-func (w *writeStream) start(sw *streamedWrite, p auth.Principal, frame *kvdv1.WriteFrame, batch *raft.Batch) *raft.Proposal {
+func (w *writeStream) start(
+	sw *streamedWrite, p auth.Principal, frame *kvdv1.WriteFrame, batch *raft.Batch,
+) *raft.Proposal {
 	life := w.srv.cfg.Life
 	if !life.Requests.Enter() {
 		w.complete(sw, nil, rpcerr.ErrShuttingDown)
@@ -236,7 +238,9 @@ func (w *writeStream) start(sw *streamedWrite, p auth.Principal, frame *kvdv1.Wr
 }
 
 // execute performs one write and waits for it.
-func (w *writeStream) execute(p auth.Principal, frame *kvdv1.WriteFrame, deadline time.Time) (*kvdv1.WriteResponse, error) {
+func (w *writeStream) execute(
+	p auth.Principal, frame *kvdv1.WriteFrame, deadline time.Time,
+) (*kvdv1.WriteResponse, error) {
 	ctx := w.ctx
 	if !deadline.IsZero() {
 		var cancel context.CancelFunc
@@ -317,7 +321,7 @@ func (w *writeStream) expire() {
 	for _, sw := range w.mu.open {
 		switch {
 		case sw.proposal == nil:
-		case canceled != nil || !sw.deadline.IsZero() && !now.Before(sw.deadline):
+		case canceled != nil || (!sw.deadline.IsZero() && !now.Before(sw.deadline)):
 			expired = append(expired, sw.proposal)
 		default:
 			w.expireAtLocked(sw.deadline)

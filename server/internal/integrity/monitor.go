@@ -116,7 +116,8 @@ func (m *Monitor) Run(ctx context.Context) {
 		return
 	case cause = <-m.cfg.Alarm.first:
 	}
-	m.cfg.Logger.Error("found corrupt data; this node will be rebuilt once its peers have a quorum without it", "err", cause)
+	m.cfg.Logger.Error("found corrupt data; this node will be rebuilt once its peers have a quorum without it",
+		"err", cause)
 	for {
 		peers := m.cfg.Members.HelloAll(ctx)
 		if m.replaceable(peers) {
@@ -231,7 +232,8 @@ func (m *Monitor) stopReplica(shard uint32, reason string) bool {
 		r.Retire()
 	}
 	g.Halt(errors.New(reason))
-	m.cfg.Logger.Error("halted a diverged replica, whose data differs from the other replicas; see docs/guides/integrity.md", "shard", shard, "reason", reason)
+	m.cfg.Logger.Error("halted a diverged replica, whose data differs from the other replicas; "+
+		"see docs/guides/integrity.md", "shard", shard, "reason", reason)
 	return true
 }
 
@@ -241,7 +243,9 @@ func (m *Monitor) ForgetRemoved() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before := len(m.diverged)
-	maps.DeleteFunc(m.diverged, func(shard uint32, _ string) bool { return shard != 0 && m.cfg.Replicas.Get(shard) == nil })
+	maps.DeleteFunc(m.diverged, func(shard uint32, _ string) bool {
+		return shard != 0 && m.cfg.Replicas.Get(shard) == nil
+	})
 	if len(m.diverged) == before {
 		return
 	}

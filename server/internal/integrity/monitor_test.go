@@ -33,11 +33,15 @@ type fixture struct {
 	offline uint64 // a node that answers Hello but has no Raft connection
 }
 
-func (f *fixture) Self() *kvdv1.Identity                                    { return &kvdv1.Identity{ClusterId: "c", NodeId: 1} }
+func (f *fixture) Self() *kvdv1.Identity {
+	return &kvdv1.Identity{ClusterId: "c", NodeId: 1}
+}
 func (f *fixture) Connected(id uint64) bool                                 { return id != f.offline }
 func (f *fixture) HelloAll(context.Context) map[uint64]*kvdv1.HelloResponse { return f.peers }
 func (f *fixture) All() []*replica.Replica                                  { return []*replica.Replica{f.shard} }
-func (f *fixture) Get(n uint32) *replica.Replica                            { return map[uint32]*replica.Replica{1: f.shard}[n] }
+func (f *fixture) Get(n uint32) *replica.Replica {
+	return map[uint32]*replica.Replica{1: f.shard}[n]
+}
 func (f *fixture) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	return f.host.Group(id), nil
 }
@@ -68,13 +72,26 @@ func newFixture(t *testing.T, fs vfs.FS, shard *raftpb.ConfState) *fixture {
 	record, err := a.NewRecord(1, 1, 0)
 	require.NoError(t, err)
 	s := fsm.NewShard(fsm.ShardConfig{
-		Number: 1, HashSeed: 1, NumShards: 1, Store: e.Group(1), Arena: a, Record: record, OnChange: func() {},
+		Number:    1,
+		HashSeed:  1,
+		NumShards: 1,
+		Store:     e.Group(1),
+		Arena:     a,
+		Record:    record,
+		OnChange:  func() {},
 	})
 	f.shard = &replica.Replica{Shard: s, Raft: add(s.StateMachine, shard)}
 	life := lifecycle.New(log)
 	f.Monitor, err = Open(Config{
-		FS: fs, Dir: "/", Engine: e, Alarm: NewAlarm(life, nil), Members: f, Replicas: f, Life: life, Logger: log,
-		Metrics: prometheus.NewRegistry(),
+		FS:       fs,
+		Dir:      "/",
+		Engine:   e,
+		Alarm:    NewAlarm(life, nil),
+		Members:  f,
+		Replicas: f,
+		Life:     life,
+		Logger:   log,
+		Metrics:  prometheus.NewRegistry(),
 	})
 	require.NoError(t, err)
 	return f

@@ -58,7 +58,8 @@ func (m *Monitor) Hash(ctx context.Context, req *kvdv1.HashRequest) (*kvdv1.Hash
 	}
 	if s == nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"cannot hash the replica, because it has not kept its state at the requested log index: the replica is lagging, or another verification is running; retry later")
+			"cannot hash the replica, because it has not kept its state at the requested log index: "+
+				"the replica is lagging, or another verification is running; retry later")
 	}
 	hash, err := s.Hash(ctx)
 	if err = errors.Join(err, s.Close()); err != nil {

@@ -18,7 +18,8 @@ type attributesRequest interface {
 // checkAttributes validates the modification time and attributes of a write, and decodes the latter.
 func checkAttributes(req attributesRequest) (layout.Attributes, error) {
 	if ms := req.GetModifiedUnixMs(); ms < -layout.MaxModTime || ms > layout.MaxModTime {
-		return layout.Attributes{}, rpcerr.Invalid("modification time %d is out of range; it must be in Unix milliseconds", ms)
+		return layout.Attributes{}, rpcerr.Invalid("modification time %d is out of range; it must be in Unix milliseconds",
+			ms)
 	}
 	attributes, err := layout.DecodeAttributes(req.GetAttributes())
 	if err != nil {
@@ -44,8 +45,13 @@ func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.Get
 		return &kvdv1.GetResponse{}, nil
 	}
 	return &kvdv1.GetResponse{
-		Found: true, Version: v.Version, ExpiresUnixMs: v.Expiry,
-		ModifiedUnixMs: v.ModTime, Attributes: v.Attributes, Size: uint64(size), Digest: v.Digest[:],
+		Found:          true,
+		Version:        v.Version,
+		ExpiresUnixMs:  v.Expiry,
+		ModifiedUnixMs: v.ModTime,
+		Attributes:     v.Attributes,
+		Size:           uint64(size),
+		Digest:         v.Digest[:],
 	}, nil
 }
 

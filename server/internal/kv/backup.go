@@ -67,7 +67,8 @@ func (s *Service) Import(
 	var ops []*kvdv1.PutOp
 	var catalogs []*kvdv1.BackupItem
 	for _, it := range req.GetItems() {
-		if ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, it.GetNamespaceId()); err == nil && isCatalogItem(ns, it) {
+		if ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, it.GetNamespaceId()); err == nil &&
+			isCatalogItem(ns, it) {
 			catalogs = append(catalogs, it)
 			continue
 		}
@@ -82,9 +83,16 @@ func (s *Service) Import(
 			return nil, err
 		}
 		ops = append(ops, &kvdv1.PutOp{
-			NamespaceId: ns.GetId(), Key: it.GetKey(), Value: it.GetValue(), ExpiresUnixMs: it.GetExpiresUnixMs(),
-			Precondition: &kvdv1.Precondition{IfAbsent: true}, Immutable: ns.GetImmutable(), Owner: p.ID(),
-			Manifest: it.GetManifest(), Attributes: it.GetAttributes(), ModifiedUnixMs: it.GetModifiedUnixMs(),
+			NamespaceId:    ns.GetId(),
+			Key:            it.GetKey(),
+			Value:          it.GetValue(),
+			ExpiresUnixMs:  it.GetExpiresUnixMs(),
+			Precondition:   &kvdv1.Precondition{IfAbsent: true},
+			Immutable:      ns.GetImmutable(),
+			Owner:          p.ID(),
+			Manifest:       it.GetManifest(),
+			Attributes:     it.GetAttributes(),
+			ModifiedUnixMs: it.GetModifiedUnixMs(),
 		})
 	}
 	resp := &kvdv1.ImportResponse{}

@@ -127,7 +127,12 @@ func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, count
 		counts.Conflicting++
 		return nil
 	}
-	op := &kvdv1.CatalogOp{NamespaceId: it.GetNamespaceId(), IfVersion: stored.GetVersion(), Catalog: it.GetValue(), Head: head}
+	op := &kvdv1.CatalogOp{
+		NamespaceId: it.GetNamespaceId(),
+		IfVersion:   stored.GetVersion(),
+		Catalog:     it.GetValue(),
+		Head:        head,
+	}
 	w, err := s.write(ctx, it.GetKey(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Catalog{Catalog: op}})
 	if err != nil {
 		return err

@@ -109,13 +109,16 @@ func (s *Service) whyNotResident(r *replica.Replica, ns *kvdv1.NamespaceInfo, si
 	st := sp.Stats()
 	switch {
 	case st.Evictions > 0 && st.NonResident == 0:
-		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readmitHint)
+		return whyEvicted, fmt.Sprintf("the key was evicted (%d evictions in this shard; "+
+			"namespace %s is limited to %d bytes); %s", st.Evictions, ns.GetName(), limit, readmitHint)
 	case st.Evictions == 0 && st.NonResident > 0:
 		return whyMemoryFull,
-			fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.NonResident, ns.GetName(), limit, readmitHint)
+			fmt.Sprintf("memory was full (%d failed allocations in this shard; namespace %s is limited to %d bytes); %s",
+				st.NonResident, ns.GetName(), limit, readmitHint)
 	case st.Evictions == 0:
 		return whyNotLoaded, "the key has not been loaded since startup; " + readmitHint
 	}
 	return whyEvictedOrFull,
-		fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
+		fmt.Sprintf("the key was evicted or memory was full (%d evictions and %d failed allocations in this shard; "+
+			"namespace %s is limited to %d bytes); %s", st.Evictions, st.NonResident, ns.GetName(), limit, readmitHint)
 }

@@ -81,7 +81,10 @@ func (s *Service) HoldValue(
 			"a read-only token can keep at most %d replaced values open per node; close some readers", maxReadOnlyHolds)
 	}
 	op := &kvdv1.UploadOp{
-		Action: kvdv1.UploadOp_ACTION_HOLD_VALUE, Id: req.GetId(), NamespaceId: ns.GetId(), Key: req.GetKey(),
+		Action:      kvdv1.UploadOp_ACTION_HOLD_VALUE,
+		Id:          req.GetId(),
+		NamespaceId: ns.GetId(),
+		Key:         req.GetKey(),
 	}
 	return s.proposeUpload(ctx, r.Number, op, s.cfg.UploadTTL)
 }

@@ -156,7 +156,9 @@ type cursor struct {
 
 // openCursor waits until the shard may be read with the request's consistency, and reads its first
 // batch.
-func (s *Service) openCursor(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ListRequest, shard uint32) (*cursor, error) {
+func (s *Service) openCursor(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.ListRequest, shard uint32,
+) (*cursor, error) {
 	r, err := s.replica(shard)
 	if err != nil {
 		return nil, err

@@ -29,7 +29,13 @@ func TestListDelimiter(t *testing.T) {
 	f.clock.Advance(time.Second)
 
 	for limit, wantPages := range map[uint32]int{1: 2, 10: 1} {
-		req := &kvdv1.ListRequest{NamespaceId: 1, Shards: []uint32{1}, Prefix: []byte("p::"), Delimiter: []byte("::"), Limit: limit}
+		req := &kvdv1.ListRequest{
+			NamespaceId: 1,
+			Shards:      []uint32{1},
+			Prefix:      []byte("p::"),
+			Delimiter:   []byte("::"),
+			Limit:       limit,
+		}
 		isPrefix, pages := map[string]bool{}, 0
 		for more := true; more; pages++ {
 			resp, err := f.List(t.Context(), admin, req)

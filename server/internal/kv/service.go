@@ -165,7 +165,8 @@ func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
 		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK",
 			ns.GetName(), ns.GetOrigin())
 	}
-	return rpcerr.Invalid("namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
+	return rpcerr.Invalid(
+		"namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
 		ns.GetName(), ns.GetOrigin())
 }
 

@@ -73,9 +73,17 @@ func newFixture(t *testing.T) *fixture {
 	require.NoError(t, err)
 	life := lifecycle.New(log)
 	replicas, err := replica.Open(replica.Config{
-		FS: fs, Dir: "data", OnChange: func() {}, Life: life, Clock: clock.System, Logger: log,
+		FS:       fs,
+		Dir:      "data",
+		OnChange: func() {},
+		Life:     life,
+		Clock:    clock.System,
+		Logger:   log,
 		Identity: &datadir.Identity{NodeID: 1, Spec: spec},
-		Engine:   e, Arena: a, Host: host, Meta: fsm.New(0, e.Group(0), stub{}),
+		Engine:   e,
+		Arena:    a,
+		Host:     host,
+		Meta:     fsm.New(0, e.Group(0), stub{}),
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, errors.Join(host.Close(), replicas.Close(), a.Close(), e.Close())) })
@@ -86,9 +94,15 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f := &fixture{t: t, clock: &hookClock{clock.NewManual(time.Unix(1, 0)), func() {}}}
 	f.Service = New(Config{
-		Spec: spec, MaxInlineBytes: 1 << 20,
-		Replicas: replicas, Namespaces: stub{}, Disk: stub{}, Limiter: admission.NewLimiter(admission.DefaultLimits),
-		Life: life, Clock: f.clock, Logger: log,
+		Spec:           spec,
+		MaxInlineBytes: 1 << 20,
+		Replicas:       replicas,
+		Namespaces:     stub{},
+		Disk:           stub{},
+		Limiter:        admission.NewLimiter(admission.DefaultLimits),
+		Life:           life,
+		Clock:          f.clock,
+		Logger:         log,
 	})
 	return f
 }

@@ -30,7 +30,10 @@ func (s *Service) BeginUpload(
 	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
 	_, _ = rand.Read(id[4:]) // never fails
 	op := &kvdv1.UploadOp{
-		Action: kvdv1.UploadOp_ACTION_BEGIN, Id: id[:], Precondition: req.GetPrecondition(), PartOf: req.GetPartOf(),
+		Action:       kvdv1.UploadOp_ACTION_BEGIN,
+		Id:           id[:],
+		Precondition: req.GetPrecondition(),
+		PartOf:       req.GetPartOf(),
 	}
 	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
 	if err != nil {
@@ -120,7 +123,10 @@ func (s *Service) ShareUploads(
 		}
 	}
 	op := &kvdv1.UploadOp{
-		Action: kvdv1.UploadOp_ACTION_SHARE, NamespaceId: req.GetNamespaceId(), Id: req.GetReferrer(), Shared: ids,
+		Action:      kvdv1.UploadOp_ACTION_SHARE,
+		NamespaceId: req.GetNamespaceId(),
+		Id:          req.GetReferrer(),
+		Shared:      ids,
 	}
 	return s.proposeUpload(ctx, layout.ValueID(ids[0]).Shard(), op, 0)
 }

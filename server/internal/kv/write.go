@@ -93,9 +93,16 @@ func (s *Service) checkPut(
 		return nil, nil, rpcerr.Invalid("a put cannot set the ETag, which is derived from the value")
 	}
 	op := &kvdv1.PutOp{
-		NamespaceId: ns.GetId(), Key: req.GetKey(), Value: req.GetValue(), Manifest: req.GetManifest(),
-		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
-		Attributes: req.GetAttributes(), ModifiedUnixMs: req.GetModifiedUnixMs(),
+		NamespaceId:    ns.GetId(),
+		Key:            req.GetKey(),
+		Value:          req.GetValue(),
+		Manifest:       req.GetManifest(),
+		Precondition:   req.GetPrecondition(),
+		Writer:         req.GetWriter(),
+		Immutable:      ns.GetImmutable(),
+		Owner:          p.ID(),
+		Attributes:     req.GetAttributes(),
+		ModifiedUnixMs: req.GetModifiedUnixMs(),
 	}
 	op.LockedAt = req.GetLockedAt()
 	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
@@ -167,8 +174,12 @@ func (s *Service) Delete(
 		return nil, err
 	}
 	op := &kvdv1.DeleteOp{
-		NamespaceId: ns.GetId(), Key: req.GetKey(),
-		Precondition: req.GetPrecondition(), Writer: req.GetWriter(), Immutable: ns.GetImmutable(), Owner: p.ID(),
+		NamespaceId:  ns.GetId(),
+		Key:          req.GetKey(),
+		Precondition: req.GetPrecondition(),
+		Writer:       req.GetWriter(),
+		Immutable:    ns.GetImmutable(),
+		Owner:        p.ID(),
 	}
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
@@ -258,7 +269,8 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 	}
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
-			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot", shard, index)
+			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot",
+			shard, index)
 	}
 	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version}
 	if w.Resident {

@@ -72,7 +72,8 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	}
 	switch {
 	case op.GetExpiresUnixMs() != 0:
-		return rpcerr.Invalid("values in namespace %s cannot expire, because origin %s keeps them; omit the TTL", ns.GetName(), ns.GetOrigin())
+		return rpcerr.Invalid("values in namespace %s cannot expire, because origin %s keeps them; omit the TTL",
+			ns.GetName(), ns.GetOrigin())
 	case len(op.GetSourceKey()) > layout.MaxKeySize:
 		return rpcerr.Invalid("the source of a copy has a key of %d bytes", len(op.GetSourceKey()))
 	case bytes.HasSuffix(op.GetKey(), []byte("/")) && len(op.GetValue()) > 0:
@@ -97,7 +98,9 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 }
 
 // checkSource authorizes and validates a put that takes its value from a source.
-func (s *Service) checkSource(ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) error {
+func (s *Service) checkSource(
+	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest,
+) error {
 	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, ns.GetId()); err != nil {
 		return err
 	}
@@ -111,7 +114,8 @@ func (s *Service) checkSource(ctx context.Context, p auth.Principal, ns *kvdv1.N
 	case source.GetSize() < 0, source.GetSize() > maxSourceBytes, len(source.GetOriginVersion()) > maxSourceVersionBytes:
 		return rpcerr.Invalid("the source of a put has an invalid size or version")
 	case bytes.HasSuffix(req.GetKey(), []byte("/")) && !bytes.Equal(req.GetKey(), req.GetSourceKey()):
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "a key that ends in a slash marks a directory, and must be empty")
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"a key that ends in a slash marks a directory, and must be empty")
 	}
 	return nil
 }
@@ -152,7 +156,11 @@ func (c *cursor) prefixItem(prefix []byte) (item *kvdv1.ListResponse_Item, err e
 // onlyTombstones reports whether all keys with a prefix are deleted.
 func (c *cursor) onlyTombstones(prefix []byte) (bool, error) {
 	options := engine.ListOptions{
-		Prefix: prefix, KeysOnly: true, KeepFlags: layout.FlagManifest, Limit: listDefaultLimit, MaxBytes: listMaxBytes,
+		Prefix:    prefix,
+		KeysOnly:  true,
+		KeepFlags: layout.FlagManifest,
+		Limit:     listDefaultLimit,
+		MaxBytes:  listMaxBytes,
 	}
 	for {
 		items, more, err := c.replica.Store.List(c.namespace, options)

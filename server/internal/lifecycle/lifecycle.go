@@ -57,8 +57,12 @@ type State struct {
 // New returns a State in the Starting phase.
 func New(log *slog.Logger) *State {
 	s := &State{
-		Requests: newGate(), Proposals: newGate(),
-		log: log, health: health.NewServer(), stopping: make(chan struct{}), fatal: make(chan error, 1),
+		Requests:  newGate(),
+		Proposals: newGate(),
+		log:       log,
+		health:    health.NewServer(),
+		stopping:  make(chan struct{}),
+		fatal:     make(chan error, 1),
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.Set(Starting)

@@ -19,7 +19,8 @@ func (m *Manager) Advertise(ctx context.Context, advertise, listen string, bound
 		host = strings.Trim(advertise, "[]")
 	case host == "" || net.ParseIP(host).IsUnspecified():
 		host = m.localIP(ctx)
-		m.log.Info("listening on all interfaces; set --advertise to choose the address that peers and clients connect to", "advertise", host)
+		m.log.Info("listening on all interfaces; set --advertise to choose the address that peers and clients connect to",
+			"advertise", host)
 	}
 	_, port, _ := net.SplitHostPort(bound.String())
 	m.SetAddress(net.JoinHostPort(host, port))

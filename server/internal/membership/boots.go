@@ -162,7 +162,9 @@ func (m *Manager) RecordBoot(log Log) error {
 	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
 	ids = ids[:min(len(ids), maxBoots)]
 	progress := append([]uint64{0, log.LogProgress()}, old.GetProgress()[min(len(old.GetProgress()), 1):]...)
-	b.own.Store(&kvdv1.BootHistory{Count: old.GetCount() + 1, BootIds: ids, Progress: progress[:min(len(progress), len(ids))]})
+	b.own.Store(&kvdv1.BootHistory{
+		Count: old.GetCount() + 1, BootIds: ids, Progress: progress[:min(len(progress), len(ids))],
+	})
 	err = b.save()
 	for _, resp := range b.witnesses {
 		err = cmp.Or(err, m.checkNotRolledBack(resp))
@@ -254,6 +256,7 @@ func (m *Manager) checkNotRolledBack(resp *kvdv1.HelloResponse) error {
 	if len(resp.GetOtherBoots()) > 0 || !rolledBack(m.boots.own.Load(), resp.GetLastSeen()) {
 		return nil
 	}
-	return fmt.Errorf("%w: data directory %s was rolled back to an older copy: it lacks writes that node %d saw this node make after its startup number %d",
+	return fmt.Errorf("%w: data directory %s was rolled back to an older copy: "+
+		"it lacks writes that node %d saw this node make after its startup number %d",
 		datadir.ErrDamaged, m.dir.Path(), resp.GetSelf().GetNodeId(), resp.GetLastSeen().GetBootCount())
 }

@@ -41,7 +41,8 @@ func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 	var nodes []*kvdv1.NodeRecord
 	for _, c := range founders {
 		if c.GetNode() != coordinator && c.GetCoordinator() != coordinator.GetIncarnation() {
-			return fmt.Errorf("the node at %s has not discovered the same set of nodes as this one; use the same --join on every node",
+			return fmt.Errorf(
+				"the node at %s has not discovered the same set of nodes as this one; use the same --join on every node",
 				c.GetNode().GetAddress())
 		}
 		nodes = append(nodes, proto.CloneOf(c.GetNode()))

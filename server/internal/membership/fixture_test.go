@@ -61,13 +61,23 @@ type node struct {
 }
 
 func (e *env) newNode(join ...string) *node {
-	n := &node{env: e, path: e.t.TempDir(), addr: e.net.FreeAddr(), stop: func() {}, config: Config{
-		Join: join, Shards: 2, Replication: 3, Clock: clock.System,
-		BootstrapTimeout: testBootstrapTimeout, DuplicateTimeout: testDuplicateTimeout,
-		Lookup: func(_ context.Context, host string) ([]string, error) {
-			return map[string][]string{"seeds.test": {"127.0.0.1"}}[host], nil
+	n := &node{
+		env:  e,
+		path: e.t.TempDir(),
+		addr: e.net.FreeAddr(),
+		stop: func() {},
+		config: Config{
+			Join:             join,
+			Shards:           2,
+			Replication:      3,
+			Clock:            clock.System,
+			BootstrapTimeout: testBootstrapTimeout,
+			DuplicateTimeout: testDuplicateTimeout,
+			Lookup: func(_ context.Context, host string) ([]string, error) {
+				return map[string][]string{"seeds.test": {"127.0.0.1"}}[host], nil
+			},
 		},
-	}}
+	}
 	e.t.Cleanup(func() { n.stop() })
 	return n
 }

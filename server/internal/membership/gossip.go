@@ -136,9 +136,19 @@ func (g *Gossip) Start(ctx context.Context, metrics prometheus.Registerer) error
 	published := make(chan struct{}) // events can arrive before gossip.Start returns
 	defer close(published)
 	agent, err := gossip.Start(gossip.Config{
-		ClusterID: m.ClusterID(), NodeID: r.GetNodeId(), Incarnation: r.GetIncarnation(), BootSeq: state.BootSeq,
-		Key: g.key(), ListenAddr: g.cfg.Listen, AdvertiseAddr: g.advertise, Meta: g.self.Meta,
-		Seeds: seeds, Lookup: m.cfg.Lookup, Admit: g.admit, Timing: g.cfg.Timing, Logger: g.log,
+		ClusterID:     m.ClusterID(),
+		NodeID:        r.GetNodeId(),
+		Incarnation:   r.GetIncarnation(),
+		BootSeq:       state.BootSeq,
+		Key:           g.key(),
+		ListenAddr:    g.cfg.Listen,
+		AdvertiseAddr: g.advertise,
+		Meta:          g.self.Meta,
+		Seeds:         seeds,
+		Lookup:        m.cfg.Lookup,
+		Admit:         g.admit,
+		Timing:        g.cfg.Timing,
+		Logger:        g.log,
 		OnEvent: func(e gossip.Event) {
 			<-published
 			g.handleEvent(e, state.BootSeq)
@@ -234,7 +244,7 @@ func (g *Gossip) admit(member gossip.Meta) error {
 
 func (g *Gossip) handleEvent(e gossip.Event, bootSeq uint64) {
 	g.members.gossiped.Store(e.Member.NodeID, e.Member.Address)
-	if e.Member.State == gossip.Alive && e.Before.State != gossip.Alive || e.Moved() {
+	if (e.Member.State == gossip.Alive && e.Before.State != gossip.Alive) || e.Moved() {
 		g.members.transport.ReportUp(raft.NodeID(e.Member.NodeID))
 	}
 	if e.Before.GossipAddr == e.Member.GossipAddr {

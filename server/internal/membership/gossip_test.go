@@ -60,8 +60,14 @@ func TestGossipChecksIncarnation(t *testing.T) {
 	agent := g.agent.Load()
 	join := func(id, incarnation uint64) {
 		other, err := gossip.Start(gossip.Config{
-			ClusterID: n.ClusterID(), NodeID: id, Incarnation: incarnation, BootSeq: 1, Key: g.key(),
-			ListenAddr: "127.0.0.1:0", Timing: gossip.Loopback(), Logger: n.log,
+			ClusterID:   n.ClusterID(),
+			NodeID:      id,
+			Incarnation: incarnation,
+			BootSeq:     1,
+			Key:         g.key(),
+			ListenAddr:  "127.0.0.1:0",
+			Timing:      gossip.Loopback(),
+			Logger:      n.log,
 		})
 		require.NoError(t, err)
 		t.Cleanup(func() { require.NoError(t, other.Close()) })

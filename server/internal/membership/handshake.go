@@ -56,7 +56,8 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	case r == nil:
 		return wrongCluster("node %d is not a member of cluster %s", id, m.ClusterID())
 	case from.GetIncarnation() != r.GetIncarnation():
-		return wrongCluster("node %d has incarnation (data directory ID) %016x, but %016x is registered; its data directory was replaced",
+		return wrongCluster(
+			"node %d has incarnation (data directory ID) %016x, but %016x is registered; its data directory was replaced",
 			id, from.GetIncarnation(), r.GetIncarnation())
 	case removed(r):
 		return wrongCluster("%s", retiredMessage(r))

@@ -63,7 +63,8 @@ func shorten(s string) string { return strings.ToValidUTF8(s[:min(len(s), meta.M
 
 func (m *Manager) joinThrough(ctx context.Context, names []string, req *kvdv1.JoinRequest) error {
 	if len(names) == 0 {
-		return refused("the damaged data in %s was set aside and no other node is known to rebuild it from; set --join", m.dir.Path())
+		return refused("the damaged data in %s was set aside and no other node is known to rebuild it from; set --join",
+			m.dir.Path())
 	}
 	ctx, cancel := m.withStartupTimeout(ctx)
 	defer cancel()
@@ -118,7 +119,9 @@ func (m *Manager) joinIncarnation() (uint64, error) {
 	return incarnation, m.dir.WriteJSON(joinFile, incarnation)
 }
 
-func (m *Manager) requestJoin(ctx context.Context, s seed, req *kvdv1.JoinRequest) (resp *kvdv1.JoinResponse, err error) {
+func (m *Manager) requestJoin(
+	ctx context.Context, s seed, req *kvdv1.JoinRequest,
+) (resp *kvdv1.JoinResponse, err error) {
 	if s.address == m.address {
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
 	}
@@ -148,7 +151,8 @@ func (m *Manager) completeJoin(resp *kvdv1.JoinResponse, incarnation uint64) err
 		return refused("invalid join response: %w", err)
 	}
 	if meta.FindNode(resp.GetNodes(), id.NodeID).GetIncarnation() != incarnation {
-		return refused("invalid join response: node %d is not in the member list with incarnation (data directory ID) %016x", id.NodeID, incarnation)
+		return refused("invalid join response: node %d is not in the member list with incarnation (data directory ID) %016x",
+			id.NodeID, incarnation)
 	}
 	v := &view{resp.GetNodesIndex(), resp.GetNodes()}
 	if err := m.saveView(v); err != nil {

@@ -18,7 +18,10 @@ func TestJoinRejected(t *testing.T) {
 	for name, configure := range map[string]func(*env, *node) string{
 		"unresolvable seed": func(_ *env, n *node) string { n.config.Join[0] = "missing.test"; return "missing.test" },
 		"unreachable seed":  func(e *env, n *node) string { n.config.Join[0] = e.net.FreeAddr(); return n.config.Join[0] },
-		"seed runs alone":   func(e *env, n *node) string { n.config.Join[0] = e.start(e.newNode())[0].addr; return "--join" },
+		"seed runs alone": func(e *env, n *node) string {
+			n.config.Join[0] = e.start(e.newNode())[0].addr
+			return "--join"
+		},
 		"data of another cluster": func(_ *env, n *node) string {
 			n.previous = &datadir.Quarantine{ClusterID: "abc"}
 			return "abc"

@@ -191,8 +191,12 @@ func (m *Manager) record() *kvdv1.NodeRecord {
 	self := m.Self()
 	registered := m.Node(self.GetNodeId())
 	r := &kvdv1.NodeRecord{
-		NodeId: self.GetNodeId(), Incarnation: self.GetIncarnation(), Address: m.address, Version: m.cfg.Version,
-		Host: cmp.Or(m.cfg.Host, registered.GetHost()), CacheBytes: cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
+		NodeId:      self.GetNodeId(),
+		Incarnation: self.GetIncarnation(),
+		Address:     m.address,
+		Version:     m.cfg.Version,
+		Host:        cmp.Or(m.cfg.Host, registered.GetHost()),
+		CacheBytes:  cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
 	}
 	if !m.cfg.NoZone {
 		r.Zone = cmp.Or(m.cfg.Zone, registered.GetZone())
@@ -264,11 +268,11 @@ func retry(ctx context.Context, log *slog.Logger, msg string, f func() error) er
 		if err == nil || errors.Is(err, ErrRefused) {
 			return err
 		}
-		if deadline, ok := ctx.Deadline(); ctx.Err() != nil || ok && !time.Now().Before(deadline) {
+		if deadline, ok := ctx.Deadline(); ctx.Err() != nil || (ok && !time.Now().Before(deadline)) {
 			return cmp.Or(last, err)
 		}
 		last = err
-		if age := time.Since(loggedAt); age > 10*time.Second || age > time.Second && err.Error() != logged {
+		if age := time.Since(loggedAt); age > 10*time.Second || (age > time.Second && err.Error() != logged) {
 			log.Info(msg, "err", err)
 			logged = err.Error()
 			loggedAt = time.Now()

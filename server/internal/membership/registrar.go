@@ -86,7 +86,8 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case spec == nil && m.candidate.Load() != nil:
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
 	case spec == nil:
-		return nil, retryJoin("the contacted node has no cluster yet: it is starting, is being repaired or has no --bootstrap-expect")
+		return nil, retryJoin(
+			"the contacted node has no cluster yet: it is starting, is being repaired or has no --bootstrap-expect")
 	case founder != 0:
 		return m.joinResponse(founder), nil
 	case previous != "" && previous != spec.GetClusterId() && previous != spec.GetRecoveredFrom():
@@ -94,7 +95,8 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
 		// A node that was started without --join accepts no members. If it later lost its disk, it
 		// would restart as a new single-node cluster instead of rejoining them.
-		return nil, retryJoin("the contacted node runs alone, as a single-node cluster; restart it with the same --join as the other nodes")
+		return nil, retryJoin(
+			"the contacted node runs alone, as a single-node cluster; restart it with the same --join as the other nodes")
 	case !m.cfg.Life.Ready():
 		return nil, rpcerr.ErrStarting
 	}

@@ -172,7 +172,8 @@ func (m *Manager) beginConflict(reporter uint64) {
 	if !m.cfg.Life.SetConflicted(true) {
 		return
 	}
-	m.log.Warn("another process has this node's identity; closing client sessions; this node will stop if the conflict persists",
+	m.log.Warn(
+		"another process has this node's identity; closing client sessions; this node will stop if the conflict persists",
 		"peer", reporter, "directory", m.dir.Path(), "timeout", m.cfg.DuplicateTimeout)
 	m.viewMu.Lock()
 	callbacks := m.onConflict

@@ -39,7 +39,7 @@ func (m *Manager) Verify(ctx context.Context) error {
 		found, conclusive, err := m.checkWithPeers(ctx)
 		// A timeout does not prove that a previously detected process with this node's identity has
 		// exited.
-		if found != "" || conclusive && ctx.Err() == nil {
+		if found != "" || (conclusive && ctx.Err() == nil) {
 			evidence = found
 		}
 		switch remaining := time.Until(deadline); {

@@ -225,7 +225,8 @@ func (m *Manager) loadView() error {
 		return err
 	}
 	if j.Index == 0 || len(j.Nodes) == 0 {
-		return fmt.Errorf("%s is corrupt: it lists %d nodes at log index %d, but neither number may be zero", viewFile, len(j.Nodes), j.Index)
+		return fmt.Errorf("%s is corrupt: it lists %d nodes at log index %d, but neither number may be zero",
+			viewFile, len(j.Nodes), j.Index)
 	}
 	v := &view{index: j.Index}
 	for _, raw := range j.Nodes {

@@ -18,11 +18,19 @@ func (c *Client) CreateNamespace(
 	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	ns := &kvdv1.NamespaceInfo{
-		Name: req.GetName(), Immutable: req.GetImmutable(), OneSided: !req.GetTwoSidedOnly(),
-		DefaultTtlMs: req.GetDefaultTtlMs(), Origin: req.GetOrigin(), Evict: req.GetEvict(), RefreshEveryMs: req.GetRefreshEveryMs(),
-		MemoryQuotaBytes: req.GetMemoryQuotaBytes(), StorageQuotaBytes: req.GetStorageQuotaBytes(),
-		Writable: req.GetWritable(), DirtyLimitBytes: req.GetDirtyLimitBytes(),
-		RequireTls: req.GetRequireTls(), PlaintextReads: req.GetPlaintextReads(),
+		Name:              req.GetName(),
+		Immutable:         req.GetImmutable(),
+		OneSided:          !req.GetTwoSidedOnly(),
+		DefaultTtlMs:      req.GetDefaultTtlMs(),
+		Origin:            req.GetOrigin(),
+		Evict:             req.GetEvict(),
+		RefreshEveryMs:    req.GetRefreshEveryMs(),
+		MemoryQuotaBytes:  req.GetMemoryQuotaBytes(),
+		StorageQuotaBytes: req.GetStorageQuotaBytes(),
+		Writable:          req.GetWritable(),
+		DirtyLimitBytes:   req.GetDirtyLimitBytes(),
+		RequireTls:        req.GetRequireTls(),
+		PlaintextReads:    req.GetPlaintextReads(),
 	}
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
@@ -41,7 +49,7 @@ func (c *Client) CreateNamespace(
 		return err
 	}, func(ctx context.Context, conn grpc.ClientConnInterface) (err error) {
 		resp, err = kvdv1.NewClusterClient(conn).CreateNamespace(ctx, req)
-		responseLost = responseLost || status.Code(err) == codes.Unavailable && rpcerr.DetailOf(err) == nil
+		responseLost = responseLost || (status.Code(err) == codes.Unavailable && rpcerr.DetailOf(err) == nil)
 		return err
 	})
 	switch {
@@ -85,7 +93,8 @@ func validateLimits(ns *kvdv1.NamespaceInfo) error {
 		return rpcerr.Invalid("namespace %s: --evict, --immutable and --default-ttl cannot be used with an origin",
 			ns.GetName())
 	case ns.GetWritable() && ns.GetOrigin() == "":
-		return rpcerr.Invalid("namespace %s: --writable requires an origin; a namespace without one always accepts writes", ns.GetName())
+		return rpcerr.Invalid("namespace %s: --writable requires an origin; a namespace without one always accepts writes",
+			ns.GetName())
 	case ns.GetDirtyLimitBytes() > 0 && !ns.GetWritable():
 		return rpcerr.Invalid("namespace %s: --dirty-limit requires --writable", ns.GetName())
 	case ns.GetDirtyLimitBytes() > 0 && ns.GetDirtyLimitBytes() < minQuotaBytes:

@@ -12,7 +12,10 @@ import (
 func TestTokenRequests(t *testing.T) {
 	good := func() *kvdv1.CreateTokenRequest {
 		return &kvdv1.CreateTokenRequest{
-			Id: "0123456789abcdef", Name: "x", SecretSha256: make([]byte, 32), Grants: []*kvdv1.Grant{
+			Id:           "0123456789abcdef",
+			Name:         "x",
+			SecretSha256: make([]byte, 32),
+			Grants: []*kvdv1.Grant{
 				{Namespace: "a", Read: true}, {Namespace: "*", Admin: true},
 			},
 		}

@@ -26,7 +26,7 @@ func (c *Client) CreateToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 	}
 	expiry := resp.GetToken().GetExpiresUnixMs()
 	return resp, c.Await(ctx, func() bool {
-		return c.Tokens.Find(req.GetId()) != nil || expiry != 0 && expiry <= c.Clock.Now().UnixMilli()
+		return c.Tokens.Find(req.GetId()) != nil || (expiry != 0 && expiry <= c.Clock.Now().UnixMilli())
 	})
 }
 
@@ -35,7 +35,8 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	case !tokenID.MatchString(req.GetId()):
 		return rpcerr.Invalid("token ID must be 16 random hexadecimal digits")
 	case !tokenName.MatchString(req.GetName()) || req.GetName() == RootTokenID:
-		return rpcerr.Invalid("invalid token name %q: use 1 to 63 letters, digits and .-_@, starting and ending with a letter or digit (%s is reserved)", req.GetName(), RootTokenID)
+		return rpcerr.Invalid("invalid token name %q: use 1 to 63 letters, digits and .-_@, "+
+			"starting and ending with a letter or digit (%s is reserved)", req.GetName(), RootTokenID)
 	case len(req.GetSecretSha256()) != sha256.Size:
 		return rpcerr.Invalid("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()),
 			sha256.Size)

@@ -54,7 +54,11 @@ func TestRegistryUpdate(t *testing.T) {
 	f := newFixture(t)
 	update := func(id, inc uint64, addr string) NodeResult {
 		return f.applyNode(&kvdv1.NodeOp{Change: &kvdv1.NodeOp_Update{Update: &kvdv1.NodeRecord{
-			NodeId: id, Incarnation: inc, Address: addr, Zone: "z", State: Removed,
+			NodeId:      id,
+			Incarnation: inc,
+			Address:     addr,
+			Zone:        "z",
+			State:       Removed,
 		}}})
 	}
 	require.NotEmpty(t, update(3, 1, "x:1").Rejected)

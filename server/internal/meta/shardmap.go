@@ -79,7 +79,8 @@ func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	}
 	for _, of := range []uint32{r.GetDesired().GetShard(), r.GetReport().GetShard()} {
 		if of != 0 && of != binary.BigEndian.Uint32(key) {
-			return nil, fmt.Errorf("%w: the shard placement record stored at key %x describes a different shard, %d", engine.ErrCorrupt, key, of)
+			return nil, fmt.Errorf("%w: the shard placement record stored at key %x describes a different shard, %d",
+				engine.ErrCorrupt, key, of)
 		}
 	}
 	return r, nil

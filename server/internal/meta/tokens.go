@@ -46,7 +46,7 @@ var errTokenFormat = errors.New("expected kvd_ID_SECRET, as printed by kvctl tok
 func ParseToken(s string) (id string, secret [secretBytes]byte, err error) {
 	prefix, rest, _ := strings.Cut(s, "_")
 	id, digits, ok := strings.Cut(rest, "_")
-	if !ok || prefix != tokenPrefix || id != RootTokenID && !tokenID.MatchString(id) ||
+	if !ok || prefix != tokenPrefix || (id != RootTokenID && !tokenID.MatchString(id)) ||
 		len(digits) != 2*secretBytes || digits != strings.ToLower(digits) {
 		return "", secret, errTokenFormat
 	}

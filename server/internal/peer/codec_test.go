@@ -17,7 +17,13 @@ func TestCodec(t *testing.T) {
 	var msgs []raft.GroupMessage
 	for i, size := range []int{1, 300, minSharedBytes, 2} {
 		msgs = append(msgs, raft.GroupMessage{Group: raft.GroupID(i), Quiesce: 1 << 63, Message: &raftpb.Message{
-			Type: raftpb.MsgApp.Enum(), To: n(1), From: n(2), Term: n(4), LogTerm: n(5), Index: n(1 << 40), Commit: n(6),
+			Type:    raftpb.MsgApp.Enum(),
+			To:      n(1),
+			From:    n(2),
+			Term:    n(4),
+			LogTerm: n(5),
+			Index:   n(1 << 40),
+			Commit:  n(6),
 			Entries: []*raftpb.Entry{
 				{Type: raftpb.EntryNormal.Enum(), Term: n(7), Index: n(8), Data: make([]byte, size)},
 				{Type: raftpb.EntryConfChangeV2.Enum(), Term: n(9), Index: n(10)},

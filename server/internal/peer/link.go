@@ -101,7 +101,7 @@ func (l *lane) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	encoded := make([]mem.BufferSlice, 0, 4)
 	size := 0
 	for len(msgs) > 0 {
-		if n := queued + size; n >= 2*limit || n >= limit && len(msgs[0].Message.GetEntries()) > 0 {
+		if n := queued + size; n >= 2*limit || (n >= limit && len(msgs[0].Message.GetEntries()) > 0) {
 			msgs, dropped = msgs[1:], dropped+1
 			continue
 		}

@@ -41,7 +41,10 @@ func dialOptions() []grpc.DialOption {
 		grpc.WithInitialConnWindowSize(WindowBytes),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,
+				BaseDelay:  50 * time.Millisecond,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   time.Second,
 			},
 			MinConnectTimeout: 2 * time.Second,
 		}),

@@ -197,7 +197,8 @@ func Receive(s kvdv1.Peer_RaftServer, from, to uint64, h Handler, onBatch func(S
 					"stream from node %d carried a misaddressed Raft message from node %d to node %d", from, m.GetFrom(), m.GetTo())
 			}
 			if m.GetType() == raftpb.MessageType_MsgSnap {
-				return status.Errorf(codes.InvalidArgument, "node %d sent a snapshot in the Raft message stream instead of a snapshot stream", from)
+				return status.Errorf(codes.InvalidArgument,
+					"node %d sent a snapshot in the Raft message stream instead of a snapshot stream", from)
 			}
 			msgs = append(msgs, gm)
 		}

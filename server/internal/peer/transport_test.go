@@ -53,7 +53,8 @@ type receiver struct {
 func startReceiver(t *testing.T, network *memnet.Network) *receiver {
 	l, err := network.Listen("tcp", testAddr)
 	require.NoError(t, err)
-	r, srv := &receiver{messages: make(chan []raft.GroupMessage, 1)}, grpc.NewServer(grpc.ForceServerCodecV2(protoalias.Codec))
+	r, srv := &receiver{messages: make(chan []raft.GroupMessage, 1)},
+		grpc.NewServer(grpc.ForceServerCodecV2(protoalias.Codec))
 	kvdv1.RegisterPeerServer(srv, r)
 	go func() { _ = srv.Serve(l) }()
 	t.Cleanup(srv.Stop)

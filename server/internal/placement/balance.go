@@ -66,7 +66,8 @@ func (s *state) improveSpread() {
 		}
 		switch {
 		case found && s.mayMove():
-			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s", s.name(choice.to), s.name(choice.from), best.since(now))
+			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s",
+				s.name(choice.to), s.name(choice.from), best.since(now))
 		case best != now:
 			sh.taken = true // a better spread exists, but the move must wait for a later plan
 		}
@@ -107,7 +108,8 @@ func byteImbalance(a, b *node, fraction float64) (more float64, far bool) {
 func (s *state) balance() {
 	for s.mayMove() {
 		if best := s.bestMove(); best.shard != nil {
-			s.move(Balance, best.shard, best.to, best.from, 0, "%s is less loaded than %s", s.describeLoad(best.to), s.describeLoad(best.from))
+			s.move(Balance, best.shard, best.to, best.from, 0, "%s is less loaded than %s",
+				s.describeLoad(best.to), s.describeLoad(best.from))
 		} else if !s.exchange() {
 			return
 		}
@@ -128,7 +130,8 @@ func (s *state) bestMove() (best swap) {
 			}
 			out := s.costOf(a, sh, -1)
 			for _, b := range s.actives {
-				if c := (swap{sh, a, b, out + s.costOf(b, sh, +1)}); c.cost < -epsilon && (best.shard == nil || c.better(best)) && s.allowed(c) {
+				c := (swap{sh, a, b, out + s.costOf(b, sh, +1)})
+				if c.cost < -epsilon && (best.shard == nil || c.better(best)) && s.allowed(c) {
 					best = c
 				}
 			}
@@ -151,7 +154,7 @@ func (s *state) exchange() bool {
 		for _, b := range s.actives {
 			na, nb := &s.nodes[a], &s.nodes[b]
 			more, far := byteImbalance(na, nb, 3*Tolerance)
-			if !far || l.MovesPerNode > 0 && max(na.moves, nb.moves)+2 > l.MovesPerNode {
+			if !far || (l.MovesPerNode > 0 && max(na.moves, nb.moves)+2 > l.MovesPerNode) {
 				continue
 			}
 			small := s.movable(b, a)
@@ -176,7 +179,8 @@ func (s *state) exchange() bool {
 	fuller := s.describeLoad(there.from)
 	emptier := s.describeLoad(there.to)
 	for _, c := range []swap{there, back} {
-		s.move(Balance, c.shard, c.to, c.from, 0, "exchanging shards %d and %d because %s holds less data than %s", there.shard.ID, back.shard.ID, emptier, fuller)
+		s.move(Balance, c.shard, c.to, c.from, 0, "exchanging shards %d and %d because %s holds less data than %s",
+			there.shard.ID, back.shard.ID, emptier, fuller)
 	}
 	return true
 }
@@ -224,5 +228,6 @@ func (s *state) describeLoad(n int) string {
 	if nd.weight > 1 {
 		weight = fmt.Sprintf(", weight %d", nd.Weight)
 	}
-	return fmt.Sprintf("node %d (%s, %s%s)", nd.ID, count(nd.replicas, "replica"), humanize.IBytes(uint64(max(nd.bytes, 0))), weight)
+	return fmt.Sprintf("node %d (%s, %s%s)",
+		nd.ID, count(nd.replicas, "replica"), humanize.IBytes(uint64(max(nd.bytes, 0))), weight)
 }

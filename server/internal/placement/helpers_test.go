@@ -32,7 +32,8 @@ func applyMove(t testing.TB, c *Cluster, m Move) {
 		sh.Voters = append(sh.Voters, m.Add)
 	}
 	if m.Remove != 0 {
-		require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove), "%+v removes a nonexistent replica", m)
+		require.True(t, slices.Contains(sh.Voters, m.Remove) || slices.Contains(sh.Learners, m.Remove),
+			"%+v removes a nonexistent replica", m)
 		sh.Voters, sh.Learners = without(sh.Voters, m.Remove), without(sh.Learners, m.Remove)
 	}
 	if !slices.Contains(sh.Voters, sh.Leader) {
@@ -84,7 +85,8 @@ func (c *Cluster) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "replication %d\n", c.Replication)
 	for _, n := range c.Nodes {
-		fmt.Fprintf(&b, "node %d %s (leaders only: %v) zone %q rack %q host %q weight %d limit %d full %v\n", n.ID, n.State, n.LeadersOnly, n.Zone, n.Rack, n.Host, n.Weight, n.LimitBytes, n.Full)
+		fmt.Fprintf(&b, "node %d %s (leaders only: %v) zone %q rack %q host %q weight %d limit %d full %v\n",
+			n.ID, n.State, n.LeadersOnly, n.Zone, n.Rack, n.Host, n.Weight, n.LimitBytes, n.Full)
 	}
 	for _, s := range c.Shards {
 		fmt.Fprintf(&b, "shard %d voters %v learners %v leader %d, %d bytes\n", s.ID, s.Voters, s.Learners, s.Leader, s.Bytes)

@@ -34,7 +34,8 @@ func (s *state) mayTransfer() bool {
 func (s *state) transfer(leads leaderCounts, sh *shard, to int, format string, args ...any) {
 	leads[sh.leader]--
 	leads[to]++
-	s.transfers = append(s.transfers, Transfer{Shard: sh.ID, From: s.nodes[sh.leader].ID, To: s.nodes[to].ID, Reason: fmt.Sprintf(format, args...)})
+	s.transfers = append(s.transfers,
+		Transfer{Shard: sh.ID, From: s.nodes[sh.leader].ID, To: s.nodes[to].ID, Reason: fmt.Sprintf(format, args...)})
 	sh.leader, sh.moving = to, true
 }
 
@@ -86,7 +87,7 @@ func (s *state) shiftLeader(leads leaderCounts) bool {
 			continue
 		}
 		saves := leads.removeSaving(s, from) - leads.addCost(s, p[len(p)-1].to)
-		if saves > saved+epsilon || saves > saved-epsilon && (path == nil || len(p) < len(path)) {
+		if saves > saved+epsilon || (saves > saved-epsilon && (path == nil || len(p) < len(path))) {
 			path = p
 			first = from
 			saved = saves
@@ -99,7 +100,8 @@ func (s *state) shiftLeader(leads leaderCounts) bool {
 	was := [2]int{leads[first], leads[last]}
 	for _, st := range path {
 		if s.mayTransfer() {
-			s.transfer(leads, st.shard, st.to, "node %d leads %s, node %d leads %s", s.nodes[first].ID, count(was[0], "shard"), s.nodes[last].ID, count(was[1], "shard"))
+			s.transfer(leads, st.shard, st.to, "node %d leads %s, node %d leads %s",
+				s.nodes[first].ID, count(was[0], "shard"), s.nodes[last].ID, count(was[1], "shard"))
 		}
 	}
 	return true
@@ -150,7 +152,8 @@ func (s *state) path(leads leaderCounts, graph [][]step, from int) []step {
 			}
 			prev[st.to], came[st.to] = n, st
 			queue = append(queue, st.to)
-			if leads.addCost(s, st.to) < leads.removeSaving(s, from)-epsilon && (best < 0 || leads.addCost(s, st.to) < leads.addCost(s, best)-epsilon) {
+			if leads.addCost(s, st.to) < leads.removeSaving(s, from)-epsilon &&
+				(best < 0 || leads.addCost(s, st.to) < leads.addCost(s, best)-epsilon) {
 				best = st.to
 			}
 		}
@@ -206,7 +209,7 @@ func (s *state) zoneProblem(places []int) {
 	for _, n := range places {
 		size[s.nodes[n].Zone]++
 	}
-	if _, none := size[""]; none && len(size) == 1 || s.replication == 1 {
+	if _, none := size[""]; (none && len(size) == 1) || s.replication == 1 {
 		return
 	}
 	// Compute the most even spread by assigning each replica to the zone that has the fewest.
@@ -233,6 +236,7 @@ func (s *state) zoneProblem(places []int) {
 		names = append(names, zone)
 	}
 	slices.Sort(names)
-	s.problems = append(s.problems, fmt.Sprintf("not enough zones: with only %d (%s) and replication factor %d, a zone failure can cost a shard its quorum; add nodes in another zone",
+	s.problems = append(s.problems, fmt.Sprintf("not enough zones: with only %d (%s) and replication factor %d, "+
+		"a zone failure can cost a shard its quorum; add nodes in another zone",
 		len(names), strings.Join(names, ", "), s.replication))
 }

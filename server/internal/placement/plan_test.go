@@ -136,7 +136,8 @@ func TestRacksAndHosts(t *testing.T) {
 	c.Shards = []Shard{{ID: 1, Voters: []uint64{1, 2, 3}, Leader: 1}}
 	r := settle(t, &c, Limits{})
 	zones, racks, hosts := c.domainsOf(c.Shards[0].Voters)
-	require.Equal(t, [3]int{1, 2, 3}, [3]int{zones, racks, hosts}, "hosts with the same name in different racks are distinct")
+	require.Equal(t, [3]int{1, 2, 3},
+		[3]int{zones, racks, hosts}, "hosts with the same name in different racks are distinct")
 	require.Len(t, r.Moves, 1)
 	require.Len(t, r.Problems, 1)
 	require.Contains(t, r.Problems[0], "not enough zones: with only 1 (a)")
@@ -272,8 +273,10 @@ func TestAllSizes(t *testing.T) {
 					require.Empty(t, r.Problems)
 				} else {
 					require.Len(t, r.Problems, 2)
-					require.Equal(t, "shards 1, 2, 3, 4, 5 and 30 more have no destination for a new replica: every active node already has one; add a node", r.Problems[0])
-					require.Equal(t, fmt.Sprintf("replication factor %d requires %d active nodes, but %s; add nodes", replication, replication, thereAre(nodes)), r.Problems[1])
+					require.Equal(t, "shards 1, 2, 3, 4, 5 and 30 more have no destination for a new replica: "+
+						"every active node already has one; add a node", r.Problems[0])
+					require.Equal(t, fmt.Sprintf("replication factor %d requires %d active nodes, but %s; add nodes",
+						replication, replication, thereAre(nodes)), r.Problems[1])
 				}
 			})
 		}
@@ -299,20 +302,25 @@ func TestLastReplica(t *testing.T) {
 	r := Plan(c, Limits{})
 	require.True(t, r.Empty(), "%+v", r)
 	require.Len(t, r.Problems, 2)
-	require.Equal(t, "shard 1 has no destination for a new replica: every active node already has one; add a node", r.Problems[0])
-	require.Equal(t, "replication factor 1 requires 1 active node, but there are 0 (node 1 is draining); add nodes", r.Problems[1])
+	require.Equal(t, "shard 1 has no destination for a new replica: every active node already has one; add a node",
+		r.Problems[0])
+	require.Equal(t, "replication factor 1 requires 1 active node, but there are 0 (node 1 is draining); add nodes",
+		r.Problems[1])
 
 	// Once a second node exists, the replica moves there.
 	c = c.with(Node{ID: 2})
 	r = Plan(c, Limits{})
-	require.Equal(t, []Move{{Shard: 1, Add: 2, Remove: 1, Kind: Drain, Reason: "node 1 is draining: moving its replica to node 2"}}, r.Moves)
+	require.Equal(t, []Move{
+		{Shard: 1, Add: 2, Remove: 1, Kind: Drain, Reason: "node 1 is draining: moving its replica to node 2"},
+	}, r.Moves)
 	require.Empty(t, r.Transfers, "no other voter can take leadership before the move")
 
 	// If the only replica is dead, the shard cannot be repaired.
 	c = c.state(1, Dead)
 	r = Plan(c, Limits{})
 	require.True(t, r.Empty())
-	require.Equal(t, []string{"shard 1 has lost quorum because too many voters are on dead nodes; restart those nodes"}, r.Problems)
+	require.Equal(t,
+		[]string{"shard 1 has lost quorum because too many voters are on dead nodes; restart those nodes"}, r.Problems)
 }
 
 func TestDrainWithoutDestination(t *testing.T) {
@@ -321,13 +329,16 @@ func TestDrainWithoutDestination(t *testing.T) {
 	require.Empty(t, r.Moves)
 	require.Len(t, r.Transfers, 1, "leadership must move even if replicas cannot")
 	require.Len(t, r.Problems, 2)
-	require.Equal(t, "replication factor 3 requires 3 active nodes, but there are 2 (node 3 is draining); add nodes", r.Problems[1])
+	require.Equal(t, "replication factor 3 requires 3 active nodes, but there are 2 (node 3 is draining); add nodes",
+		r.Problems[1])
 
 	// A fourth node has space for only one replica.
 	c = c.with(Node{ID: 4, LimitBytes: mib})
 	r = Plan(c, Limits{})
 	require.Len(t, r.Moves, 1)
-	require.Equal(t, []string{"shards 2, 3 have no destination for a new replica: no eligible node has enough free space; add a node or disk space"}, r.Problems)
+	require.Equal(t, []string{
+		"shards 2, 3 have no destination for a new replica: no eligible node has enough free space; add a node or disk space",
+	}, r.Problems)
 
 	// A full node does not even accept empty replicas.
 	for i := range c.Shards {
@@ -336,7 +347,8 @@ func TestDrainWithoutDestination(t *testing.T) {
 	c.Nodes[3].Full = true
 	r = Plan(c, Limits{})
 	require.Empty(t, r.Moves)
-	require.Equal(t, []string{"shards 1, 2, 3 have no destination for a new replica: no eligible node has enough free space; add a node or disk space"}, r.Problems)
+	require.Equal(t, []string{"shards 1, 2, 3 have no destination for a new replica: " +
+		"no eligible node has enough free space; add a node or disk space"}, r.Problems)
 }
 
 // An existing learner either replaces the least useful voter or is removed.
@@ -395,15 +407,21 @@ func TestLearnersCountOnce(t *testing.T) {
 // Of two draining replicas, the follower moves first, and leadership goes to an active node.
 func TestLeaderGoesLast(t *testing.T) {
 	for _, leader := range []uint64{1, 2} {
-		c := Cluster{Replication: 3, Nodes: []Node{{ID: 1, State: Draining}, {ID: 2, State: Draining}, {ID: 3}, {ID: 4}, {ID: 5}},
-			Shards: []Shard{{ID: 1, Voters: []uint64{1, 2, 3}, Leader: leader}}}
+		c := Cluster{
+			Replication: 3,
+			Nodes:       []Node{{ID: 1, State: Draining}, {ID: 2, State: Draining}, {ID: 3}, {ID: 4}, {ID: 5}},
+			Shards:      []Shard{{ID: 1, Voters: []uint64{1, 2, 3}, Leader: leader}},
+		}
 		r := Plan(c, Limits{Transfers: 1})
 		require.Equal(t, 3-leader, r.Moves[0].Remove)
-		require.Equal(t, []Transfer{{Shard: 1, From: leader, To: 3, Reason: fmt.Sprintf("node %d is draining", leader)}}, r.Transfers)
+		require.Equal(t,
+			[]Transfer{{Shard: 1, From: leader, To: 3, Reason: fmt.Sprintf("node %d is draining", leader)}}, r.Transfers)
 	}
 	// Leadership is not transferred to a replica that is being removed.
 	c := Cluster{Replication: 1, Nodes: []Node{{ID: 1, State: Draining}, {ID: 2}, {ID: 3}},
-		Shards: []Shard{{ID: 1, Voters: []uint64{1, 2}, Learners: []uint64{3}, Leader: 1}, {ID: 2, Voters: []uint64{2}, Leader: 2}}}
+		Shards: []Shard{
+			{ID: 1, Voters: []uint64{1, 2}, Learners: []uint64{3}, Leader: 1}, {ID: 2, Voters: []uint64{2}, Leader: 2},
+		}}
 	r := Plan(c, Limits{})
 	require.Len(t, r.Moves, 1)
 	require.EqualValues(t, 2, r.Moves[0].Remove, r.Moves[0].Reason)
@@ -461,7 +479,8 @@ func TestExchange(t *testing.T) {
 	}
 	r := Plan(c, Limits{Moves: 2, MovesPerNode: 2})
 	require.Len(t, r.Moves, 2)
-	require.Equal(t, "exchanging shards 1 and 2 because node 2 (2 replicas, 800 MiB) holds less data than node 1 (2 replicas, 1.2 GiB)", r.Moves[0].Reason)
+	require.Equal(t, "exchanging shards 1 and 2 because node 2 (2 replicas, "+
+		"800 MiB) holds less data than node 1 (2 replicas, 1.2 GiB)", r.Moves[0].Reason)
 	settle(t, &c, Limits{})
 	require.Equal(t, c.held()[1].bytes, c.held()[2].bytes)
 
@@ -570,10 +589,14 @@ func TestBadInput(t *testing.T) {
 		{"node 0", func(c *Cluster) { c.Nodes[0].ID = 0 }, "node ID must be nonzero"},
 		{"duplicate node", func(c *Cluster) { c.Nodes[0].ID = 2 }, "node 2 is listed twice"},
 		{"duplicate shard", func(c *Cluster) { c.Shards[0].ID = 2 }, "shard 2 is listed twice"},
-		{"two replicas on a node", func(c *Cluster) { c.Shards[0].Voters = []uint64{1, 1, 2} }, "shard 1 has two replicas on node 1"},
+		{"two replicas on a node", func(c *Cluster) {
+			c.Shards[0].Voters = []uint64{1, 1, 2}
+		}, "shard 1 has two replicas on node 1"},
 		{"learner and voter", func(c *Cluster) { c.Shards[0].Learners = []uint64{2} }, "shard 1 has two replicas on node 2"},
 		{"no replica", func(c *Cluster) { c.Shards[0].Voters = nil }, "shard 1 has no replicas; restore from a backup"},
-		{"empty cluster", func(c *Cluster) { *c = Cluster{Replication: 3} }, "replication factor 3 requires 3 active nodes, but there are 0; add nodes"},
+		{"empty cluster", func(c *Cluster) {
+			*c = Cluster{Replication: 3}
+		}, "replication factor 3 requires 3 active nodes, but there are 0; add nodes"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			c := evenly(4, 3, 3, mib)
@@ -595,7 +618,8 @@ func TestReasons(t *testing.T) {
 	c = evenly(6, 3, 3, mib).zoned("a", "a", "b").with(Node{ID: 4, Zone: "c"})
 	r = Plan(c, Limits{Moves: 1})
 	require.Len(t, r.Moves, 1)
-	require.Equal(t, "node 4 (zone c) replaces node 2 (zone a): replicas will span 3 zones instead of 2", r.Moves[0].Reason)
+	require.Equal(t, "node 4 (zone c) replaces node 2 (zone a): replicas will span 3 zones instead of 2",
+		r.Moves[0].Reason)
 }
 
 // BenchmarkPlan measures planning for a new node with the maximum number of shards.

@@ -32,7 +32,7 @@ func (c *Cluster) domainsOf(ids []uint64) (zones, racks, hosts int) {
 func (c *Cluster) inState(ids []uint64, states ...State) []uint64 {
 	return slices.DeleteFunc(slices.Clone(ids), func(id uint64) bool {
 		n := c.node(id)
-		return n == nil && !slices.Contains(states, Dead) || n != nil && !slices.Contains(states, n.State)
+		return (n == nil && !slices.Contains(states, Dead)) || (n != nil && !slices.Contains(states, n.State))
 	})
 }
 
@@ -69,8 +69,9 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 		aliveAfter := c.inState(after, Active, Draining)
 		require.Greater(t, 2*len(aliveAfter), len(after), "%+v leaves no quorum of live voters", m)
 		healthy := c.inState(sh.Voters, Active)
-		require.GreaterOrEqual(t, len(c.inState(after, Active)), min(len(healthy), c.Replication), "%+v leaves fewer active voters", m)
-		if m.Kind == Spread || m.Kind == Balance || m.Kind == Finish && len(healthy) == c.Replication {
+		require.GreaterOrEqual(t, len(c.inState(after, Active)), min(len(healthy), c.Replication),
+			"%+v leaves fewer active voters", m)
+		if m.Kind == Spread || m.Kind == Balance || (m.Kind == Finish && len(healthy) == c.Replication) {
 			z0, r0, h0 := c.domainsOf(healthy)
 			z1, r1, h1 := c.domainsOf(c.inState(after, Active))
 			require.GreaterOrEqual(t, z1, z0, "%+v: fewer zones", m)
@@ -89,7 +90,8 @@ func checkPlan(t *testing.T, c Cluster, l Limits, r Result) {
 			}
 		}
 		if slices.Contains(c.staying(sh.Voters), m.Remove) {
-			require.True(t, m.Kind == Finish || m.Kind == Surplus && len(healthy)+len(c.staying(sh.Voters)) > c.Replication, "%+v removes a replica during a leaders-only drain", m)
+			require.True(t, m.Kind == Finish || (m.Kind == Surplus && len(healthy)+len(c.staying(sh.Voters)) > c.Replication),
+				"%+v removes a replica during a leaders-only drain", m)
 		}
 		if m.Kind == Finish {
 			learners++

@@ -45,7 +45,7 @@ func (s *state) finishLearner(sh *shard, n int) {
 	for _, a := range sh.active {
 		after := s.spreadOf(sh.active, a, n)
 		c := s.costOf(a, sh, -1)
-		if d := after.compare(best); len(sh.active) == s.replication && (d > 0 || d == 0 && c < bestCost-epsilon) {
+		if d := after.compare(best); len(sh.active) == s.replication && (d > 0 || (d == 0 && c < bestCost-epsilon)) {
 			drop = a
 			best = after
 			bestCost = c
@@ -55,7 +55,8 @@ func (s *state) finishLearner(sh *shard, n int) {
 		s.move(Finish, sh, -1, n, 0, "removing the learner on node %d: it would not improve the placement", id)
 		return
 	}
-	s.move(Finish, sh, n, drop, 0, "promoting the learner on node %d to replace the voter on node %d", id, s.nodes[drop].ID)
+	s.move(Finish, sh, n, drop, 0, "promoting the learner on node %d to replace the voter on node %d",
+		id, s.nodes[drop].ID)
 }
 
 // outgoing picks the replica of sh to remove. It returns the ID of a dead node if there is one, and
@@ -117,7 +118,8 @@ func (s *state) repair() {
 	}
 	s.shardProblem(empty, "%s no replicas; restore from a backup")
 	s.shardProblem(lost, "%s lost quorum because too many voters are on dead nodes; restart those nodes")
-	s.shardProblem(full, "%s no destination for a new replica: no eligible node has enough free space; add a node or disk space")
+	s.shardProblem(full,
+		"%s no destination for a new replica: no eligible node has enough free space; add a node or disk space")
 	s.shardProblem(blocked, "%s no destination for a new replica: every active node already has one; add a node")
 }
 
@@ -136,7 +138,8 @@ func (s *state) replace(sh *shard, add int) {
 	case remove >= 0:
 		s.move(Drain, sh, add, remove, 0, "node %d is draining: moving its replica to %s", s.nodes[remove].ID, s.name(add))
 	default:
-		s.move(Repair, sh, add, -1, 0, "shard has %d of %d voters: adding one on %s", len(sh.Voters), s.replication, s.name(add))
+		s.move(Repair, sh, add, -1, 0, "shard has %d of %d voters: adding one on %s",
+			len(sh.Voters), s.replication, s.name(add))
 	}
 }
 
@@ -182,11 +185,13 @@ func (s *state) surplus() {
 		remove, deadID := s.outgoing(sh, true)
 		switch {
 		case deadID != 0:
-			s.move(Surplus, sh, -1, -1, deadID, "shard has %d voters but needs %d, and node %d is dead", len(sh.Voters), s.replication, deadID)
+			s.move(Surplus, sh, -1, -1, deadID, "shard has %d voters but needs %d, and node %d is dead",
+				len(sh.Voters), s.replication, deadID)
 		case len(sh.active)+len(sh.staying) < s.replication: // the draining voters are still needed
 		case remove >= 0:
 			if !s.busy(remove) {
-				s.move(Surplus, sh, -1, remove, 0, "shard has %d voters but needs %d, and node %d is draining", len(sh.Voters), s.replication, s.nodes[remove].ID)
+				s.move(Surplus, sh, -1, remove, 0, "shard has %d voters but needs %d, and node %d is draining",
+					len(sh.Voters), s.replication, s.nodes[remove].ID)
 			}
 		default:
 			s.dropWorst(sh)
@@ -201,14 +206,15 @@ func (s *state) dropWorst(sh *shard) {
 	for _, a := range sh.active {
 		after := s.spreadOf(sh.active, a, -1)
 		c := s.costOf(a, sh, -1)
-		if d := after.compare(best); drop < 0 || d > 0 || d == 0 && c < bestCost-epsilon {
+		if d := after.compare(best); drop < 0 || d > 0 || (d == 0 && c < bestCost-epsilon) {
 			drop = a
 			best = after
 			bestCost = c
 		}
 	}
 	if !s.busy(drop) {
-		s.move(Surplus, sh, -1, drop, 0, "shard has %d voters but needs %d: removing the one on %s", len(sh.Voters), s.replication, s.name(drop))
+		s.move(Surplus, sh, -1, drop, 0, "shard has %d voters but needs %d: removing the one on %s",
+			len(sh.Voters), s.replication, s.name(drop))
 	}
 }
 

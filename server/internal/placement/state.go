@@ -245,7 +245,9 @@ func (s *state) move(kind Kind, sh *shard, add, remove int, deadID uint64, forma
 // name formats a node's ID and failure domains for Move.Reason.
 func (s *state) name(n int) string {
 	var where []string
-	for _, d := range [...]struct{ kind, name string }{{"zone", s.nodes[n].Zone}, {"rack", s.nodes[n].Rack}, {"host", s.nodes[n].Host}} {
+	for _, d := range [...]struct{ kind, name string }{
+		{"zone", s.nodes[n].Zone}, {"rack", s.nodes[n].Rack}, {"host", s.nodes[n].Host},
+	} {
 		if d.name != "" {
 			where = append(where, d.kind+" "+d.name)
 		}

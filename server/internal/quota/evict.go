@@ -124,8 +124,12 @@ func (m *Manager) sample(replicas []*replica.Replica, namespace uint32, end []by
 			continue
 		}
 		items, more, err := r.Store.List(namespace, engine.ListOptions{
-			StartAfter: m.cursors[cursor], Before: end, KeysOnly: true, KeepFlags: layout.FlagManifest,
-			Limit: roundKeys / len(replicas), MaxBytes: min(roundBytes/len(replicas), pageBytes),
+			StartAfter: m.cursors[cursor],
+			Before:     end,
+			KeysOnly:   true,
+			KeepFlags:  layout.FlagManifest,
+			Limit:      roundKeys / len(replicas),
+			MaxBytes:   min(roundBytes/len(replicas), pageBytes),
 		})
 		if err != nil {
 			return nil, err

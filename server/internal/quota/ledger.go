@@ -62,13 +62,17 @@ func (l *ledger) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1
 }
 
 // ExchangeUsage implements kvdv1.PeerServer.
-func (m *Manager) ExchangeUsage(_ context.Context, req *kvdv1.ExchangeUsageRequest) (*kvdv1.ExchangeUsageResponse, error) {
+func (m *Manager) ExchangeUsage(
+	_ context.Context, req *kvdv1.ExchangeUsageRequest,
+) (*kvdv1.ExchangeUsageResponse, error) {
 	return &kvdv1.ExchangeUsageResponse{Others: m.ledger.exchange(req, m.cfg.Clock.Now())}, nil
 }
 
 // exchange reports what the given namespaces store in the shards that this node leads. It returns
 // what they store in the shards that have no local replica, or nil if that is unknown.
-func (m *Manager) exchange(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, local []*replica.Replica) *kvdv1.StoredBytes {
+func (m *Manager) exchange(
+	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, local []*replica.Replica,
+) *kvdv1.StoredBytes {
 	req := &kvdv1.ExchangeUsageRequest{Leading: map[uint32]*kvdv1.StoredBytes{}}
 	for _, r := range local {
 		req.ExcludeShards = append(req.ExcludeShards, r.Number)

@@ -127,7 +127,7 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	}
 	used := m.clusterBytes(ns)
 	switch {
-	case size > quota || !ns.GetEvict() && used+size-replaced > quota:
+	case size > quota || (!ns.GetEvict() && used+size-replaced > quota):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
 			"namespace %s uses %s of its %s storage quota and has no room for %s; "+
 				"delete keys or run kvctl namespace set %[1]s --storage-quota SIZE", ns.GetName(),
@@ -165,7 +165,10 @@ func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	st := m.cfg.Arena.OpenNamespace(ns.GetId()).Stats()
 	u := &kvdv1.NamespaceUsage{
-		NamespaceId: ns.GetId(), MemoryBytes: st.UsedBytes, HitBytes: st.HitBytes, MissBytes: st.MissBytes,
+		NamespaceId: ns.GetId(),
+		MemoryBytes: st.UsedBytes,
+		HitBytes:    st.HitBytes,
+		MissBytes:   st.MissBytes,
 	}
 	for _, r := range m.leading() {
 		stored := r.Usage(ns.GetId())

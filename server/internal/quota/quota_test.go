@@ -77,14 +77,25 @@ func newFixture(t *testing.T) *fixture {
 	require.NoError(t, err)
 	// NumShards is 1 so that the shard accepts every key.
 	f.meta, f.shard = e.Group(0), &replica.Replica{Shard: fsm.NewShard(fsm.ShardConfig{
-		Number: 1, HashSeed: 1, NumShards: 1, Store: e.Group(1), Arena: a, Record: record, OnChange: func() {},
+		Number:    1,
+		HashSeed:  1,
+		NumShards: 1,
+		Store:     e.Group(1),
+		Arena:     a,
+		Record:    record,
+		OnChange:  func() {},
 	})}
 	f.shard.Raft, err = host.AddGroup(raft.GroupConfig{ID: 1, StateMachine: f.shard.StateMachine})
 	require.NoError(t, err)
 	host.Start()
 	testutil.Eventually(t, "leadership", func() bool { return f.shard.ServedTerm() != 0 })
 	f.Manager = New(Config{
-		NodeID: 1, Shards: 2, Namespaces: meta.NewNamespaces(a), Arena: a, Life: lifecycle.New(log), Clock: clock.System,
+		NodeID:     1,
+		Shards:     2,
+		Namespaces: meta.NewNamespaces(a),
+		Arena:      a,
+		Life:       lifecycle.New(log),
+		Clock:      clock.System,
 		Replicas:   func() []*replica.Replica { return []*replica.Replica{f.shard} },
 		MetaLeader: func() raft.NodeID { return 2 },
 		Dial:       func(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil },
@@ -177,7 +188,8 @@ func TestLedger(t *testing.T) {
 	start := time.Unix(0, 0)
 	exchange := func(at time.Duration, shard uint32, bytes int64, exclude ...uint32) int64 {
 		leading := map[uint32]*kvdv1.StoredBytes{shard: {Physical: map[uint32]int64{7: bytes}}}
-		return l.exchange(&kvdv1.ExchangeUsageRequest{Leading: leading, ExcludeShards: exclude}, start.Add(at)).GetPhysical()[7]
+		return l.exchange(&kvdv1.ExchangeUsageRequest{Leading: leading, ExcludeShards: exclude},
+			start.Add(at)).GetPhysical()[7]
 	}
 	require.Zero(t, exchange(0, 1, 100, 1))
 	require.EqualValues(t, 100, exchange(0, 2, 20, 2))

@@ -37,11 +37,15 @@ func IsDamage(err error) bool {
 // fails and changes nothing if the cluster has no other copy to rebuild the node from.
 func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 	if !members.Redundant() {
-		return fmt.Errorf("%w: no other node has a copy of the damaged data; salvage it with kvd recover or restore a backup", datadir.ErrInvalid)
+		return fmt.Errorf("%w: no other node has a copy of the damaged data; salvage it with kvd recover or restore a backup",
+			datadir.ErrInvalid)
 	}
 	self := members.Self()
 	q := datadir.Quarantine{
-		Reason: cause.Error(), ClusterID: self.GetClusterId(), NodeID: self.GetNodeId(), Incarnation: self.GetIncarnation(),
+		Reason:      cause.Error(),
+		ClusterID:   self.GetClusterId(),
+		NodeID:      self.GetNodeId(),
+		Incarnation: self.GetIncarnation(),
 	}
 	for _, p := range members.Peers() {
 		q.Peers = append(q.Peers, p.Address)
@@ -91,7 +95,8 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 	}
 	switch {
 	case owner == nil:
-		c.Logger.Warn("keeping a directory of damaged data that belongs to no known cluster member; delete it when it is no longer needed", "path", q.Path)
+		c.Logger.Warn("keeping a directory of damaged data that belongs to no known cluster member; "+
+			"delete it when it is no longer needed", "path", q.Path)
 		return true
 	case owner.GetState() == meta.Removed: // the damaged node's replicas have all been rebuilt
 	case leaders == c.Shards && c.Available() < q.Size():

@@ -74,7 +74,7 @@ func decodeInventory(path string, b []byte) (inventory, error) {
 		return nil, dataLoss("%s is corrupt: missing format version or replica list", path)
 	}
 	for shard, s := range j.Replicas {
-		if shard == 0 || shard > datadir.MaxShards || s != stateCreating && s != stateOpen && s != stateRemoving {
+		if shard == 0 || shard > datadir.MaxShards || (s != stateCreating && s != stateOpen && s != stateRemoving) {
 			return nil, dataLoss("%s is corrupt: invalid entry %q for shard %d", path, s, shard)
 		}
 	}
@@ -177,7 +177,8 @@ func (m *Manager) verifyInventory(c inventory) error {
 			return err
 		}
 		if stored.Conf != nil && c[shard] == stateAbsent {
-			return dataLoss("%s is missing or outdated: it does not list the replica of shard %d that is stored on this node", m.inventoryPath(), shard)
+			return dataLoss("%s is missing or outdated: it does not list the replica of shard %d that is stored on this node",
+				m.inventoryPath(), shard)
 		}
 	}
 	return nil

@@ -100,7 +100,8 @@ func (m *Manager) openAll() error {
 		return err
 	}
 	if m.cfg.Engine.TornLog() {
-		m.cfg.Logger.Warn("the last write to the log is unreadable; this node votes only once its peers have shown where their logs end")
+		m.cfg.Logger.Warn(
+			"the last write to the log is unreadable; this node votes only once its peers have shown where their logs end")
 	}
 	// Control records are allocated in shard order, so one RDMA read can fetch the control records
 	// of adjacent shards.
@@ -116,7 +117,8 @@ func (m *Manager) openAll() error {
 	if err := m.initStores(groups); err != nil {
 		return err
 	}
-	if _, err := m.cfg.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: m.cfg.Meta, InDoubt: m.cfg.Engine.TornLog()}); err != nil {
+	_, err := m.cfg.Host.AddGroup(raft.GroupConfig{ID: 0, StateMachine: m.cfg.Meta, InDoubt: m.cfg.Engine.TornLog()})
+	if err != nil {
 		return fmt.Errorf("open meta group: %w", err)
 	}
 	for _, shard := range groups[1:] {
@@ -244,12 +246,18 @@ func (m *Manager) openLocked(shard uint32, createdAt uint64) error {
 		return err
 	}
 	if m.cfg.Arena.RecordsLeft() == 0 {
-		m.cfg.Logger.Warn("all control records (one is used per replica) are used up; this node cannot accept new replicas until it is restarted")
+		m.cfg.Logger.Warn("all control records (one is used per replica) are used up; " +
+			"this node cannot accept new replicas until it is restarted")
 	}
 	r := &Replica{opened: m.cfg.Clock.Now(), createdAt: createdAt}
 	r.Shard = fsm.NewShard(fsm.ShardConfig{
-		Number: shard, HashSeed: m.cfg.Identity.Spec.GetHashSeed(), NumShards: m.cfg.Identity.Spec.GetShards(),
-		Store: m.cfg.Engine.Group(uint64(shard)), Arena: m.cfg.Arena, Record: record, OnChange: m.cfg.OnChange,
+		Number:    shard,
+		HashSeed:  m.cfg.Identity.Spec.GetHashSeed(),
+		NumShards: m.cfg.Identity.Spec.GetShards(),
+		Store:     m.cfg.Engine.Group(uint64(shard)),
+		Arena:     m.cfg.Arena,
+		Record:    record,
+		OnChange:  m.cfg.OnChange,
 	})
 	r.Raft, err = m.cfg.Host.AddGroup(raft.GroupConfig{
 		ID: raft.GroupID(shard), StateMachine: r.StateMachine, InDoubt: createdAt == 0 && m.cfg.Engine.TornLog(),
@@ -358,7 +366,8 @@ func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.
 func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	if m.unreadable[shard] {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT,
-			"cannot replace the unreadable replica of shard %d on node %d; wait until the node is rebuilt", shard, m.cfg.Identity.NodeID)
+			"cannot replace the unreadable replica of shard %d on node %d; wait until the node is rebuilt",
+			shard, m.cfg.Identity.NodeID)
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -370,7 +379,8 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 			// be in flight.
 			return nil
 		case st.Term > term || st.ConfigID > configID:
-			return rpcerr.Invalid("shard %d: stale request from term %d, configuration %d; replica is at term %d, configuration %d",
+			return rpcerr.Invalid(
+				"shard %d: stale request from term %d, configuration %d; replica is at term %d, configuration %d",
 				shard, term, configID, st.Term, st.ConfigID)
 		}
 		if err := m.removeLocked(r); err != nil {

@@ -47,7 +47,10 @@ func (nopApplier) Load(engine.Meta) error { return nil }
 func newFixture(t *testing.T) *fixture {
 	f := &fixture{t: t, fs: vfs.NewMem(), clock: clock.NewManual(time.Unix(1, 0)), stop: func() {}}
 	f.identity = datadir.Identity{NodeID: 1, Spec: &kvdv1.ClusterSpec{
-		HashSeed: 1, Shards: testShards, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}, {NodeId: 2}},
+		HashSeed:    1,
+		Shards:      testShards,
+		Replication: 1,
+		Nodes:       []*kvdv1.NodeRecord{{NodeId: 1}, {NodeId: 2}},
 	}}
 	t.Cleanup(func() { f.stop() })
 	require.NoError(t, f.restart())
@@ -64,15 +67,30 @@ func (f *fixture) restart() error {
 	a, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: testShards, Slots: 64, LimitBytes: 16 << 20})
 	require.NoError(f.t, err)
 	host, err := raft.NewHost(raft.Config{
-		NodeID: 1, Log: NewLogStore(e), Transport: f, Logger: log, TickInterval: 20 * time.Millisecond,
+		NodeID:       1,
+		Log:          NewLogStore(e),
+		Transport:    f,
+		Logger:       log,
+		TickInterval: 20 * time.Millisecond,
 	})
 	require.NoError(f.t, err)
 	life := lifecycle.New(log)
 	life.Set(lifecycle.Ready)
 	m, err := Open(Config{
-		FS: f.fs, Dir: "data", OnChange: func() {}, OnRemove: func() {},
-		Identity: &f.identity, Engine: e, Arena: a, Host: host, Meta: fsm.New(0, e.Group(0), nopApplier{}),
-		Members: f, Disk: f, Life: life, Clock: f.clock, Logger: log,
+		FS:       f.fs,
+		Dir:      "data",
+		OnChange: func() {},
+		OnRemove: func() {},
+		Identity: &f.identity,
+		Engine:   e,
+		Arena:    a,
+		Host:     host,
+		Meta:     fsm.New(0, e.Group(0), nopApplier{}),
+		Members:  f,
+		Disk:     f,
+		Life:     life,
+		Clock:    f.clock,
+		Logger:   log,
 	})
 	f.Manager = m
 	f.stop = func() {
@@ -88,7 +106,10 @@ func (f *fixture) restart() error {
 
 func (f *fixture) create(shard uint32, term, configID uint64) error {
 	_, err := f.Replica(f.t.Context(), &kvdv1.ReplicaRequest{
-		Shard: shard, Term: term, ConfigId: configID, Create: true,
+		Shard:    shard,
+		Term:     term,
+		ConfigId: configID,
+		Create:   true,
 	})
 	return err
 }

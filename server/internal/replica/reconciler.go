@@ -213,8 +213,12 @@ func (c *Reconciler) callReplica(
 	}
 	members := c.m.cfg.Members
 	return kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-		From: members.Self(), ToIncarnation: members.Node(node).GetIncarnation(),
-		Shard: r.Number, Term: st.Term, ConfigId: st.ConfigID, Create: create,
+		From:          members.Self(),
+		ToIncarnation: members.Node(node).GetIncarnation(),
+		Shard:         r.Number,
+		Term:          st.Term,
+		ConfigId:      st.ConfigID,
+		Create:        create,
 	})
 }
 

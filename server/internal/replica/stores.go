@@ -27,7 +27,7 @@ func (m *Manager) initStores(groups []uint64) error {
 		switch {
 		case stored.Conf == nil && (log.Hard != nil || id.Opened):
 			return dataLoss("%s has lost the state store of group %d", m.cfg.Dir, group)
-		case log.Hard == nil && (stored.Applied > 1 || stored.Applied == 1 && id.Opened):
+		case log.Hard == nil && (stored.Applied > 1 || (stored.Applied == 1 && id.Opened)):
 			return dataLoss("%s has lost the log store of group %d", m.cfg.Dir, group)
 		case stored.Conf == nil:
 			stored = initialState(id, group)

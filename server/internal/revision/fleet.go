@@ -93,7 +93,8 @@ type batch struct {
 const maxKeyBytes = 256 << 10
 
 func (b *batch) fits(c *chunk, maxBytes int64) bool {
-	return len(b.chunks) == 0 || len(b.chunks) < layout.MaxCacheBatch && c.size <= maxBytes-b.bytes && b.keyBytes < maxKeyBytes
+	return len(b.chunks) == 0 ||
+		(len(b.chunks) < layout.MaxCacheBatch && c.size <= maxBytes-b.bytes && b.keyBytes < maxKeyBytes)
 }
 
 func (b *batch) add(c *chunk) {
@@ -105,7 +106,8 @@ func (b *batch) add(c *chunk) {
 // sendToOwners sends every chunk of the view to its owner, in key order and in batches of at most
 // maxBytes. It passes the finished batches to done, concurrently, and stops if that fails.
 func (f *fleet) sendToOwners(
-	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64, done func(context.Context, []*chunk) error,
+	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64,
+	done func(context.Context, []*chunk) error,
 ) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(f.parallelism())

@@ -45,7 +45,11 @@ func (s *Service) list(ctx context.Context, r *run) error {
 		return err
 	}
 	p := &publication{
-		run: r, store: s.cfg.Catalogs, built: built, indexes: newIndexes(s.cfg.Catalogs, r.ns), readable: map[uint64]bool{},
+		run:      r,
+		store:    s.cfg.Catalogs,
+		built:    built,
+		indexes:  newIndexes(s.cfg.Catalogs, r.ns),
+		readable: map[uint64]bool{},
 	}
 	p.indexes.add(r.job.Attempt, index.Section(built))
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
@@ -80,7 +84,8 @@ func (s *Service) listingSlots(q listingQueue) *semaphore.Weighted {
 }
 
 func scratchError(err error) error {
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "sort the listing: %v; check the volume of the node's disk cache", err)
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
+		"sort the listing: %v; check the volume of the node's disk cache", err)
 }
 
 func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io.SectionReader, error) {
@@ -166,8 +171,11 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		return nil, nil, nil // the dataset may not have been uploaded yet
 	}
 	finished := &kvdv1.Listing{
-		Prefix: job.Prefix, Order: job.Order, StartedUnixMs: job.StartedUnixMs, Skipped: p.run.snapshot().Skipped,
-		Watermark: job.Watermark,
+		Prefix:        job.Prefix,
+		Order:         job.Order,
+		StartedUnixMs: job.StartedUnixMs,
+		Skipped:       p.run.snapshot().Skipped,
+		Watermark:     job.Watermark,
 	}
 	listings, parts := c.Overlay(finished, job.Attempt, job.Kind == kvdv1.Job_KIND_REFRESH)
 	limit := catalog.MaxFirstListedParts
@@ -175,8 +183,9 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		limit = catalog.MaxParts
 	}
 	if max(len(listings), len(parts)) > limit {
-		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED, "the namespace has reached its limit of %d separately "+
-			"listed prefixes; run kvctl refresh on a prefix that contains several of them", limit)
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"the namespace has reached its limit of %d separately "+
+				"listed prefixes; run kvctl refresh on a prefix that contains several of them", limit)
 	}
 	if err := p.compare(ctx, current, parts); err != nil {
 		return nil, nil, err
@@ -238,8 +247,9 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 		n.before -= deleted
 	}
 	if 2*n.removed > n.before && !p.run.job.Force {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_MASS_REMOVAL, "the origin no longer has %d of the %d objects with prefix %q; "+
-			"check that it is complete and mounted, or run kvctl refresh --force", n.removed, n.before, prefix)
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_MASS_REMOVAL,
+			"the origin no longer has %d of the %d objects with prefix %q; "+
+				"check that it is complete and mounted, or run kvctl refresh --force", n.removed, n.before, prefix)
 	}
 	p.compared = true
 	return nil
@@ -296,7 +306,9 @@ func countChanges(ctx context.Context, before, after index.View) (changes, error
 
 // reuseOrUpload returns the parts under which to publish a revision. If the revision exists, it keeps
 // its parts unless they are damaged, or so many that they would soon prevent further listings.
-func (p *publication) reuseOrUpload(ctx context.Context, existing, fresh []*kvdv1.IndexPart) ([]*kvdv1.IndexPart, error) {
+func (p *publication) reuseOrUpload(
+	ctx context.Context, existing, fresh []*kvdv1.IndexPart,
+) ([]*kvdv1.IndexPart, error) {
 	if len(existing) > 0 && len(existing) <= max(len(fresh), catalog.MaxParts/2) {
 		readable, err := p.verify(ctx, existing)
 		if err != nil || readable {

@@ -37,7 +37,9 @@ func newID() uint64 { return rand.Uint64() | 1 }
 
 // await starts a job, or joins an equivalent one, and returns it once it has finished. It passes
 // the job's intermediate states to report.
-func (s *Service) await(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job, report func(*kvdv1.Job)) (*kvdv1.Job, error) {
+func (s *Service) await(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job, report func(*kvdv1.Job),
+) (*kvdv1.Job, error) {
 	j, err := s.start(ctx, ns, want)
 	for err == nil && j.FinishedUnixMs == 0 {
 		report(j)
@@ -53,7 +55,8 @@ func (s *Service) await(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		}
 		j = c.Job(j.Id)
 		if j == nil {
-			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "the job has ended, but its outcome is no longer recorded; retry")
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+				"the job has ended, but its outcome is no longer recorded; retry")
 		}
 	}
 	return j, err
@@ -122,8 +125,12 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 	if want.Kind == kvdv1.Job_KIND_LIST && catalog.Longest(c.Listings, want.Prefix) != nil {
 		now := s.cfg.Clock.Now().UnixMilli()
 		return &kvdv1.Job{
-			Id: want.Id, Kind: want.Kind, Prefix: want.Prefix, StartedUnixMs: now, FinishedUnixMs: now,
-			Progress: &kvdv1.JobProgress{Revision: c.Head.Revision},
+			Id:             want.Id,
+			Kind:           want.Kind,
+			Prefix:         want.Prefix,
+			StartedUnixMs:  now,
+			FinishedUnixMs: now,
+			Progress:       &kvdv1.JobProgress{Revision: c.Head.Revision},
 		}
 	}
 	for _, j := range c.Running() {
@@ -140,8 +147,16 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 // add records a job that this node will run.
 func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uint64) *kvdv1.Job {
 	j := &kvdv1.Job{
-		Id: want.Id, Kind: want.Kind, Prefix: want.Prefix, Force: want.Force, BytesPerSecond: want.BytesPerSecond,
-		Order: c.Next(), Node: s.cfg.NodeID, Attempt: attempt, Watermark: watermark, StartedUnixMs: s.cfg.Clock.Now().UnixMilli(),
+		Id:             want.Id,
+		Kind:           want.Kind,
+		Prefix:         want.Prefix,
+		Force:          want.Force,
+		BytesPerSecond: want.BytesPerSecond,
+		Order:          c.Next(),
+		Node:           s.cfg.NodeID,
+		Attempt:        attempt,
+		Watermark:      watermark,
+		StartedUnixMs:  s.cfg.Clock.Now().UnixMilli(),
 	}
 	if revision := warmedRevision(want); revision != "" {
 		j.Progress = &kvdv1.JobProgress{Revision: revision}

@@ -117,7 +117,9 @@ func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint
 }
 
 // update authorizes the caller and changes a catalog.
-func (s *Service) update(ctx context.Context, want meta.Right, namespace uint32, change func(catalog.Catalog) error) error {
+func (s *Service) update(
+	ctx context.Context, want meta.Right, namespace uint32, change func(catalog.Catalog) error,
+) error {
 	if _, err := s.authorize(ctx, want, namespace); err != nil {
 		return err
 	}
@@ -167,7 +169,8 @@ func rightFor(j *kvdv1.Job) meta.Right {
 }
 
 func checkJob(j *kvdv1.Job) error {
-	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_EVICT || j.GetId() == 0 || j.GetBytesPerSecond() < 0 {
+	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_EVICT || j.GetId() == 0 ||
+		j.GetBytesPerSecond() < 0 {
 		return rpcerr.Invalid("the job has an unknown kind, no ID or a negative rate")
 	}
 	if revision := warmedRevision(j); revision != "" && !catalog.IsRevisionID(revision) {
@@ -239,7 +242,9 @@ func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 	u.Keys = uint64(c.Current().Objects)
 	u.StoredBytes = uint64(c.Current().Bytes)
 	u.Listings = &kvdv1.ListingStatus{
-		Namespace: ns.GetName(), AgeMs: c.Age(s.cfg.Clock.Now()).Milliseconds(), RefreshEveryMs: int64(ns.GetRefreshEveryMs()),
+		Namespace:      ns.GetName(),
+		AgeMs:          c.Age(s.cfg.Clock.Now()).Milliseconds(),
+		RefreshEveryMs: int64(ns.GetRefreshEveryMs()),
 	}
 	if i := slices.IndexFunc(c.Listings, func(l *kvdv1.Listing) bool { return l.RefreshError != "" }); i >= 0 {
 		u.Listings.FailedPrefix = c.Listings[i].Prefix

@@ -29,7 +29,9 @@ func (s *Service) Run(ctx context.Context) {
 	var seen sightings
 	swept := time.Now()
 	for syncutil.Sleep(ctx, superviseInterval) {
-		namespaces := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetOrigin() == "" })
+		namespaces := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+			return ns.GetOrigin() == ""
+		})
 		seen = s.superviseAll(ctx, namespaces, seen)
 		if time.Since(swept) < sweepInterval {
 			continue
@@ -83,7 +85,9 @@ func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.Namespac
 	return seen
 }
 
-func (s *Service) supervise(ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen sightings) error {
+func (s *Service) supervise(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen sightings,
+) error {
 	attempts := map[uint64]bool{}
 	newAttempt := func() uint64 {
 		attempt := newID()

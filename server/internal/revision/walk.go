@@ -43,7 +43,9 @@ type walker struct {
 //
 // If most subdirectories turn out to be tiny, it calls restart and lists the whole prefix again
 // sequentially, which takes fewer requests.
-func walk(ctx context.Context, o cache.Scanner, prefix string, visit func([]origin.Object) error, restart func()) error {
+func walk(
+	ctx context.Context, o cache.Scanner, prefix string, visit func([]origin.Object) error, restart func(),
+) error {
 	ctx = origin.WithSnapshot(ctx)
 	parallelCtx, stop := context.WithCancel(ctx)
 	defer stop()

@@ -20,7 +20,9 @@ const nodeID = 1
 
 // writeGroup copies replica r into the new engine and makes the new node the group's only voter. If
 // r is nil because no replica survived, the group starts empty.
-func writeGroup(to *engine.Engine, group uint64, r *replica, spec *kvdv1.ClusterSpec, repairs []*kvdv1.Command) (err error) {
+func writeGroup(
+	to *engine.Engine, group uint64, r *replica, spec *kvdv1.ClusterSpec, repairs []*kvdv1.Command,
+) (err error) {
 	switch {
 	case r == nil:
 		r = &replica{group: group, meta: engine.Meta{Applied: 1, AppliedTerm: 1}, last: 1, lastTerm: 1}

@@ -24,7 +24,8 @@ type replicaLog struct {
 func (s replicaLog) write(t *testing.T, e *engine.Engine, group uint64) {
 	b := e.Group(group).NewBatch()
 	require.NoError(t, b.Put(1, []byte("k"), engine.Value{Data: []byte("v"), Version: 1}))
-	require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, Conf: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}))
+	require.NoError(t,
+		b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, Conf: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}))
 	require.NoError(t, b.Commit())
 	log := e.NewLogBatch()
 	require.NoError(t, log.Reset(group, 1, 1))

@@ -79,7 +79,8 @@ func (s *survivors) add(path string, report *Report) error {
 	}
 	cluster := id.Spec.GetClusterId()
 	if len(s.all) > 0 && s.all[0].id.Spec.GetClusterId() != cluster {
-		return fmt.Errorf("%w: the directory belongs to cluster %s, but %s belongs to a different cluster; recover one cluster at a time",
+		return fmt.Errorf(
+			"%w: the directory belongs to cluster %s, but %s belongs to a different cluster; recover one cluster at a time",
 			datadir.ErrInvalid, cluster, s.all[0].path)
 	}
 	report.note("%s: node %d of cluster %s", path, id.NodeID, cluster)

@@ -197,7 +197,8 @@ func (d *domain) warnOnce(id rdma.RegionID, err error) {
 	d.mu.warned = true
 	d.mu.Unlock()
 	if !suppress {
-		d.exporter.cfg.Logger.Warn("failed to register a memory region with a transport; reads use other transports until a retry succeeds",
+		d.exporter.cfg.Logger.Warn(
+			"failed to register a memory region with a transport; reads use other transports until a retry succeeds",
 			"namespace", d.key.namespace, "region", uint32(id), "transport", d.target.name, "reason", err)
 	}
 }

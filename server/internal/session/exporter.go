@@ -133,7 +133,8 @@ func (e *Exporter) checkRDMA(unsupported []error) error {
 			return fmt.Errorf("RDMA is required, but %s cannot register the %s arena (sized by --memory or --arena-size): %w",
 				t.name, humanize.IBytes(cfg.ArenaBytes), err)
 		default:
-			e.cfg.Logger.Warn("RDMA device cannot register all of the memory for values; clients will read values in unregistered memory over a slower transport",
+			e.cfg.Logger.Warn("RDMA device cannot register all of the memory for values; "+
+				"clients will read values in unregistered memory over a slower transport",
 				"transport", t.name, "arena", humanize.IBytes(cfg.ArenaBytes), "reason", err)
 		}
 	}

@@ -438,8 +438,11 @@ func TestExporterOpen(t *testing.T) {
 			log: "level=INFO", names: []string{"plain"},
 		},
 		{
-			name: "no device, required", providers: []rdma.Provider{plain, missing}, byDefault: true, require: true,
-			err: "no device",
+			name:      "no device, required",
+			providers: []rdma.Provider{plain, missing},
+			byDefault: true,
+			require:   true,
+			err:       "no device",
 		},
 		{
 			name: "not configured, required", providers: []rdma.Provider{plain}, require: true,

@@ -156,15 +156,26 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	_, _, sent, _ := m.cfg.Topology.since(0) // only topology changes after this point are sent as events
 	members, version := m.cfg.Topology.Members()
 	opened := &kvdv1.SessionOpened{
-		SessionId: []byte(s.id), ClusterId: spec.GetClusterId(), NodeId: m.cfg.Members.NodeID(),
-		BootId:      m.cfg.BootID,
-		NamespaceId: ns.GetId(), Origin: ns.GetOrigin(), Writable: ns.GetWritable(),
-		Immutable: ns.GetImmutable(), OneSided: ns.GetOneSided() && s.canRead,
-		Shards: spec.GetShards(), HashSeed: spec.GetHashSeed(), LayoutVersion: layout.Version,
-		MaxKeyBytes: layout.MaxKeySize, MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
-		ChunkGraceMs: uint64(m.cfg.ChunkGrace.Milliseconds()),
-		OriginTtlMs:  uint64((m.cfg.OriginTTL + time.Millisecond - time.Nanosecond).Milliseconds()), // rounded up
-		HostId:       m.cfg.HostID, Transports: m.transportsFor(s), Members: members, MembersVersion: version,
+		SessionId:      []byte(s.id),
+		ClusterId:      spec.GetClusterId(),
+		NodeId:         m.cfg.Members.NodeID(),
+		BootId:         m.cfg.BootID,
+		NamespaceId:    ns.GetId(),
+		Origin:         ns.GetOrigin(),
+		Writable:       ns.GetWritable(),
+		Immutable:      ns.GetImmutable(),
+		OneSided:       ns.GetOneSided() && s.canRead,
+		Shards:         spec.GetShards(),
+		HashSeed:       spec.GetHashSeed(),
+		LayoutVersion:  layout.Version,
+		MaxKeyBytes:    layout.MaxKeySize,
+		MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
+		ChunkGraceMs:   uint64(m.cfg.ChunkGrace.Milliseconds()),
+		OriginTtlMs:    uint64((m.cfg.OriginTTL + time.Millisecond - time.Nanosecond).Milliseconds()), // rounded up
+		HostId:         m.cfg.HostID,
+		Transports:     m.transportsFor(s),
+		Members:        members,
+		MembersVersion: version,
 	}
 	if ns.GetWritable() {
 		opened.MaxNameBytes = uint32(m.cfg.MaxNameSize(ns))
@@ -322,7 +333,8 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 		return nil, err
 	}
 	if len(req.GetHits()) > maxHitsPerRequest {
-		return nil, rpcerr.Invalid("report of recently read keys names %d keys; the limit is %d", len(req.GetHits()), maxHitsPerRequest)
+		return nil, rpcerr.Invalid("report of recently read keys names %d keys; the limit is %d",
+			len(req.GetHits()), maxHitsPerRequest)
 	}
 	if req.GetUsage() != nil {
 		m.recordUsage(s, req.GetUsage())

@@ -41,8 +41,12 @@ func newTestManager(t *testing.T) *Manager {
 	e, _, _ := newFakeExporter(t)
 	topology := NewTopology(c, c, meta.NewShardMap(c.Spec(), func() {}), syncutil.NewSignal())
 	return NewManager(Config{
-		Members: c, Namespaces: c, Exporter: e, Topology: topology,
-		Life: lifecycle.New(e.cfg.Logger), Logger: e.cfg.Logger,
+		Members:    c,
+		Namespaces: c,
+		Exporter:   e,
+		Topology:   topology,
+		Life:       lifecycle.New(e.cfg.Logger),
+		Logger:     e.cfg.Logger,
 	})
 }
 

@@ -43,7 +43,8 @@ func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clo
 			log.Warn("failed to check for clients that map memory from an earlier run of this node", "err", err)
 		}
 		for _, p := range found {
-			log.Warn("a process still maps memory from an earlier run of this node; restart that process or close its kvd client",
+			log.Warn(
+				"a process still maps memory from an earlier run of this node; restart that process or close its kvd client",
 				"pid", p.PID, "command", p.Command, "memory", humanize.IBytes(p.Bytes))
 		}
 		if err == nil && len(found) == 0 {

@@ -150,9 +150,12 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 	var id [16]byte
 	_, _ = rand.Read(id[:]) // never fails
 	s := &session{
-		id: string(id[:]), client: client, owner: p.ID(), namespace: ns,
-		canRead: p.Allows(meta.RightRead, ns.GetName()),
-		evicted: make(chan struct{}),
+		id:        string(id[:]),
+		client:    client,
+		owner:     p.ID(),
+		namespace: ns,
+		canRead:   p.Allows(meta.RightRead, ns.GetName()),
+		evicted:   make(chan struct{}),
 	}
 	s.mu.usage.windowStart = time.Now()
 	s.mu.endpoints = map[rdma.Endpoint]struct{}{}

@@ -117,7 +117,10 @@ func (t *Topology) poll() (changed bool) {
 	for _, sh := range t.replicas.All() {
 		st := sh.Raft.Status()
 		current[sh.Number] = routeState{
-			leader: uint64(st.Leader), servedTerm: sh.ServedTerm(), configID: st.ConfigID, slot: sh.Record.Slot(),
+			leader:     uint64(st.Leader),
+			servedTerm: sh.ServedTerm(),
+			configID:   st.ConfigID,
+			slot:       sh.Record.Slot(),
 		}
 	}
 	t.mu.Lock()
@@ -219,8 +222,12 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 	if sp := sh.Space(namespace); sp != nil {
 		if table, gen, ok := sp.Table(); ok {
 			r.Local.Table = &kvdv1.IndexTable{
-				LayoutGen: gen, TableId: table.ID, Region: table.Place.Region, Offset: table.Place.Offset,
-				Buckets: table.Buckets, Overflow: table.Overflow,
+				LayoutGen: gen,
+				TableId:   table.ID,
+				Region:    table.Place.Region,
+				Offset:    table.Place.Offset,
+				Buckets:   table.Buckets,
+				Overflow:  table.Overflow,
 			}
 		}
 	}

@@ -140,8 +140,12 @@ func (m *Manager) Clients() []*kvdv1.ClientActivity {
 	var all []*kvdv1.ClientActivity
 	for s, u := range m.sessions.usages {
 		all = append(all, &kvdv1.ClientActivity{
-			Name: s.client, Namespace: s.namespace.GetName(), Transport: u.transport, FallbackReason: u.detail,
-			ReadsPerSecond: u.readRate, BytesPerSecond: u.byteRate,
+			Name:           s.client,
+			Namespace:      s.namespace.GetName(),
+			Transport:      u.transport,
+			FallbackReason: u.detail,
+			ReadsPerSecond: u.readRate,
+			BytesPerSecond: u.byteRate,
 		})
 	}
 	slices.SortFunc(all, func(a, b *kvdv1.ClientActivity) int {

@@ -115,7 +115,8 @@ func (r *Receiver) recoverPartial() {
 			r.discard(in)
 			continue
 		}
-		r.cfg.Logger.Info("found a partially received snapshot on disk; its transfer can be resumed", "shard", in.sm.ID, "from", in.ID.Node, "items", in.Pos.Items)
+		r.cfg.Logger.Info("found a partially received snapshot on disk; its transfer can be resumed",
+			"shard", in.sm.ID, "from", in.ID.Node, "items", in.Pos.Items)
 		r.retain(in)
 	}
 }
@@ -320,7 +321,7 @@ func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 // can resume. The meta group is exempt: it is small and carries token revocations.
 func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) error {
 	full := r.cfg.Disk.FullReason()
-	if full == "" || sm.ID == 0 || shrinks && r.cfg.Disk.CanBorrow(0) {
+	if full == "" || sm.ID == 0 || (shrinks && r.cfg.Disk.CanBorrow(0)) {
 		return nil
 	}
 	reason := kvdv1.ErrorDetail_REASON_EXHAUSTED

@@ -84,7 +84,10 @@ func (s *script) Recv() (c *kvdv1.SnapshotChunk, err error) {
 // group 1.
 func (n *testNode) retainedItems(id uint64) int {
 	resp, err := n.SnapshotProgress(n.t.Context(), &kvdv1.SnapshotProgressRequest{
-		From: &kvdv1.Identity{NodeId: 1}, ToIncarnation: 2, Group: 1, SnapshotId: id,
+		From:          &kvdv1.Identity{NodeId: 1},
+		ToIncarnation: 2,
+		Group:         1,
+		SnapshotId:    id,
 	})
 	require.NoError(n.t, err)
 	return int(resp.GetItems())

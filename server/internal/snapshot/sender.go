@@ -295,9 +295,15 @@ func (s *Sender) header(o *outgoing, m *raftpb.Message, from position) (*kvdv1.S
 		return nil, err
 	}
 	return &kvdv1.SnapshotHeader{
-		From: s.cfg.Members.Self(), ToIncarnation: s.cfg.Members.Node(uint64(o.to)).GetIncarnation(),
-		Group: o.sm.ID, Message: raw, Format: streamFormat,
-		SnapshotId: o.id, ResumeItems: from.Items, ResumeSum: from.Sum, TermEnds: termEnds,
+		From:          s.cfg.Members.Self(),
+		ToIncarnation: s.cfg.Members.Node(uint64(o.to)).GetIncarnation(),
+		Group:         o.sm.ID,
+		Message:       raw,
+		Format:        streamFormat,
+		SnapshotId:    o.id,
+		ResumeItems:   from.Items,
+		ResumeSum:     from.Sum,
+		TermEnds:      termEnds,
 	}, nil
 }
 

@@ -58,7 +58,11 @@ func (c *counter) Add(n float64) { c.n.Add(int64(n)) }
 
 func newTestNode(t *testing.T, id uint64) *testNode {
 	n := &testNode{
-		t: t, id: id, fs: vfs.NewMem(), clock: clock.NewManual(time.Unix(1, 0)), stepped: make(chan *raftpb.Message, 8),
+		t:       t,
+		id:      id,
+		fs:      vfs.NewMem(),
+		clock:   clock.NewManual(time.Unix(1, 0)),
+		stepped: make(chan *raftpb.Message, 8),
 	}
 	n.capacity.Store(math.MaxInt64)
 	n.start()
@@ -70,7 +74,12 @@ func (n *testNode) start() {
 	var err error
 	log := slog.New(slog.DiscardHandler)
 	n.engine, err = engine.Open(engine.Config{
-		Dir: "data", FS: n.fs, CacheBytes: 1 << 20, KeepIncoming: true, DisableWALPrefill: true, DiskSlowAfter: -1,
+		Dir:               "data",
+		FS:                n.fs,
+		CacheBytes:        1 << 20,
+		KeepIncoming:      true,
+		DisableWALPrefill: true,
+		DiskSlowAfter:     -1,
 	})
 	require.NoError(n.t, err)
 	n.machines = map[raft.GroupID]*fsm.StateMachine{}
@@ -80,9 +89,14 @@ func (n *testNode) start() {
 	}
 	life := lifecycle.New(log)
 	n.Manager = Open(Config{
-		Lookup: func(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] },
-		Conn:   func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil },
-		Engine: n.engine, Members: n, Disk: n, Life: life, Clock: n.clock, Logger: log,
+		Lookup:  func(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] },
+		Conn:    func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil },
+		Engine:  n.engine,
+		Members: n,
+		Disk:    n,
+		Life:    life,
+		Clock:   n.clock,
+		Logger:  log,
 	})
 	n.receivedBytes = &n.received
 	life.Set(lifecycle.Hosting)
@@ -155,7 +169,10 @@ func positionAfter(items []*kvdv1.SnapshotItem) (pos position) {
 
 func snapMessage() *raftpb.Message {
 	return &raftpb.Message{
-		Type: raftpb.MessageType_MsgSnap.Enum(), From: proto.Uint64(1), To: proto.Uint64(2), Term: proto.Uint64(1),
+		Type: raftpb.MessageType_MsgSnap.Enum(),
+		From: proto.Uint64(1),
+		To:   proto.Uint64(2),
+		Term: proto.Uint64(1),
 	}
 }
 

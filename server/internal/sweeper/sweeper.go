@@ -69,8 +69,13 @@ type term struct {
 // period.
 func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 	return &Sweeper{
-		cluster: cluster, clock: c, grace: grace, terms: map[uint32]term{},
-		nextRecord: map[uint32][]byte{}, nextReference: map[uint32][]byte{}, nextChunk: map[uint32][]byte{},
+		cluster:       cluster,
+		clock:         c,
+		grace:         grace,
+		terms:         map[uint32]term{},
+		nextRecord:    map[uint32][]byte{},
+		nextReference: map[uint32][]byte{},
+		nextChunk:     map[uint32][]byte{},
 	}
 }
 
@@ -84,7 +89,7 @@ func (s *Sweeper) Sweep(ctx context.Context) error {
 		moreReferences, referenceErr := s.sweepReferences(ctx, shards)
 		moreChunks, chunkErr := s.sweepChunks(ctx, shards)
 		err := errors.Join(recordErr, referenceErr, chunkErr)
-		if err != nil || !moreRecords && !moreReferences && !moreChunks {
+		if err != nil || (!moreRecords && !moreReferences && !moreChunks) {
 			return err
 		}
 	}

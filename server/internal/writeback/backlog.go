@@ -37,7 +37,9 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 	return s.backlog(ctx, ns, req)
 }
 
-func (s *Service) backlog(ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+func (s *Service) backlog(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+) (*kvdv1.Backlog, error) {
 	if s.obstacles.Load() == nil { // a recovered node may not have applied the record of a loss yet
 		return nil, rpcerr.ErrStarting
 	}
@@ -110,7 +112,9 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 }
 
 // complete adds what the uploader knows to a backlog that was read from r with the given outcome.
-func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, err error) (*kvdv1.Backlog, error) {
+func (s *Service) complete(
+	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, err error,
+) (*kvdv1.Backlog, error) {
 	if err == nil {
 		b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	}

@@ -82,11 +82,24 @@ func inWorld(t *testing.T, f func(*world)) {
 		record, err := memory.NewRecord(1, 1, 1)
 		require.NoError(t, err)
 		b := eng.Group(1).NewBatch()
-		require.NoError(t, b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
+		require.NoError(t,
+			b.SetMeta(engine.Meta{Applied: 1, AppliedTerm: 1, ConfigID: 1, Conf: &raftpb.ConfState{Voters: []uint64{1}}}))
 		require.NoError(t, b.Commit())
 		w := &world{
-			t: t, term: 1, large: map[layout.ValueID]string{}, objects: map[string]object{}, uploads: map[string]bool{}, stop: func() {},
-			shard: fsm.NewShard(fsm.ShardConfig{Number: 1, HashSeed: 1, NumShards: 1, Store: eng.Group(1), Arena: memory, Record: record}),
+			t:       t,
+			term:    1,
+			large:   map[layout.ValueID]string{},
+			objects: map[string]object{},
+			uploads: map[string]bool{},
+			stop:    func() {},
+			shard: fsm.NewShard(fsm.ShardConfig{
+				Number:    1,
+				HashSeed:  1,
+				NumShards: 1,
+				Store:     eng.Group(1),
+				Arena:     memory,
+				Record:    record,
+			}),
 		}
 		_, err = w.shard.Open()
 		require.NoError(t, err)
@@ -185,7 +198,9 @@ func (w *world) copyInOrigin(from, to string) (version uint64) {
 }
 
 func (w *world) delete(name string) (version uint64) {
-	op := &kvdv1.DeleteOp{NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: w.seen(name)}}
+	op := &kvdv1.DeleteOp{
+		NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: w.seen(name)},
+	}
 	version = w.apply(&kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}).Version
 	require.NotZero(w.t, version)
 	return version
@@ -217,8 +232,14 @@ func (w *world) elect() {
 	w.mu.Unlock()
 	counter := prometheus.NewCounter(prometheus.CounterOpts{Name: "test"})
 	u := newUploader(uploaderConfig{
-		scope: layout.CacheScope{Seed: 1, Namespace: 1}, name: "runs", shard: w.shard, origin: n, cluster: n,
-		clock: clock.System, log: slog.New(slog.DiscardHandler), uploadedBytes: counter,
+		scope:         layout.CacheScope{Seed: 1, Namespace: 1},
+		name:          "runs",
+		shard:         w.shard,
+		origin:        n,
+		cluster:       n,
+		clock:         clock.System,
+		log:           slog.New(slog.DiscardHandler),
+		uploadedBytes: counter,
 	})
 	var wg sync.WaitGroup
 	wg.Go(func() { u.run(ctx) })
@@ -358,7 +379,12 @@ func (n *node) Commit(_ context.Context, steps ...*kvdv1.WriteBackOp_Step) error
 	if dead, _ := n.point(); dead {
 		return errCrashed
 	}
-	op := &kvdv1.WriteBackOp{NamespaceId: 1, Term: n.term, Steps: steps, SettledUnixMs: time.Now().Add(lifetime).UnixMilli()}
+	op := &kvdv1.WriteBackOp{
+		NamespaceId:   1,
+		Term:          n.term,
+		Steps:         steps,
+		SettledUnixMs: time.Now().Add(lifetime).UnixMilli(),
+	}
 	n.apply(&kvdv1.Command{Op: &kvdv1.Command_WriteBack{WriteBack: op}})
 	if dead, _ := n.point(); dead {
 		return errCrashed
@@ -395,7 +421,9 @@ func (n *node) Inspect(_ context.Context, key string) (obj origin.Object, writeI
 
 // publish inspects the key before it sends a request, as origin.Origin does. sent is false if the origin
 // already had the write.
-func (n *node) publish(ctx context.Context, w origin.Write, contents string, apply func(origin.Write) error) (sent bool, err error) {
+func (n *node) publish(
+	ctx context.Context, w origin.Write, contents string, apply func(origin.Write) error,
+) (sent bool, err error) {
 	current, writeID, err := n.Inspect(ctx, w.Key)
 	gone := errors.Is(err, origin.ErrNotFound)
 	switch {
@@ -469,7 +497,9 @@ func (n *node) RelayParts(ctx context.Context, u origin.Upload, source origin.Ob
 	return n.CopyParts(ctx, u, source)
 }
 
-func (n *node) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (origin.Object, error) {
+func (n *node) Complete(
+	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
+) (origin.Object, error) {
 	assert.Len(n.t, parts, 3)
 	for _, p := range parts {
 		assert.NotEmpty(n.t, p.Tag)

@@ -51,7 +51,9 @@ func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) e
 		NamespaceId: l.ns.GetId(), Term: l.term, Steps: steps,
 		SettledUnixMs: clock.Latest(l.cfg.Clock).Add(l.cfg.RequestLifetime).UnixMilli(),
 	}
-	cmd := &kvdv1.Command{LeaderUnixMs: l.cfg.Clock.Now().UnixMilli(), Format: fsm.WriteBackFormat, Op: &kvdv1.Command_WriteBack{WriteBack: op}}
+	cmd := &kvdv1.Command{
+		LeaderUnixMs: l.cfg.Clock.Now().UnixMilli(), Format: fsm.WriteBackFormat, Op: &kvdv1.Command_WriteBack{WriteBack: op},
+	}
 	result, _, err := proposal.Submit(ctx, l.cfg.Life, l.replica.Number, l.replica.Raft, cmd)
 	if r, _ := result.(fsm.WriteResult); err == nil && r.Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		err = rpcerr.NotLeader(l.replica.Number, l.replica.Raft)
@@ -108,7 +110,12 @@ func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
 // SendPart implements Cluster.
 func (l *leader) SendPart(ctx context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error) {
 	req := &kvdv1.SendPartRequest{
-		NamespaceId: l.ns.GetId(), Key: u.Key, UploadId: u.ID, Number: int32(p.Number), Offset: p.Offset, Manifest: m.Encode(),
+		NamespaceId: l.ns.GetId(),
+		Key:         u.Key,
+		UploadId:    u.ID,
+		Number:      int32(p.Number),
+		Offset:      p.Offset,
+		Manifest:    m.Encode(),
 	}
 	err := l.senders.do(ctx, func(node uint64) (err error) {
 		p.Tag, err = l.node.sendPartFrom(ctx, node, req, m.Size)

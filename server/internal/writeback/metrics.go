@@ -10,9 +10,11 @@ var (
 	dirtyBytes   = newDesc("kvd_writeback_dirty_bytes", "Size of the writes that the origin does not have yet.")
 	dirtyChanges = newDesc("kvd_writeback_dirty_changes", "Writes and deletes that the origin does not have yet.")
 	dirtyLimit   = newDesc("kvd_writeback_dirty_limit_bytes", "Dirty bytes at which writes wait for the origin.")
-	oldestAge    = newDesc("kvd_writeback_oldest_age_seconds", "Age of the oldest write or delete that the origin does not have yet.")
-	replaced     = newDesc("kvd_writeback_replaced_objects_total", "Objects of other programs that were overwritten or deleted in the origin.")
-	blocked      = newDesc("kvd_writeback_blocked",
+	oldestAge    = newDesc("kvd_writeback_oldest_age_seconds",
+		"Age of the oldest write or delete that the origin does not have yet.")
+	replaced = newDesc("kvd_writeback_replaced_objects_total",
+		"Objects of other programs that were overwritten or deleted in the origin.")
+	blocked = newDesc("kvd_writeback_blocked",
 		"1 while a write or delete fails in the origin, by reason: conflict, denied, full, unavailable or other.", "reason")
 
 	openBytes      = newDesc("kvd_writeback_open_bytes", "Room reserved by unfinished writes and multipart uploads.")
@@ -49,7 +51,8 @@ func (s *Service) Collect(ch chan<- prometheus.Metric) {
 		gauge(dirtyChanges, float64(b.Changes))
 		gauge(dirtyLimit, float64(b.LimitBytes))
 		gauge(oldestAge, float64(b.AgeMs)/1000)
-		ch <- prometheus.MustNewConstMetric(replaced, prometheus.CounterValue, float64(b.Replacements.GetObjects()), ns.GetName())
+		ch <- prometheus.MustNewConstMetric(replaced, prometheus.CounterValue,
+			float64(b.Replacements.GetObjects()), ns.GetName())
 		gauge(openBytes, float64(b.OpenBytes))
 		if b.WritersWaiting {
 			gauge(writersWaiting, 1)

@@ -107,7 +107,9 @@ func (s *senders) release(node uint64) {
 }
 
 // sendPartFrom has a node upload a part, and returns the part's tag.
-func (s *Service) sendPartFrom(ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64) (string, error) {
+func (s *Service) sendPartFrom(
+	ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64,
+) (string, error) {
 	if node == s.cfg.NodeID {
 		return s.sendPart(ctx, req)
 	}

@@ -77,7 +77,9 @@ type Shards interface {
 type Cache interface {
 	OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error)
 	MarkID(ns *kvdv1.NamespaceInfo) string
-	DescribeAtOwner(ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64) (layout.Description, error)
+	DescribeAtOwner(
+		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
+	) (layout.Description, error)
 }
 
 // Config configures a Service. All fields except Metrics are required.
@@ -146,7 +148,8 @@ func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg,
 		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_writeback_uploaded_bytes_total", Help: "Size of the writes that reached the origin while this node led their queue.",
+			Name: "kvd_writeback_uploaded_bytes_total",
+			Help: "Size of the writes that reached the origin while this node led their queue.",
 		}, []string{"namespace"}),
 	}
 	s.accepting, s.stopAccepting = context.WithCancel(cfg.Life.Context())
@@ -242,8 +245,13 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
-		scope: layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()}, name: ns.GetName(),
-		shard: r.Shard, origin: o, cluster: l, clock: s.cfg.Clock, log: s.cfg.Logger.With("namespace", ns.GetName()),
+		scope:         layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()},
+		name:          ns.GetName(),
+		shard:         r.Shard,
+		origin:        o,
+		cluster:       l,
+		clock:         s.cfg.Clock,
+		log:           s.cfg.Logger.With("namespace", ns.GetName()),
 		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()),
 		writeThrough:  ns.GetName() == s.cfg.WriteThrough,
 	})
@@ -373,7 +381,9 @@ func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.Pr
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.PruneResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error { return l.prune(ctx, req.GetPrefix()) })
+	return &kvdv1.PruneResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		return l.prune(ctx, req.GetPrefix())
+	})
 }
 
 // Evict implements kvdv1.WriteBackServer.
@@ -382,5 +392,7 @@ func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.Ev
 	if err != nil {
 		return nil, err
 	}
-	return &kvdv1.EvictResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error { return l.evict(ctx, req.GetKeepBytes()) })
+	return &kvdv1.EvictResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		return l.evict(ctx, req.GetKeepBytes())
+	})
 }

@@ -236,8 +236,12 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) error) error {
 	id := l.ns.GetId()
 	options := engine.ListOptions{
-		Prefix: layout.WrittenKey(id, prefix), StartAfter: layout.WatermarkKey(id),
-		KeysOnly: true, KeepFlags: layout.FlagManifest, Limit: maxSteps, MaxBytes: 256 << 10,
+		Prefix:     layout.WrittenKey(id, prefix),
+		StartAfter: layout.WatermarkKey(id),
+		KeysOnly:   true,
+		KeepFlags:  layout.FlagManifest,
+		Limit:      maxSteps,
+		MaxBytes:   256 << 10,
 	}
 	for {
 		items, more, err := l.replica.Store.List(id, options)

@@ -277,7 +277,9 @@ func (t *task) createUpload(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SET_UPLOAD_ID, UploadId: upload.ID}); err != nil {
+	if err := t.commit(
+		ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SET_UPLOAD_ID, UploadId: upload.ID},
+	); err != nil {
 		return errors.Join(err, t.origin.Abort(ctx, upload))
 	}
 	t.upload = upload
@@ -296,7 +298,8 @@ func (t *task) abortLogged(ctx context.Context) error {
 
 func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
 	name := string(layout.WrittenName(t.change.SourceKey))
-	parts, err := t.origin.CopyParts(ctx, t.upload, origin.Object{Key: name, Version: string(source.Version), Size: source.Size})
+	parts, err := t.origin.CopyParts(ctx, t.upload,
+		origin.Object{Key: name, Version: string(source.Version), Size: source.Size})
 	switch {
 	case err == nil:
 		t.parts = parts

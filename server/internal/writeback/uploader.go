@@ -279,7 +279,9 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	}
 	var steps []*kvdv1.WriteBackOp_Step
 	for _, c := range changes {
-		steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index, Origin: current})
+		steps = append(steps, &kvdv1.WriteBackOp_Step{
+			Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index, Origin: current,
+		})
 	}
 	return u.cluster.Commit(ctx, steps...)
 }

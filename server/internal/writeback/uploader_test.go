@@ -75,7 +75,8 @@ func TestCrashAtEveryPoint(t *testing.T) {
 			got = slices.CompactFunc(got, maps.Equal) // a repeated delete changes nothing
 			require.Equal(w.t, want, got, "crash at point %d", crashAt)
 			require.Zero(w.t, w.backlog().Changes)
-			require.NotContains(w.t, slices.Collect(maps.Values(w.uploads)), true, "an upload with parts remains after point %d", crashAt)
+			require.NotContains(w.t, slices.Collect(maps.Values(w.uploads)), true, "an upload with parts remains after point %d",
+				crashAt)
 			if done {
 				require.Equal(w.t, 9, w.partsSent, "the renames are copies in the origin")
 			}

@@ -64,7 +64,9 @@ func responseHeader(result smithymiddleware.Metadata) http.Header {
 func (b *s3Bucket) tags(ctx context.Context, key, versionID string) (url.Values, error) {
 	var out *s3.GetObjectTaggingOutput
 	err := b.do(func(c *s3.Client) (err error) {
-		out, err = c.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)})
+		out, err = c.GetObjectTagging(ctx, &s3.GetObjectTaggingInput{
+			Bucket: &b.name, Key: &key, VersionId: optional(versionID),
+		})
 		return err
 	})
 	if err != nil {
@@ -164,7 +166,9 @@ func (o gcsObject) attributes() string {
 	if key != "" {
 		headers[layout.Encryption] = "aws:kms"
 	}
-	return encodeAttributes(layout.Attributes{ContentType: o.ContentType, Metadata: maps.Clone(o.Metadata), Headers: headers})
+	return encodeAttributes(layout.Attributes{
+		ContentType: o.ContentType, Metadata: maps.Clone(o.Metadata), Headers: headers,
+	})
 }
 
 func resourceOf(w origin.Write) gcsResource {

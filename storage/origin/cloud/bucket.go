@@ -84,7 +84,8 @@ func (b *bucket) authorized(request func() error) error {
 }
 
 func malformed(what string) error {
-	return fmt.Errorf("%w: %s; check that the endpoint in the node's --store flag is the object store", origin.ErrUnavailable, what)
+	return fmt.Errorf("%w: %s; check that the endpoint in the node's --store flag is the object store",
+		origin.ErrUnavailable, what)
 }
 
 // checkObject fails unless the store has described an object well enough to read it.
@@ -163,7 +164,8 @@ func (d download) check(r origin.Range) (origin.Object, error) {
 		return origin.Object{}, malformed("the response has no ETag or generation")
 	}
 	if first != r.Offset && (r.Version == "" || r.Version == obj.Version) {
-		return origin.Object{}, fmt.Errorf("%w: the store does not support range requests; use one that does", origin.ErrMisconfigured)
+		return origin.Object{}, fmt.Errorf("%w: the store does not support range requests; use one that does",
+			origin.ErrMisconfigured)
 	}
 	return obj, checkObject(obj)
 }

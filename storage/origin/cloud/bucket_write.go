@@ -98,12 +98,16 @@ func (b writableBucket) CreateUpload(ctx context.Context, w origin.Write) (strin
 	})
 }
 
-func (b writableBucket) PutPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
+func (b writableBucket) PutPart(
+	ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload,
+) (string, error) {
 	tag, err := b.receipt(func() (string, error) { return b.writer.putPart(ctx, b.absoluteUpload(u), p, data) })
 	return tag, uploadError(err)
 }
 
-func (b writableBucket) CopyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+func (b writableBucket) CopyParts(
+	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
+) ([]origin.Part, error) {
 	source.Key = b.prefix + source.Key
 	var parts []origin.Part
 	err := b.authorized(func() (err error) {
@@ -113,7 +117,9 @@ func (b writableBucket) CopyParts(ctx context.Context, u origin.Upload, source o
 	return parts, err
 }
 
-func (b writableBucket) Complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
+func (b writableBucket) Complete(
+	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
+) (string, error) {
 	return b.receipt(func() (string, error) { return b.writer.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts) })
 }
 

@@ -187,7 +187,8 @@ func TestListRejectsOtherResponses(t *testing.T) {
 func TestNewStore(t *testing.T) {
 	isolate(t)
 	for _, u := range []string{
-		"", "relative", "file://relative", "http://host/", "s3:x", "s3:///b", "s3://b:1", "s3://b/a/../c", "s3://id:hunter2@b",
+		"", "relative", "file://relative", "http://host/", "s3:x", "s3:///b", "s3://b:1", "s3://b/a/../c",
+		"s3://id:hunter2@b",
 		"s3://id:hunter2/x@b", "s3://b?secret=hunter2", "gs://b?key=hunter2", "s3://b?endpoint=http://id:hunter2@host",
 		"s3://b?endpoint=host:9000", "s3://b?profile=missing", "s3://hunter2@b", "s3://b?sse=hunter2",
 		"s3://b?sse=AES256&sse_kms_key_id=hunter2", "s3://b?requester_pays=true&anonymous=true",
@@ -235,20 +236,28 @@ func listKeys(ctx context.Context, o *origin.Origin) (keys []string, err error) 
 func TestStoreOfManyBuckets(t *testing.T) {
 	s := startS3(t, "train/a/1", "train2/1")
 	endpoint := s.BucketURL("")
-	for _, name := range []string{"test/bucket", "test/bucket/train", "test/bucket/train/", "test/bucket/empty", "test/unused"} {
+	for _, name := range []string{
+		"test/bucket", "test/bucket/train", "test/bucket/train/", "test/bucket/empty", "test/unused",
+	} {
 		require.NoError(t, open(t, endpoint, name).Check(t.Context()), name)
 	}
-	for name, want := range map[string]string{"test/buckt": "does not exist", "test/bucket/trai": `no object with the prefix "trai/"`} {
+	for name, want := range map[string]string{
+		"test/buckt": "does not exist", "test/bucket/trai": `no object with the prefix "trai/"`,
+	} {
 		require.ErrorContains(t, open(t, endpoint, name).Check(t.Context()), want)
 	}
-	for _, o := range []*origin.Origin{open(t, endpoint, "test/bucket/train"), open(t, s.BucketURL("bucket"), "test/train")} {
+	for _, o := range []*origin.Origin{
+		open(t, endpoint, "test/bucket/train"), open(t, s.BucketURL("bucket"), "test/train"),
+	} {
 		keys, err := listKeys(t.Context(), o)
 		require.NoError(t, err)
 		require.Equal(t, []string{"a/1"}, keys)
 	}
 	store, err := NewStore("test", endpoint)
 	require.NoError(t, err)
-	for _, name := range []string{"test", "test/arn:aws:s3:us-east-1:1:accesspoint/x", "test/b?endpoint=x", "test/host@b", "test/b/../c"} {
+	for _, name := range []string{
+		"test", "test/arn:aws:s3:us-east-1:1:accesspoint/x", "test/b?endpoint=x", "test/host@b", "test/b/../c",
+	} {
 		_, err := origin.Open([]origin.Store{store}, name, origin.NewMemory(0))
 		require.ErrorIs(t, err, origin.ErrMisconfigured, name)
 	}
@@ -258,7 +267,9 @@ func TestTransientFaults(t *testing.T) {
 	s := startS3(t)
 	o := open(t, s.BucketURL("many"), "test")
 	want, _ := s3test.Generated{Count: 1, Size: 300_000}.Get("0000000000")
-	for _, failure := range []s3test.Failure{s3test.Unavailable, s3test.Internal, s3test.Reset, s3test.Truncate, s3test.Malformed} {
+	for _, failure := range []s3test.Failure{
+		s3test.Unavailable, s3test.Internal, s3test.Reset, s3test.Truncate, s3test.Malformed,
+	} {
 		s.SetFaults(s3test.Faults{Failure: failure, Every: 2, Unordered: true})
 		for range 2 {
 			_, data, err := o.ReadFirst(t.Context(), want.Key, 1<<20, allocate)
@@ -306,7 +317,8 @@ func TestChangedCredentials(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "credentials")
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
 	rotate := func(id string) {
-		require.NoError(t, os.WriteFile(file, []byte("[default]\naws_access_key_id="+id+"\naws_secret_access_key=x\n"), 0o600))
+		require.NoError(t,
+			os.WriteFile(file, []byte("[default]\naws_access_key_id="+id+"\naws_secret_access_key=x\n"), 0o600))
 		s.SetFaults(s3test.Faults{AccessKey: id})
 	}
 	rotate("OLD")
@@ -371,15 +383,21 @@ func TestBucketInAnotherRegion(t *testing.T) {
 // FuzzResponse checks that no response makes a driver panic, return an error of no class, or accept
 // an object that cannot be read.
 func FuzzResponse(f *testing.F) {
-	f.Add(200, "", `<ListBucketResult><IsTruncated>false</IsTruncated><EncodingType>url</EncodingType><Contents><Key>prefix/a</Key>`+
-		`<Size>1</Size><ETag>1</ETag></Contents><CommonPrefixes><Prefix>prefix/b/</Prefix></CommonPrefixes></ListBucketResult>`)
-	f.Add(200, "", `<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken><Contents/></ListBucketResult>`)
-	f.Add(200, "", `{"kind": "storage#objects", "prefixes": ["prefix/b/"], "items": [null, {"name": "prefix/a", "size": "1", "generation": "7"}]}`)
-	f.Add(206, "ETag: 7\nX-Goog-Generation: 7\nContent-Range: bytes 0-3/10\nLast-Modified: Mon, 01 Jan 2024 00:00:00 GMT", "0123")
+	f.Add(200,
+		"", `<ListBucketResult><IsTruncated>false</IsTruncated><EncodingType>url</EncodingType><Contents><Key>prefix/a</Key>`+
+			`<Size>1</Size><ETag>1</ETag></Contents><CommonPrefixes><Prefix>prefix/b/</Prefix></CommonPrefixes></ListBucketResult>`)
+	f.Add(200, "",
+		`<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken><Contents/></ListBucketResult>`)
+	f.Add(200, "",
+		`{"kind": "storage#objects", "prefixes": ["prefix/b/"], "items": [null, {"name": "prefix/a", "size": "1", "generation": "7"}]}`)
+	f.Add(206, "ETag: 7\nX-Goog-Generation: 7\nContent-Range: bytes 0-3/10\nLast-Modified: Mon, 01 Jan 2024 00:00:00 GMT",
+		"0123")
 	f.Add(301, "X-Amz-Bucket-Region: eu-west-1", "<Error><Code>PermanentRedirect</Code></Error>")
 	f.Add(416, "Content-Range: bytes */0", "")
 	var respond atomic.Pointer[http.HandlerFunc]
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*respond.Load())(w, r) }))
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		(*respond.Load())(w, r)
+	}))
 	defer server.Close()
 	useEndpoint(f, server)
 	drivers := []origin.Driver{openDriver(f, "s3"), openDriver(f, "gs")}

@@ -56,7 +56,12 @@ func testWrites(t *testing.T, f fixture) {
 	require.NoError(t, o.CheckWritable(ctx))
 
 	const key = oddKey
-	first := origin.Write{Key: key, ID: "first", ContentType: "text/plain", Metadata: map[string]string{"step": "1", "bad name": "\n"}}
+	first := origin.Write{
+		Key:         key,
+		ID:          "first",
+		ContentType: "text/plain",
+		Metadata:    map[string]string{"step": "1", "bad name": "\n"},
+	}
 	v1, err := o.Put(ctx, first, []byte("one"))
 	require.NoError(t, err)
 	again, err := other.Put(ctx, first, []byte("one"))

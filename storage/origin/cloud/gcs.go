@@ -95,7 +95,9 @@ func (b *gcsBucket) address(key string) string {
 }
 
 // do sends a GET request. The caller closes the body.
-func (b *gcsBucket) do(ctx context.Context, address string, query url.Values, header http.Header) (*http.Response, error) {
+func (b *gcsBucket) do(
+	ctx context.Context, address string, query url.Values, header http.Header,
+) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, address+"?"+query.Encode(), nil)
 	if err != nil {
 		return nil, transportError(err)
@@ -234,7 +236,9 @@ func (b *gcsBucket) get(ctx context.Context, r origin.Range) (download, error) {
 	}, nil
 }
 
-func (b *gcsBucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
+func (b *gcsBucket) list(
+	ctx context.Context, q origin.Query, token string, limit int,
+) ([]origin.Object, string, error) {
 	query := url.Values{
 		"prefix": {q.Prefix}, "maxResults": {strconv.Itoa(limit)},
 		"fields": {"kind,nextPageToken,prefixes,items(" + gcsObjectFields + ")"},

@@ -74,28 +74,35 @@ func (b *gcsBucket) post(ctx context.Context, address, contentType string, body 
 }
 
 // insert writes an object with its attributes in one request.
-func (b *gcsBucket) insert(ctx context.Context, obj gcsResource, query url.Values, data *origin.Payload) (string, error) {
+func (b *gcsBucket) insert(
+	ctx context.Context, obj gcsResource, query url.Values, data *origin.Payload,
+) (string, error) {
 	obj.CRC32C = encodeChecksum(data.Checksum(castagnoli))
 	resource, err := json.Marshal(obj)
 	if err != nil {
 		return "", err
 	}
 	boundary := rand.Text()
-	head := fmt.Sprintf("--%s\r\nContent-Type: application/json; charset=UTF-8\r\n\r\n%s\r\n--%[1]s\r\nContent-Type: %[3]s\r\n\r\n",
+	head := fmt.Sprintf(
+		"--%s\r\nContent-Type: application/json; charset=UTF-8\r\n\r\n%s\r\n--%[1]s\r\nContent-Type: %[3]s\r\n\r\n",
 		boundary, resource, cmp.Or(obj.ContentType, "application/octet-stream"))
 	tail := "\r\n--" + boundary + "--\r\n"
 	body := io.MultiReader(strings.NewReader(head), data.Open(), strings.NewReader(tail))
 	query.Set("uploadType", "multipart")
-	return b.post(ctx, b.uploads+"?"+obj.encode(query), "multipart/related; boundary="+boundary, body, int64(len(head)+len(tail))+data.Size())
+	return b.post(ctx, b.uploads+"?"+obj.encode(query), "multipart/related; boundary="+boundary, body,
+		int64(len(head)+len(tail))+data.Size())
 }
 
 // compose writes the concatenation of at most maxComposeSources objects.
-func (b *gcsBucket) compose(ctx context.Context, obj gcsResource, query url.Values, sources []gcsSource) (string, error) {
+func (b *gcsBucket) compose(
+	ctx context.Context, obj gcsResource, query url.Values, sources []gcsSource,
+) (string, error) {
 	body, err := json.Marshal(map[string]any{"destination": obj, "sourceObjects": sources})
 	if err != nil {
 		return "", err
 	}
-	return b.post(ctx, b.address(obj.Name)+"/compose?"+obj.encode(query), "application/json", bytes.NewReader(body), int64(len(body)))
+	return b.post(ctx, b.address(obj.Name)+"/compose?"+obj.encode(query),
+		"application/json", bytes.NewReader(body), int64(len(body)))
 }
 
 func (b *gcsBucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
@@ -131,13 +138,17 @@ func (b *gcsBucket) putPart(ctx context.Context, u origin.Upload, p origin.Part,
 }
 
 // copyParts composes one part from the source, which moves no data.
-func (b *gcsBucket) copyParts(ctx context.Context, u origin.Upload, source origin.Object, _ func()) ([]origin.Part, error) {
+func (b *gcsBucket) copyParts(
+	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
+) ([]origin.Part, error) {
 	const name = "copy"
 	_, err := b.compose(ctx, gcsResource{Name: u.ID + name}, url.Values{}, []gcsSource{{source.Key, source.Version}})
 	return []origin.Part{{Number: 1, Tag: name}}, err
 }
 
-func (b *gcsBucket) complete(ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part) (string, error) {
+func (b *gcsBucket) complete(
+	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
+) (string, error) {
 	sources := make([]gcsSource, len(parts))
 	for i, p := range parts {
 		sources[i].Name = u.ID + p.Tag

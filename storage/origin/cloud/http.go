@@ -127,7 +127,8 @@ func (r *reloadable[T]) outcome(err error) error {
 }
 
 var (
-	errNoBucket = fmt.Errorf("%w: the bucket does not exist; check its spelling, and the endpoint in the node's --store flag",
+	errNoBucket = fmt.Errorf(
+		"%w: the bucket does not exist; check its spelling, and the endpoint in the node's --store flag",
 		origin.ErrMisconfigured)
 	errNoCredentials = fmt.Errorf("%w: failed to obtain credentials; configure them in the node's "+
 		"environment, or add ?anonymous=true to the URL of a public bucket", origin.ErrDenied)
@@ -183,14 +184,18 @@ func statusError(status int, code string) error {
 	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):
 		return fmt.Errorf("%w (%s): free some space in the store, or raise the bucket's quota", origin.ErrFull, response)
 	case code == "BadDigest", code == "XAmzContentChecksumMismatch", code == "IncompleteBody":
-		return origin.Answered(fmt.Errorf("%w (%s): the data was damaged on its way; check the network", origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w (%s): the data was damaged on its way; check the network",
+			origin.ErrUnavailable, response))
 	case code == "ConditionalRequestConflict", code == "OperationAborted":
-		return origin.Answered(fmt.Errorf("%w (%s); check whether another program writes the key", origin.ErrUnavailable, response))
+		return origin.Answered(fmt.Errorf("%w (%s); check whether another program writes the key",
+			origin.ErrUnavailable, response))
 	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
 		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
-		return fmt.Errorf("%w (%s): the store cannot hold an object with this name; use another", origin.ErrInvalidKey, response)
+		return fmt.Errorf("%w (%s): the store cannot hold an object with this name; use another",
+			origin.ErrInvalidKey, response)
 	case status == http.StatusNotImplemented, code == "NotImplemented":
-		return fmt.Errorf("%w (%s): the store does not implement this request; use one that does", errNotImplemented, response)
+		return fmt.Errorf("%w (%s): the store does not implement this request; use one that does",
+			errNotImplemented, response)
 	case status == http.StatusNotFound:
 		return origin.ErrNotFound
 	case status == http.StatusPreconditionFailed:

@@ -150,7 +150,9 @@ func (b *s3Bucket) headObject(ctx context.Context, key, versionID string) (origi
 	if err != nil {
 		return origin.Object{}, "", err
 	}
-	obj := origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}
+	obj := origin.Object{
+		Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified),
+	}
 	return withS3Attributes(obj, responseHeader(out.ResultMetadata)), out.Metadata[writeIDKey], nil
 }
 
@@ -183,7 +185,12 @@ func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
 
 func (b *s3Bucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
 	// XML cannot represent all keys, so ask for them to be URL-encoded.
-	in := &s3.ListObjectsV2Input{Bucket: &b.name, Prefix: &q.Prefix, MaxKeys: new(int32(limit)), EncodingType: types.EncodingTypeUrl}
+	in := &s3.ListObjectsV2Input{
+		Bucket:       &b.name,
+		Prefix:       &q.Prefix,
+		MaxKeys:      new(int32(limit)),
+		EncodingType: types.EncodingTypeUrl,
+	}
 	if q.Shallow {
 		in.Delimiter = new("/")
 	}
@@ -219,7 +226,10 @@ func s3Entries(out *s3.ListObjectsV2Output) ([]origin.Object, error) {
 	objects := make([]origin.Object, 0, len(out.Contents)+len(out.CommonPrefixes))
 	for _, e := range out.Contents {
 		objects = append(objects, origin.Object{
-			Key: aws.ToString(e.Key), Size: sizeOf(e.Size), Version: unquote(e.ETag), ModTime: aws.ToTime(e.LastModified),
+			Key:     aws.ToString(e.Key),
+			Size:    sizeOf(e.Size),
+			Version: unquote(e.ETag),
+			ModTime: aws.ToTime(e.LastModified),
 		})
 	}
 	for _, e := range out.CommonPrefixes {

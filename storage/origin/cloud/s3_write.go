@@ -40,7 +40,9 @@ const (
 
 // conditionally sends a request with the condition of w, or without one if the store rejects that. The
 // store is then like one that ignores conditions: only origin.Origin's inspection protects other writers.
-func (b *s3Bucket) conditionally(kind writeKind, w origin.Write, request func(ifMatch, ifNoneMatch *string) error) error {
+func (b *s3Bucket) conditionally(
+	kind writeKind, w origin.Write, request func(ifMatch, ifNoneMatch *string) error,
+) error {
 	if !b.unconditional[kind].Load() {
 		var err error
 		if w.Replaces == "" {
@@ -64,8 +66,12 @@ func (b *s3Bucket) conditionally(kind writeKind, w origin.Write, request func(if
 
 func (b *s3Bucket) put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
 	in := s3.PutObjectInput{
-		Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
-		ContentLength: new(data.Size()), ChecksumCRC32: new(encodeChecksum(data.Checksum(crc32.IEEETable))),
+		Bucket:        &b.name,
+		Key:           &w.Key,
+		ContentType:   &w.ContentType,
+		Metadata:      w.Metadata,
+		ContentLength: new(data.Size()),
+		ChecksumCRC32: new(encodeChecksum(data.Checksum(crc32.IEEETable))),
 	}
 	kind := putIfMatch
 	if w.Replaces == "" {
@@ -100,7 +106,7 @@ func (b *s3Bucket) delete(ctx context.Context, key, version string) error {
 	}
 	// The SDK takes a proxy's page for success.
 	response, ok := middleware.GetRawResponse(out.ResultMetadata).(*smithyhttp.Response)
-	if !ok || response.StatusCode != http.StatusNoContent && response.ContentLength != 0 {
+	if !ok || (response.StatusCode != http.StatusNoContent && response.ContentLength != 0) {
 		return malformed("the response does not confirm the deletion")
 	}
 	return nil
@@ -110,7 +116,10 @@ func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (
 	var out *s3.CreateMultipartUploadOutput
 	err := b.create(w, func(c *s3.Client, headers func(*s3.Options)) (err error) {
 		out, err = c.CreateMultipartUpload(ctx, &s3.CreateMultipartUploadInput{
-			Bucket: &b.name, Key: &w.Key, ContentType: &w.ContentType, Metadata: w.Metadata,
+			Bucket:      &b.name,
+			Key:         &w.Key,
+			ContentType: &w.ContentType,
+			Metadata:    w.Metadata,
 		}, headers)
 		return err
 	})
@@ -127,8 +136,13 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 	var out *s3.UploadPartOutput
 	err := b.do(func(c *s3.Client) (err error) {
 		out, err = c.UploadPart(ctx, &s3.UploadPartInput{
-			Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, PartNumber: new(int32(p.Number)),
-			Body: data.Open(), ContentLength: new(data.Size()), ChecksumCRC32: &checksum,
+			Bucket:        &b.name,
+			Key:           &u.Key,
+			UploadId:      &u.ID,
+			PartNumber:    new(int32(p.Number)),
+			Body:          data.Open(),
+			ContentLength: new(data.Size()),
+			ChecksumCRC32: &checksum,
 		}, unsignedPayload)
 		return err
 	})
@@ -138,7 +152,9 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 	return unquote(out.ETag), nil
 }
 
-func (b *s3Bucket) copyParts(ctx context.Context, u origin.Upload, source origin.Object, progress func()) ([]origin.Part, error) {
+func (b *s3Bucket) copyParts(
+	ctx context.Context, u origin.Upload, source origin.Object, progress func(),
+) ([]origin.Part, error) {
 	size := origin.PartSize(source.Size)
 	parts := make([]origin.Part, (source.Size+size-1)/size)
 	group, ctx := errgroup.WithContext(ctx)
@@ -149,7 +165,10 @@ func (b *s3Bucket) copyParts(ctx context.Context, u origin.Upload, source origin
 		p.Offset = int64(i) * size
 		group.Go(func() (err error) {
 			p.Tag, err = b.copyPart(ctx, u, p.Number, origin.Range{
-				Key: source.Key, Version: source.Version, Offset: p.Offset, Length: min(size, source.Size-p.Offset),
+				Key:     source.Key,
+				Version: source.Version,
+				Offset:  p.Offset,
+				Length:  min(size, source.Size-p.Offset),
 			})
 			progress()
 			return err
@@ -162,9 +181,13 @@ func (b *s3Bucket) copyPart(ctx context.Context, u origin.Upload, number int, so
 	var out *s3.UploadPartCopyOutput
 	err := b.do(func(c *s3.Client) (err error) {
 		out, err = c.UploadPartCopy(ctx, &s3.UploadPartCopyInput{
-			Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, PartNumber: new(int32(number)),
+			Bucket:            &b.name,
+			Key:               &u.Key,
+			UploadId:          &u.ID,
+			PartNumber:        new(int32(number)),
 			CopySource:        new(httpbinding.EscapePath(b.name+"/"+source.Key, false)),
-			CopySourceIfMatch: quote(source.Version), CopySourceRange: new(rangeHeader(source)),
+			CopySourceIfMatch: quote(source.Version),
+			CopySourceRange:   new(rangeHeader(source)),
 		})
 		return err
 	})
@@ -183,7 +206,10 @@ func (b *s3Bucket) complete(ctx context.Context, w origin.Write, u origin.Upload
 		completed[i] = types.CompletedPart{PartNumber: new(int32(p.Number)), ETag: quote(p.Tag)}
 	}
 	in := s3.CompleteMultipartUploadInput{
-		Bucket: &b.name, Key: &u.Key, UploadId: &u.ID, MultipartUpload: &types.CompletedMultipartUpload{Parts: completed},
+		Bucket:          &b.name,
+		Key:             &u.Key,
+		UploadId:        &u.ID,
+		MultipartUpload: &types.CompletedMultipartUpload{Parts: completed},
 	}
 	kind := completeIfMatch
 	if w.Replaces == "" {

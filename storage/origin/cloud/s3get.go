@@ -43,9 +43,12 @@ func newS3Getter(ctx context.Context, client *s3.Client, bucket string) *s3Gette
 	o := client.Options()
 	g := &s3Getter{client: client, http: o.HTTPClient, credentials: o.Credentials}
 	endpoint, err := o.EndpointResolverV2.ResolveEndpoint(ctx, s3.EndpointParameters{
-		Bucket: &bucket, Region: &o.Region, Endpoint: o.BaseEndpoint, ForcePathStyle: &o.UsePathStyle,
-		UseFIPS:      new(o.EndpointOptions.UseFIPSEndpoint == aws.FIPSEndpointStateEnabled),
-		UseDualStack: new(o.EndpointOptions.UseDualStackEndpoint == aws.DualStackEndpointStateEnabled),
+		Bucket:         &bucket,
+		Region:         &o.Region,
+		Endpoint:       o.BaseEndpoint,
+		ForcePathStyle: &o.UsePathStyle,
+		UseFIPS:        new(o.EndpointOptions.UseFIPSEndpoint == aws.FIPSEndpointStateEnabled),
+		UseDualStack:   new(o.EndpointOptions.UseDualStackEndpoint == aws.DualStackEndpointStateEnabled),
 	})
 	if err != nil || len(endpoint.Headers) > 0 {
 		return g
@@ -128,7 +131,9 @@ func (g *s3Getter) getWithClient(ctx context.Context, in *s3.GetObjectInput) (do
 	if err != nil {
 		return download{}, err
 	}
-	obj := origin.Object{Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified)}
+	obj := origin.Object{
+		Size: sizeOf(out.ContentLength), Version: unquote(out.ETag), ModTime: aws.ToTime(out.LastModified),
+	}
 	return download{
 		object:       withS3Attributes(obj, responseHeader(out.ResultMetadata)),
 		contentRange: aws.ToString(out.ContentRange), body: out.Body,

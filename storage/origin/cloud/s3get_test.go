@@ -27,12 +27,16 @@ func newRecordedClient(o s3.Options) (*s3.Client, *recorder) {
 	sent := &recorder{}
 	o.Region = "eu-west-1"
 	o.HTTPClient = sent
-	o.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return testCredentials, nil })
+	o.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
+		return testCredentials, nil
+	})
 	return s3.New(o), sent
 }
 
 func TestGetterAgreesWithTheSDK(t *testing.T) {
-	fips := s3.EndpointResolverOptions{UseFIPSEndpoint: aws.FIPSEndpointStateEnabled, UseDualStackEndpoint: aws.DualStackEndpointStateEnabled}
+	fips := s3.EndpointResolverOptions{
+		UseFIPSEndpoint: aws.FIPSEndpointStateEnabled, UseDualStackEndpoint: aws.DualStackEndpointStateEnabled,
+	}
 	for _, o := range []s3.Options{
 		{}, {EndpointOptions: fips}, {BaseEndpoint: new("https://store.example:443")},
 		{BaseEndpoint: new("http://store.example:9000/base/"), UsePathStyle: true},
@@ -78,7 +82,9 @@ func BenchmarkGetRequest(b *testing.B) {
 	client, _ := newRecordedClient(s3.Options{})
 	g := newS3Getter(b.Context(), client, "bucket")
 	in := &s3.GetObjectInput{Bucket: new("bucket"), Key: new("train/0001.jpg"), Range: new("bytes=0-112639")}
-	for name, get := range map[string]func(context.Context, *s3.GetObjectInput) (download, error){"getter": g.get, "client": g.getWithClient} {
+	for name, get := range map[string]func(context.Context, *s3.GetObjectInput) (download, error){
+		"getter": g.get, "client": g.getWithClient,
+	} {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {

@@ -16,7 +16,8 @@ const usualEntry = `<Key>a/b%20c</Key><LastModified>2024-01-02T03:04:05.678Z</La
 
 // pageAround returns a listing of three objects, of which the second has the given content.
 func pageAround(entry string) string {
-	return `<?xml version="1.0"?><ListBucketResult><Name>b</Name><Contents>` + usualEntry + "</Contents>\n<Contents>" + entry +
+	return `<?xml version="1.0"?><ListBucketResult><Name>b</Name><Contents>` + usualEntry +
+		"</Contents>\n<Contents>" + entry +
 		"</Contents><Contents>" + usualEntry + "</Contents><IsTruncated>false</IsTruncated></ListBucketResult>"
 }
 
@@ -24,7 +25,9 @@ func pageAround(entry string) string {
 type fixedResponse string
 
 func (body fixedResponse) Do(*http.Request) (*http.Response, error) {
-	return &http.Response{StatusCode: http.StatusOK, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(string(body)))}, nil
+	return &http.Response{
+		StatusCode: http.StatusOK, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(string(body))),
+	}, nil
 }
 
 func TestUsualEntriesBypassTheSDK(t *testing.T) {

@@ -1,0 +1,149 @@
+package server
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/rdma/shm"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func TestUnlistedKeys(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(20)
+		applied := func() (total uint64) {
+			for shard := range uint32(cacheShards) {
+				total += c.nodes[0].replicas.Get(shard + 1).AppliedIndex()
+			}
+			return total
+		}
+		time.Sleep(time.Second)
+		before := applied()
+		require.Equal(t, client.ChunkStats{Origin: 20}, c.epoch(c.sdk, keys...))
+		require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
+		for range 50 {
+			require.ErrorIs(t, c.getErr("late"), client.ErrNotFound)
+		}
+		require.EqualValues(t, 21, c.driver.requests.Load())
+		require.Equal(t, before, applied(), "nothing is committed")
+
+		late := c.write("late", 1)
+		time.Sleep(6 * time.Second)
+		c.epoch(c.sdk, late)
+
+		// A client's own count of invalidations has no effect on later ones.
+		for _, conn := range c.conns {
+			req := &kvdv1.DescribeRequest{
+				NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Invalidations: 1 << 40,
+				Keys: []*kvdv1.DescribeRequest_Key{{Key: late}},
+			}
+			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
+		}
+		c.write("late", 2)
+		c.refresh("empty/")
+		c.epoch(c.sdk, late)
+	})
+}
+
+func TestOwnerOfNamesTheNodeThatCaches(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(30)
+		owners, err := c.sdk.Owners(c.ctx)
+		require.NoError(t, err)
+		require.Len(t, owners, 3)
+		want := make([]float64, len(owners)) // the owners are in the order of the nodes
+		for _, key := range keys {
+			c.epoch(c.sdk, key)
+			want[c.sdk.OwnerOf(key, owners)] += float64(c.sizes[string(key)])
+		}
+		for i, n := range c.nodes {
+			require.Equal(t, i == 1, owners[i].Local)
+			require.EqualValues(t, want[i], counted(t, n, "kvd_origin_read_bytes_total", "data"))
+		}
+
+		c.stopNode(2)
+		eventually(t, "the stopped node owns nothing", func() bool {
+			owners, err := c.sdk.Owners(c.ctx)
+			return err == nil && len(owners) == 2
+		})
+	}, func(cfg *Config) {
+		if founderID(cfg) == 2 {
+			cfg.HostID = shm.HostID()
+		}
+	})
+}
+
+func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		c.write("b", 1)
+		require.ErrorIs(t, c.getErr("a"), client.ErrNotFound) // which the node remembers for a while
+		c.write("a", 1)
+		var names []string
+		for it, err := range c.sdk.List(c.ctx, nil, client.Limit(1)) {
+			require.NoError(t, err)
+			names = append(names, string(it.Key))
+		}
+		require.Equal(t, []string{"b"}, names)
+	})
+}
+
+func TestUnlistedKeysStayCached(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		keys, _ := c.writeSamples(20)
+		c.write("other/a", 1)
+		c.epoch(c.sdk, keys...)
+		requireCached := func(requests int) {
+			t.Helper()
+			c.driver.requests.Store(0)
+			c.driver.bytesRead.Store(0)
+			require.Equal(t, client.ChunkStats{Memory: 20}, c.epoch(c.sdk, keys...))
+			require.EqualValues(t, requests, c.driver.requests.Load())
+			require.Zero(t, c.driver.bytesRead.Load())
+		}
+		c.refresh("other/")
+		requireCached(0)
+		_, err := c.sdk.Evict(c.ctx, []byte("other/"))
+		require.NoError(t, err)
+		requireCached(len(keys)) // the origin confirms each version
+
+		c.failOrigin(origin.ErrDenied)
+		_, err = c.sdk.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.ErrorIs(t, err, client.ErrOriginDenied)
+		requireCached(0)
+		_, err = c.admin.UpdateNamespace(c.ctx, "data", admin.NamespaceUpdate{RefreshEvery: new(time.Minute)})
+		require.NoError(t, err)
+		time.Sleep(90 * time.Second)
+		requireCached(0)
+
+		c.restoreOrigin()
+		c.write(string(keys[0]), 1)
+		time.Sleep(time.Minute)
+		require.Equal(t, client.ChunkStats{Memory: 19, Origin: 1}, c.epoch(c.sdk, keys...))
+	})
+}
+
+func TestReaderCannotReplaceReadableVersion(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		const size = 9 << 20 // has several owners
+		key := c.write("key", size)
+		c.epoch(c.sdk, key)
+		cached, err := c.driver.Stat(c.ctx, "key")
+		require.NoError(t, err)
+		c.write("key", 1)
+		for _, conn := range c.conns {
+			req := &kvdv1.DescribeRequest{
+				NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(),
+				Keys:        []*kvdv1.DescribeRequest_Key{{Key: key, OutdatedVersion: []byte(cached.Version)}},
+			}
+			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
+		}
+		info, err := c.sdk.Stat(c.ctx, key)
+		require.NoError(t, err)
+		require.EqualValues(t, size, info.Size)
+	})
+}
