@@ -80,7 +80,7 @@ tidy: ## update every module's go.mod and go.sum
 
 generate: ## regenerate the protobuf code and docs/reference
 	$(GO) run ./internal/tools/genproto
-	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./server
+	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./cmd/kvd-s3 ./server
 
 clean: ## remove binaries and test artifacts
 	rm -rf bin artifacts python/.venv python/src/kvd/kvd-agent rdma/verbs/ibv/probe.h

@@ -40,6 +40,7 @@ type CacheClient interface {
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DescribeResponse], error)
 	// Fetch reads chunks from the node's memory, its disks or the origin. A stream carries one request
 	// at a time. The next request, or the end of the stream, releases the slots of the previous one.
+	// An empty request renews them instead.
 	//
 	// The node answers at once for the chunks that it has, and for the others as they arrive.
 	Fetch(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FetchRequest, FetchResponse], error)
@@ -163,6 +164,7 @@ type CacheServer interface {
 	Describe(*DescribeRequest, grpc.ServerStreamingServer[DescribeResponse]) error
 	// Fetch reads chunks from the node's memory, its disks or the origin. A stream carries one request
 	// at a time. The next request, or the end of the stream, releases the slots of the previous one.
+	// An empty request renews them instead.
 	//
 	// The node answers at once for the chunks that it has, and for the others as they arrive.
 	Fetch(grpc.BidiStreamingServer[FetchRequest, FetchResponse]) error
