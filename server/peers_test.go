@@ -269,19 +269,29 @@ func TestEvictRemovesLocalCopies(t *testing.T) {
 	})
 }
 
-// Each fault is on the last node. It may cost that node's share of the cache, and no more.
-func TestReadThroughSurvivesFaults(t *testing.T) {
-	damage := func(c *hostsFixture) {
-		m, err := layout.DecodeManifest(c.model.Handle)
-		require.NoError(c.t, err)
-		memory := c.nodes[2].arena.OpenNamespace(c.namespaceID())
-		for i := range m.Chunks() {
-			key := layout.MakeCacheKey(m.ID, i)
-			if at, _, ok := memory.OpenLocal().LocateValue(key[:], layout.ChunkSize); ok {
-				memory.Regions()[rdma.RegionID(at.Region)].Bytes()[at.Offset]++
-			}
+// damageMemory changes a byte of each of the model's chunks in the memory of the last node.
+func (c *hostsFixture) damageMemory() {
+	m, err := layout.DecodeManifest(c.model.Handle)
+	require.NoError(c.t, err)
+	memory := c.nodes[2].arena.OpenNamespace(c.namespaceID())
+	for i := range m.Chunks() {
+		key := layout.MakeCacheKey(m.ID, i)
+		if at, _, ok := memory.OpenLocal().LocateValue(key[:], layout.ChunkSize); ok {
+			memory.Regions()[rdma.RegionID(at.Region)].Bytes()[at.Offset]++
 		}
 	}
+}
+
+func TestDamagedMemoryIsNotServed(t *testing.T) {
+	withHosts(t, "verbs", func(t *testing.T, c *hostsFixture) { // so that the client reads from the owners
+		c.warm(client.WarmOptions{})
+		c.damageMemory()
+		c.load(c.sdk, c.model)
+	})
+}
+
+// Each fault is on the last node. It may cost that node's share of the cache, and no more.
+func TestReadThroughSurvivesFaults(t *testing.T) {
 	for name, test := range map[string]struct {
 		fault func(*hostsFixture)
 		lost  bool          // the node's chunks come from the origin
@@ -289,7 +299,7 @@ func TestReadThroughSurvivesFaults(t *testing.T) {
 	}{
 		"hung":            {func(c *hostsFixture) { c.hung.Store(true) }, true, 2 * time.Second},
 		"dead":            {func(c *hostsFixture) { c.stopNode(2) }, true, time.Second},
-		"wrong":           {damage, false, time.Second},
+		"wrong":           {(*hostsFixture).damageMemory, false, time.Second},
 		"late":            {func(c *hostsFixture) { c.lag.Store(int64(300 * time.Millisecond)) }, false, time.Minute},
 		"partitioned NIC": {func(c *hostsFixture) { c.fabric.Partition("node 1", "node 3") }, false, 3 * time.Second},
 	} {

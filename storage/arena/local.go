@@ -1,6 +1,13 @@
 package arena
 
-import "github.com/kvd-io/kvd/storage/layout"
+import (
+	"errors"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// ErrDamaged means that a value no longer matches the checksum with which it was stored.
+var ErrDamaged = errors.New("arena: a value is damaged in memory")
 
 // OpenLocal returns the index of the chunks that this node caches for the namespace, creating it if
 // needed. Its items must have layout.FlagLocal. A key's value must never change, which lets clients
@@ -26,26 +33,46 @@ func (s *Shard) HasSpareMemory() bool {
 
 // ReadAt copies len(dst) bytes at offset off of the key's value to dst, and records the read for the
 // eviction policy. It returns false unless the value is in memory and has exactly size bytes. The
-// range must lie within that size.
-func (s *Shard) ReadAt(key []byte, size int, dst []byte, off int) bool {
+// range must lie within that size. The only error is ErrDamaged. A damaged value is evicted if its
+// shard allows that.
+func (s *Shard) ReadAt(key []byte, size int, dst []byte, off int) (found bool, err error) {
 	h := s.hash(key)
 	s.n.mu.Lock()
 	defer s.n.mu.Unlock()
 	for unlock := len(dst) > lockedCopy; ; unlock = false {
 		b, ok := s.findLocked(h, key)
 		if !ok || b.header().ValueLen != size {
-			return false
+			return false, nil
 		}
-		value := b.bytes()[layout.HeaderSize+len(key):][:size:size]
-		src := value[off : off+len(dst)]
+		head := b.bytes()[:layout.HeaderSize+len(key)]
+		bodyLen := size + b.header().AttributesLen
+		body := b.bytes()[len(head):][:bodyLen:bodyLen]
+		sums := b.bytes()[len(head)+bodyLen:][:layout.BlockSumsSize(bodyLen)]
+		var intact bool
+		if len(sums) == 0 {
+			intact = layout.VerifyObject(head, body, s.n.a.cfg.HashSeed, b.place())
+		} else {
+			intact = layout.VerifyBlockSums(head, sums, s.n.a.cfg.HashSeed, b.place())
+		}
+		read := func() {
+			copy(dst, body[off:off+len(dst)])
+			if intact && len(sums) > 0 {
+				start, end := layout.BlockRange(bodyLen, off, len(dst))
+				intact = layout.VerifyBlocks(sums, body[start:end], start)
+			}
+		}
 		if !unlock {
-			copy(dst, src)
-		} else if !s.n.copyUnlocked(b, dst, src) {
+			read()
+		} else if !s.n.readUnlocked(b, read) {
 			continue // repeat under the lock, which cannot fail this way
+		}
+		if !intact {
+			s.n.evictLocked(b)
+			return false, ErrDamaged
 		}
 		s.n.touchLocked(b)
 		s.n.mu.stats.HitBytes += uint64(len(dst))
-		return true
+		return true, nil
 	}
 }
 
@@ -71,13 +98,13 @@ func (s *Shard) LocateValue(key []byte, size int) (at layout.Place, checksum uin
 	return at, checksum, true
 }
 
-// copyUnlocked copies src, which lies in block b, while the caller's lock is released. It returns
-// false if b may have been freed meanwhile, in which case dst holds garbage.
-func (n *Namespace) copyUnlocked(b block, dst, src []byte) bool {
+// readUnlocked calls read, which reads block b, while the caller's lock is released. It returns false
+// if b may have been freed meanwhile, in which case read has seen garbage.
+func (n *Namespace) readUnlocked(b block, read func()) bool {
 	frees := b.slab.frees
 	b.slab.region.readers++
 	n.mu.Unlock()
-	copy(dst, src)
+	read()
 	n.mu.Lock()
 	b.slab.region.readers--
 	return b.slab.frees == frees

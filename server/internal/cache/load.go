@@ -76,7 +76,7 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	parallel(resident, maxDiskReads, func(c *chunk) {
 		buf := d.newBuffer(c.size)
 		defer buf.release()
-		if st.memory.ReadAt(c.key[:], c.size, buf.data, 0) {
+		if st.copyFromMemory(c, buf.data, 0) {
 			d.keep(ctx, c, buf.data)
 		}
 	})

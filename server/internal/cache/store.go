@@ -98,43 +98,35 @@ func (st *store) readCached(ctx context.Context, chunks []*chunk, r *reply) {
 }
 
 func (st *store) readMemory(c *chunk, r *reply) bool {
-	if r.peer {
-		return st.readMemoryForPeer(c, r)
+	switch {
+	case !r.oneSided:
+		_, ok := st.memory.Lookup(c.key[:])
+		return ok && r.deliverInline(c, func(dst []byte) bool { return st.copyFromMemory(c, dst, c.skip) })
+	case r.peer:
+		// With the checksum from the time at which the chunk was stored, the other node need not
+		// understand objects, and caches no damage.
+		at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
+		if ok {
+			r.deliverAddress(c, at)
+			c.result.Checksum = checksum
+		}
+		return ok
+	default:
+		at, ok := st.memory.Lookup(c.key[:])
+		if ok {
+			r.deliverObject(c, at.Place) // the client will report the read
+		}
+		return ok
 	}
-	at, ok := st.memory.Lookup(c.key[:])
-	if !ok {
-		return false
-	}
-	if r.oneSided {
-		r.deliverObject(c, at.Place) // the client will report the read
-		return true
-	}
-	return r.deliverInline(c, func(dst []byte) bool { return st.memory.ReadAt(c.key[:], c.size, dst, c.skip) })
 }
 
-// readMemoryForPeer answers with the checksum from the time at which a whole chunk was stored. The
-// other node thus need not understand objects, and caches no damage.
-func (st *store) readMemoryForPeer(c *chunk, r *reply) bool {
-	at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
-	if !ok {
-		return false
+// copyFromMemory fills dst with a chunk's bytes at offset off. A damaged chunk is a miss.
+func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
+	found, err := st.memory.ReadAt(c.key[:], c.size, dst, off)
+	if err != nil {
+		st.log.Error("a cached chunk is damaged in memory; check this host's RAM", "key", c.object.Key)
 	}
-	if r.oneSided {
-		r.deliverAddress(c, at)
-		c.result.Checksum = checksum
-		return true
-	}
-	return r.deliverInline(c, func(dst []byte) bool {
-		if !st.memory.ReadAt(c.key[:], c.size, dst, c.skip) {
-			return false
-		}
-		if c.length == c.size && layout.ValueSum(dst) != checksum {
-			st.log.Error("a cached chunk is damaged in memory; check this host's RAM", "key", c.object.Key)
-			st.dropFromMemory(c)
-			return false
-		}
-		return true
-	})
+	return found
 }
 
 // A stagedRead is a chunk that is to be read from the disk tier into a slot.

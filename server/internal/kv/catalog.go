@@ -47,8 +47,10 @@ func (s *Service) ReadIntact(namespace uint32, key, dst []byte) bool {
 	if err != nil {
 		return false
 	}
-	if space := r.Space(namespace); space != nil && space.ReadAt(key, len(dst), dst, 0) {
-		return true
+	if space := r.Space(namespace); space != nil {
+		if found, _ := space.ReadAt(key, len(dst), dst, 0); found { // the value log makes up for damage
+			return true
+		}
 	}
 	hash, ok := r.Store.ReadUnverified(namespace, key, dst)
 	return ok && xxh3.Hash(dst) == hash

@@ -112,7 +112,7 @@ func (s *Service) StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, 
 }
 
 // getResidentRange serves a request for part of a chunk from the arena, which is possible because
-// chunks never change. It returns nil for any other request, or if the chunk is not in memory.
+// chunks never change. It returns nil for any other request, or if memory lacks an intact copy.
 func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *kvdv1.GetResponse {
 	part := req.GetRange()
 	if part == nil {
@@ -128,7 +128,7 @@ func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *k
 	}
 	start, end := clip(part, head.ValueLen)
 	data := make([]byte, end-start)
-	if !space.ReadAt(req.GetKey(), head.ValueLen, data, start) {
+	if found, _ := space.ReadAt(req.GetKey(), head.ValueLen, data, start); !found {
 		return nil
 	}
 	return &kvdv1.GetResponse{
