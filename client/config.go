@@ -132,10 +132,10 @@ type Config struct {
 
 	Logger *slog.Logger // nil discards logs
 
-	hiddenParams
+	hiddenParams //nolint:unused // tuning.Of reaches it through an interface
 }
 
-type hiddenParams = tuning.Hidden
+type hiddenParams = tuning.Hidden //nolint:unused // see Config
 
 // WithDefaults returns a copy of c with defaults for its unset fields. Dial calls it automatically.
 func (c Config) WithDefaults() Config {

@@ -2,10 +2,11 @@ package nodehealth
 
 import (
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestRecord(t *testing.T) {
@@ -31,7 +32,7 @@ func TestRecord(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
 				var table Table
 				for i, s := range steps {
 					s.do(table.Of(1))

@@ -68,7 +68,9 @@ type hashIndex struct {
 	size     int64 // the sum of the segments' footprints
 }
 
-func newHashIndex() hashIndex { return hashIndex{segments: make([]*segment, 1), buckets: make([]ref, 1)} }
+func newHashIndex() hashIndex {
+	return hashIndex{segments: make([]*segment, 1), buckets: make([]ref, 1)}
+}
 
 // all iterates over the segments.
 func (x *hashIndex) all() iter.Seq[*segment] {

@@ -43,7 +43,7 @@ var ErrSlow = fmt.Errorf("%w: the node responds much more slowly than others", c
 
 // probes keeps concurrent requests from each probing their node.
 type probes struct {
-	comparedAt atomic.Int64 // Unix nanoseconds at which the latest comparison began
+	comparedAt atomic.Pointer[time.Time] // when the latest comparison began
 	monitoring atomic.Bool
 }
 
@@ -147,9 +147,11 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, heartbeat func(), 
 // moving data.
 func (n *Node) suspect() {
 	last := n.probes.comparedAt.Load()
-	now := time.Now().UnixNano()
-	recent := now >= last && now-last < int64(probeInterval)
-	if recent || time.Since(n.linkInfo().Active) < lateAfter || !n.probes.comparedAt.CompareAndSwap(last, now) {
+	if last != nil && time.Since(*last) < probeInterval {
+		return
+	}
+	moving := time.Since(n.linkInfo().Active) < lateAfter
+	if moving || !n.probes.comparedAt.CompareAndSwap(last, new(time.Now())) {
 		return
 	}
 	n.c.Go(func() {

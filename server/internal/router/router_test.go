@@ -3,7 +3,6 @@ package router
 import (
 	"context"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
@@ -47,7 +47,7 @@ func route(t *testing.T, r *Router, route Route, nodes map[uint64]answer) (asked
 	}
 	local := func(ctx context.Context) error { return ask(ctx, 1) }
 	remote := func(ctx context.Context, conn grpc.ClientConnInterface) error { return ask(ctx, conn.(nodeConn).node) }
-	synctest.Test(t, func(t *testing.T) { err = r.Do(t.Context(), route, local, remote) })
+	testutil.Bubble(t, func(t *testing.T) { err = r.Do(t.Context(), route, local, remote) })
 	return asked, err
 }
 
