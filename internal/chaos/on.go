@@ -48,9 +48,20 @@ var names = [variants]string{
 	LogUnordered:        "log-unordered",
 	DeleteBeforeLog:     "delete-before-log",
 	LateRequestIgnored:  "late-request-ignored",
+	FileBeforeRow:       "file-before-row",
+	CommitUncovered:     "commit-uncovered",
+	ConfirmBeforeSync:   "confirm-before-sync",
+	DirectoryUnsynced:   "directory-unsynced",
+	SealIgnored:         "seal-ignored",
+	SweepStale:          "sweep-stale",
+	DropBeforeConfirm:   "drop-before-confirm",
+	RowsUnfenced:        "rows-unfenced",
+	BusySlotReused:      "busy-slot-reused",
+	PeerUnverified:      "peer-unverified",
+	LostChangeSkipped:   "lost-change-skipped",
 }
 
-var active atomic.Uint32 // bit set of enabled variants
+var active atomic.Uint64 // bit set of enabled variants
 
 var later = struct {
 	sync.Mutex
@@ -104,7 +115,7 @@ func Break(v Variant) (restore func()) {
 	if active.Or(1<<v)&(1<<v) != 0 {
 		return func() {} // already enabled
 	}
-	return func() { active.And(^uint32(1 << v)) }
+	return func() { active.And(^uint64(1 << v)) }
 }
 
 // Broken reports whether a variant is enabled.

@@ -66,5 +66,27 @@ const (
 	DeleteBeforeLog
 	// LateRequestIgnored changes a key while an unanswered request may still undo that.
 	LateRequestIgnored
+	// FileBeforeRow has a node create a copy's file before the copy's row is committed.
+	FileBeforeRow
+	// CommitUncovered commits a value whose pieces lack synced copies.
+	CommitUncovered
+	// ConfirmBeforeSync confirms a copy without syncing its file.
+	ConfirmBeforeSync
+	// DirectoryUnsynced confirms a copy without syncing its directory entry.
+	DirectoryUnsynced
+	// SealIgnored lets a late request change a piece that is sealed.
+	SealIgnored
+	// SweepStale deletes the files whose copies a stale read does not find.
+	SweepStale
+	// DropBeforeConfirm drops a copy before its replacement is synced.
+	DropBeforeConfirm
+	// RowsUnfenced applies a change of rows that was decided in an earlier term.
+	RowsUnfenced
+	// BusySlotReused reuses a slot of the write buffer that is still to be read or written.
+	BusySlotReused
+	// PeerUnverified stores what it has read from another node without verifying it.
+	PeerUnverified
+	// LostChangeSkipped uploads the changes that follow one whose value is lost.
+	LostChangeSkipped
 	variants // number of variants
 )
