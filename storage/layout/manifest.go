@@ -33,7 +33,7 @@ const (
 type ValueID [16]byte
 
 // Shard returns the shard that tracks the value's upload.
-func (id ValueID) Shard() uint32 { return binary.BigEndian.Uint32(id[:]) }
+func (id ValueID) Shard() uint32 { return binary.BigEndian.Uint32(id[:]) &^ piecesFlag }
 
 // Digest returns the 128-bit XXH3 hash of a value.
 func Digest(value []byte) [16]byte { return xxh3.Hash128(value).Bytes() }

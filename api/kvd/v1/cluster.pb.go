@@ -333,6 +333,7 @@ type MemberStatus struct {
 	// received none. This reveals a hung node sooner than live does, because a dead connection takes
 	// about 20 s to time out.
 	LastSeenAgoMs *uint64 `protobuf:"varint,8,opt,name=last_seen_ago_ms,json=lastSeenAgoMs,proto3,oneof" json:"last_seen_ago_ms,omitempty"`
+	Copies        uint64  `protobuf:"varint,40,opt,name=copies,proto3" json:"copies,omitempty"` // Of pieces.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -419,6 +420,13 @@ func (x *MemberStatus) GetProtocol() uint32 {
 func (x *MemberStatus) GetLastSeenAgoMs() uint64 {
 	if x != nil && x.LastSeenAgoMs != nil {
 		return *x.LastSeenAgoMs
+	}
+	return 0
+}
+
+func (x *MemberStatus) GetCopies() uint64 {
+	if x != nil {
+		return x.Copies
 	}
 	return 0
 }
@@ -2713,7 +2721,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\"\x9d\x02\n" +
+	"leaderNode\"\xb5\x02\n" +
 	"\fMemberStatus\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x14\n" +
@@ -2722,7 +2730,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\aleaders\x18\x05 \x01(\rR\aleaders\x12\x14\n" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x1f\n" +
 	"\bprotocol\x18\a \x01(\rH\x00R\bprotocol\x88\x01\x01\x12,\n" +
-	"\x10last_seen_ago_ms\x18\b \x01(\x04H\x01R\rlastSeenAgoMs\x88\x01\x01B\v\n" +
+	"\x10last_seen_ago_ms\x18\b \x01(\x04H\x01R\rlastSeenAgoMs\x88\x01\x01\x12\x16\n" +
+	"\x06copies\x18( \x01(\x04R\x06copiesB\v\n" +
 	"\t_protocolB\x13\n" +
 	"\x11_last_seen_ago_ms\"^\n" +
 	"\fDrainRequest\x12\x17\n" +

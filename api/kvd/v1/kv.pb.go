@@ -83,6 +83,8 @@ const (
 	WriteOutcome_WRITE_OUTCOME_NOT_SHARED WriteOutcome = 40
 	// A lease has been revoked since locked_at. The response's version is the shard's fence.
 	WriteOutcome_WRITE_OUTCOME_FENCED WriteOutcome = 41
+	// The upload's sealed pieces do not cover its chunks, or lack copies.
+	WriteOutcome_WRITE_OUTCOME_INCOMPLETE WriteOutcome = 42
 )
 
 // Enum value maps for WriteOutcome.
@@ -96,6 +98,7 @@ var (
 		30: "WRITE_OUTCOME_UPLOAD_CLOSED",
 		40: "WRITE_OUTCOME_NOT_SHARED",
 		41: "WRITE_OUTCOME_FENCED",
+		42: "WRITE_OUTCOME_INCOMPLETE",
 	}
 	WriteOutcome_value = map[string]int32{
 		"WRITE_OUTCOME_UNSPECIFIED":    0,
@@ -106,6 +109,7 @@ var (
 		"WRITE_OUTCOME_UPLOAD_CLOSED":  30,
 		"WRITE_OUTCOME_NOT_SHARED":     40,
 		"WRITE_OUTCOME_FENCED":         41,
+		"WRITE_OUTCOME_INCOMPLETE":     42,
 	}
 )
 
@@ -176,6 +180,7 @@ const (
 	ErrorDetail_REASON_DIRTY_LIMIT          ErrorDetail_Reason = 72 // Too much is waiting for the origin; back off and retry.
 	ErrorDetail_REASON_DIRTY                ErrorDetail_Reason = 73 // The request would lose writes that the origin does not have.
 	ErrorDetail_REASON_POSSIBLE_LOSS        ErrorDetail_Reason = 79 // See NamespaceInfo.possible_loss.
+	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 90 // No node has a piece of a written value any longer.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -218,6 +223,7 @@ var (
 		72: "REASON_DIRTY_LIMIT",
 		73: "REASON_DIRTY",
 		79: "REASON_POSSIBLE_LOSS",
+		90: "REASON_VALUE_LOST",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -257,6 +263,7 @@ var (
 		"REASON_DIRTY_LIMIT":          72,
 		"REASON_DIRTY":                73,
 		"REASON_POSSIBLE_LOSS":        79,
+		"REASON_VALUE_LOST":           90,
 	}
 )
 
@@ -2013,12 +2020,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xc3\b\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xda\b\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xb8\a\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xcf\a\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2057,11 +2064,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x12REASON_ORIGIN_FULL\x10G\x12\x16\n" +
 	"\x12REASON_DIRTY_LIMIT\x10H\x12\x10\n" +
 	"\fREASON_DIRTY\x10I\x12\x18\n" +
-	"\x14REASON_POSSIBLE_LOSS\x10O*_\n" +
+	"\x14REASON_POSSIBLE_LOSS\x10O\x12\x15\n" +
+	"\x11REASON_VALUE_LOST\x10Z*_\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x03*\xfc\x01\n" +
+	"\x11CONSISTENCY_STALE\x10\x03*\x9a\x02\n" +
 	"\fWriteOutcome\x12\x1d\n" +
 	"\x19WRITE_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15WRITE_OUTCOME_APPLIED\x10\x01\x12\x1a\n" +
@@ -2070,7 +2078,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x1cWRITE_OUTCOME_WRITER_EXPIRED\x10\x04\x12\x1f\n" +
 	"\x1bWRITE_OUTCOME_UPLOAD_CLOSED\x10\x1e\x12\x1c\n" +
 	"\x18WRITE_OUTCOME_NOT_SHARED\x10(\x12\x18\n" +
-	"\x14WRITE_OUTCOME_FENCED\x10)2\x81\x03\n" +
+	"\x14WRITE_OUTCOME_FENCED\x10)\x12\x1c\n" +
+	"\x18WRITE_OUTCOME_INCOMPLETE\x10*2\x81\x03\n" +
 	"\x02KV\x12.\n" +
 	"\x03Get\x12\x12.kvd.v1.GetRequest\x1a\x13.kvd.v1.GetResponse\x120\n" +
 	"\x03Put\x12\x12.kvd.v1.PutRequest\x1a\x15.kvd.v1.WriteResponse\x126\n" +

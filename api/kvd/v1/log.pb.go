@@ -42,6 +42,7 @@ type Command struct {
 	//	*Command_WriteBack
 	//	*Command_Lock
 	//	*Command_ExpireLeases
+	//	*Command_Piece
 	//	*Command_Namespace
 	//	*Command_Token
 	//	*Command_Node
@@ -201,6 +202,15 @@ func (x *Command) GetExpireLeases() *ExpireLeasesOp {
 	return nil
 }
 
+func (x *Command) GetPiece() *PieceOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Piece); ok {
+			return x.Piece
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetNamespace() *NamespaceOp {
 	if x != nil {
 		if x, ok := x.Op.(*Command_Namespace); ok {
@@ -285,6 +295,10 @@ type Command_ExpireLeases struct {
 	ExpireLeases *ExpireLeasesOp `protobuf:"bytes,41,opt,name=expire_leases,json=expireLeases,proto3,oneof"`
 }
 
+type Command_Piece struct {
+	Piece *PieceOp `protobuf:"bytes,42,opt,name=piece,proto3,oneof"`
+}
+
 type Command_Namespace struct {
 	Namespace *NamespaceOp `protobuf:"bytes,6,opt,name=namespace,proto3,oneof"` // Meta group only.
 }
@@ -322,6 +336,8 @@ func (*Command_WriteBack) isCommand_Op() {}
 func (*Command_Lock) isCommand_Op() {}
 
 func (*Command_ExpireLeases) isCommand_Op() {}
+
+func (*Command_Piece) isCommand_Op() {}
 
 func (*Command_Namespace) isCommand_Op() {}
 
@@ -1522,7 +1538,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\x89\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x12kvd/v1/piece.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xb2\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1539,7 +1555,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"write_back\x18  \x01(\v2\x13.kvd.v1.WriteBackOpH\x00R\twriteBack\x12$\n" +
 	"\x04lock\x18( \x01(\v2\x0e.kvd.v1.LockOpH\x00R\x04lock\x12=\n" +
-	"\rexpire_leases\x18) \x01(\v2\x16.kvd.v1.ExpireLeasesOpH\x00R\fexpireLeases\x123\n" +
+	"\rexpire_leases\x18) \x01(\v2\x16.kvd.v1.ExpireLeasesOpH\x00R\fexpireLeases\x12'\n" +
+	"\x05piece\x18* \x01(\v2\x0f.kvd.v1.PieceOpH\x00R\x05piece\x123\n" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
@@ -1676,15 +1693,16 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
 	(*LockOp)(nil),                 // 22: kvd.v1.LockOp
 	(*ExpireLeasesOp)(nil),         // 23: kvd.v1.ExpireLeasesOp
-	(*Precondition)(nil),           // 24: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 25: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 26: kvd.v1.Arrival
-	(*CopySource)(nil),             // 27: kvd.v1.CopySource
-	(*NamespaceInfo)(nil),          // 28: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 29: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 30: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 31: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 32: kvd.v1.NodeState
+	(*PieceOp)(nil),                // 24: kvd.v1.PieceOp
+	(*Precondition)(nil),           // 25: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 26: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 27: kvd.v1.Arrival
+	(*CopySource)(nil),             // 28: kvd.v1.CopySource
+	(*NamespaceInfo)(nil),          // 29: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 30: kvd.v1.UpdateNamespaceRequest
+	(*TokenInfo)(nil),              // 31: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 32: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 33: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1698,37 +1716,38 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	21, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
 	22, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
 	23, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
-	6,  // 11: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	8,  // 12: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	11, // 13: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	13, // 14: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	24, // 15: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	25, // 16: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	26, // 17: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	27, // 18: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
-	24, // 19: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	25, // 20: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	26, // 21: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	17, // 22: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	28, // 23: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	29, // 24: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	7,  // 25: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	9,  // 26: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	10, // 27: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	30, // 28: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	31, // 29: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	31, // 30: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	12, // 31: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	32, // 32: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	14, // 33: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	15, // 34: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	14, // 35: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	15, // 36: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	37, // [37:37] is the sub-list for method output_type
-	37, // [37:37] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	24, // 11: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
+	6,  // 12: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	8,  // 13: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	11, // 14: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	13, // 15: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	25, // 16: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	26, // 17: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	27, // 18: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	28, // 19: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
+	25, // 20: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	26, // 21: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	27, // 22: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	17, // 23: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	29, // 24: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	30, // 25: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	7,  // 26: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	9,  // 27: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	10, // 28: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	31, // 29: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	32, // 30: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	32, // 31: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	12, // 32: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	33, // 33: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	14, // 34: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	15, // 35: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	14, // 36: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	15, // 37: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1741,6 +1760,7 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_lock_proto_init()
+	file_kvd_v1_piece_proto_init()
 	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
@@ -1755,6 +1775,7 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_WriteBack)(nil),
 		(*Command_Lock)(nil),
 		(*Command_ExpireLeases)(nil),
+		(*Command_Piece)(nil),
 		(*Command_Namespace)(nil),
 		(*Command_Token)(nil),
 		(*Command_Node)(nil),

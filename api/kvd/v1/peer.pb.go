@@ -2077,9 +2077,10 @@ func (x *ConfigurationResponse) GetReport() *ShardReport {
 
 type ReplicaStats struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`                      // The configuration that the replica has applied.
-	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"` // Whether the replica is serving as leader.
-	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                       // Total size of keys and values.
+	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`                                                                              // The configuration that the replica has applied.
+	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`                                                         // Whether the replica is serving as leader.
+	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                                               // Total size of keys and values.
+	Copies        map[uint64]uint64      `protobuf:"bytes,40,rep,name=copies,proto3" json:"copies,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The number of copies that the shard's pieces have, by node.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2133,6 +2134,13 @@ func (x *ReplicaStats) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
+}
+
+func (x *ReplicaStats) GetCopies() map[uint64]uint64 {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
 }
 
 type ExchangeUsageRequest struct {
@@ -2452,11 +2460,15 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\"j\n" +
 	"\x15ConfigurationResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12+\n" +
-	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"n\n" +
+	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\xe3\x01\n" +
 	"\fReplicaStats\x12+\n" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xd3\x01\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x128\n" +
+	"\x06copies\x18( \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x1a9\n" +
+	"\vCopiesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +
 	"\x14ExchangeUsageRequest\x12C\n" +
 	"\aleading\x18\x01 \x03(\v2).kvd.v1.ExchangeUsageRequest.LeadingEntryR\aleading\x12%\n" +
 	"\x0eexclude_shards\x18\x02 \x03(\rR\rexcludeShards\x1aO\n" +
@@ -2505,7 +2517,7 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*WriteRecordRequest)(nil),       // 0: kvd.v1.WriteRecordRequest
 	(*Identity)(nil),                 // 1: kvd.v1.Identity
@@ -2544,28 +2556,29 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*ExchangeUsageResponse)(nil),    // 34: kvd.v1.ExchangeUsageResponse
 	(*StoredBytes)(nil),              // 35: kvd.v1.StoredBytes
 	nil,                              // 36: kvd.v1.Sightings.ByNodeEntry
-	nil,                              // 37: kvd.v1.ExchangeUsageRequest.LeadingEntry
-	nil,                              // 38: kvd.v1.StoredBytes.PhysicalEntry
-	nil,                              // 39: kvd.v1.StoredBytes.LogicalEntry
-	nil,                              // 40: kvd.v1.StoredBytes.ChunksEntry
-	(*Command)(nil),                  // 41: kvd.v1.Command
-	(*NodeRecord)(nil),               // 42: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 43: kvd.v1.ShardReport
-	(*GetRequest)(nil),               // 44: kvd.v1.GetRequest
-	(*GetResponse)(nil),              // 45: kvd.v1.GetResponse
-	(*WriteResponse)(nil),            // 46: kvd.v1.WriteResponse
+	nil,                              // 37: kvd.v1.ReplicaStats.CopiesEntry
+	nil,                              // 38: kvd.v1.ExchangeUsageRequest.LeadingEntry
+	nil,                              // 39: kvd.v1.StoredBytes.PhysicalEntry
+	nil,                              // 40: kvd.v1.StoredBytes.LogicalEntry
+	nil,                              // 41: kvd.v1.StoredBytes.ChunksEntry
+	(*Command)(nil),                  // 42: kvd.v1.Command
+	(*NodeRecord)(nil),               // 43: kvd.v1.NodeRecord
+	(*ShardReport)(nil),              // 44: kvd.v1.ShardReport
+	(*GetRequest)(nil),               // 45: kvd.v1.GetRequest
+	(*GetResponse)(nil),              // 46: kvd.v1.GetResponse
+	(*WriteResponse)(nil),            // 47: kvd.v1.WriteResponse
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
-	41, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
+	42, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
 	2,  // 1: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
 	36, // 2: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
 	1,  // 3: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	42, // 4: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	43, // 4: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
 	1,  // 5: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
 	3,  // 6: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
-	42, // 7: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	42, // 8: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	42, // 9: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
+	43, // 7: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	43, // 8: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	43, // 9: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
 	1,  // 10: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
 	11, // 11: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
 	10, // 12: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
@@ -2576,57 +2589,58 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	1,  // 17: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
 	15, // 18: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
 	1,  // 19: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	42, // 20: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	43, // 20: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
 	1,  // 21: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
 	7,  // 22: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
-	42, // 23: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	43, // 23: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
 	23, // 24: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	42, // 25: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	42, // 26: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	43, // 25: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	43, // 26: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
 	1,  // 27: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
 	1,  // 28: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
 	32, // 29: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
 	1,  // 30: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
 	1,  // 31: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
 	1,  // 32: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	43, // 33: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	43, // 34: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	37, // 35: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
-	35, // 36: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
-	38, // 37: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
-	39, // 38: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
-	40, // 39: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	3,  // 40: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
-	35, // 41: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	5,  // 42: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	8,  // 43: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	13, // 44: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	19, // 45: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	21, // 46: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	24, // 47: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	26, // 48: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	28, // 49: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	30, // 50: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	33, // 51: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	44, // 52: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
-	0,  // 53: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
-	6,  // 54: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	12, // 55: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	18, // 56: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	20, // 57: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	22, // 58: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	25, // 59: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	27, // 60: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	29, // 61: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	31, // 62: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	34, // 63: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	45, // 64: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
-	46, // 65: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
-	54, // [54:66] is the sub-list for method output_type
-	42, // [42:54] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	44, // 33: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	44, // 34: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	37, // 35: kvd.v1.ReplicaStats.copies:type_name -> kvd.v1.ReplicaStats.CopiesEntry
+	38, // 36: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
+	35, // 37: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
+	39, // 38: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
+	40, // 39: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
+	41, // 40: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
+	3,  // 41: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	35, // 42: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	5,  // 43: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	8,  // 44: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	13, // 45: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	19, // 46: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	21, // 47: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	24, // 48: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	26, // 49: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	28, // 50: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	30, // 51: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	33, // 52: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	45, // 53: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
+	0,  // 54: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
+	6,  // 55: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	12, // 56: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	18, // 57: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	20, // 58: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	22, // 59: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	25, // 60: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	27, // 61: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	29, // 62: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	31, // 63: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	34, // 64: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	46, // 65: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
+	47, // 66: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
+	55, // [55:67] is the sub-list for method output_type
+	43, // [43:55] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2645,7 +2659,7 @@ func file_kvd_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   41,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
