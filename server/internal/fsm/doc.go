@@ -30,6 +30,8 @@
 // until its manifest is stored under the key, and live while the key holds that manifest. After a
 // further grace period the UploadRecord is deleted, which lets package sweeper delete the chunks.
 //
+// The chunks of a written key are not in the log, which has only a record of each piece. See pieces.go.
+//
 // # Write-back
 //
 // The entry that changes a key of a namespace with an origin also adds the change to an upload queue.

@@ -70,6 +70,12 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 	if rec == nil || rec.Multipart != nil {
 		return uploadClosed, err
 	}
+	if c, err := coverage(b, m); err != nil || c != Covered {
+		return uploadIncomplete, err
+	}
+	if err := s.trimPieces(b, m.ID, m.OwnBytes()); err != nil {
+		return WriteResult{}, err
+	}
 	if replaces {
 		if err := s.dropReference(b, old.ID[:], op.GetPartOf()); err != nil {
 			return WriteResult{}, err

@@ -176,6 +176,9 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	if err = usage.addChanges(s.Store); err != nil {
 		return err
 	}
+	if err = usage.addPieces(s.Store); err != nil {
+		return err
+	}
 	s.usage.set(&usage)
 	for id, l := range loads {
 		l.Commit()
@@ -193,6 +196,8 @@ func (s *Shard) Validate(it engine.Item) error {
 		return checkWriterRecord(it)
 	case auxUpload, auxChunk, auxHold, auxReference, auxMultipart, auxPart:
 		return checkUploadItem(it)
+	case auxPiece:
+		return checkPieceItem(it)
 	case auxChange, auxClean:
 		return checkQueueItem(it)
 	case auxLease, auxLock, auxLockState:
@@ -231,6 +236,8 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		return s.replaceCatalog(b, index, now, op.Catalog)
 	case *kvdv1.Command_Upload:
 		return s.applyUpload(b, now, op.Upload)
+	case *kvdv1.Command_Piece:
+		return s.applyPieces(b, op.Piece)
 	case *kvdv1.Command_Sweep:
 		return nil, s.sweep(b, index, now, op.Sweep)
 	case *kvdv1.Command_WriteBack:

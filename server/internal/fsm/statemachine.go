@@ -62,7 +62,7 @@ type Applier interface {
 }
 
 // entryFormat is the newest command format that this version can apply.
-const entryFormat = LockFormat
+const entryFormat = PieceFormat
 
 // New returns the state machine of the Raft group with the given ID. Its state is loaded from the
 // engine later, when Raft calls Open.

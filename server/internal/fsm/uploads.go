@@ -102,7 +102,7 @@ func (s *Shard) saveUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) 
 		s.usage.addUpload(old, -1)
 	}
 	if rec.State == stateRetired && rec.References <= 0 {
-		return b.DeleteAux(auxUpload, id)
+		return errors.Join(s.trimPieces(b, layout.ValueID(id), 0), b.DeleteAux(auxUpload, id))
 	}
 	s.usage.addUpload(rec, +1)
 	return putRecord(b, auxUpload, id, rec)
@@ -271,6 +271,9 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 	if ok, err := s.holdsLocalReferences(b, m); err != nil || !ok {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED}, err
 	}
+	if c, err := coverage(b, m); err != nil || c != Covered {
+		return uploadIncomplete, err
+	}
 	r, err := s.put(b, index, now, op)
 	switch {
 	case err != nil:
@@ -282,6 +285,9 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 		return r, s.retireUpload(b, m.ID[:], rec)
 	}
 	if err := s.closeMultipart(b, m.ID[:], rec, m.Shared()); err != nil {
+		return r, err
+	}
+	if err := s.trimPieces(b, m.ID, m.OwnBytes()); err != nil {
 		return r, err
 	}
 	rec.State = stateStored

@@ -1,7 +1,9 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
+	"maps"
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -18,8 +20,9 @@ type Usage struct {
 	// LogicalBytes is like Bytes, but counts the whole size of each large value instead of chunks.
 	LogicalBytes int64
 	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
-	// ChunkBytes is their size, whether or not a value needs them. Unlike Bytes, it does not depend
-	// on what a client has put in a manifest.
+	Pieces       int64 // number of pieces that this shard has the records of
+	// ChunkBytes is the size of both, whether or not a value needs them, with all the room in unsealed
+	// pieces. Unlike Bytes, it does not depend on what a client has put in a manifest.
 	ChunkBytes int64
 	// OpenBytes is the room that the open uploads of written keys have reserved.
 	OpenBytes int64
@@ -34,6 +37,7 @@ type Usage struct {
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
+	copies      map[uint64]uint64 // of pieces, by node
 	// queuedChunks counts the queued changes that use each upload's chunks. Guarded by the apply lock.
 	queuedChunks map[string]int64
 }
@@ -80,6 +84,29 @@ func (t *usageTable) addUploads(store *engine.Group) error {
 		}
 		t.addUpload(rec, +1)
 		return true, nil
+	})
+}
+
+// addPiece is like add for the record of a piece.
+func (t *usageTable) addPiece(p *kvdv1.Piece, sign int64) {
+	t.update(p.NamespaceId, Usage{Pieces: 1, ChunkBytes: cmp.Or(p.Size, int64(p.MaxChunks)*int64(p.ChunkSize))}, sign)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.copies == nil {
+		t.copies = map[uint64]uint64{}
+	}
+	for _, c := range p.Copies {
+		t.copies[c.NodeId] += uint64(sign)
+		if t.copies[c.NodeId] == 0 {
+			delete(t.copies, c.NodeId)
+		}
+	}
+}
+
+func (t *usageTable) addPieces(store *engine.Group) error {
+	return scanPieces(store, nil, nil, func(p *kvdv1.Piece) bool {
+		t.addPiece(p, +1)
+		return true
 	})
 }
 
@@ -143,6 +170,7 @@ func (t *usageTable) update(namespace uint32, change Usage, sign int64) {
 	u.Bytes += sign * change.Bytes
 	u.LogicalBytes += sign * change.LogicalBytes
 	u.Chunks += sign * change.Chunks
+	u.Pieces += sign * change.Pieces
 	u.ChunkBytes += sign * change.ChunkBytes
 	u.OpenBytes += sign * change.OpenBytes
 	u.DirtyChanges += sign * change.DirtyChanges
@@ -156,6 +184,7 @@ func (t *usageTable) set(other *usageTable) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.byNamespace = other.byNamespace
+	t.copies = other.copies
 	t.queuedChunks = other.queuedChunks
 }
 
@@ -164,6 +193,16 @@ func (s *Shard) Usage(namespace uint32) Usage {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
 	return s.usage.byNamespace[namespace]
+}
+
+// CopiesByNode returns how many copies the shard's pieces have on each node that has any.
+func (s *Shard) CopiesByNode() map[uint64]uint64 {
+	s.usage.mu.Lock()
+	defer s.usage.mu.Unlock()
+	if len(s.usage.copies) == 0 {
+		return nil
+	}
+	return maps.Clone(s.usage.copies)
 }
 
 // ValueSize returns the length of v as clients see it. This equals the given stored size unless v
