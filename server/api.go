@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/revision"
 	"github.com/kvd-io/kvd/server/internal/router"
@@ -119,6 +120,7 @@ func (c Config) sharedSettings() map[string]string {
 	slices.Sort(stores)
 	return map[string]string{
 		"auth":            string(cmp.Or(c.Auth.Mode, AuthOff)),
+		"copies":          strconv.Itoa(c.Copies),
 		"max-inline-size": strconv.Itoa(c.MaxInlineBytes),
 		"store":           cmp.Or(strings.Join(stores, ","), "none"),
 	}
@@ -134,6 +136,8 @@ func (n *Node) openServices() {
 		Cache:      n.cache,
 		Revisions:  n.revisions,
 		WriteBack:  n.writeBack,
+		Pieces:     n.keeper,
+		Copies:     n.holder,
 		Sessions:   n.sessions,
 		Topology:   n.topology,
 		Quotas:     n.quotas,
@@ -239,6 +243,23 @@ func (n *Node) openDataServices() {
 		Logger:         n.log,
 		Metrics:        n.metrics.registry,
 	})
+	n.keeper = pieces.NewKeeper(pieces.Config{
+		NodeID:      n.members.NodeID(),
+		Copies:      n.cfg.Copies,
+		PieceChunks: n.cfg.PieceChunks,
+		Namespaces:  n.metaClient,
+		Replicas:    n.replicas,
+		Barrier:     n.kv.Barrier,
+		CheckRoom:   func(ns *kvdv1.NamespaceInfo) error { return n.quotas.CheckChunk(ns, 0) },
+		Nodes:       n.members.Nodes,
+		Holder:      func() kvdv1.CopiesServer { return n.holder },
+		Dial:        n.peers.ConnTo,
+		Life:        n.life,
+		Clock:       n.members.Clock(),
+		Logger:      logutil.RateLimited(n.log),
+	})
+	n.directory = &pieces.Directory{Router: n.router, Local: n.keeper}
+	n.holder = kvdv1.UnimplementedCopiesServer{}
 	n.chunks = chunks.NewReader(chunks.Config{
 		NodeID:   n.members.NodeID(),
 		HashSeed: n.members.Spec().GetHashSeed(),

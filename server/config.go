@@ -122,6 +122,11 @@ type Config struct {
 	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
 	// default is 1 minute.
 	ChunkGrace time.Duration
+	// Copies is the number of nodes that must have synced a large value of a writable cache namespace before
+	// it is acknowledged: 2, which is the default, or 3. A smaller cluster keeps a copy on each node.
+	Copies int
+	// PieceChunks limits the chunks in each piece of such a value. The default is the largest limit, 64.
+	PieceChunks int
 	// OriginRequestLifetime is how long after a node has given up on a write an origin may still apply
 	// it. The key's next change waits that long. The default is one minute.
 	OriginRequestLifetime time.Duration
@@ -204,6 +209,8 @@ func (c Config) withDefaults() Config {
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
+	c.Copies = cmp.Or(c.Copies, 2)
+	c.PieceChunks = cmp.Or(c.PieceChunks, layout.PieceChunks)
 	c.TickInterval = cmp.Or(c.TickInterval, 100*time.Millisecond)
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, 10)
 	c.QuiesceTicks = cmp.Or(c.QuiesceTicks, c.ElectionTicks)
@@ -293,6 +300,10 @@ func (c Config) validateLimits() error {
 		return fmt.Errorf("--shards %d must be between 1 and %d", c.Shards, datadir.MaxShards)
 	case c.Replication%2 == 0 || c.Replication > datadir.MaxReplication:
 		return fmt.Errorf("--replication %d must be 1, 3, 5 or 7", c.Replication)
+	case c.Copies < 2 || c.Copies > 3:
+		return fmt.Errorf("--copies %d must be 2 or 3", c.Copies)
+	case c.PieceChunks < 1 || c.PieceChunks > layout.PieceChunks:
+		return fmt.Errorf("--piece-chunks %d must be between 1 and %d", c.PieceChunks, layout.PieceChunks)
 	case c.OriginRequestLifetime < 0:
 		return fmt.Errorf("origin request lifetime %v must not be negative", c.OriginRequestLifetime)
 	case c.LockTTL != 0 && c.LockTTL < time.Second:

@@ -161,6 +161,19 @@ func (c *Core) Expire(ctx context.Context) { c.n.kv.Expire(ctx) }
 // Sweep deletes unused chunks from the shards that this node leads. Calls must not overlap.
 func (c *Core) Sweep(ctx context.Context) error { return c.n.sweeper.Sweep(ctx) }
 
+// RepairPieces runs one round of audits and repairs in the shards that this node leads. Calls must not
+// overlap.
+func (c *Core) RepairPieces(ctx context.Context) error { return c.n.keeper.Repair(ctx) }
+
+// Pieces returns the records of all pieces in the local replica of a shard, which must exist.
+func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
+	err = c.n.replicas.Get(shard).ScanPieces(func(p *kvdv1.Piece) bool {
+		pieces = append(pieces, p)
+		return true
+	})
+	return pieces, err
+}
+
 // Place proposes placement changes to the meta group, which this node must lead.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}

@@ -29,6 +29,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/peer"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/server/internal/quota"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/revision"
@@ -95,6 +96,9 @@ type Node struct {
 	controller *controller.Controller
 	sessions   *session.Manager
 	kv         *kv.Service
+	keeper     *pieces.Keeper
+	directory  *pieces.Directory
+	holder     kvdv1.CopiesServer
 	chunks     *chunks.Reader
 	cache      *cache.Service
 	revisions  *revision.Service
@@ -258,6 +262,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
+	n.life.Go(n.keeper.Run)
 	n.life.Go(n.revisions.Run)
 	n.life.Go(n.writeBack.Run)
 	n.life.Go(n.runQuotas)

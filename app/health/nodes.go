@@ -84,7 +84,7 @@ func (c *checker) checkUnreachable(n admin.NodeReport) {
 	}
 	// Stopping a fully drained node does not degrade the cluster.
 	state := m.GetNode().GetState()
-	if m != nil && m.GetReplicas() == 0 && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
+	if m != nil && isEmpty(m) && m.GetLeaders() == 0 && !m.GetNode().GetLeadersOnly() &&
 		(state == kvdv1.NodeState_NODE_STATE_DRAINING || state == kvdv1.NodeState_NODE_STATE_DECOMMISSIONING) {
 		level = Info
 		remedy = fmt.Sprintf("it is drained, so no data is affected; restart it and run kvctl drain %d --undo, "+
@@ -303,6 +303,9 @@ func (c *checker) awaitsReplica(node uint64) bool {
 	return false
 }
 
+// isEmpty reports whether a member has neither replicas nor pieces.
+func isEmpty(m *kvdv1.MemberStatus) bool { return m.GetReplicas() == 0 && m.GetCopies() == 0 }
+
 // checkLifecycle reports a node that is joining, draining or decommissioning.
 func (c *checker) checkLifecycle(node uint64) {
 	m := c.members[node]
@@ -315,7 +318,7 @@ func (c *checker) checkLifecycle(node uint64) {
 	case kvdv1.NodeState_NODE_STATE_DECOMMISSIONING:
 		code, state = NodeDecommissioning, "decommissioning"
 	case kvdv1.NodeState_NODE_STATE_DRAINING:
-		if m.GetLeaders() == 0 && (r.GetLeadersOnly() || m.GetReplicas() == 0) {
+		if m.GetLeaders() == 0 && (r.GetLeadersOnly() || isEmpty(m)) {
 			c.checkDrained(node)
 			return
 		}
@@ -334,6 +337,9 @@ func (c *checker) checkLifecycle(node uint64) {
 	var blocker, fix string
 	if code != NodeJoining {
 		text += " and still has " + count(uint64(m.GetReplicas()), "replica") + ", " + count(uint64(m.GetLeaders()), "leader")
+		if m.GetCopies() > 0 {
+			text += ", " + count(m.GetCopies(), "piece")
+		}
 		remedy = "run kvctl rebalance --dry-run for details"
 		blocker, fix = c.drainBlocker(node)
 	}

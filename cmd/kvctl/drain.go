@@ -343,24 +343,26 @@ func (s *settings) printNodeState(cmd *cobra.Command, node uint64, state string)
 // remaining describes the replicas and roles that a draining node still has.
 type remaining struct {
 	replicas, leaders int  // shard replicas held and shards led
+	copies            int  // of pieces
 	metaVote          bool // the meta group needs the node for a quorum
 	metaLeader        bool // the node leads the meta group
 	member            bool // the node has not been removed yet
 	needed            int  // shards that temporarily need the node for a quorum
 }
 
-// remainingOf counts the replicas and leaders that remain on member m, ignoring replicas if
-// leadersOnly is set.
+// remainingOf counts the replicas and leaders that remain on member m, ignoring replicas and
+// pieces if leadersOnly is set.
 func remainingOf(m *kvdv1.MemberStatus, leadersOnly bool) remaining {
-	r := remaining{replicas: int(m.GetReplicas()), leaders: int(m.GetLeaders())}
+	r := remaining{replicas: int(m.GetReplicas()), leaders: int(m.GetLeaders()), copies: int(m.GetCopies())}
 	if leadersOnly {
 		r.replicas = 0
+		r.copies = 0
 	}
 	return r
 }
 
 func (r remaining) count() int {
-	n := r.replicas + r.leaders + r.needed
+	n := r.replicas + r.leaders + r.copies + r.needed
 	for _, has := range []bool{r.metaVote, r.metaLeader, r.member} {
 		if has {
 			n++
@@ -382,6 +384,9 @@ func (r remaining) String() string {
 	var parts []string
 	if r.replicas > 0 {
 		parts = append(parts, plural(r.replicas, "replica"))
+	}
+	if r.copies > 0 {
+		parts = append(parts, plural(r.copies, "piece")+" of written values")
 	}
 	if r.leaders > 0 {
 		parts = append(parts, "leadership of "+plural(r.leaders, "shard"))

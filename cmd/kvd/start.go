@@ -110,6 +110,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 				"the zone that the node last had; \"\" clears it)")
 		fs.StringVar(&s.Rack, "rack", "", "rack of this node (default: the rack that the node last had; \"\" clears it)")
 		fs.StringVar(&s.Host, "host", "", "physical host of this node (default: the hostname)")
+		fs.IntVar(&s.Copies, "copies", 2,
+			"nodes (2 or 3) that store a large write to a cache namespace before it succeeds; must be the same on all nodes")
 		fs.DurationVar(&s.ReplaceAfter, "replace-after", 10*time.Minute,
 			"how long a node may be unreachable before its replicas are rebuilt elsewhere")
 		fs.Var(newBytes(&s.snapshotRate, 32<<20), snapshotRateFlag,
@@ -172,6 +174,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"size of the storage engine's block cache (default: derived from --memory)")
 		fs.Var(newBytes(&s.maxValue, 1<<20), "max-inline-size",
 			"size above which a value is split into chunks; must be the same on all nodes")
+		fs.IntVar(&s.PieceChunks, "piece-chunks", 64, "largest number of chunks in each piece of a written value")
 		fs.DurationVar(&s.ChunkGrace, "chunk-grace", time.Minute,
 			"how long to keep the chunks of a replaced value or an abandoned upload")
 		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,

@@ -71,6 +71,8 @@ func (m *Multipart) CommitPart(ctx context.Context, number int, part layout.Mani
 		return ErrNoSuchUpload
 	case kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED:
 		return ErrExpired
+	case kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE:
+		return ErrIncomplete
 	}
 	return err
 }

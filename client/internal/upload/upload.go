@@ -40,9 +40,12 @@ var (
 	// within its TTL.
 	ErrExpired = fmt.Errorf("%w: the upload expired because the client did not renew it in time; write the value again",
 		conn.ErrUnavailable)
+	// ErrIncomplete means that a piece of an upload was lost before the commit.
+	ErrIncomplete = fmt.Errorf("%w: all nodes that had a piece of the value lost it before the commit; write it again",
+		conn.ErrUnavailable)
 	// ErrTooManyExtents means that a value does not fit in a manifest.
 	ErrTooManyExtents = fmt.Errorf(
-		"%w: the value would consist of more than %d pieces; read it and write it again to join them",
+		"%w: the value would consist of more than %d extents; read it and write it again to join them",
 		conn.ErrInvalid, layout.MaxExtents)
 )
 

@@ -36,10 +36,11 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 	for _, node := range v.nodes {
 		id := node.GetNodeId()
 		m := &kvdv1.MemberStatus{
-			Node:  proto.CloneOf(node),
-			Voter: isVoter(st.Conf, id),
-			Live:  members.Connected(id),
-			Bytes: v.bytesOn(id),
+			Node:   proto.CloneOf(node),
+			Voter:  isVoter(st.Conf, id),
+			Live:   members.Connected(id),
+			Bytes:  v.bytesOn(id),
+			Copies: v.copiesOn(id),
 		}
 		if addr, ok := members.AddressOf(id); ok {
 			m.Node.Address = addr

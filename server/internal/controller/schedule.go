@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/server/internal/placement"
 	"github.com/kvd-io/kvd/server/internal/replica"
 )
@@ -203,14 +204,17 @@ func (v *view) urgentTransfers() (transfers []placement.Transfer) {
 	return transfers
 }
 
-// removable returns the decommissioning nodes that hold no replica and do not vote in metaConf.
+// removable returns the decommissioning nodes that hold no replica or piece and do not vote in metaConf.
 // Removal is final, so every shard's leader must have responded to the latest poll. A follower's
 // report is not enough, because it may not know that a replica was moved back to the node.
 func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 	for _, r := range v.nodes {
 		id := r.GetNodeId()
 		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
-		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && !slices.ContainsFunc(v.shards, mayHaveReplica) {
+		// The copies of a dead node cannot be saved, and must not keep an operator from removing it.
+		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < pieces.ReplaceAfter
+		empty := !hasCopies && !slices.ContainsFunc(v.shards, mayHaveReplica)
+		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && empty {
 			ids = append(ids, id)
 		}
 	}

@@ -42,6 +42,9 @@ func (c *Controller) localStats() *kvdv1.GetReplicaStatsResponse {
 	}
 	for _, r := range c.cfg.Replicas() {
 		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0}
+		if stats.IsLeader {
+			stats.Copies = r.CopiesByNode()
+		}
 		if m, err := r.Store.Meta(); err == nil {
 			stats.Bytes = m.Bytes
 		}

@@ -77,6 +77,7 @@ type shard struct {
 	leader       uint64             // 0 if unknown
 	bytes        uint64             // size of the largest replica
 	replicaBytes map[uint64]uint64  // size of each replica, by node ID
+	copies       map[uint64]uint64  // of its pieces, by node ID; known only if leader is
 }
 
 // config returns the shard's newest known Raft configuration. That is usually the one reported by
@@ -135,6 +136,7 @@ func addReports(shards []*shard, p *poll) {
 			s.bytes = max(s.bytes, r.GetBytes())
 			if r.GetIsLeader() {
 				s.leader = node
+				s.copies = r.GetCopies()
 			}
 		}
 	}
@@ -170,6 +172,14 @@ func (v *view) bytesOn(node uint64) (bytes uint64) {
 		bytes += s.replicaBytes[node]
 	}
 	return bytes
+}
+
+// copiesOn returns the number of copies that pieces have on a node, in the shards that have a leader.
+func (v *view) copiesOn(node uint64) (copies uint64) {
+	for _, s := range v.shards {
+		copies += s.copies[node]
+	}
+	return copies
 }
 
 func (v *view) movingShards() []*shard {

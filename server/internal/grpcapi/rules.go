@@ -65,6 +65,14 @@ var rules = map[string]rule{
 	kvdv1.Uploads_Hold_FullMethodName:           {audience: operators},
 	kvdv1.Uploads_FindReleased_FullMethodName:   {audience: peers},
 
+	kvdv1.Pieces_Open_FullMethodName:    {audience: clients},
+	kvdv1.Pieces_Seal_FullMethodName:    {audience: clients},
+	kvdv1.Pieces_Locate_FullMethodName:  {audience: peers},
+	kvdv1.Pieces_Report_FullMethodName:  {audience: peers},
+	kvdv1.Copies_Prepare_FullMethodName: {audience: peers},
+	kvdv1.Copies_Confirm_FullMethodName: {audience: peers},
+	kvdv1.Copies_Pull_FullMethodName:    {audience: peers},
+
 	kvdv1.Cache_Describe_FullMethodName:      {audience: clients, unaryLike: true},
 	kvdv1.Cache_Fetch_FullMethodName:         {audience: clients, unaryLike: true, forwarded: true},
 	kvdv1.Cache_Browse_FullMethodName:        {audience: clients},

@@ -106,6 +106,8 @@ type Backend struct {
 	Cache      *cache.Service
 	Revisions  *revision.Service
 	WriteBack  *writeback.Service
+	Pieces     kvdv1.PiecesServer
+	Copies     kvdv1.CopiesServer
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Quotas     *quota.Manager
@@ -210,6 +212,8 @@ func (s *Server) Serve(l net.Listener) {
 func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
+	s.registerBackend(r, &kvdv1.Pieces_ServiceDesc, func(b *Backend) any { return b.Pieces })
+	s.registerBackend(r, &kvdv1.Copies_ServiceDesc, func(b *Backend) any { return b.Copies })
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })

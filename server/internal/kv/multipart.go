@@ -40,6 +40,9 @@ func (s *Service) CommitPart(
 	if err := s.cfg.CheckQuota(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
 		return nil, err
 	}
+	if err := s.checkCopies(req.GetKey(), m); err != nil {
+		return nil, err
+	}
 	op := &kvdv1.UploadOp{
 		Action: kvdv1.UploadOp_ACTION_COMMIT_PART, Id: m.ID[:], PartOf: req.GetPartOf(),
 		Part: &kvdv1.Part{Number: number, Manifest: req.GetPart().GetManifest(), ModifiedUnixMs: s.nowMs()},

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
-// The leader of a writable namespace's queue decides whether a write has room. An upload's chunks are in
-// other shards, so its client reserves room in the upload's record before it sends them.
+// The leader of a writable namespace's queue decides whether a write has room. An upload's chunks go to
+// other nodes, so its client reserves room in the upload's record before it sends them.
 //
 // Writers cannot deadlock: one that holds a reservation waits only for the queue, which empties without
 // the help of any writer.

@@ -29,6 +29,9 @@ func (s *Service) BeginUpload(
 	var id layout.ValueID
 	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
 	_, _ = rand.Read(id[4:]) // never fails
+	if layout.IsWrittenKey(req.GetKey()) {
+		id = id.WithPieces()
+	}
 	op := &kvdv1.UploadOp{
 		Action:       kvdv1.UploadOp_ACTION_BEGIN,
 		Id:           id[:],
@@ -161,15 +164,18 @@ func (s *Service) PutChunk(
 	if err != nil {
 		return nil, err
 	}
-	if ns.GetOrigin() != "" && !ns.GetWritable() && !p.IsOperator() { // an operator may be restoring an index
+	if ns.GetOrigin() != "" && !p.IsOperator() { // an operator may be restoring an index
 		return nil, errReadOnlyCache(ns)
 	}
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
 		return nil, err
 	}
+	if layout.ValueID(req.GetId()).InPieces() {
+		return nil, rpcerr.Invalid("the chunks of this upload belong in pieces; use the SDK")
+	}
 	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
 	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
-	if ns.GetStorageQuotaBytes() > 0 || ns.GetWritable() {
+	if ns.GetStorageQuotaBytes() > 0 {
 		if err := s.cfg.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
 			return nil, err
 		}

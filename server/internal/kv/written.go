@@ -2,8 +2,10 @@ package kv
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"strings"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/auth"
@@ -85,7 +87,7 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	case op.GetManifest():
 		// Its upload has reserved the room for its chunks.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
-		return checkWrittenSize(ns, m.Size)
+		return cmp.Or(checkWrittenSize(ns, m.Size), s.checkCopies(op.GetKey(), m))
 	}
 	r := s.cfg.Replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
@@ -95,6 +97,24 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	bytes, err := s.claimRoom(ns, r, claim{bytes: int64(len(op.GetValue()))})
 	s.settleClaim(ns, bytes)
 	return err
+}
+
+// checkCopies tells a writer to wait if a piece of its open upload has lost a copy since it was sealed. The
+// log entry would refuse the commit for good, although repair is about to replace the copy.
+func (s *Service) checkCopies(key []byte, m layout.Manifest) error {
+	r := s.cfg.Replicas.Get(s.ShardOf(key))
+	if r == nil || r.ServedTerm() == 0 {
+		return nil // the write is redirected
+	}
+	rec, err := r.Upload(m.ID[:])
+	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN || err != nil {
+		return nil // the log entry has the answer
+	}
+	if coverage, _ := r.Coverage(m); coverage != fsm.LacksCopies {
+		return nil
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+		"a piece of the value has lost a copy, which has not been replaced yet; run kvctl health")
 }
 
 // checkSource authorizes and validates a put that takes its value from a source.

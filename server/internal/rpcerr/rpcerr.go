@@ -27,6 +27,7 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:      codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_ORIGIN_FULL:          codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS:        codes.DataLoss,
+	kvdv1.ErrorDetail_REASON_VALUE_LOST:           codes.DataLoss,
 	kvdv1.ErrorDetail_REASON_DIRTY_LIMIT:          codes.ResourceExhausted,
 	kvdv1.ErrorDetail_REASON_DIRTY:                codes.FailedPrecondition,
 
