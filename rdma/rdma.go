@@ -145,6 +145,21 @@ type Querier interface {
 	PostQuery(b *Batch, query []byte)
 }
 
+// Lender is implemented by connections whose target can read the client's memory in turn, because both
+// are on one host.
+type Lender interface {
+	// Lend lets the target read shareable memory for as long as the connection lasts. A connection lends
+	// only one Memory, and later calls return the outcome of the first.
+	Lend(ctx context.Context, m *Memory) error
+}
+
+// Borrower is implemented by the endpoints of a Lender.
+type Borrower interface {
+	// ReadLent fills dst from the lent memory, which the client may be changing. It returns ErrAccess if
+	// there is no such memory.
+	ReadLent(dst []byte, offset uint64) error
+}
+
 // Metered is implemented by connections that can tell a congested link from a target that hangs.
 type Metered interface {
 	LinkInfo() tcpinfo.Info

@@ -32,6 +32,9 @@ type conn struct {
 	done     chan struct{}            // closed when the connection ends
 	unmapped chan struct{}            // closed once receiveLoop has unmapped everything
 
+	lending atomic.Bool   // Lend has been called
+	lent    chan struct{} // closed when the server has the memory
+
 	mu struct {
 		sync.Mutex
 		err     error // why the connection ended
@@ -57,6 +60,7 @@ func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, liveness, 
 		page:     page,
 		done:     make(chan struct{}),
 		unmapped: make(chan struct{}),
+		lent:     make(chan struct{}),
 	}
 	c.mu.waiting = make(map[rdma.RegionID]*request)
 	c.mu.changed = make(chan struct{})
@@ -215,6 +219,9 @@ func (c *conn) handle(msg []byte, fds []int) error {
 			return err
 		}
 		return c.dropMapping(m)
+	case msgLent:
+		closeFDs(fds)
+		return c.confirmLoan()
 	default:
 		closeFDs(fds)
 		return fmt.Errorf("%w: shm: message of unknown type %d", rdma.ErrHandshake, msg[0])

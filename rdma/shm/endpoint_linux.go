@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"sync"
 	"time"
 
@@ -28,6 +29,7 @@ type endpoint struct {
 		expiry  *time.Timer
 		sock    *net.UnixConn // nil until the client connects
 		page    *rdma.Memory  // connection status page; nil unless connected
+		lent    *os.File      // the client's memory; nil unless it has lent some
 		granted map[rdma.RegionID]struct{}
 		revoked uint64 // number of regions revoked; published in the connection page
 		ended   bool
@@ -89,19 +91,29 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 	return nil
 }
 
-// serve handles region requests until either side closes the socket.
+// serve handles requests until either side closes the socket.
 func (e *endpoint) serve() (reason uint64, err error) {
 	e.mu.Lock()
 	sock := e.mu.sock
 	e.mu.Unlock()
 	var buf [maxMessage]byte
 	for {
-		msg, _, err := receive(sock, buf[:], 0)
+		msg, fds, err := receive(sock, buf[:], 1)
 		if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 			return endGone, nil
 		}
 		if err != nil {
 			return endProtocol, err
+		}
+		if msg[0] == msgLend {
+			if err := e.borrow(fds); err != nil {
+				return endProtocol, err
+			}
+			continue
+		}
+		if len(fds) > 0 {
+			closeFDs(fds)
+			return endProtocol, fmt.Errorf("%w: shm: received an unexpected file descriptor", rdma.ErrHandshake)
 		}
 		id, err := decodeGetRegion(msg)
 		if err != nil {
@@ -177,6 +189,9 @@ func (e *endpoint) end(reason uint64) {
 	}
 	sock, page := e.mu.sock, e.mu.page
 	e.mu.page = nil
+	if e.mu.lent != nil {
+		_ = e.mu.lent.Close()
+	}
 	if page != nil {
 		store64(page.Bytes(), offWord, stateEnded|reason)
 	}

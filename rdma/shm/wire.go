@@ -120,6 +120,8 @@ const (
 	msgGetRegion                 // client: region ID
 	msgRegion                    // server: region ID, status, size and, on success, the memfd
 	msgDrop                      // server: ID of the region to unmap, total number of revocations
+	msgLend                      // client: only the memfd of the memory that it lends
+	msgLent                      // server: nothing; it can now read that memory
 )
 
 // Reason codes sent in msgRefuse.
