@@ -25,6 +25,15 @@ func (id ValueID) WithPieces() ValueID {
 	return id
 }
 
+// PieceSum returns the checksum of a piece whose chunks have the given ValueSums.
+func PieceSum(chunkSums []uint64) uint64 {
+	encoded := make([]byte, 0, 8*PieceChunks)
+	for _, sum := range chunkSums {
+		encoded = binary.LittleEndian.AppendUint64(encoded, sum)
+	}
+	return xxh3.Hash(encoded)
+}
+
 // PiecePlacement returns the hash that chooses the owner of the piece with the given chunk. See
 // KeyHash.Score.
 func PiecePlacement(id ValueID, index int64) KeyHash {

@@ -875,12 +875,15 @@ func (x *DescribeResponse_Result) GetVerified() bool {
 }
 
 type FetchRequest_Chunk struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Version       []byte                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
-	Size          int64                  `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"` // Of the object.
-	Index         int64                  `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
-	Range         *ByteRange             `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"` // The part to return, in the modes that return data. Unset means all.
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Key     []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Version []byte                 `protobuf:"bytes,2,opt,name=version,proto3" json:"version,omitempty"`
+	Size    int64                  `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"` // Of the object.
+	Index   int64                  `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
+	Range   *ByteRange             `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"` // The part to return, in the modes that return data. Unset means all.
+	// Set instead of key and version for a chunk that is in a piece. Its size is then its own. The piece's
+	// holders take the place of the origin. A request has either only such chunks or none.
+	UploadId      []byte `protobuf:"bytes,40,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -946,6 +949,13 @@ func (x *FetchRequest_Chunk) GetIndex() int64 {
 func (x *FetchRequest_Chunk) GetRange() *ByteRange {
 	if x != nil {
 		return x.Range
+	}
+	return nil
+}
+
+func (x *FetchRequest_Chunk) GetUploadId() []byte {
+	if x != nil {
+		return x.UploadId
 	}
 	return nil
 }
@@ -1097,7 +1107,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\x99\x04\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\xb6\x04\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1105,13 +1115,14 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\tone_sided\x18\x05 \x01(\bR\boneSided\x12\x1d\n" +
 	"\n" +
 	"read_ahead\x18\x06 \x01(\bR\treadAhead\x12\x1a\n" +
-	"\brevision\x18\x14 \x01(\tR\brevision\x1a\x86\x01\n" +
+	"\brevision\x18\x14 \x01(\tR\brevision\x1a\xa3\x01\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
-	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\"\xa1\x01\n" +
+	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1b\n" +
+	"\tupload_id\x18( \x01(\fR\buploadId\"\xa1\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +

@@ -54,6 +54,8 @@ type Remote struct {
 	Addr      string
 	KV        kvdv1.KVClient
 	Uploads   kvdv1.UploadsClient
+	Pieces    kvdv1.PiecesClient
+	Holder    kvdv1.HolderClient
 	Cache     kvdv1.CacheClient
 	Revisions kvdv1.RevisionsClient
 	WriteBack kvdv1.WriteBackClient
@@ -132,6 +134,8 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 		Integrity: kvdv1.NewIntegrityClient(bound),
 		Gossip:    kvdv1.NewGossipClient(bound),
 		Uploads:   kvdv1.NewUploadsClient(bound),
+		Pieces:    kvdv1.NewPiecesClient(bound),
+		Holder:    kvdv1.NewHolderClient(bound),
 		Cache:     kvdv1.NewCacheClient(bound),
 		Revisions: kvdv1.NewRevisionsClient(bound),
 		WriteBack: kvdv1.NewWriteBackClient(bound),
