@@ -67,7 +67,7 @@ func (r *run) opsPerSecond() float64 {
 	switch {
 	case r.origin() != "":
 		return min(cmp.Or(r.f.rate, maxCacheRate), maxCacheRate)
-	case r.f.writesBack():
+	case r.f.workload == "checkpoint":
 		return min(cmp.Or(r.f.rate, maxCheckpointRate), maxCheckpointRate)
 	}
 	return r.f.rate

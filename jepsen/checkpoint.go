@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // maxCheckpointRate limits the operations per second of the checkpoint workload, so that the origin
@@ -20,7 +21,7 @@ const maxCheckpointRate = 150
 // of 1. It exceeds the longest pause of a node.
 const requestLifetime = 7 * time.Second
 
-func (f *flags) writesBack() bool { return f.workload == "checkpoint" }
+func (f *flags) writesBack() bool { return f.workload == "checkpoint" || f.pieces }
 
 // serveBucket gives each node, and the spare, its own server for one bucket, and records every
 // change of that bucket in the history. The history must have been created.
@@ -30,7 +31,7 @@ func (r *run) serveBucket() error {
 	}
 	bucket := &s3test.Memory{}
 	bucket.Watch(func(key string) {
-		if !strings.HasPrefix(key, history.CheckpointPrefix) {
+		if strings.HasPrefix(key, origin.UploadDir) || strings.HasPrefix(key, origin.MarkDir) || r.deleting.Load() {
 			return
 		}
 		now := worker.Now()
@@ -43,7 +44,9 @@ func (r *run) serveBucket() error {
 			Return:  now,
 			Outcome: history.OK,
 		}
-		if obj, ok := bucket.Get(key); ok {
+		if obj, ok := bucket.Get(key); ok && op.Composed() {
+			worker.IdentifyComposed(op, metadataOf(obj), obj.Bytes())
+		} else if ok {
 			op.Got, op.Corruption = worker.Identify(obj.Bytes())
 		}
 		r.rec.Op(op)

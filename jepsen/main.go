@@ -97,6 +97,7 @@ type flags struct {
 	maxSize     int
 	opTimeout   time.Duration
 	arena       string
+	pieces      bool
 
 	network     string
 	addresses   []string
@@ -158,6 +159,8 @@ func newCommand() *cobra.Command {
 	fs.IntVar(&f.maxSize, "max-size", 65536, "maximum value size in bytes; large values make torn reads more likely")
 	fs.DurationVar(&f.opTimeout, "op-timeout", 3*time.Second, "timeout for each operation")
 	fs.StringVar(&f.arena, "arena-size", "64MiB", "arena size per node; a small arena causes constant eviction")
+	fs.BoolVar(&f.pieces, "pieces", false, "run the large, compose and checkpoint workloads in a writable namespace "+
+		"with small pieces, whose origin mostly refuses uploads")
 	fs.StringVar(&f.network, "net", "auto",
 		"network mode: auto, namespaces (requires root, ip and nft) or loopback (no network faults)")
 	fs.StringSliceVar(&f.addresses, "addresses", nil,
@@ -189,6 +192,9 @@ func (f *flags) validate() error {
 	for _, name := range f.workloads() {
 		if _, err := workload.New(name, f.settings()); err != nil {
 			errs = append(errs, err)
+		}
+		if f.pieces && !slices.Contains(piecesWorkloads, name) {
+			bad("--pieces with --workload %s: want a subset of %s", name, strings.Join(piecesWorkloads, ","))
 		}
 	}
 	if _, err := nemesis.ParseKinds(f.nemesis); err != nil {

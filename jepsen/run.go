@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -30,7 +31,9 @@ import (
 // that test chunks.
 const largeInlineLimit = 16 << 10
 
-func (f *flags) testsChunks() bool { return f.workload == "large" || f.workload == "compose" }
+func (f *flags) testsChunks() bool {
+	return f.workload == "large" || f.workload == "compose" || f.pieces
+}
 
 const (
 	startTimeout = 90 * time.Second
@@ -55,13 +58,14 @@ type run struct {
 
 	load *workload.Workload
 
-	env     *env.Env
-	origins map[uint64]*s3test.Server // by node; empty unless the origin is an S3 server
-	workers []*worker.Worker          // one per client host
-	ctl     *worker.Worker
-	clients []clientRef
-	rec     *history.Recorder
-	ids     counter
+	env      *env.Env
+	origins  map[uint64]*s3test.Server // by node; empty unless the origin is an S3 server
+	workers  []*worker.Worker          // one per client host
+	ctl      *worker.Worker
+	clients  []clientRef
+	rec      *history.Recorder
+	ids      counter
+	deleting atomic.Bool // the history no longer has all changes; see countLeaks
 }
 
 // clientRef identifies an SDK client within a worker.
@@ -164,6 +168,9 @@ func (r *run) prepare(ctx context.Context) error {
 		// active.
 		cfg.Args = append(cfg.Args, "--max-inline-size", strconv.Itoa(largeInlineLimit), "--chunk-grace", "500ms")
 	}
+	if f.pieces {
+		cfg.Args = append(cfg.Args, "--piece-chunks", strconv.Itoa(pieceChunks))
+	}
 	cfg.Args = append(cfg.Args, f.nodeFlags...)
 	if f.transport == "mixed" && f.nodes > 1 {
 		// Restrict the last node to TCP, so that some gets read the object over one transport and
@@ -261,7 +268,7 @@ func (f *flags) skipReason(kind string) string {
 	case nemesis.NeedsCache(kind) && f.workload != "cache":
 		return "requires the cache workload"
 	case nemesis.NeedsWriteBack(kind) && !f.writesBack():
-		return "requires the checkpoint workload"
+		return "requires the checkpoint workload or --pieces"
 	case kind == nemesis.Upgrade && f.upgradeFrom == "":
 		return "requires --upgrade-from"
 	}
@@ -345,6 +352,9 @@ func (r *run) header(namespaces bool) history.Header {
 			"namespaces": strconv.FormatBool(namespaces), "addresses": strings.Join(f.addresses, ","),
 			"node-flags": strings.Join(f.nodeFlags, ","),
 		},
+	}
+	if f.pieces {
+		h.Settings["pieces"] = "true"
 	}
 	if f.broken != "" {
 		h.Settings["broken"] = f.broken
@@ -444,7 +454,7 @@ func (r *run) startClients(ctx context.Context) error {
 }
 
 func (r *run) startWorker(ctx context.Context, host string, clients []worker.ClientConfig) (*worker.Worker, error) {
-	logFile, err := os.Create(filepath.Join(r.dir, "worker-"+host+".log"))
+	logFile, err := os.OpenFile(filepath.Join(r.dir, "worker-"+host+".log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o666)
 	if err != nil {
 		return nil, err
 	}
@@ -460,6 +470,7 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 		Clients:     clients,
 		Origin:      r.origin(),
 		WriteBack:   r.f.writesBack(),
+		Pieces:      r.f.pieces,
 		CallTimeout: r.f.opTimeout,
 		DialTimeout: startTimeout,
 		CAFile:      r.env.Credentials.CAFile(),
@@ -526,7 +537,7 @@ func (r *run) clientProgress(ctx context.Context, c clientRef) error {
 	done := map[uint32]bool{}
 	var last string
 	for n := uint64(0); len(done) < r.f.shards; n++ {
-		key := fmt.Sprintf("probe/%s/%d", c.name, n%uint64(20*r.f.shards))
+		key := fmt.Sprintf("%s%s/%d", worker.ProbePrefix, c.name, n%uint64(20*r.f.shards))
 		put, err := c.w.Run(c.index, &history.Op{Kind: history.Put, Key: key, Value: n + 1, Size: worker.MinSize})
 		if err != nil {
 			return err
@@ -567,13 +578,14 @@ func (r *run) execute(ctx context.Context) *history.End {
 		goal.record(f)
 	}
 	n := &nemesis.Runner{
-		Env:     r.env,
-		Ctl:     r.ctl,
-		Record:  record,
-		Logf:    r.logf,
-		Shards:  r.f.shards,
-		Gets:    r.gets,
-		Origins: r.origins,
+		Env:        r.env,
+		Ctl:        r.ctl,
+		Record:     record,
+		Logf:       r.logf,
+		Shards:     r.f.shards,
+		Gets:       r.gets,
+		Origins:    r.origins,
+		KillWriter: r.killWriter,
 	}
 	if r.f.testsChunks() {
 		n.InlineLimit = largeInlineLimit
@@ -581,6 +593,7 @@ func (r *run) execute(ctx context.Context) *history.End {
 	before := r.gets() // exclude the gets that checked progress at startup
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Run(load, r.lanes) })
+	wg.Go(func() { r.blockUploads(load) })
 	procs := r.processes()
 	for _, p := range procs {
 		wg.Go(func() { p.loop(load) })

@@ -2,6 +2,7 @@ package check
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"path"
 	"slices"
@@ -32,19 +33,26 @@ type change struct {
 // changes holds the changes of each key.
 type changes map[string][]change
 
+// changesOf returns the changes of a history with a writable namespace, which then has all of its keys.
 func changesOf(ops []*history.Op) changes {
 	all := changes{}
+	if !slices.ContainsFunc(ops, func(op *history.Op) bool { return op.Kind.WritesBack() }) {
+		return all
+	}
 	for _, op := range ops {
-		if !op.Kind.WritesBack() || !op.Kind.Writes() || (op.Outcome != history.OK && op.Outcome != history.Unknown) {
+		if !op.Kind.Writes() || (op.Outcome != history.OK && op.Outcome != history.Unknown) {
 			continue
 		}
 		acked := op.Return
-		if op.Outcome == history.Unknown {
+		if op.Outcome == history.Unknown || op.Kind == history.Append { // other changes do not wait for a log
 			acked = math.MaxInt64
 		}
 		all[op.Key] = append(all[op.Key], change{op.Key, op.Value, op.Call, acked})
-		if op.Kind == history.Move {
+		switch op.Kind {
+		case history.Move:
 			all[op.Source] = append(all[op.Source], change{op.Source, 0, op.Call, acked})
+		case history.Rename: // it keeps a source that was overwritten
+			all[op.Source] = append(all[op.Source], change{op.Source, 0, op.Call, math.MaxInt64})
 		}
 	}
 	return all
@@ -93,7 +101,7 @@ func (all changes) firstCall(key string, value uint64) (call int64, ok bool) {
 }
 
 // checkWriteBack checks the operations on a namespace that writes back, and returns the number of
-// its keys.
+// keys that no other check has seen.
 func (x *keyedHistory) checkWriteBack(ops []*history.Op) int {
 	all := changesOf(ops)
 	var events []*history.Op
@@ -126,6 +134,7 @@ func (x *keyedHistory) checkWriteBack(ops []*history.Op) int {
 			o.arrive(op)
 		}
 	}
+	maps.DeleteFunc(all, func(key string, _ []change) bool { return x.keys[key] != nil })
 	return len(all)
 }
 

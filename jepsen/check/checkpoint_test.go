@@ -29,6 +29,9 @@ func TestWriteBack(t *testing.T) {
 		return op
 	}
 	move := history.Op{Kind: history.Move, Source: a, Key: b, Value: 1}
+	write := func(kind history.Kind, key string, value uint64) history.Op {
+		return history.Op{Kind: kind, Key: key, Value: value, Version: value}
+	}
 	var complete ops
 	for _, key := range []string{
 		history.ShardKey(step, 0), history.ShardKey(step, 1), history.ShardKey(step, 2), marker, job + history.Latest,
@@ -49,7 +52,9 @@ func TestWriteBack(t *testing.T) {
 		"late unknown write": {ops: ops{unknown(save(a, 1)), erase(a), flush(job), arrive(a, 1)}},
 		"another job":        {ops: ops{save(a, 1), flush(history.JobDir(1))}},
 		"complete step":      {ops: complete},
+		"deferred log":       {ops: ops{write(history.Append, a, 1), write(history.Put, b, 2), arrive(b, 2)}},
 
+		"put out of order":   {ops{write(history.Put, a, 1), write(history.Put, b, 2), arrive(b, 2)}, "has value 0"},
 		"out of order":       {ops{save(a, 1), save(b, 2), arrive(b, 2)}, "has value 0"},
 		"early flush":        {ops{save(a, 1), flush(job)}, "after flush"},
 		"lost deletion":      {ops{save(a, 1), arrive(a, 1), erase(a), flush("")}, "has value 1"},

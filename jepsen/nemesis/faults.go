@@ -34,6 +34,9 @@ type Runner struct {
 	Gets func() map[string]uint64
 	// Origins holds the S3 server of each node, by ID. Only origin and upload faults need it.
 	Origins map[uint64]*s3test.Server
+	// KillWriter starts a client process, lets it write for some time and kills it. It returns the number
+	// of writes that were in flight.
+	KillWriter func(ctx context.Context, seed uint64, after time.Duration) (interrupted int, err error)
 
 	fills uint64 // makes filler keys unique; only process faults use it, one at a time
 	// quiet, while set, keeps new process and network faults from starting. See await.
@@ -246,6 +249,8 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		return checkHealth(ctx, n, f, func() error { return r.origin(ctx, e, n, f) })
 	case UploadFail, UploadRefuse, UploadLost, UploadLate:
 		return r.upload(ctx, e, f)
+	case KillWriter:
+		return r.killWriter(ctx, e, f)
 	case ClockJump:
 		return r.clockJump(ctx, e, n, f)
 	case Halves:

@@ -51,6 +51,8 @@ const (
 	OriginGarble = "origin-garble" // answer it with a proxy's page
 	OriginOutage = "origin-outage" // refuse the requests of all nodes
 
+	KillWriter = "kill-writer" // SIGKILL a client process in the middle of its writes
+
 	UploadFail   = "upload-fail"   // leave requests to a writable origin unanswered, or fail some
 	UploadRefuse = "upload-refuse" // make it read-only or full
 	UploadLost   = "upload-lost"   // apply some writes, but lose their responses
@@ -71,7 +73,7 @@ var (
 	chaosKinds   = []string{SlowDisk, StallSync, FailSync, DiskFull, ClockJump}
 	driveKinds   = []string{DriveHang, DriveSlow, DriveFull, DriveFail, DriveWrong}
 	originKinds  = []string{OriginHang, OriginReset, OriginDeny, OriginGarble, OriginOutage}
-	uploadKinds  = []string{UploadFail, UploadRefuse, UploadLost, UploadLate}
+	uploadKinds  = []string{UploadFail, UploadRefuse, UploadLost, UploadLate, KillWriter}
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
 	damageKinds  = []string{BitFlip, Truncate, Rollback, Wipe, AddressReuse}
@@ -214,6 +216,7 @@ var span = map[string][2]time.Duration{
 	UploadRefuse: lagSpan,
 	UploadLost:   lagSpan,
 	UploadLate:   lagSpan,
+	KillWriter:   {100 * time.Millisecond, 500 * time.Millisecond},
 	// For damage faults, the duration is how long a second node lags before the damage is done.
 	BitFlip:      lagSpan,
 	Truncate:     lagSpan,

@@ -46,3 +46,11 @@ func (r *Runner) upload(ctx context.Context, e Event, f *history.Fault) error {
 	f.Seen = struck > 0
 	return nil
 }
+
+func (r *Runner) killWriter(ctx context.Context, e Event, f *history.Fault) error {
+	interrupted, err := r.KillWriter(ctx, e.Seed, e.For)
+	f.Nodes = nil
+	f.Detail = fmt.Sprintf("%d writes were in flight", interrupted)
+	f.Seen = interrupted > 0
+	return err
+}

@@ -90,6 +90,9 @@ func (s *server) createCache(ctx context.Context) error {
 		spec.Writable = true
 		spec.DirtyLimit = dirtyLimit
 	}
+	if s.cfg.Pieces {
+		spec.DirtyLimit = blockedDirtyLimit
+	}
 	for {
 		_, err := s.admin.CreateNamespace(ctx, spec)
 		if err == nil || errors.Is(err, client.ErrAlreadyExists) {

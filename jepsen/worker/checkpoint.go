@@ -11,6 +11,9 @@ import (
 // dirtyLimit is less than the checkpoints that the jobs keep, so that uploaded values are evicted.
 const dirtyLimit = 16 << 20
 
+// blockedDirtyLimit lets writes go on while the origin refuses them.
+const blockedDirtyLimit = 256 << 20
+
 // runWriteBack executes an operation for which [history.Kind.WritesBack] is true, and fills in its
 // result and timestamps.
 func runWriteBack(ctx context.Context, c *client.Client, op *history.Op) {

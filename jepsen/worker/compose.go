@@ -82,11 +82,6 @@ func getComposed(ctx context.Context, c *client.Client, op *history.Op) error {
 	defer func() { _ = r.Close() }()
 	info := r.Info()
 	op.Version = info.Version
-	if op.Got, err = strconv.ParseUint(info.Metadata[writeIDField], 10, 64); err != nil {
-		op.Corruption = fmt.Sprintf("metadata %v does not name a write", info.Metadata)
-		return nil
-	}
-
 	data := make([]byte, info.Size)
 	_, err = io.ReadFull(r, data)
 	if errors.Is(err, client.ErrChanged) {
@@ -104,8 +99,17 @@ func getComposed(ctx context.Context, c *client.Client, op *history.Op) error {
 	if err != nil {
 		return err
 	}
-	op.Pieces, op.Corruption = identifyPieces(data)
+	IdentifyComposed(op, info.Metadata, data)
 	return nil
+}
+
+// IdentifyComposed records in op which composed value has the given metadata and contents.
+func IdentifyComposed(op *history.Op, metadata map[string]string, data []byte) {
+	var err error
+	op.Pieces, op.Corruption = identifyPieces(data)
+	if op.Got, err = strconv.ParseUint(metadata[writeIDField], 10, 64); err != nil {
+		op.Corruption = fmt.Sprintf("metadata %v does not name a write", metadata)
+	}
 }
 
 // identifyPieces splits a concatenation of results of [Value]. It returns their IDs and, if one is

@@ -189,6 +189,12 @@ func (w *Worker) Read(shards []uint32) (map[string]uint64, error) {
 	return r.Gets, err
 }
 
+// Kill ends the worker with SIGKILL, and waits for it to exit.
+func (w *Worker) Kill() {
+	_ = w.cmd.Process.Kill() // it may have exited already
+	_ = w.Close()            // reports the signal
+}
+
 // closeTimeout is how long a worker may take to close its clients.
 const closeTimeout = 10 * time.Second
 

@@ -18,11 +18,15 @@ type Config struct {
 	Clients     []ClientConfig
 	Origin      Origin // if set, each client also connects to a cache namespace
 	WriteBack   bool   // likewise, for a writable one
+	Pieces      bool   // the writable namespace has the keys of all workloads
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
 	// ConnectTimeout and HedgeMin configure the clients.
 	ConnectTimeout, HedgeMin time.Duration
 }
+
+// ProbePrefix starts the keys with which the harness checks progress. They are not in the history.
+const ProbePrefix = "probe/"
 
 // ClientConfig configures one SDK client.
 type ClientConfig struct {

@@ -218,10 +218,10 @@ func (s *server) handle(ctx context.Context, req *request) response {
 			s.cfg.Origin.run(ctx, s.caches[req.Client], req.Op)
 		case req.Op.Composed():
 			req.Op.Call = Now()
-			RunComposed(ctx, s.clients[req.Client], req.Op)
+			RunComposed(ctx, s.clientFor(req), req.Op)
 			req.Op.Return = Now()
 		default:
-			run(ctx, s.clients[req.Client], req.Op)
+			run(ctx, s.clientFor(req), req.Op)
 		}
 		r.Op = req.Op
 	case req.Status:
@@ -236,7 +236,7 @@ func (s *server) handle(ctx context.Context, req *request) response {
 	case req.Fill != nil:
 		r.Count, err = fillShard(context.WithoutCancel(ctx), s.clients[0], *req.Fill)
 	case req.DeleteAll:
-		err = deleteAll(context.WithoutCancel(ctx), s.clients[0])
+		err = deleteAll(context.WithoutCancel(ctx), s.clientFor(req))
 	case req.Members:
 		r.Members, err = s.members(ctx)
 	case req.Drain != nil:
@@ -256,6 +256,16 @@ func (s *server) handle(ctx context.Context, req *request) response {
 		r.Err = err.Error()
 	}
 	return r
+}
+
+// clientFor returns the client that reaches the keys of a request. Probes test the default namespace,
+// because it has keys in every shard.
+func (s *server) clientFor(req *request) *client.Client {
+	isProbe := req.Op != nil && strings.HasPrefix(req.Op.Key, ProbePrefix)
+	if s.cfg.Pieces && !isProbe {
+		return s.caches[req.Client]
+	}
+	return s.clients[req.Client]
 }
 
 // read implements Worker.Read. It gets keys that do not exist, which needs no setup and still makes
@@ -437,7 +447,7 @@ func deleteAll(ctx context.Context, c *client.Client) error {
 			return r.Err
 		}
 	}
-	return nil
+	return c.Flush(ctx, nil, nil)
 }
 
 // store is the subset of *client.Client that operations use.
