@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
 // Core is a node for deterministic simulation. It has storage, Raft groups and services, but no
@@ -87,6 +88,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 			return nil, err
 		}
 	}
+	n.diskCache = diskcache.Open(diskcache.Config{}) // without drives, which would need goroutines
 	n.openServices()
 	n.life.Set(lifecycle.Serving)
 	return c, nil
@@ -172,6 +174,13 @@ func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 		return true
 	})
 	return pieces, err
+}
+
+// Upload starts working off the upload queues that this node has come to lead, in the background, and
+// stops the work of past terms.
+func (c *Core) Upload(context.Context) error {
+	c.n.writeBack.Elect(c.n.life.Context())
+	return nil
 }
 
 // Place proposes placement changes to the meta group, which this node must lead.

@@ -77,6 +77,9 @@ func (a *actor) run(ctx context.Context) {
 		Jitter:       a.jitter,
 		Clock:        a.clock,
 	}
+	if a.s.run.Writable {
+		cfg.Namespace = writableName
+	}
 	if a.noCache {
 		tuning.Of(&cfg).MaxLocations = -1
 	}
@@ -155,6 +158,8 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 		op.Version, err = a.c.Put(ctx, key, payload(op.Value, op.Size), client.IfVersion(op.Expect))
 	case history.Del:
 		op.Version, err = a.c.Delete(ctx, key)
+	case history.Flush:
+		err = a.c.Flush(ctx, nil, nil)
 	case history.Drop:
 		op.Version, err = a.c.Delete(ctx, key, client.IfVersion(op.Expect))
 	}
@@ -169,6 +174,8 @@ func (a *actor) do(ctx context.Context, op *history.Op) {
 		op.Corruption = err.Error() // makes the checker report a violation
 	case err == nil:
 		op.Outcome = history.OK
+	case op.Kind == history.Flush:
+		op.Outcome = history.Fail
 	case errors.Is(err, client.ErrNotFound):
 		op.Outcome = history.Absent
 	case errors.As(err, &conflict):

@@ -1,8 +1,6 @@
 package sim
 
 import (
-	"slices"
-
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/raft"
 )
@@ -32,13 +30,7 @@ func (s *sim) checkComposed() {
 	for _, key := range s.keys {
 		s.complete(history.Get, key)
 	}
-	written := slices.Clone(s.keys)
-	for _, op := range s.ops {
-		if op.Kind.Stores() && !slices.Contains(written, op.Key) {
-			written = append(written, op.Key)
-		}
-	}
-	for _, key := range written {
+	for _, key := range s.writtenKeys() {
 		s.complete(history.Del, key)
 	}
 	// A deadline may come from a clock that is seconds ahead, and a round takes half a grace period.
@@ -53,24 +45,29 @@ func (s *sim) checkComposed() {
 }
 
 // complete repeats an operation until it has a definite result.
-func (s *sim) complete(kind history.Kind, key string) {
+func (s *sim) complete(kind history.Kind, key string) (op *history.Op) {
 	const attempts = 20
 	for i := range attempts {
-		a := s.clients[i%len(s.clients)]
-		for a.busy != nil { // sim.linger starts gets of its own
-			s.healthyTick()
-		}
-		op := &history.Op{Kind: kind, Key: key}
-		s.call(a, op)
-		s.settle()
-		for a.busy == op {
-			s.healthyTick()
-		}
+		op = s.try(s.clients[i%len(s.clients)], &history.Op{Kind: kind, Key: key})
 		if op.Outcome == history.OK || op.Outcome == history.Absent {
-			return
+			return op
 		}
 	}
-	s.violation("no progress: %s(%s) failed %d times on a healthy cluster", kind, key, attempts)
+	s.violation("no progress: %s(%s) failed %d times on a healthy cluster: %s", kind, key, attempts, op.Err)
+	return op
+}
+
+// try runs the cluster without faults until a client has executed op, and returns op.
+func (s *sim) try(a *actor, op *history.Op) *history.Op {
+	for a.busy != nil { // sim.linger starts gets of its own
+		s.healthyTick()
+	}
+	s.call(a, op)
+	s.settle()
+	for a.busy == op {
+		s.healthyTick()
+	}
+	return op
 }
 
 // sweepAll sweeps on every node and lets half of the grace period pass.

@@ -27,6 +27,9 @@ func (s *sim) faults() {
 			if !s.faulty {
 				s.repair()
 			}
+			if s.run.Writable {
+				s.bucket.blocked = s.chance(2)
+			}
 			s.slowTime = s.faulty && s.chance(3)
 		}
 		if s.step() {
@@ -45,6 +48,10 @@ func (s *sim) step() bool {
 		if n, ok := pick(s, s.live()); ok {
 			s.collectGarbage(n)
 		}
+	case r < 20 && s.run.Writable:
+		n, _ := pick(s, s.nodes)
+		t, _ := pick(s, writableTasks)
+		s.startTask(n, t)
 	case r < 380:
 		return s.deliver()
 	case r < 640:
@@ -233,11 +240,11 @@ func (s *sim) recordFault(kind, format string, args ...any) {
 
 func (s *sim) freeze(n *node, frozen bool) {
 	n.frozen = frozen
-	for _, a := range s.clients {
+	for _, f := range s.fabrics {
 		if frozen {
-			a.fabric.Freeze(n.host())
+			f.Freeze(n.host())
 		} else {
-			a.fabric.Thaw(n.host())
+			f.Thaw(n.host())
 		}
 	}
 }
@@ -271,6 +278,9 @@ func (s *sim) isolate(n *node) {
 
 func (s *sim) cut(from, to int) {
 	s.cuts[[2]int{from, to}] = true
+	if s.peers != nil && from != to && max(from, to) <= len(s.nodes) {
+		s.peers.Partition(s.node(from).host(), s.node(to).host())
+	}
 	for _, a := range s.clients {
 		// A one-sided READ needs both directions of a link, so cutting either direction blocks the
 		// client's READs.
@@ -291,6 +301,13 @@ func (s *sim) partition(a *actor, node int) {
 
 func (s *sim) healNetwork() {
 	clear(s.cuts)
+	for _, n := range s.nodes {
+		for _, o := range s.nodes[n.id:] {
+			if s.peers != nil {
+				s.peers.Heal(n.host(), o.host())
+			}
+		}
+	}
 	for _, a := range s.clients {
 		for _, n := range s.nodes {
 			a.fabric.Heal(a.host(), n.host())

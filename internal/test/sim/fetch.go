@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"io"
 
 	"google.golang.org/grpc"
@@ -11,7 +12,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// fetchStream emulates Cache.Fetch by sending each request as a unary RPC, whose response includes
+// fetchStream emulates a client's Cache.Fetch by sending each request as a unary RPC, whose response includes
 // the data. The simulator's chunks are too small to be staged, so no slot outlives a response.
 type fetchStream struct {
 	grpc.ClientStream // nil; the SDK only sends and receives
@@ -94,4 +95,31 @@ func (e *fetchExchange) SendMsg(m any) error {
 	}
 	proto.Merge(&e.response, m.(proto.Message))
 	return nil
+}
+
+// peerFetch is a node's end of Cache.Fetch. It sends one request, and keeps the stream open while it
+// READs the slots that the responses name.
+type peerFetch struct{ clientStream }
+
+func (f peerFetch) SendMsg(m any) error {
+	return errors.Join(f.clientStream.SendMsg(m), f.CloseSend())
+}
+
+// peerFetchHandler is the other end of a peerFetch.
+type peerFetchHandler struct{ grpc.ServerStream }
+
+func (h peerFetchHandler) RecvMsg(m any) error {
+	err := h.ServerStream.RecvMsg(m)
+	if errors.Is(err, io.EOF) {
+		<-h.Context().Done()
+	}
+	return err
+}
+
+func (h peerFetchHandler) SendMsg(m any) error {
+	var e fetchExchange
+	if err := e.SendMsg(m); err != nil {
+		return err
+	}
+	return h.ServerStream.SendMsg(&e.response)
 }

@@ -97,6 +97,7 @@ type call struct {
 	from, to   int
 	id         int // assigned when the simulator takes the request from the outbox
 	method     string
+	streams    bool
 	stack      []uintptr // the caller's stack; see wire.newCall
 	ctx        context.Context
 	request    []proto.Message // all messages sent by the caller
@@ -157,7 +158,7 @@ func (c *call) begin() {
 		to:     c.to,
 		label:  label,
 		stack:  c.stack,
-		read:   isRead(c.method),
+		read:   c.isRead(),
 		place:  isPlacing(c.method),
 		arrive: func() { c.s.serve(c) },
 		lose:   func() { c.fail(errLost) },
@@ -214,11 +215,13 @@ func (w wire) NewStream(
 	if err := ctx.Err(); err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
-	if d.ClientStreams && d.ServerStreams {
+	isFetch := method == kvdv1.Cache_Fetch_FullMethodName
+	if d.ClientStreams && d.ServerStreams && !isFetch {
 		// clientWire handles the supported bidirectional streams without calling this method.
 		return nil, status.Errorf(codes.Unimplemented, "sim: method %s is not simulated", method)
 	}
 	c := w.newCall(ctx, method)
+	c.streams = true
 	c.deadline = time.Now().Add(openTimeout)
 	// Cancellation reaches the handler as a packet.
 	context.AfterFunc(ctx, func() {
@@ -234,6 +237,9 @@ func (w wire) NewStream(
 			},
 		})
 	})
+	if isFetch {
+		return peerFetch{clientStream{c}}, nil
+	}
 	return clientStream{c}, nil
 }
 
@@ -363,6 +369,7 @@ func (v *service) RegisterService(d *grpc.ServiceDesc, impl any) {
 		handler := func(s grpc.ServerStream) error { return m.Handler(impl, s) }
 		if method == kvdv1.Cache_Fetch_FullMethodName {
 			v.unary[method] = unaryFetch(handler)
+			v.stream[method] = func(s grpc.ServerStream) error { return handler(peerFetchHandler{s}) }
 		} else {
 			v.stream[method] = handler
 		}
@@ -385,8 +392,8 @@ func (s *sim) serve(c *call) {
 		ctx, stop = context.WithCancel(ctx)
 	}
 	c.stop = stop
-	if unary := b.service.unary[c.method]; unary != nil {
-		reads := isRead(c.method)
+	if unary := b.service.unary[c.method]; unary != nil && !c.streams {
+		reads := c.isRead()
 		places := isPlacing(c.method)
 		if reads {
 			b.reading = true
@@ -424,8 +431,9 @@ func (s *sim) serve(c *call) {
 
 // isRead reports whether the RPC reads values. A node serves one read at a time: reads can load
 // evicted values into the arena, so concurrent ones would make its layout nondeterministic.
-func isRead(method string) bool {
-	return strings.HasSuffix(method, "/Get") || strings.HasSuffix(method, "/List") || strings.HasSuffix(method, "/Fetch")
+// The reads of other nodes are exempt, because two nodes could wait for each other.
+func (c *call) isRead() bool {
+	return c.from > len(c.s.nodes) && slices.Contains([]string{"Get", "List", "Fetch"}, c.short())
 }
 
 // wireError converts a handler's error to the status error that a real gRPC client would receive.

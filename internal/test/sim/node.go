@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"sync"
 	"sync/atomic"
 	"testing/synctest"
 	"time"
@@ -61,6 +62,7 @@ type boot struct {
 	doneReading atomic.Bool
 	moving      []atomic.Bool // per shard, whether a reconciler step is running
 	sweeping    atomic.Bool   // whether garbage collection of chunks is running
+	tasks       sync.Map      // the names of the tasks that are running; see sim.startTask
 	placing     atomic.Bool   // a replica is being created or removed; see node.move
 }
 
@@ -133,7 +135,10 @@ func (n *node) start() {
 		cfg.ChunkGrace = largeGrace
 	}
 	for _, c := range s.clients {
-		cfg.Providers = append(cfg.Providers, provider{c.fabric.Host(n.host()), c.transport()})
+		cfg.Providers = append(cfg.Providers, provider{targetOnly{c.fabric.Host(n.host())}, c.transport()})
+	}
+	if s.run.Writable {
+		s.configureWritable(b, &cfg)
 	}
 	var err error
 	b.core, err = server.OpenCore(cfg)
@@ -161,8 +166,8 @@ func (n *node) crash(keep bool) {
 	n.s.res.Counts["evicted"] += int(b.core.Evictions())
 	b.dead.Store(true)
 	n.boot, n.frozen = nil, false
-	for _, c := range n.s.clients {
-		c.fabric.Kill(n.host())
+	for _, f := range n.s.fabrics {
+		f.Kill(n.host())
 	}
 	b.cancel()
 	synctest.Wait() // canceled calls may still use the arena, which Close unmaps

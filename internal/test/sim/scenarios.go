@@ -531,6 +531,10 @@ func (s *sim) write(n *node, key string, size int) bool {
 		req.Value = worker.Value(op.Value, op.Size)
 		req.Attributes = layout.Attributes{Metadata: worker.ComposedMetadata(op)}.Encode()
 	}
+	if s.run.Writable {
+		req.NamespaceId = writableID
+		req.Key = layout.WrittenKey(writableID, req.Key)
+	}
 	var answer atomic.Pointer[kvdv1.WriteResponse]
 	var over atomic.Bool
 	go func() {

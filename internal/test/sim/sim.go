@@ -41,8 +41,10 @@ type Options struct {
 	ValueLog bool
 	// Large splits most values into chunks and garbage-collects them aggressively.
 	Large bool
-	// Compose builds values by copying, renaming and appending. It requires Large.
+	// Compose builds values by copying, renaming and appending. It requires Large or Writable.
 	Compose bool
+	// Writable is like Large, but in a writable cache namespace.
+	Writable bool
 	// Damage corrupts one node's stored data instead of injecting other faults. See Result.Damage.
 	Damage bool
 	// Focus names a scenario to repeat instead of injecting random faults. See focuses.
@@ -104,6 +106,9 @@ type sim struct {
 	clock         *clock.Manual // drives NICs and ticks; each process also has its own clock
 	nodes         []*node
 	clients       []*actor
+	bucket        *bucket          // nil unless Options.Writable is set
+	peers         *simnic.Fabric   // carries the READs between nodes; nil unless Options.Writable is set
+	fabrics       []*simnic.Fabric // of the clients, followed by peers
 	outbox        outbox
 	net           []*packet
 	lastCall      int
@@ -158,7 +163,11 @@ func Run(t *testing.T, seed uint64, opt Options) *Result {
 			s.faults()
 			s.heal()
 		}
-		if opt.Compose && len(res.Violations) == 0 {
+		switch {
+		case len(res.Violations) > 0:
+		case s.run.Writable:
+			s.checkWritable()
+		case opt.Compose:
 			s.checkComposed()
 		}
 		s.close()
@@ -179,6 +188,7 @@ func (r *seededReader) Read(p []byte) (int, error) {
 }
 
 func newSim(seed uint64, opt Options, res *Result) *sim {
+	opt.Large = opt.Large || opt.Writable
 	s := &sim{
 		seed:    seed,
 		rnd:     rand.New(rand.NewPCG(seed, 0x6b7664)),
@@ -219,8 +229,16 @@ func newSim(seed uint64, opt Options, res *Result) *sim {
 	for i := range s.opt.keys {
 		s.keys = append(s.keys, fmt.Sprintf("%skey-%d", prefix, i))
 	}
+	if opt.Writable {
+		s.bucket = newBucket(s)
+		s.peers = s.newPeerFabric()
+		s.fabrics = append(s.fabrics, s.peers)
+	}
 	for _, n := range s.nodes {
 		n.start()
+	}
+	if opt.Writable {
+		s.createWritable()
 	}
 	for _, a := range s.clients {
 		ctx, quit := context.WithCancel(context.Background())
@@ -260,7 +278,13 @@ func (s *sim) chooseParams() {
 	if s.run.Large {
 		o.sizes = []int{64, 9000, 20000}
 	}
-	if s.run.Compose {
+	if s.run.Writable {
+		o.arenaBytes = 8 << 20
+		o.keys = 5
+		o.sizes = []int{64, 9000, 20000, 40000}
+		o.hiddenElections = false
+	}
+	if s.run.Compose || s.run.Writable {
 		// Every key must be known and must last until it is deleted.
 		o.ttl = false
 		o.grows = false
@@ -302,6 +326,7 @@ func (s *sim) addActor(id int) {
 	if err != nil {
 		panic(fmt.Sprintf("sim: %v", err)) // bug: the configuration above is invalid
 	}
+	s.fabrics = append(s.fabrics, f)
 	s.clients = append(s.clients, &actor{
 		s:        s,
 		id:       id,
@@ -482,6 +507,9 @@ func (s *sim) call(a *actor, op *history.Op) {
 }
 
 func (s *sim) shardOf(key string) uint32 {
+	if s.run.Writable {
+		return uint32(s.queueShard())
+	}
 	return layout.HashKey(s.spec.HashSeed, []byte(key)).Shard(uint32(s.opt.shards))
 }
 
@@ -601,6 +629,8 @@ func (s *sim) deliverable(p *packet) bool {
 	switch {
 	case s.blockedClient != nil && p.to == s.blockedClient.id, s.clientsBlocked && p.to > clientIDBase:
 		return false
+	case p.to == bucketHost:
+		return !s.bucket.blocked
 	case p.stream != nil:
 		return p.seq == p.stream.next[1]
 	case p.to > len(s.nodes):
@@ -704,13 +734,18 @@ func (s *sim) ticks() {
 	}
 }
 
-// read advances a random client's simulated NIC by one event and reports whether one was due.
+// read advances a random fabric by one event and reports whether one was due.
 func (s *sim) read() bool {
-	a := s.clients[s.rnd.IntN(len(s.clients))]
-	if !a.fabric.Step() {
+	i := s.rnd.IntN(len(s.fabrics))
+	if !s.fabrics[i].Step() {
 		return false
 	}
-	s.trace("READ of client %d", a.id)
+	if i < len(s.clients) {
+		s.trace("READ of client %d", s.clients[i].id)
+	} else {
+		s.trace("READ between nodes")
+		s.count("READ between nodes")
+	}
 	return true
 }
 
@@ -759,8 +794,8 @@ func (s *sim) close() {
 			n.crash(true)
 		}
 	}
-	for _, a := range s.clients {
-		a.fabric.Close()
+	for _, f := range s.fabrics {
+		f.Close()
 	}
 	for _, what := range slices.Sorted(maps.Keys(s.res.Counts)) {
 		s.trace("%s: %d", what, s.res.Counts[what])

@@ -174,13 +174,19 @@ func (s *Service) Run(ctx context.Context) {
 		}
 	})
 	for syncutil.Sleep(ctx, electInterval) {
-		s.retireLeaders()
-		s.noteObstacles()
-		s.hurryForWriters()
-		for _, ns := range s.cfg.Namespaces.List() {
-			if r := s.localReplica(ns); r != nil && s.leaderOf(ns.GetId()) == nil {
-				s.lead(ctx, ns, r)
-			}
+		s.Elect(ctx)
+	}
+}
+
+// Elect starts the work on the queues that this node has come to lead, which lasts at most until ctx is
+// done, and stops that of past terms. Run calls it periodically.
+func (s *Service) Elect(ctx context.Context) {
+	s.retireLeaders()
+	s.noteObstacles()
+	s.hurryForWriters()
+	for _, ns := range s.cfg.Namespaces.List() {
+		if r := s.localReplica(ns); r != nil && s.leaderOf(ns.GetId()) == nil {
+			s.lead(ctx, ns, r)
 		}
 	}
 }
@@ -189,8 +195,9 @@ func (s *Service) Run(ctx context.Context) {
 // Their leaders send them instead.
 func (s *Service) Drain() { s.stopAccepting() }
 
-// Close closes the origins. Call it when Run has returned and no request is running.
+// Close closes the origins. Call it when the context of Run or Elect is done and no request is running.
 func (s *Service) Close() {
+	s.running.Wait()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range s.mu.origins {

@@ -1,0 +1,278 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/jepsen/history"
+	"github.com/kvd-io/kvd/jepsen/worker"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// bucketHost is the bucket's process ID on the simulated network.
+const bucketHost = 98
+
+// A bucket is the origin of the writable namespace. It records its changes in the history.
+type bucket struct {
+	s       *sim
+	blocked bool // changes stay on the network
+
+	mu       sync.Mutex
+	objects  map[string]*object
+	uploads  map[string]map[int][]byte // parts by upload ID and number
+	sequence int                       // of the latest version or upload ID
+}
+
+type object struct {
+	origin.Object
+	writeID string
+	data    []byte
+	value   uint64 // the ID of the write in the history
+}
+
+func newBucket(s *sim) *bucket {
+	return &bucket{s: s, objects: map[string]*object{}, uploads: map[string]map[int][]byte{}}
+}
+
+// store returns the bucket as one process sees it.
+func (b *bucket) store(from *boot) origin.Store {
+	open := func(string) (origin.Driver, error) { return &bucketDriver{b, from}, nil }
+	return origin.Store{Name: writableName, Open: open}
+}
+
+func (b *bucket) get(key string) *object {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.objects[key]
+}
+
+// valueOf returns the ID of the value at a key, or 0.
+func (b *bucket) valueOf(key string) uint64 {
+	if o := b.get(key); o != nil {
+		return o.value
+	}
+	return 0
+}
+
+func (b *bucket) newID() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.sequence++
+	return fmt.Sprint(b.sequence)
+}
+
+// replace stores o at a key that has the given version, or deletes the key if o is nil.
+func (b *bucket) replace(key, version string, o *object) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch current := b.objects[key]; {
+	case current == nil && version != "", current != nil && current.Version != version:
+		return origin.ErrChanged
+	case o == nil:
+		delete(b.objects, key)
+	default:
+		b.objects[key] = o
+	}
+	return nil
+}
+
+// record adds the change of a key to the history.
+func (b *bucket) record(key string, o *object) {
+	s := b.s
+	s.logicalTime++
+	op := &history.Op{
+		ID:      uint64(len(s.ops) + 1),
+		Process: bucketHost,
+		Kind:    history.Arrive,
+		Key:     key,
+		Call:    s.logicalTime,
+		Return:  s.logicalTime,
+		Outcome: history.OK,
+	}
+	if o != nil {
+		if op.Composed() {
+			attributes := must(layout.DecodeAttributes([]byte(o.Attributes)))
+			worker.IdentifyComposed(op, attributes.Metadata, o.data)
+		} else {
+			op.Got, op.Corruption = decode(o.data)
+		}
+		o.value = op.Got
+	}
+	s.ops = append(s.ops, op)
+	s.count("arrived")
+	s.trace("bucket: %s has value %d %s", key, op.Got, op.Corruption)
+}
+
+// A bucketDriver implements origin.Driver. Requests with a visible effect travel as packets, and all
+// others are answered at once.
+type bucketDriver struct {
+	*bucket
+	from *boot
+}
+
+// change is like bucket.replace, but waits for the network. A request whose sender has given up is
+// not applied; the model test of package writeback covers those.
+func (d *bucketDriver) change(ctx context.Context, key, version string, o *object) error {
+	if strings.HasPrefix(key, origin.UploadDir) || strings.HasPrefix(key, origin.MarkDir) {
+		return d.replace(key, version, o)
+	}
+	result := make(chan error, 1)
+	d.s.outbox.post(&packet{
+		from:  d.from.n.id,
+		to:    bucketHost,
+		label: "change " + key,
+		arrive: func() {
+			if ctx.Err() != nil || d.from.dead.Load() {
+				return
+			}
+			err := d.replace(key, version, o)
+			if err == nil {
+				d.record(key, o)
+			}
+			result <- err
+		},
+		lose: func() { result <- origin.ErrUnavailable },
+	})
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (d *bucketDriver) write(ctx context.Context, w origin.Write, data []byte) (version string, err error) {
+	attributes := layout.Attributes{ContentType: w.ContentType, Metadata: w.Metadata, Headers: w.Headers}
+	o := &object{writeID: w.ID, data: data}
+	o.Object = origin.Object{
+		Key:        w.Key,
+		Size:       int64(len(data)),
+		Version:    d.newID(),
+		ModTime:    time.Now(),
+		Attributes: string(attributes.Encode()),
+	}
+	return o.Version, d.change(ctx, w.Key, w.Replaces, o)
+}
+
+func (d *bucketDriver) Close() error { return nil }
+
+func (d *bucketDriver) Prepare(context.Context) error { return nil }
+
+func (d *bucketDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	o, _, err := d.Inspect(ctx, key)
+	return o, err
+}
+
+func (d *bucketDriver) Inspect(_ context.Context, key string) (origin.Object, string, error) {
+	o := d.get(key)
+	if o == nil {
+		return origin.Object{}, "", origin.ErrNotFound
+	}
+	return o.Object, o.writeID, nil
+}
+
+func (d *bucketDriver) Read(_ context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	o := d.get(r.Key)
+	switch {
+	case o == nil:
+		return origin.Object{}, nil, origin.ErrNotFound
+	case r.Version != "" && r.Version != o.Version:
+		return origin.Object{}, nil, origin.ErrChanged
+	}
+	return o.Object, io.NopCloser(io.NewSectionReader(bytes.NewReader(o.data), r.Offset, r.Length)), nil
+}
+
+// List ignores Query.Shallow, since no run lists directories.
+func (d *bucketDriver) List(_ context.Context, q origin.Query) (page origin.Page, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, key := range slices.Sorted(maps.Keys(d.objects)) {
+		if strings.HasPrefix(key, q.Prefix) && key > q.After {
+			page.Objects = append(page.Objects, d.objects[key].Object)
+		}
+	}
+	return page, nil
+}
+
+func (d *bucketDriver) Put(ctx context.Context, w origin.Write, payload *origin.Payload) (string, error) {
+	data, err := io.ReadAll(payload.Open())
+	if err != nil {
+		return "", err
+	}
+	return d.write(ctx, w, data)
+}
+
+func (d *bucketDriver) Delete(ctx context.Context, key, version string) error {
+	return d.change(ctx, key, version, nil)
+}
+
+func (d *bucketDriver) CreateUpload(context.Context, origin.Write) (string, error) {
+	id := d.newID()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.uploads[id] = map[int][]byte{}
+	return id, nil
+}
+
+func (d *bucketDriver) setPart(u origin.Upload, number int, data []byte) (tag string, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.uploads[u.ID] == nil {
+		return "", origin.ErrNoUpload
+	}
+	d.uploads[u.ID][number] = data
+	return fmt.Sprint("part ", number), nil
+}
+
+func (d *bucketDriver) PutPart(
+	_ context.Context, u origin.Upload, p origin.Part, payload *origin.Payload,
+) (string, error) {
+	data, err := io.ReadAll(payload.Open())
+	if err != nil {
+		return "", err
+	}
+	return d.setPart(u, p.Number, data)
+}
+
+func (d *bucketDriver) CopyParts(
+	_ context.Context, u origin.Upload, source origin.Object, _ func(),
+) ([]origin.Part, error) {
+	o := d.get(source.Key)
+	if o == nil || o.Version != source.Version {
+		return nil, origin.ErrChanged
+	}
+	tag, err := d.setPart(u, 1, o.data)
+	return []origin.Part{{Number: 1, Tag: tag}}, err
+}
+
+func (d *bucketDriver) Complete(
+	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
+) (string, error) {
+	d.mu.Lock()
+	uploaded := d.uploads[u.ID]
+	delete(d.uploads, u.ID)
+	d.mu.Unlock()
+	var data []byte
+	for _, p := range parts {
+		if uploaded[p.Number] == nil {
+			return "", origin.ErrNoUpload
+		}
+		data = append(data, uploaded[p.Number]...)
+	}
+	return d.write(ctx, w, data)
+}
+
+func (d *bucketDriver) Abort(_ context.Context, u origin.Upload) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	delete(d.uploads, u.ID)
+	return nil
+}
