@@ -140,7 +140,7 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 }
 
 // CheckChunk returns a status error if the namespace cannot store a chunk that makes its upload at
-// least uploadBytes long.
+// least uploadBytes long. For a writable namespace, call it on the leader of the shard that has its pieces.
 //
 // A value is charged what its manifest says, and only from its commit to its deletion. So that no
 // client can fill the disks with chunks that it never commits or understates, the chunks that are
@@ -186,7 +186,7 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 // the data of dropped namespaces. A later call continues any unfinished work.
 func (m *Manager) Reconcile(ctx context.Context) (err error) {
 	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
-		return neededChunkBytes(ns) == 0
+		return limit(ns) == 0
 	})
 	v := &view{local: m.cfg.Replicas()}
 	if len(limited) > 0 {
