@@ -95,8 +95,13 @@ func newCacheFixture(t *testing.T, nodes int, change ...func(*Config)) *cacheFix
 	store := origin.Store{Name: "files", Open: func(string) (origin.Driver, error) { return c.driver, nil }}
 	c.testCluster = startCluster(t, nodes, cacheShards,
 		append(change, func(cfg *Config) { cfg.Stores = append(cfg.Stores, store) })...)
-	for shard := range uint32(cacheShards) {
-		c.leaderOf(shard + 1)
+	eventually(t, "all shards have leaders", func() bool {
+		return c.spread(c.cfgs[0].Shards, func([]uint64) bool { return true })
+	})
+	if nodes <= 3 { // all of them have every shard
+		for shard := range c.cfgs[0].Shards {
+			c.leaderOf(shard + 1)
+		}
 	}
 	c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
 	if auth := c.cfgs[0].Auth; auth.Mode == AuthTokens {

@@ -75,13 +75,22 @@ type writableFixture struct {
 	runs    *client.Client
 	refusal atomic.Pointer[error]
 	parts   atomic.Int64
-	broken  [3]atomic.Bool // by node
+	broken  [12]atomic.Bool // by node
 }
 
 // writableRoot is the root token of a writableFixture, which its SDK clients hold.
 var writableRoot = tokenOf("root", "writable")
 
 func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64, change ...func(*origin.Store)) *writableFixture {
+	return startWritable(t, nodes, dirtyLimit, func(cfg *Config) {
+		for _, f := range change {
+			f(&cfg.Stores[len(cfg.Stores)-1])
+		}
+	})
+}
+
+// startWritable is like newWritableFixture, but can change all of a node's configuration.
+func startWritable(t *testing.T, nodes int, dirtyLimit uint64, change func(*Config)) *writableFixture {
 	w := &writableFixture{}
 	auth := AuthConfig{
 		Mode:           AuthTokens,
@@ -96,9 +105,7 @@ func newWritableFixture(t *testing.T, nodes int, dirtyLimit uint64, change ...fu
 			dir, err := origin.DirStore("writable", w.dir).Open("")
 			return refusingDriver{dir, &w.refusal, &w.parts, broken}, err
 		}})
-		for _, f := range change {
-			f(&cfg.Stores[len(cfg.Stores)-1])
-		}
+		change(cfg)
 	})
 	_, err := w.admin.CreateNamespace(w.ctx,
 		admin.NamespaceSpec{Name: "runs", Origin: "writable", Writable: true, DirtyLimit: dirtyLimit})

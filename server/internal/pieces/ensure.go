@@ -52,10 +52,11 @@ func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	if enough && (g.forWriter || !anyShareHost(counted)) {
 		return nil
 	}
-	return v.choose(choice{piece: idOf(p), beside: counted, failed: g.failed, eligible: func(m *member) bool {
+	eligible := func(m *member) bool {
 		improves := !enough || !sharesHost(m, counted)
 		return improves && refused.spares(m) && !slices.Contains(holders, m) && (g.forWriter || v.ready(m))
-	}})
+	}
+	return v.choose(choice{piece: idOf(p), beside: counted, failed: g.failed, eligible: eligible})
 }
 
 func anyShareHost(ms []*member) bool {

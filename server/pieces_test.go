@@ -1,0 +1,245 @@
+package server
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	smallChunk = 8 << 10
+	smallPiece = 4 * smallChunk
+)
+
+// placedFixture is a writable namespace with small pieces and blocked uploads. Each node has its own host,
+// unless the test changes that.
+type placedFixture struct{ *writableFixture }
+
+func withPlaced(t *testing.T, nodes int, f func(*testing.T, placedFixture), change ...func(*Config)) {
+	virtual(t, func(t *testing.T) {
+		w := startWritable(t, nodes, 0, func(cfg *Config) {
+			cfg.MaxInlineBytes = smallChunk
+			cfg.PieceChunks = smallPiece / smallChunk
+			cfg.ChunkGrace = 4 * time.Second
+			cfg.Host = fmt.Sprint("host-", founderID(cfg))
+			for _, f := range change {
+				f(cfg)
+			}
+			cfg.HostID = cfg.Host
+		})
+		w.refusal.Store(&origin.ErrUnavailable)
+		f(t, placedFixture{w})
+	})
+}
+
+// writeFrom stores a value through a client on the host of the node at index i.
+func (w placedFixture) writeFrom(i int, key string, value []byte) {
+	w.cfg.HostID = w.cfgs[i].HostID
+	w.cfg.Endpoints = []string{w.cfgs[i].ListenAddr}
+	_, err := w.dial("runs").Put(w.ctx, []byte(key), value)
+	require.NoError(w.t, err)
+}
+
+// records returns the pieces that the leader of the namespace's shard has.
+func (w placedFixture) records() (pieces []*kvdv1.Piece) {
+	eventually(w.t, "the namespace's shard has a leader", func() bool {
+		for _, n := range w.nodes {
+			if n == nil {
+				continue
+			}
+			if r := n.replicas.Get(w.runs.ShardOf([]byte("k"))); r != nil && r.ServedTerm() != 0 {
+				return r.ScanPieces(func(p *kvdv1.Piece) bool {
+					pieces = append(pieces, p)
+					return true
+				}) == nil
+			}
+		}
+		return false
+	})
+	return pieces
+}
+
+// holdersOf returns the nodes of a piece's copies, or nil unless all are synced.
+func holdersOf(p *kvdv1.Piece) (nodes []uint64) {
+	for _, c := range p.GetCopies() {
+		if !c.GetSynced() {
+			return nil
+		}
+		nodes = append(nodes, c.GetNodeId())
+	}
+	return nodes
+}
+
+// awaitHolders waits until the holders of every piece are as wanted.
+func (w placedFixture) awaitHolders(d time.Duration, what string, want func(nodes []uint64) bool) {
+	w.t.Helper()
+	for deadline := time.Now().Add(d); ; time.Sleep(time.Second) {
+		records := w.records()
+		require.NotEmpty(w.t, records)
+		if !slices.ContainsFunc(records, func(p *kvdv1.Piece) bool { return !want(holdersOf(p)) }) {
+			return
+		}
+		require.True(w.t, time.Now().Before(deadline), "%s: %v", what, records)
+	}
+}
+
+// copyFiles returns the paths of the copies on the node at index i.
+func (w placedFixture) copyFiles(i int) (paths []string) {
+	_ = filepath.WalkDir(filepath.Join(w.cfgs[i].DataDir, "pieces"), func(path string, d fs.DirEntry, err error) error {
+		if err == nil && !d.IsDir() {
+			paths = append(paths, path)
+		}
+		return nil // the sweeper deletes files meanwhile
+	})
+	return paths
+}
+
+func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
+	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
+		value := randomValue(3*smallPiece - 1)
+		w.writeFrom(1, "a", value)
+		require.Len(t, w.records(), 3)
+		w.awaitHolders(0, "the writer's node and its partner", func(nodes []uint64) bool {
+			return slices.Equal(nodes, []uint64{2, 4})
+		})
+		for _, n := range w.nodes {
+			for _, r := range n.replicas.All() {
+				require.Zero(t, r.Usage(n.namespaces.ByName("runs").GetId()).Chunks, "a chunk went through Raft")
+			}
+		}
+
+		// A rename shares the pieces, and an append adds its own.
+		_, err := w.runs.Rename(w.ctx, []byte("a"), []byte("b"))
+		require.NoError(t, err)
+		require.Len(t, w.records(), 3)
+		_, err = w.runs.Append(w.ctx, []byte("b"), value[:10])
+		require.NoError(t, err)
+		require.Len(t, w.records(), 4)
+		w.requireValue("b", slices.Concat(value, value[:10]))
+
+		abandoned, err := w.runs.Create(w.ctx, []byte("abandoned"))
+		require.NoError(t, err)
+		_, err = abandoned.Write(value)
+		require.NoError(t, err)
+		abandoned.Abort()
+		w.remove("b")
+		w.refusal.Store(nil)
+		w.flush()
+		within(t, time.Minute, "all files to be deleted", func() bool {
+			return len(slices.Concat(w.copyFiles(0), w.copyFiles(1), w.copyFiles(2), w.copyFiles(3))) == 0
+		})
+		require.Empty(t, w.records())
+	})
+}
+
+func TestPiecesAreRepaired(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		value := randomValue(2 * smallPiece)
+		w.writeFrom(0, "a", value)
+
+		// A restart is noticed at once, long before the periodic audit.
+		time.Sleep(3 * time.Second)
+		w.stopNode(1)
+		lost := w.copyFiles(1)
+		require.Len(t, lost, 2)
+		for _, path := range lost {
+			require.NoError(t, os.Remove(path))
+		}
+		w.mustStart(1)
+		within(t, 15*time.Second, "new copies", func() bool { return len(w.copyFiles(1)) == 2 })
+		w.awaitHolders(5*time.Second, "the same nodes", func(nodes []uint64) bool { return len(nodes) == 2 })
+
+		w.stopNode(0)
+		w.awaitHolders(time.Minute, "a dead node's copies to be replaced", func(nodes []uint64) bool {
+			return len(nodes) == 2 && !slices.Contains(nodes, 1)
+		})
+		w.requireValue("a", value)
+		w.mustStart(0)
+		within(t, time.Minute, "the replaced copies to be deleted", func() bool { return len(w.copyFiles(0)) == 0 })
+	})
+}
+
+func TestPiecesLeaveDrainingPartners(t *testing.T) {
+	withPlaced(t, 5, func(t *testing.T, w placedFixture) {
+		value := randomValue(2 * smallPiece)
+		w.writeFrom(1, "a", value)
+		partners := holdersOf(w.records()[0])
+		for _, id := range partners {
+			require.NoError(t, w.admin.Decommission(w.ctx, id))
+		}
+		for _, id := range partners {
+			within(t, time.Minute, "the removal", func() bool {
+				return w.nodes[0].registry.Find(id).GetState() == meta.Removed
+			})
+			w.awaitHolders(0, "a node was removed too early", func(nodes []uint64) bool {
+				return !slices.Contains(nodes, id)
+			})
+		}
+		w.requireValue("a", value)
+	})
+}
+
+func TestThirdCopies(t *testing.T) {
+	three := func(nodes []uint64) bool { return len(nodes) == 3 }
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		w.store("a", randomValue(2*smallPiece))
+		w.awaitHolders(0, "three copies at the commit", three)
+	}, func(cfg *Config) { cfg.Copies = 3 })
+
+	testutil.Slow(t)
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		w.store("a", randomValue(smallPiece))
+		time.Sleep(4 * time.Minute)
+		w.awaitHolders(0, "two copies at first", func(nodes []uint64) bool { return len(nodes) == 2 })
+		w.awaitHolders(3*time.Minute, "a third copy of what the origin lacks", three)
+	})
+}
+
+func TestCopiesMoveToDifferentHosts(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		w.stopNode(2)
+		w.writeFrom(0, "a", randomValue(smallPiece))
+		w.mustStart(2)
+		w.awaitHolders(time.Minute, "a copy on each host", func(nodes []uint64) bool {
+			return len(nodes) == 2 && slices.Contains(nodes, 3)
+		})
+	}, func(cfg *Config) { cfg.Host = fmt.Sprint("host-", founderID(cfg)/3) })
+}
+
+func TestSaveNeedsOnlyItsOwnShard(t *testing.T) {
+	const shards = 12
+	withPlaced(t, 7, func(t *testing.T, w placedFixture) {
+		own := w.replicasOf(w.runs.ShardOf([]byte("k")))
+		var victims []uint64
+		for shard := uint32(1); len(victims) < 2; shard++ {
+			require.LessOrEqual(t, shard, uint32(shards), "no shard has two other nodes")
+			victims = slices.DeleteFunc(w.replicasOf(shard), func(id uint64) bool { return slices.Contains(own, id) })
+		}
+		w.stopNode(int(victims[0] - 1))
+		w.stopNode(int(victims[1] - 1))
+
+		value := randomValue(8 * smallPiece)
+		w.writeFrom(int(own[0]-1), "step-1/model.tmp", value)
+		cl := w.dial("runs")
+		_, err := cl.Rename(w.ctx, []byte("step-1/model.tmp"), []byte("step-1/model"))
+		require.NoError(t, err)
+		_, err = w.runs.Put(w.ctx, []byte("step-1/done"), value, client.IfAbsent())
+		require.NoError(t, err)
+		w.requireValue("step-1/model", value)
+		w.refusal.Store(nil)
+		w.flush()
+		w.requireOrigin(map[string][]byte{"step-1/model": value, "step-1/done": value})
+	}, func(cfg *Config) { cfg.Shards = shards })
+}
