@@ -33,8 +33,9 @@ GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 PKGS        ?= work
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
-# All tests of package server take over five minutes under the race detector, so race runs only these.
-RACE_SERVER ?= ^Test(ThreeNodes|Cache|Stag|Revision)
+# These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
+RACE_LARGE  ?= ./server ./server/internal/writeback ./storage/arena ./storage/engine ./storage/origin/cloud
+RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|Readers|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring)
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
@@ -90,8 +91,9 @@ test-full: ## run fast and slow tests with random seeds
 	@$(GOTEST) -count=1 $(TEST_FLAGS) $(PKGS)
 
 race: ## run the fast tests of the concurrent core under the race detector
-	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) $(RACE_PKGS)
-	@CGO_ENABLED=1 $(GOTEST) -race -short -run '$(RACE_SERVER)' $(TEST_FLAGS) ./server
+	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) \
+		$(filter-out $(shell $(GO) list $(RACE_LARGE)),$(shell $(GO) list $(RACE_PKGS)))
+	@CGO_ENABLED=1 $(GOTEST) -race -short -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
 
 race-full: ## run fast and slow tests under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race $(TEST_FLAGS) $(PKGS)

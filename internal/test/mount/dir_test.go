@@ -239,6 +239,7 @@ func TestEmptyDirectoriesOfAFileSystem(t *testing.T) {
 }
 
 func TestSaveAndReadBackDuringAnOutage(t *testing.T) {
+	testutil.Slow(t)
 	b := newBucketFixture(t, "ckpt/step-1/model", "data/sample")
 	ns := b.namespace()
 	m := ns.mount("--ttl=1ns", "--timeout=15s")

@@ -139,6 +139,7 @@ func TestRevokedToken(t *testing.T) {
 }
 
 func TestLostCluster(t *testing.T) {
+	testutil.Slow(t)
 	c := ownCluster(t, 1, "--chunk-grace=1h") // which must not become the timeout of a write
 	ns := c.namespace(t, admin.NamespaceSpec{})
 	ns.put("small", "old")

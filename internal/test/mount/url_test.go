@@ -20,6 +20,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // shortTTL is the --ttl of mounts whose tests wait for it to pass.
@@ -115,6 +116,7 @@ func TestURLMountDoesNotGuessDuringAnOutage(t *testing.T) {
 }
 
 func TestURLMountsTakeTurns(t *testing.T) {
+	testutil.Slow(t)
 	b := newBucket(t)
 	cache := "--cache-dir=" + tempDir(t)
 	first := b.mount("", "--writable", cache)
