@@ -67,17 +67,6 @@ func loadCredentials(cfg Config) (auth.Credentials, error) {
 	return creds, nil
 }
 
-// metaIsCurrent reports whether the meta group has a leader and this node has applied every entry
-// that it has received.
-func (n *Node) metaIsCurrent() bool {
-	group := n.host.Group(0)
-	if group == nil { // the node is stopping
-		return false
-	}
-	st := group.Status()
-	return st.Leader != 0 && n.meta.AppliedIndex() >= max(st.Commit, st.LastIndex)
-}
-
 func (n *Node) newAPI() *grpcapi.Server {
 	return grpcapi.New(grpcapi.Config{
 		Auth: &auth.Authenticator{
@@ -85,7 +74,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 			Credentials:   n.creds,
 			Tokens:        n.tokens,
 			PeerHosts:     n.members.Hosts,
-			TokensCurrent: n.metaIsCurrent,
+			TokensCurrent: n.wouldKnowToken,
 			Life:          n.life,
 			Clock:         n.members.Clock(),
 		},
@@ -155,8 +144,6 @@ func (n *Node) openClusterServices() {
 		Dial:   n.peers.ConnTo,
 	}
 	n.metaClient = &meta.Client{
-		Group:       n.host.Group(0),
-		Machine:     n.meta,
 		Namespaces:  n.namespaces,
 		Tokens:      n.tokens,
 		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
@@ -173,6 +160,7 @@ func (n *Node) openClusterServices() {
 		Clock:      n.members.Clock(),
 		Logger:     n.log,
 	}
+	n.attachMeta(n.metaClient)
 	n.registrar = membership.NewRegistrar(n.members, n.gossip, n.metaClient)
 	n.controller = controller.New(controller.Config{
 		ReplaceAfter:     n.cfg.ReplaceAfter,
@@ -334,7 +322,7 @@ func (n *Node) openDataServices() {
 		Arena:      n.arena,
 		Replicas:   n.replicas.All,
 		Remove:     n.kv.Remove,
-		MetaLeader: func() raft.NodeID { return n.host.Group(0).Status().Leader },
+		MetaLeader: func() raft.NodeID { return n.metaClient.Group.Status().Leader },
 		Dial:       n.peers.ConnTo,
 		CacheUsage: cacheUsage,
 		Life:       n.life,

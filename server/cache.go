@@ -45,12 +45,17 @@ func (n *Node) diskCacheDirs() []string {
 		return []string{filepath.Join(n.cfg.DataDir, "cache")}
 	}
 	// The directories are not locked and may be shared by several nodes, so each node uses its own
-	// subdirectory. A rebuilt node inherits its predecessor's, along with the chunks in it.
+	// subdirectory. A rebuilt node inherits its predecessor's, along with the chunks in it. A cache node
+	// also finds the one that it had in another cluster.
 	nodes, _ := n.members.Nodes()
 	id := cmp.Or(meta.CacheShares(nodes)[n.members.NodeID()].ID, n.members.NodeID())
+	name := fmt.Sprintf("%s-%d", n.ClusterID(), id)
+	if n.cfg.isCache() && (id == n.cfg.cacheID() || n.members.Node(n.members.NodeID()) == nil) {
+		name = fmt.Sprintf("cache-%016x", n.cfg.cacheID())
+	}
 	var dirs []string
 	for _, dir := range n.cfg.DiskCacheDirs {
-		dirs = append(dirs, filepath.Join(dir, fmt.Sprintf("%s-%d", n.ClusterID(), id)))
+		dirs = append(dirs, filepath.Join(dir, name))
 	}
 	slices.Sort(dirs)
 	return slices.Compact(dirs)

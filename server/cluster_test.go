@@ -97,7 +97,7 @@ func (c *testCluster) logStateIfFailed() {
 		if !c.t.Failed() || n == nil {
 			continue
 		}
-		c.t.Logf("node %d: meta group: %+v", i+1, n.host.Group(0).Status())
+		c.t.Logf("node %d: meta group: %+v", i+1, n.metaClient.Group.Status())
 		for _, r := range n.registry.Nodes() {
 			c.t.Logf("node %d: registry record %v", i+1, r)
 		}
@@ -315,7 +315,7 @@ func (c *testCluster) metaLeader() *Node {
 	c.t.Helper()
 	var i int
 	eventually(c.t, "the meta group has a leader", func() bool {
-		i = slices.IndexFunc(c.nodes, func(n *Node) bool { return n != nil && n.host.Group(0).Status().Leading })
+		i = slices.IndexFunc(c.nodes, func(n *Node) bool { return n != nil && n.metaClient.Group.Status().Leading })
 		return i >= 0
 	})
 	return c.nodes[i]

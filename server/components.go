@@ -75,6 +75,8 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 	n.corruption = integrity.NewAlarm(n.life, n.metrics.registry)
 	n.members = membership.New(membership.Config{
 		BootID:           bootID,
+		Role:             cfg.Role,
+		CacheID:          cfg.cacheID(),
 		Version:          cfg.Version,
 		Join:             cfg.Join,
 		BootstrapExpect:  cfg.BootstrapExpect,
@@ -235,12 +237,11 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 	n.namespaces = meta.NewNamespaces(n.arena)
 	n.registry = meta.NewRegistry(n.members.Update)
 	n.shardMap = meta.NewShardMap(n.members.Spec(), placementChanged.Notify)
-	n.meta = fsm.New(0, n.engine.Group(0), meta.State{
+	n.openMeta(meta.State{
 		Namespaces: n.namespaces,
 		Tokens:     n.tokens,
 		Registry:   n.registry,
 		Shards:     n.shardMap,
-		Store:      n.engine.Group(0),
 	})
 	n.replicas, err = replica.Open(replica.Config{
 		FS:           n.cfg.FS,

@@ -57,6 +57,8 @@ type MemoryBudget = memory.Budget
 
 // Config configures a node. A zero field selects its default.
 type Config struct {
+	// Role is fixed for a data directory. The default is a server.
+	Role kvdv1.Role
 	// DataDir is the data directory. It is locked while the node runs.
 	DataDir string
 	// ListenAddr is the gRPC listen address. The default is 127.0.0.1:7400.
@@ -71,7 +73,7 @@ type Config struct {
 	Join []string
 	// BootstrapExpect is the minimum number of nodes in Join needed to create a new cluster. All of
 	// them must report an empty data directory. If BootstrapExpect is zero, the node can only join
-	// an existing cluster.
+	// an existing cluster. A cache node ignores it.
 	BootstrapExpect int
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
 	BootstrapTimeout time.Duration
@@ -191,6 +193,9 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.ListenAddr = cmp.Or(c.ListenAddr, "127.0.0.1:7400")
+	if c.isCache() { // so that servers and cache nodes can share their other settings
+		c.BootstrapExpect = 0
+	}
 	c.DuplicateTimeout = cmp.Or(c.DuplicateTimeout, 20*time.Second)
 	c.Shards = cmp.Or(c.Shards, defaultShards)
 	c.Replication = cmp.Or(c.Replication, 3)
@@ -257,6 +262,8 @@ func (c Config) validateNode() error {
 	switch {
 	case c.BootstrapExpect < 0:
 		return fmt.Errorf("--bootstrap-expect %d must be positive", c.BootstrapExpect)
+	case c.isCache() && len(c.Join) == 0:
+		return errors.New("--role cache requires --join with the addresses of the servers")
 	case c.BootstrapExpect > 1 && len(c.Join) == 0:
 		return errors.New("--bootstrap-expect requires --join with the addresses of the nodes")
 	case c.DataDir == "":

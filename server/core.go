@@ -70,7 +70,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		return nil, err
 	}
 	n.members.SetAddress(n.cfg.ListenAddr)
-	n.members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Opened: cfg.Reopened})
+	n.members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Role: cfg.Role, Opened: cfg.Reopened})
 	c := &Core{n: n}
 	openStorage := func() error {
 		return n.openStorage(storageOptions{

@@ -78,7 +78,8 @@ type Node struct {
 
 	// The Raft groups and the meta group's replicated state.
 	host       *raft.Host
-	meta       *fsm.StateMachine
+	meta       *fsm.StateMachine // nil on a cache node
+	mirror     *meta.Mirror      // nil on a server
 	namespaces *meta.Namespaces
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
@@ -133,6 +134,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		}
 	}
 	n.log.Info("node is serving", "cluster", n.ClusterID(), "node", n.members.NodeID(),
+		"role", membership.RoleName(n.cfg.Role),
 		"boot", fmt.Sprintf("%016x", n.bootID), "address", n.Address(),
 		"transports", n.export.Transports(), "shards", len(n.replicas.All()))
 	return n, nil
@@ -250,6 +252,9 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.members.KeepProgress)
 	n.life.Go(n.stalls.Run)
 	n.life.Go(n.registrar.Run)
+	if n.cfg.isCache() {
+		n.life.Go(n.mirror.Run)
+	}
 	if err := n.registrar.AwaitRegistered(ctx, n.registry); err != nil {
 		return err
 	}
@@ -268,7 +273,9 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.topology.Run)
 	n.life.Go(n.export.Run)
 	n.life.Go(n.reconciler.Run)
-	n.controller.Start()
+	if !n.cfg.isCache() {
+		n.controller.Start()
+	}
 	return nil
 }
 

@@ -120,7 +120,7 @@ func TestTokenInvalidation(t *testing.T) {
 				}
 				_, err = streams[i].Recv()
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
-				eventually(t, "the node has applied all changes", g.nodes[i].metaIsCurrent)
+				eventually(t, "the node has applied all changes", func() bool { return g.nodes[i].wouldKnowToken("") })
 				_, err = o.access.Connect(testContext(t), &kvdv1.ConnectRequest{
 					SessionId: o.opened.GetSessionId(), Transport: "tcp",
 				})

@@ -95,8 +95,10 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			`UDP and TCP address for gossiping node liveness, or "off" (default: --listen, port + 2)`)
 	})
 	cliflags.Group(fs, "Cluster", func() {
+		fs.Var((*roleValue)(&s.Role), "role",
+			"server, or cache for a node that holds no Raft replica and may come and go freely")
 		fs.StringSliceVar(&s.Join, "join", nil,
-			"nodes of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
+			"servers of the cluster, as HOST[:PORT],...; a DNS name may have several addresses (default: run alone)")
 		fs.IntVar(&s.BootstrapExpect, "bootstrap-expect", 0,
 			"create a cluster once this many nodes in --join are up and none has data (default: only join an existing cluster)")
 		fs.Uint32Var(&s.Shards, "shards", 128, "number of shards; fixed at bootstrap")
@@ -197,7 +199,10 @@ file (shards: 64). Flags override the environment, which overrides the file.`,
   kvd start --data-dir /var/lib/kvd
 
   # Run a cluster. Use the same command on every host, for every start.
-  kvd start --data-dir /var/lib/kvd --listen :7400 --join kvd-1,kvd-2,kvd-3 --bootstrap-expect 3`,
+  kvd start --data-dir /var/lib/kvd --listen :7400 --join kvd-1,kvd-2,kvd-3 --bootstrap-expect 3
+
+  # Add the memory and drives of any other host to it.
+  kvd start --data-dir /var/lib/kvd --listen :7400 --join kvd-1,kvd-2,kvd-3 --role cache`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return s.run(cmd.Context(), cmd.Flags()) },
 	}

@@ -21,6 +21,53 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Role says what a node holds. It is fixed for a data directory.
+type Role int32
+
+const (
+	Role_ROLE_SERVER Role = 0 // Raft replicas and cached chunks.
+	Role_ROLE_CACHE  Role = 1 // No replica, not even of the meta group.
+)
+
+// Enum value maps for Role.
+var (
+	Role_name = map[int32]string{
+		0: "ROLE_SERVER",
+		1: "ROLE_CACHE",
+	}
+	Role_value = map[string]int32{
+		"ROLE_SERVER": 0,
+		"ROLE_CACHE":  1,
+	}
+)
+
+func (x Role) Enum() *Role {
+	p := new(Role)
+	*p = x
+	return p
+}
+
+func (x Role) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Role) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_access_proto_enumTypes[0].Descriptor()
+}
+
+func (Role) Type() protoreflect.EnumType {
+	return &file_kvd_v1_access_proto_enumTypes[0]
+}
+
+func (x Role) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Role.Descriptor instead.
+func (Role) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_access_proto_rawDescGZIP(), []int{0}
+}
+
 type OpenSessionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // If set, the node must belong to this cluster.
@@ -480,6 +527,7 @@ type Member struct {
 	// another inherits its cache_id, and the share of chunks is proportional to cache_weight.
 	CacheId       uint64 `protobuf:"varint,3,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"`
 	CacheWeight   uint64 `protobuf:"varint,4,opt,name=cache_weight,json=cacheWeight,proto3" json:"cache_weight,omitempty"`
+	Role          Role   `protobuf:"varint,5,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -540,6 +588,13 @@ func (x *Member) GetCacheWeight() uint64 {
 		return x.CacheWeight
 	}
 	return 0
+}
+
+func (x *Member) GetRole() Role {
+	if x != nil {
+		return x.Role
+	}
+	return Role_ROLE_SERVER
 }
 
 type SessionClosing struct {
@@ -1716,12 +1771,13 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +
-	"\x06routes\x18\x03 \x03(\v2\r.kvd.v1.RouteR\x06routes\"y\n" +
+	"\x06routes\x18\x03 \x03(\v2\r.kvd.v1.RouteR\x06routes\"\x9b\x01\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x19\n" +
 	"\bcache_id\x18\x03 \x01(\x04R\acacheId\x12!\n" +
-	"\fcache_weight\x18\x04 \x01(\x04R\vcacheWeight\"(\n" +
+	"\fcache_weight\x18\x04 \x01(\x04R\vcacheWeight\x12 \n" +
+	"\x04role\x18\x05 \x01(\x0e2\f.kvd.v1.RoleR\x04role\"(\n" +
 	"\x0eSessionClosing\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"c\n" +
 	"\x0eConnectRequest\x12\x1d\n" +
@@ -1816,7 +1872,11 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12*\n" +
 	"\x11dirty_limit_bytes\x18\x16 \x01(\x04R\x0fdirtyLimitBytes\x12#\n" +
 	"\rpossible_loss\x18\x1e \x01(\tR\fpossibleLoss\x12&\n" +
-	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs2\xc4\x02\n" +
+	"\x0fcreated_unix_ms\x18( \x01(\x03R\rcreatedUnixMs*'\n" +
+	"\x04Role\x12\x0f\n" +
+	"\vROLE_SERVER\x10\x00\x12\x0e\n" +
+	"\n" +
+	"ROLE_CACHE\x10\x012\xc4\x02\n" +
 	"\x06Access\x12A\n" +
 	"\vOpenSession\x12\x1a.kvd.v1.OpenSessionRequest\x1a\x14.kvd.v1.SessionEvent0\x01\x12:\n" +
 	"\aConnect\x12\x16.kvd.v1.ConnectRequest\x1a\x17.kvd.v1.ConnectResponse\x12:\n" +
@@ -1836,60 +1896,63 @@ func file_kvd_v1_access_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_access_proto_rawDescData
 }
 
+var file_kvd_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_kvd_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvd_v1_access_proto_goTypes = []any{
-	(*OpenSessionRequest)(nil),  // 0: kvd.v1.OpenSessionRequest
-	(*SessionEvent)(nil),        // 1: kvd.v1.SessionEvent
-	(*SessionOpened)(nil),       // 2: kvd.v1.SessionOpened
-	(*Topology)(nil),            // 3: kvd.v1.Topology
-	(*Member)(nil),              // 4: kvd.v1.Member
-	(*SessionClosing)(nil),      // 5: kvd.v1.SessionClosing
-	(*ConnectRequest)(nil),      // 6: kvd.v1.ConnectRequest
-	(*ConnectResponse)(nil),     // 7: kvd.v1.ConnectResponse
-	(*RegionsRequest)(nil),      // 8: kvd.v1.RegionsRequest
-	(*RegionsResponse)(nil),     // 9: kvd.v1.RegionsResponse
-	(*Region)(nil),              // 10: kvd.v1.Region
-	(*RoutesRequest)(nil),       // 11: kvd.v1.RoutesRequest
-	(*RoutesResponse)(nil),      // 12: kvd.v1.RoutesResponse
-	(*Route)(nil),               // 13: kvd.v1.Route
-	(*LocalReplica)(nil),        // 14: kvd.v1.LocalReplica
-	(*IndexTable)(nil),          // 15: kvd.v1.IndexTable
-	(*ReportReadsRequest)(nil),  // 16: kvd.v1.ReportReadsRequest
-	(*LoaderUsage)(nil),         // 17: kvd.v1.LoaderUsage
-	(*ClientUsage)(nil),         // 18: kvd.v1.ClientUsage
-	(*ReportReadsResponse)(nil), // 19: kvd.v1.ReportReadsResponse
-	(*NamespaceInfo)(nil),       // 20: kvd.v1.NamespaceInfo
+	(Role)(0),                   // 0: kvd.v1.Role
+	(*OpenSessionRequest)(nil),  // 1: kvd.v1.OpenSessionRequest
+	(*SessionEvent)(nil),        // 2: kvd.v1.SessionEvent
+	(*SessionOpened)(nil),       // 3: kvd.v1.SessionOpened
+	(*Topology)(nil),            // 4: kvd.v1.Topology
+	(*Member)(nil),              // 5: kvd.v1.Member
+	(*SessionClosing)(nil),      // 6: kvd.v1.SessionClosing
+	(*ConnectRequest)(nil),      // 7: kvd.v1.ConnectRequest
+	(*ConnectResponse)(nil),     // 8: kvd.v1.ConnectResponse
+	(*RegionsRequest)(nil),      // 9: kvd.v1.RegionsRequest
+	(*RegionsResponse)(nil),     // 10: kvd.v1.RegionsResponse
+	(*Region)(nil),              // 11: kvd.v1.Region
+	(*RoutesRequest)(nil),       // 12: kvd.v1.RoutesRequest
+	(*RoutesResponse)(nil),      // 13: kvd.v1.RoutesResponse
+	(*Route)(nil),               // 14: kvd.v1.Route
+	(*LocalReplica)(nil),        // 15: kvd.v1.LocalReplica
+	(*IndexTable)(nil),          // 16: kvd.v1.IndexTable
+	(*ReportReadsRequest)(nil),  // 17: kvd.v1.ReportReadsRequest
+	(*LoaderUsage)(nil),         // 18: kvd.v1.LoaderUsage
+	(*ClientUsage)(nil),         // 19: kvd.v1.ClientUsage
+	(*ReportReadsResponse)(nil), // 20: kvd.v1.ReportReadsResponse
+	(*NamespaceInfo)(nil),       // 21: kvd.v1.NamespaceInfo
 }
 var file_kvd_v1_access_proto_depIdxs = []int32{
-	2,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
-	5,  // 1: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
-	3,  // 2: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
-	4,  // 3: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
-	15, // 4: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
-	4,  // 5: kvd.v1.Topology.members:type_name -> kvd.v1.Member
-	13, // 6: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
-	10, // 7: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
-	13, // 8: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
-	4,  // 9: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
-	14, // 10: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
-	15, // 11: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
-	18, // 12: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
-	17, // 13: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
-	0,  // 14: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
-	6,  // 15: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
-	8,  // 16: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
-	11, // 17: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
-	16, // 18: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
-	1,  // 19: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
-	7,  // 20: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
-	9,  // 21: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
-	12, // 22: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
-	19, // 23: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
-	19, // [19:24] is the sub-list for method output_type
-	14, // [14:19] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	3,  // 0: kvd.v1.SessionEvent.opened:type_name -> kvd.v1.SessionOpened
+	6,  // 1: kvd.v1.SessionEvent.closing:type_name -> kvd.v1.SessionClosing
+	4,  // 2: kvd.v1.SessionEvent.topology:type_name -> kvd.v1.Topology
+	5,  // 3: kvd.v1.SessionOpened.members:type_name -> kvd.v1.Member
+	16, // 4: kvd.v1.SessionOpened.chunk_table:type_name -> kvd.v1.IndexTable
+	5,  // 5: kvd.v1.Topology.members:type_name -> kvd.v1.Member
+	14, // 6: kvd.v1.Topology.routes:type_name -> kvd.v1.Route
+	0,  // 7: kvd.v1.Member.role:type_name -> kvd.v1.Role
+	11, // 8: kvd.v1.RegionsResponse.regions:type_name -> kvd.v1.Region
+	14, // 9: kvd.v1.RoutesResponse.routes:type_name -> kvd.v1.Route
+	5,  // 10: kvd.v1.RoutesResponse.members:type_name -> kvd.v1.Member
+	15, // 11: kvd.v1.Route.local:type_name -> kvd.v1.LocalReplica
+	16, // 12: kvd.v1.LocalReplica.table:type_name -> kvd.v1.IndexTable
+	19, // 13: kvd.v1.ReportReadsRequest.usage:type_name -> kvd.v1.ClientUsage
+	18, // 14: kvd.v1.ReportReadsRequest.loaders:type_name -> kvd.v1.LoaderUsage
+	1,  // 15: kvd.v1.Access.OpenSession:input_type -> kvd.v1.OpenSessionRequest
+	7,  // 16: kvd.v1.Access.Connect:input_type -> kvd.v1.ConnectRequest
+	9,  // 17: kvd.v1.Access.Regions:input_type -> kvd.v1.RegionsRequest
+	12, // 18: kvd.v1.Access.Routes:input_type -> kvd.v1.RoutesRequest
+	17, // 19: kvd.v1.Access.ReportReads:input_type -> kvd.v1.ReportReadsRequest
+	2,  // 20: kvd.v1.Access.OpenSession:output_type -> kvd.v1.SessionEvent
+	8,  // 21: kvd.v1.Access.Connect:output_type -> kvd.v1.ConnectResponse
+	10, // 22: kvd.v1.Access.Regions:output_type -> kvd.v1.RegionsResponse
+	13, // 23: kvd.v1.Access.Routes:output_type -> kvd.v1.RoutesResponse
+	20, // 24: kvd.v1.Access.ReportReads:output_type -> kvd.v1.ReportReadsResponse
+	20, // [20:25] is the sub-list for method output_type
+	15, // [15:20] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_access_proto_init() }
@@ -1907,13 +1970,14 @@ func file_kvd_v1_access_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_access_proto_rawDesc), len(file_kvd_v1_access_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_kvd_v1_access_proto_goTypes,
 		DependencyIndexes: file_kvd_v1_access_proto_depIdxs,
+		EnumInfos:         file_kvd_v1_access_proto_enumTypes,
 		MessageInfos:      file_kvd_v1_access_proto_msgTypes,
 	}.Build()
 	File_kvd_v1_access_proto = out.File

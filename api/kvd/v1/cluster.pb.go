@@ -80,8 +80,8 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
-// NodeRecord is a node's entry in the replicated registry. Records are never deleted, which
-// prevents node IDs from being reused.
+// NodeRecord is a node's entry in the replicated registry. The record of a cache node is deleted
+// while the node is away. An ID is never given to another data directory.
 type NodeRecord struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	NodeId       uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -99,6 +99,8 @@ type NodeRecord struct {
 	ReplacedBy    uint64 `protobuf:"varint,12,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"` // The node that took over after this one lost its data, or zero.
 	Damage        string `protobuf:"bytes,13,opt,name=damage,proto3" json:"damage,omitempty"`                            // Why the node was replaced.
 	CacheBytes    uint64 `protobuf:"varint,20,opt,name=cache_bytes,json=cacheBytes,proto3" json:"cache_bytes,omitempty"` // Capacity for cached chunks, or zero if it is not known yet.
+	Role          Role   `protobuf:"varint,21,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
+	CacheId       uint64 `protobuf:"fixed64,22,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"` // The Member.cache_id that a cache node asks for.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +229,20 @@ func (x *NodeRecord) GetDamage() string {
 func (x *NodeRecord) GetCacheBytes() uint64 {
 	if x != nil {
 		return x.CacheBytes
+	}
+	return 0
+}
+
+func (x *NodeRecord) GetRole() Role {
+	if x != nil {
+		return x.Role
+	}
+	return Role_ROLE_SERVER
+}
+
+func (x *NodeRecord) GetCacheId() uint64 {
+	if x != nil {
+		return x.CacheId
 	}
 	return 0
 }
@@ -853,6 +869,7 @@ type StatusResponse struct {
 	NoRoomReason  string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
 	CacheDrives   []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
 	OriginFaults  []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
+	Role          Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1067,6 +1084,13 @@ func (x *StatusResponse) GetOriginFaults() []*OriginFault {
 		return x.OriginFaults
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetRole() Role {
+	if x != nil {
+		return x.Role
+	}
+	return Role_ROLE_SERVER
 }
 
 // OriginFault describes an origin that a node cannot use at present.
@@ -2689,7 +2713,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xa7\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xe4\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -2708,7 +2732,9 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"replacedBy\x12\x16\n" +
 	"\x06damage\x18\r \x01(\tR\x06damage\x12\x1f\n" +
 	"\vcache_bytes\x18\x14 \x01(\x04R\n" +
-	"cacheBytes\"\x10\n" +
+	"cacheBytes\x12 \n" +
+	"\x04role\x18\x15 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x19\n" +
+	"\bcache_id\x18\x16 \x01(\x06R\acacheId\"\x10\n" +
 	"\x0eMembersRequest\"b\n" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +
@@ -2745,7 +2771,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xca\b\n" +
+	"\rStatusRequest\"\xec\b\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2777,7 +2803,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0fshards_in_doubt\x18\" \x03(\rR\rshardsInDoubt\x12$\n" +
 	"\x0eno_room_reason\x18# \x01(\tR\fnoRoomReason\x125\n" +
 	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x128\n" +
-	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x1aA\n" +
+	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
+	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
@@ -2989,67 +3016,70 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*RotateKeysRequest)(nil),       // 39: kvd.v1.RotateKeysRequest
 	(*RotateKeysResponse)(nil),      // 40: kvd.v1.RotateKeysResponse
 	nil,                             // 41: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*Member)(nil),                  // 42: kvd.v1.Member
-	(*ShardReplica)(nil),            // 43: kvd.v1.ShardReplica
-	(*NamespaceInfo)(nil),           // 44: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 45: kvd.v1.Backlog
+	(Role)(0),                       // 42: kvd.v1.Role
+	(*Member)(nil),                  // 43: kvd.v1.Member
+	(*ShardReplica)(nil),            // 44: kvd.v1.ShardReplica
+	(*NamespaceInfo)(nil),           // 45: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 46: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	4,  // 1: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
-	1,  // 2: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
-	11, // 3: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	42, // 4: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	43, // 5: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	16, // 6: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	41, // 7: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	15, // 8: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	14, // 9: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	44, // 10: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	44, // 11: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	25, // 12: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	26, // 13: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	45, // 14: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	44, // 15: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	31, // 16: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	31, // 17: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	32, // 18: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	32, // 19: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 20: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	17, // 21: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	27, // 22: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	19, // 23: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	21, // 24: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	23, // 25: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	29, // 26: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	33, // 27: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	35, // 28: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	37, // 29: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	39, // 30: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 31: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 32: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 33: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 34: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 35: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	18, // 36: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	28, // 37: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	20, // 38: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	22, // 39: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	24, // 40: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	30, // 41: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	34, // 42: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	36, // 43: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	38, // 44: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	40, // 45: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 46: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 47: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 48: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 49: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	35, // [35:50] is the sub-list for method output_type
-	20, // [20:35] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	42, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	4,  // 2: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
+	1,  // 3: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
+	11, // 4: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
+	43, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	44, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	16, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	41, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	15, // 9: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	14, // 10: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	42, // 11: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	45, // 12: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	45, // 13: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	25, // 14: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	26, // 15: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	46, // 16: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	45, // 17: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	31, // 18: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	31, // 19: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	32, // 20: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	32, // 21: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 22: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	17, // 23: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	27, // 24: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	19, // 25: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	21, // 26: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	23, // 27: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	29, // 28: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	33, // 29: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	35, // 30: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	37, // 31: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	39, // 32: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 33: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 34: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 35: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 36: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 37: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	18, // 38: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	28, // 39: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	20, // 40: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	22, // 41: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	24, // 42: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	30, // 43: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	34, // 44: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	36, // 45: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	38, // 46: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	40, // 47: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 48: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 49: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 50: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 51: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	37, // [37:52] is the sub-list for method output_type
+	22, // [22:37] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }

@@ -1053,6 +1053,7 @@ type NodeOp struct {
 	//	*NodeOp_Join
 	//	*NodeOp_Update
 	//	*NodeOp_StateChange
+	//	*NodeOp_Forget
 	Change        isNodeOp_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1122,12 +1123,22 @@ func (x *NodeOp) GetStateChange() *NodeStateChange {
 	return nil
 }
 
+func (x *NodeOp) GetForget() uint64 {
+	if x != nil {
+		if x, ok := x.Change.(*NodeOp_Forget); ok {
+			return x.Forget
+		}
+	}
+	return 0
+}
+
 type isNodeOp_Change interface {
 	isNodeOp_Change()
 }
 
 type NodeOp_Join struct {
-	Join *NodeRecord `protobuf:"bytes,1,opt,name=join,proto3,oneof"` // The node ID is assigned when the entry is applied.
+	// The node ID is assigned when the entry is applied, unless a forgotten cache node brings its own.
+	Join *NodeRecord `protobuf:"bytes,1,opt,name=join,proto3,oneof"`
 }
 
 type NodeOp_Update struct {
@@ -1138,11 +1149,17 @@ type NodeOp_StateChange struct {
 	StateChange *NodeStateChange `protobuf:"bytes,3,opt,name=state_change,json=stateChange,proto3,oneof"`
 }
 
+type NodeOp_Forget struct {
+	Forget uint64 `protobuf:"varint,4,opt,name=forget,proto3,oneof"` // Deletes the record of the cache node with this ID.
+}
+
 func (*NodeOp_Join) isNodeOp_Change() {}
 
 func (*NodeOp_Update) isNodeOp_Change() {}
 
 func (*NodeOp_StateChange) isNodeOp_Change() {}
+
+func (*NodeOp_Forget) isNodeOp_Change() {}
 
 // NodeStateChange sets a node's membership state.
 type NodeStateChange struct {
@@ -1607,11 +1624,12 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x04info\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x04info\x12#\n" +
 	"\rsecret_sha256\x18\x02 \x01(\fR\fsecretSha256\"\x1f\n" +
 	"\vTokenExpiry\x12\x10\n" +
-	"\x03ids\x18\x01 \x03(\tR\x03ids\"\xa8\x01\n" +
+	"\x03ids\x18\x01 \x03(\tR\x03ids\"\xc2\x01\n" +
 	"\x06NodeOp\x12(\n" +
 	"\x04join\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x04join\x12,\n" +
 	"\x06update\x18\x02 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x06update\x12<\n" +
-	"\fstate_change\x18\x03 \x01(\v2\x17.kvd.v1.NodeStateChangeH\x00R\vstateChangeB\b\n" +
+	"\fstate_change\x18\x03 \x01(\v2\x17.kvd.v1.NodeStateChangeH\x00R\vstateChange\x12\x18\n" +
+	"\x06forget\x18\x04 \x01(\x04H\x00R\x06forgetB\b\n" +
 	"\x06change\"\xa9\x01\n" +
 	"\x0fNodeStateChange\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
@@ -1764,6 +1782,7 @@ func file_kvd_v1_log_proto_init() {
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
 		(*NodeOp_StateChange)(nil),
+		(*NodeOp_Forget)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -84,6 +84,7 @@ type Identity struct {
 	Protocol      uint32       `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	MinProtocol   uint32       `protobuf:"varint,6,opt,name=min_protocol,json=minProtocol,proto3" json:"min_protocol,omitempty"`
 	Boots         *BootHistory `protobuf:"bytes,7,opt,name=boots,proto3" json:"boots,omitempty"`
+	Role          Role         `protobuf:"varint,8,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -165,6 +166,13 @@ func (x *Identity) GetBoots() *BootHistory {
 		return x.Boots
 	}
 	return nil
+}
+
+func (x *Identity) GetRole() Role {
+	if x != nil {
+		return x.Role
+	}
+	return Role_ROLE_SERVER
 }
 
 // BootHistory lists the latest starts of a data directory. Peers use it to detect that a directory
@@ -342,6 +350,7 @@ type HelloRequest struct {
 	From  *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
 	// The caller's own description of itself, if provided.
 	Record        *NodeRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
+	NodesIndex    uint64      `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // The caller needs no copy of the registry that is this old.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -388,6 +397,13 @@ func (x *HelloRequest) GetRecord() *NodeRecord {
 		return x.Record
 	}
 	return nil
+}
+
+func (x *HelloRequest) GetNodesIndex() uint64 {
+	if x != nil {
+		return x.NodesIndex
+	}
+	return 0
 }
 
 type HelloResponse struct {
@@ -1392,10 +1408,10 @@ func (x *SnapshotProgressResponse) GetSum() uint64 {
 
 type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                     // The node ID and state are unset.
+	Node          *NodeRecord            `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                     // The state is unset, and so is the node ID unless a cache node returns.
 	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"` // Used to verify that the advertised address reaches the caller.
 	GossipEnabled bool                   `protobuf:"varint,3,opt,name=gossip_enabled,json=gossipEnabled,proto3" json:"gossip_enabled,omitempty"`
-	// The node's former identity, if it is rejoining because its data was damaged. May be partial.
+	// The node's former identity, if its data was damaged or it returns as a cache node. May be partial.
 	Previous      *Identity `protobuf:"bytes,5,opt,name=previous,proto3" json:"previous,omitempty"`
 	Damage        string    `protobuf:"bytes,6,opt,name=damage,proto3" json:"damage,omitempty"` // Why the node set its data aside.
 	unknownFields protoimpl.UnknownFields
@@ -1686,6 +1702,204 @@ func (*AnnounceResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
+type GetMetadataRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	ToIncarnation uint64                 `protobuf:"fixed64,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"`
+	Index         uint64                 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"` // That of the caller's copy, or zero.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetMetadataRequest) Reset() {
+	*x = GetMetadataRequest{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetMetadataRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetMetadataRequest) ProtoMessage() {}
+
+func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetMetadataRequest.ProtoReflect.Descriptor instead.
+func (*GetMetadataRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *GetMetadataRequest) GetFrom() *Identity {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
+func (x *GetMetadataRequest) GetToIncarnation() uint64 {
+	if x != nil {
+		return x.ToIncarnation
+	}
+	return 0
+}
+
+func (x *GetMetadataRequest) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+type GetMetadataResponse struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Metadata *Metadata              `protobuf:"bytes,1,opt,name=metadata,proto3" json:"metadata,omitempty"` // Unset unless it is newer than the caller's.
+	// The meta group's leader. Zero if the server knows none, and so may lack recent changes.
+	LeaderNode    uint64 `protobuf:"varint,2,opt,name=leader_node,json=leaderNode,proto3" json:"leader_node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetMetadataResponse) Reset() {
+	*x = GetMetadataResponse{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetMetadataResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetMetadataResponse) ProtoMessage() {}
+
+func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetMetadataResponse.ProtoReflect.Descriptor instead.
+func (*GetMetadataResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *GetMetadataResponse) GetMetadata() *Metadata {
+	if x != nil {
+		return x.Metadata
+	}
+	return nil
+}
+
+func (x *GetMetadataResponse) GetLeaderNode() uint64 {
+	if x != nil {
+		return x.LeaderNode
+	}
+	return 0
+}
+
+// Metadata is the state of the meta group at one log index.
+type Metadata struct {
+	state           protoimpl.MessageState  `protogen:"open.v1"`
+	Index           uint64                  `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Namespaces      []*NamespaceInfo        `protobuf:"bytes,2,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	LastNamespaceId uint32                  `protobuf:"varint,3,opt,name=last_namespace_id,json=lastNamespaceId,proto3" json:"last_namespace_id,omitempty"` // At least the ID of every dropped namespace.
+	Tokens          []*TokenRecord          `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	Nodes           []*NodeRecord           `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"` // Sorted by ID.
+	Shards          map[uint32]*ShardRecord `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *Metadata) Reset() {
+	*x = Metadata{}
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Metadata) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Metadata) ProtoMessage() {}
+
+func (x *Metadata) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
+func (*Metadata) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *Metadata) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *Metadata) GetNamespaces() []*NamespaceInfo {
+	if x != nil {
+		return x.Namespaces
+	}
+	return nil
+}
+
+func (x *Metadata) GetLastNamespaceId() uint32 {
+	if x != nil {
+		return x.LastNamespaceId
+	}
+	return 0
+}
+
+func (x *Metadata) GetTokens() []*TokenRecord {
+	if x != nil {
+		return x.Tokens
+	}
+	return nil
+}
+
+func (x *Metadata) GetNodes() []*NodeRecord {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *Metadata) GetShards() map[uint32]*ShardRecord {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
 type ReplicaRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
@@ -1702,7 +1916,7 @@ type ReplicaRequest struct {
 
 func (x *ReplicaRequest) Reset() {
 	*x = ReplicaRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1928,7 @@ func (x *ReplicaRequest) String() string {
 func (*ReplicaRequest) ProtoMessage() {}
 
 func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[26]
+	mi := &file_kvd_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1941,7 @@ func (x *ReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReplicaRequest) GetFrom() *Identity {
@@ -1783,7 +1997,7 @@ type ReplicaResponse struct {
 
 func (x *ReplicaResponse) Reset() {
 	*x = ReplicaResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1795,7 +2009,7 @@ func (x *ReplicaResponse) String() string {
 func (*ReplicaResponse) ProtoMessage() {}
 
 func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[27]
+	mi := &file_kvd_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1808,7 +2022,7 @@ func (x *ReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReplicaResponse) GetExists() bool {
@@ -1842,7 +2056,7 @@ type GetReplicaStatsRequest struct {
 
 func (x *GetReplicaStatsRequest) Reset() {
 	*x = GetReplicaStatsRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1854,7 +2068,7 @@ func (x *GetReplicaStatsRequest) String() string {
 func (*GetReplicaStatsRequest) ProtoMessage() {}
 
 func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[28]
+	mi := &file_kvd_v1_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1867,7 +2081,7 @@ func (x *GetReplicaStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsRequest.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetReplicaStatsRequest) GetFrom() *Identity {
@@ -1899,7 +2113,7 @@ type GetReplicaStatsResponse struct {
 
 func (x *GetReplicaStatsResponse) Reset() {
 	*x = GetReplicaStatsResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1911,7 +2125,7 @@ func (x *GetReplicaStatsResponse) String() string {
 func (*GetReplicaStatsResponse) ProtoMessage() {}
 
 func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[29]
+	mi := &file_kvd_v1_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1924,7 +2138,7 @@ func (x *GetReplicaStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetReplicaStatsResponse.ProtoReflect.Descriptor instead.
 func (*GetReplicaStatsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetReplicaStatsResponse) GetReplicas() []*ReplicaStats {
@@ -1973,7 +2187,7 @@ type ConfigurationRequest struct {
 
 func (x *ConfigurationRequest) Reset() {
 	*x = ConfigurationRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[30]
+	mi := &file_kvd_v1_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1985,7 +2199,7 @@ func (x *ConfigurationRequest) String() string {
 func (*ConfigurationRequest) ProtoMessage() {}
 
 func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[30]
+	mi := &file_kvd_v1_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1998,7 +2212,7 @@ func (x *ConfigurationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationRequest.ProtoReflect.Descriptor instead.
 func (*ConfigurationRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ConfigurationRequest) GetFrom() *Identity {
@@ -2033,7 +2247,7 @@ type ConfigurationResponse struct {
 
 func (x *ConfigurationResponse) Reset() {
 	*x = ConfigurationResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[31]
+	mi := &file_kvd_v1_peer_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2045,7 +2259,7 @@ func (x *ConfigurationResponse) String() string {
 func (*ConfigurationResponse) ProtoMessage() {}
 
 func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[31]
+	mi := &file_kvd_v1_peer_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2058,7 +2272,7 @@ func (x *ConfigurationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigurationResponse.ProtoReflect.Descriptor instead.
 func (*ConfigurationResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ConfigurationResponse) GetSelf() *Identity {
@@ -2086,7 +2300,7 @@ type ReplicaStats struct {
 
 func (x *ReplicaStats) Reset() {
 	*x = ReplicaStats{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[32]
+	mi := &file_kvd_v1_peer_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2098,7 +2312,7 @@ func (x *ReplicaStats) String() string {
 func (*ReplicaStats) ProtoMessage() {}
 
 func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[32]
+	mi := &file_kvd_v1_peer_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2111,7 +2325,7 @@ func (x *ReplicaStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStats.ProtoReflect.Descriptor instead.
 func (*ReplicaStats) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReplicaStats) GetReport() *ShardReport {
@@ -2145,7 +2359,7 @@ type ExchangeUsageRequest struct {
 
 func (x *ExchangeUsageRequest) Reset() {
 	*x = ExchangeUsageRequest{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[33]
+	mi := &file_kvd_v1_peer_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2371,7 @@ func (x *ExchangeUsageRequest) String() string {
 func (*ExchangeUsageRequest) ProtoMessage() {}
 
 func (x *ExchangeUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[33]
+	mi := &file_kvd_v1_peer_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2384,7 @@ func (x *ExchangeUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeUsageRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeUsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ExchangeUsageRequest) GetLeading() map[uint32]*StoredBytes {
@@ -2196,7 +2410,7 @@ type ExchangeUsageResponse struct {
 
 func (x *ExchangeUsageResponse) Reset() {
 	*x = ExchangeUsageResponse{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[34]
+	mi := &file_kvd_v1_peer_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2208,7 +2422,7 @@ func (x *ExchangeUsageResponse) String() string {
 func (*ExchangeUsageResponse) ProtoMessage() {}
 
 func (x *ExchangeUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[34]
+	mi := &file_kvd_v1_peer_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2221,7 +2435,7 @@ func (x *ExchangeUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeUsageResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeUsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ExchangeUsageResponse) GetOthers() *StoredBytes {
@@ -2243,7 +2457,7 @@ type StoredBytes struct {
 
 func (x *StoredBytes) Reset() {
 	*x = StoredBytes{}
-	mi := &file_kvd_v1_peer_proto_msgTypes[35]
+	mi := &file_kvd_v1_peer_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2469,7 @@ func (x *StoredBytes) String() string {
 func (*StoredBytes) ProtoMessage() {}
 
 func (x *StoredBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_peer_proto_msgTypes[35]
+	mi := &file_kvd_v1_peer_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2482,7 @@ func (x *StoredBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredBytes.ProtoReflect.Descriptor instead.
 func (*StoredBytes) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *StoredBytes) GetPhysical() map[uint32]int64 {
@@ -2299,7 +2513,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x10kvd/v1/log.proto\"U\n" +
 	"\x12WriteRecordRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12)\n" +
-	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand\"\xe7\x01\n" +
+	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand\"\x89\x02\n" +
 	"\bIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2308,7 +2522,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\aboot_id\x18\x04 \x01(\x04R\x06bootId\x12\x1a\n" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12!\n" +
 	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\x12)\n" +
-	"\x05boots\x18\a \x01(\v2\x13.kvd.v1.BootHistoryR\x05boots\"Z\n" +
+	"\x05boots\x18\a \x01(\v2\x13.kvd.v1.BootHistoryR\x05boots\x12 \n" +
+	"\x04role\x18\b \x01(\x0e2\f.kvd.v1.RoleR\x04role\"Z\n" +
 	"\vBootHistory\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x19\n" +
 	"\bboot_ids\x18\x02 \x03(\x06R\abootIds\x12\x1a\n" +
@@ -2322,10 +2537,12 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\aby_node\x18\x01 \x03(\v2\x1d.kvd.v1.Sightings.ByNodeEntryR\x06byNode\x1aK\n" +
 	"\vByNodeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12&\n" +
-	"\x05value\x18\x02 \x01(\v2\x10.kvd.v1.SightingR\x05value:\x028\x01\"`\n" +
+	"\x05value\x18\x02 \x01(\v2\x10.kvd.v1.SightingR\x05value:\x028\x01\"\x81\x01\n" +
 	"\fHelloRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12*\n" +
-	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\x96\x02\n" +
+	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\x12\x1f\n" +
+	"\vnodes_index\x18\x04 \x01(\x04R\n" +
+	"nodesIndex\"\x96\x02\n" +
 	"\rHelloResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x1f\n" +
 	"\vother_boots\x18\x04 \x03(\x06R\n" +
@@ -2423,7 +2640,27 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\vcoordinator\x18\x03 \x01(\x06R\vcoordinator\"9\n" +
 	"\x0fAnnounceRequest\x12&\n" +
 	"\x04node\x18\x01 \x01(\v2\x12.kvd.v1.NodeRecordR\x04node\"\x12\n" +
-	"\x10AnnounceResponse\"\xbc\x01\n" +
+	"\x10AnnounceResponse\"w\n" +
+	"\x12GetMetadataRequest\x12$\n" +
+	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
+	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\x12\x14\n" +
+	"\x05index\x18\x03 \x01(\x04R\x05index\"d\n" +
+	"\x13GetMetadataResponse\x12,\n" +
+	"\bmetadata\x18\x01 \x01(\v2\x10.kvd.v1.MetadataR\bmetadata\x12\x1f\n" +
+	"\vleader_node\x18\x02 \x01(\x04R\n" +
+	"leaderNode\"\xe0\x02\n" +
+	"\bMetadata\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\x04R\x05index\x125\n" +
+	"\n" +
+	"namespaces\x18\x02 \x03(\v2\x15.kvd.v1.NamespaceInfoR\n" +
+	"namespaces\x12*\n" +
+	"\x11last_namespace_id\x18\x03 \x01(\rR\x0flastNamespaceId\x12+\n" +
+	"\x06tokens\x18\x04 \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12(\n" +
+	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x124\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x1aN\n" +
+	"\vShardsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.ShardRecordR\x05value:\x028\x01\"\xbc\x01\n" +
 	"\x0eReplicaRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x06R\rtoIncarnation\x12\x14\n" +
@@ -2477,14 +2714,15 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
 	"\vChunksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\x92\x06\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012\xda\x06\n" +
 	"\x04Peer\x124\n" +
 	"\x05Hello\x12\x14.kvd.v1.HelloRequest\x1a\x15.kvd.v1.HelloResponse\x12,\n" +
 	"\x04Raft\x12\x11.kvd.v1.RaftBatch\x1a\x0f.kvd.v1.RaftAck(\x01\x128\n" +
 	"\bSnapshot\x12\x15.kvd.v1.SnapshotChunk\x1a\x13.kvd.v1.SnapshotAck(\x01\x12U\n" +
 	"\x10SnapshotProgress\x12\x1f.kvd.v1.SnapshotProgressRequest\x1a .kvd.v1.SnapshotProgressResponse\x121\n" +
 	"\x04Join\x12\x13.kvd.v1.JoinRequest\x1a\x14.kvd.v1.JoinResponse\x12=\n" +
-	"\bAnnounce\x12\x17.kvd.v1.AnnounceRequest\x1a\x18.kvd.v1.AnnounceResponse\x12:\n" +
+	"\bAnnounce\x12\x17.kvd.v1.AnnounceRequest\x1a\x18.kvd.v1.AnnounceResponse\x12F\n" +
+	"\vGetMetadata\x12\x1a.kvd.v1.GetMetadataRequest\x1a\x1b.kvd.v1.GetMetadataResponse\x12:\n" +
 	"\aReplica\x12\x16.kvd.v1.ReplicaRequest\x1a\x17.kvd.v1.ReplicaResponse\x12R\n" +
 	"\x0fGetReplicaStats\x12\x1e.kvd.v1.GetReplicaStatsRequest\x1a\x1f.kvd.v1.GetReplicaStatsResponse\x12L\n" +
 	"\rConfiguration\x12\x1c.kvd.v1.ConfigurationRequest\x1a\x1d.kvd.v1.ConfigurationResponse\x12L\n" +
@@ -2505,7 +2743,7 @@ func file_kvd_v1_peer_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_peer_proto_rawDescData
 }
 
-var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_kvd_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_kvd_v1_peer_proto_goTypes = []any{
 	(*WriteRecordRequest)(nil),       // 0: kvd.v1.WriteRecordRequest
 	(*Identity)(nil),                 // 1: kvd.v1.Identity
@@ -2533,100 +2771,118 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*Candidate)(nil),                // 23: kvd.v1.Candidate
 	(*AnnounceRequest)(nil),          // 24: kvd.v1.AnnounceRequest
 	(*AnnounceResponse)(nil),         // 25: kvd.v1.AnnounceResponse
-	(*ReplicaRequest)(nil),           // 26: kvd.v1.ReplicaRequest
-	(*ReplicaResponse)(nil),          // 27: kvd.v1.ReplicaResponse
-	(*GetReplicaStatsRequest)(nil),   // 28: kvd.v1.GetReplicaStatsRequest
-	(*GetReplicaStatsResponse)(nil),  // 29: kvd.v1.GetReplicaStatsResponse
-	(*ConfigurationRequest)(nil),     // 30: kvd.v1.ConfigurationRequest
-	(*ConfigurationResponse)(nil),    // 31: kvd.v1.ConfigurationResponse
-	(*ReplicaStats)(nil),             // 32: kvd.v1.ReplicaStats
-	(*ExchangeUsageRequest)(nil),     // 33: kvd.v1.ExchangeUsageRequest
-	(*ExchangeUsageResponse)(nil),    // 34: kvd.v1.ExchangeUsageResponse
-	(*StoredBytes)(nil),              // 35: kvd.v1.StoredBytes
-	nil,                              // 36: kvd.v1.Sightings.ByNodeEntry
-	nil,                              // 37: kvd.v1.ExchangeUsageRequest.LeadingEntry
-	nil,                              // 38: kvd.v1.StoredBytes.PhysicalEntry
-	nil,                              // 39: kvd.v1.StoredBytes.LogicalEntry
-	nil,                              // 40: kvd.v1.StoredBytes.ChunksEntry
-	(*Command)(nil),                  // 41: kvd.v1.Command
-	(*NodeRecord)(nil),               // 42: kvd.v1.NodeRecord
-	(*ShardReport)(nil),              // 43: kvd.v1.ShardReport
-	(*GetRequest)(nil),               // 44: kvd.v1.GetRequest
-	(*GetResponse)(nil),              // 45: kvd.v1.GetResponse
-	(*WriteResponse)(nil),            // 46: kvd.v1.WriteResponse
+	(*GetMetadataRequest)(nil),       // 26: kvd.v1.GetMetadataRequest
+	(*GetMetadataResponse)(nil),      // 27: kvd.v1.GetMetadataResponse
+	(*Metadata)(nil),                 // 28: kvd.v1.Metadata
+	(*ReplicaRequest)(nil),           // 29: kvd.v1.ReplicaRequest
+	(*ReplicaResponse)(nil),          // 30: kvd.v1.ReplicaResponse
+	(*GetReplicaStatsRequest)(nil),   // 31: kvd.v1.GetReplicaStatsRequest
+	(*GetReplicaStatsResponse)(nil),  // 32: kvd.v1.GetReplicaStatsResponse
+	(*ConfigurationRequest)(nil),     // 33: kvd.v1.ConfigurationRequest
+	(*ConfigurationResponse)(nil),    // 34: kvd.v1.ConfigurationResponse
+	(*ReplicaStats)(nil),             // 35: kvd.v1.ReplicaStats
+	(*ExchangeUsageRequest)(nil),     // 36: kvd.v1.ExchangeUsageRequest
+	(*ExchangeUsageResponse)(nil),    // 37: kvd.v1.ExchangeUsageResponse
+	(*StoredBytes)(nil),              // 38: kvd.v1.StoredBytes
+	nil,                              // 39: kvd.v1.Sightings.ByNodeEntry
+	nil,                              // 40: kvd.v1.Metadata.ShardsEntry
+	nil,                              // 41: kvd.v1.ExchangeUsageRequest.LeadingEntry
+	nil,                              // 42: kvd.v1.StoredBytes.PhysicalEntry
+	nil,                              // 43: kvd.v1.StoredBytes.LogicalEntry
+	nil,                              // 44: kvd.v1.StoredBytes.ChunksEntry
+	(*Command)(nil),                  // 45: kvd.v1.Command
+	(Role)(0),                        // 46: kvd.v1.Role
+	(*NodeRecord)(nil),               // 47: kvd.v1.NodeRecord
+	(*NamespaceInfo)(nil),            // 48: kvd.v1.NamespaceInfo
+	(*TokenRecord)(nil),              // 49: kvd.v1.TokenRecord
+	(*ShardReport)(nil),              // 50: kvd.v1.ShardReport
+	(*ShardRecord)(nil),              // 51: kvd.v1.ShardRecord
+	(*GetRequest)(nil),               // 52: kvd.v1.GetRequest
+	(*GetResponse)(nil),              // 53: kvd.v1.GetResponse
+	(*WriteResponse)(nil),            // 54: kvd.v1.WriteResponse
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
-	41, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
+	45, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
 	2,  // 1: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
-	36, // 2: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
-	1,  // 3: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
-	42, // 4: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
-	1,  // 5: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	3,  // 6: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
-	42, // 7: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
-	42, // 8: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
-	42, // 9: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
-	1,  // 10: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
-	11, // 11: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
-	10, // 12: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
-	9,  // 13: kvd.v1.RaftBatch.stamp:type_name -> kvd.v1.Stamp
-	14, // 14: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
-	16, // 15: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
-	17, // 16: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
-	1,  // 17: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
-	15, // 18: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
-	1,  // 19: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
-	42, // 20: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
-	1,  // 21: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
-	7,  // 22: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
-	42, // 23: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
-	23, // 24: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
-	42, // 25: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
-	42, // 26: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
-	1,  // 27: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	1,  // 28: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	32, // 29: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	1,  // 30: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	1,  // 31: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	1,  // 32: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	43, // 33: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	43, // 34: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	37, // 35: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
-	35, // 36: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
-	38, // 37: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
-	39, // 38: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
-	40, // 39: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	3,  // 40: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
-	35, // 41: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	5,  // 42: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	8,  // 43: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	13, // 44: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	19, // 45: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	21, // 46: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	24, // 47: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	26, // 48: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	28, // 49: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	30, // 50: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	33, // 51: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	44, // 52: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
-	0,  // 53: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
-	6,  // 54: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	12, // 55: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	18, // 56: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	20, // 57: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	22, // 58: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	25, // 59: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	27, // 60: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	29, // 61: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	31, // 62: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	34, // 63: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	45, // 64: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
-	46, // 65: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
-	54, // [54:66] is the sub-list for method output_type
-	42, // [42:54] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	46, // 2: kvd.v1.Identity.role:type_name -> kvd.v1.Role
+	39, // 3: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
+	1,  // 4: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
+	47, // 5: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
+	1,  // 6: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
+	3,  // 7: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
+	47, // 8: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
+	47, // 9: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
+	47, // 10: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
+	1,  // 11: kvd.v1.RaftBatch.from:type_name -> kvd.v1.Identity
+	11, // 12: kvd.v1.RaftBatch.messages:type_name -> kvd.v1.GroupMessage
+	10, // 13: kvd.v1.RaftBatch.heartbeat:type_name -> kvd.v1.NodeHeartbeat
+	9,  // 14: kvd.v1.RaftBatch.stamp:type_name -> kvd.v1.Stamp
+	14, // 15: kvd.v1.SnapshotChunk.header:type_name -> kvd.v1.SnapshotHeader
+	16, // 16: kvd.v1.SnapshotChunk.items:type_name -> kvd.v1.SnapshotItem
+	17, // 17: kvd.v1.SnapshotChunk.trailer:type_name -> kvd.v1.SnapshotTrailer
+	1,  // 18: kvd.v1.SnapshotHeader.from:type_name -> kvd.v1.Identity
+	15, // 19: kvd.v1.SnapshotHeader.term_ends:type_name -> kvd.v1.EntryID
+	1,  // 20: kvd.v1.SnapshotProgressRequest.from:type_name -> kvd.v1.Identity
+	47, // 21: kvd.v1.JoinRequest.node:type_name -> kvd.v1.NodeRecord
+	1,  // 22: kvd.v1.JoinRequest.previous:type_name -> kvd.v1.Identity
+	7,  // 23: kvd.v1.JoinResponse.spec:type_name -> kvd.v1.ClusterSpec
+	47, // 24: kvd.v1.JoinResponse.nodes:type_name -> kvd.v1.NodeRecord
+	23, // 25: kvd.v1.JoinResponse.candidate:type_name -> kvd.v1.Candidate
+	47, // 26: kvd.v1.Candidate.node:type_name -> kvd.v1.NodeRecord
+	47, // 27: kvd.v1.AnnounceRequest.node:type_name -> kvd.v1.NodeRecord
+	1,  // 28: kvd.v1.GetMetadataRequest.from:type_name -> kvd.v1.Identity
+	28, // 29: kvd.v1.GetMetadataResponse.metadata:type_name -> kvd.v1.Metadata
+	48, // 30: kvd.v1.Metadata.namespaces:type_name -> kvd.v1.NamespaceInfo
+	49, // 31: kvd.v1.Metadata.tokens:type_name -> kvd.v1.TokenRecord
+	47, // 32: kvd.v1.Metadata.nodes:type_name -> kvd.v1.NodeRecord
+	40, // 33: kvd.v1.Metadata.shards:type_name -> kvd.v1.Metadata.ShardsEntry
+	1,  // 34: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	1,  // 35: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	35, // 36: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	1,  // 37: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	1,  // 38: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	1,  // 39: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	50, // 40: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	50, // 41: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	41, // 42: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
+	38, // 43: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
+	42, // 44: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
+	43, // 45: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
+	44, // 46: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
+	3,  // 47: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	51, // 48: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
+	38, // 49: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	5,  // 50: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	8,  // 51: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	13, // 52: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	19, // 53: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	21, // 54: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	24, // 55: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	26, // 56: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
+	29, // 57: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	31, // 58: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	33, // 59: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	36, // 60: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	52, // 61: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
+	0,  // 62: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
+	6,  // 63: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	12, // 64: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	18, // 65: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	20, // 66: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	22, // 67: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	25, // 68: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	27, // 69: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
+	30, // 70: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	32, // 71: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	34, // 72: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	37, // 73: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	53, // 74: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
+	54, // 75: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
+	63, // [63:76] is the sub-list for method output_type
+	50, // [50:63] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2638,14 +2894,14 @@ func file_kvd_v1_peer_proto_init() {
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_log_proto_init()
-	file_kvd_v1_peer_proto_msgTypes[29].OneofWrappers = []any{}
+	file_kvd_v1_peer_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_peer_proto_rawDesc), len(file_kvd_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   41,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

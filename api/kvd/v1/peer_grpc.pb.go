@@ -25,6 +25,7 @@ const (
 	Peer_SnapshotProgress_FullMethodName = "/kvd.v1.Peer/SnapshotProgress"
 	Peer_Join_FullMethodName             = "/kvd.v1.Peer/Join"
 	Peer_Announce_FullMethodName         = "/kvd.v1.Peer/Announce"
+	Peer_GetMetadata_FullMethodName      = "/kvd.v1.Peer/GetMetadata"
 	Peer_Replica_FullMethodName          = "/kvd.v1.Peer/Replica"
 	Peer_GetReplicaStats_FullMethodName  = "/kvd.v1.Peer/GetReplicaStats"
 	Peer_Configuration_FullMethodName    = "/kvd.v1.Peer/Configuration"
@@ -55,6 +56,9 @@ type PeerClient interface {
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
 	// Announce updates a node's address and version in the registry.
 	Announce(ctx context.Context, in *AnnounceRequest, opts ...grpc.CallOption) (*AnnounceResponse, error)
+	// GetMetadata returns a server's copy of the meta group's state. If the caller's is as new, it
+	// first waits up to a second for a change. Cache nodes call it in a loop.
+	GetMetadata(ctx context.Context, in *GetMetadataRequest, opts ...grpc.CallOption) (*GetMetadataResponse, error)
 	// Replica creates an empty replica of a shard or reports the progress of an existing one. It is
 	// called by the shard's leader.
 	Replica(ctx context.Context, in *ReplicaRequest, opts ...grpc.CallOption) (*ReplicaResponse, error)
@@ -147,6 +151,16 @@ func (c *peerClient) Announce(ctx context.Context, in *AnnounceRequest, opts ...
 	return out, nil
 }
 
+func (c *peerClient) GetMetadata(ctx context.Context, in *GetMetadataRequest, opts ...grpc.CallOption) (*GetMetadataResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetMetadataResponse)
+	err := c.cc.Invoke(ctx, Peer_GetMetadata_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *peerClient) Replica(ctx context.Context, in *ReplicaRequest, opts ...grpc.CallOption) (*ReplicaResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReplicaResponse)
@@ -229,6 +243,9 @@ type PeerServer interface {
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
 	// Announce updates a node's address and version in the registry.
 	Announce(context.Context, *AnnounceRequest) (*AnnounceResponse, error)
+	// GetMetadata returns a server's copy of the meta group's state. If the caller's is as new, it
+	// first waits up to a second for a change. Cache nodes call it in a loop.
+	GetMetadata(context.Context, *GetMetadataRequest) (*GetMetadataResponse, error)
 	// Replica creates an empty replica of a shard or reports the progress of an existing one. It is
 	// called by the shard's leader.
 	Replica(context.Context, *ReplicaRequest) (*ReplicaResponse, error)
@@ -272,6 +289,9 @@ func (UnimplementedPeerServer) Join(context.Context, *JoinRequest) (*JoinRespons
 }
 func (UnimplementedPeerServer) Announce(context.Context, *AnnounceRequest) (*AnnounceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Announce not implemented")
+}
+func (UnimplementedPeerServer) GetMetadata(context.Context, *GetMetadataRequest) (*GetMetadataResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetMetadata not implemented")
 }
 func (UnimplementedPeerServer) Replica(context.Context, *ReplicaRequest) (*ReplicaResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Replica not implemented")
@@ -394,6 +414,24 @@ func _Peer_Announce_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeerServer).Announce(ctx, req.(*AnnounceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Peer_GetMetadata_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetMetadataRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeerServer).GetMetadata(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peer_GetMetadata_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeerServer).GetMetadata(ctx, req.(*GetMetadataRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -528,6 +566,10 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Announce",
 			Handler:    _Peer_Announce_Handler,
+		},
+		{
+			MethodName: "GetMetadata",
+			Handler:    _Peer_GetMetadata_Handler,
 		},
 		{
 			MethodName: "Replica",

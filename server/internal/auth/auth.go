@@ -96,9 +96,9 @@ type Authenticator struct {
 	Tokens      *meta.Tokens
 	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
 	PeerHosts func() []string
-	// TokensCurrent reports whether Tokens has every token, as far as this node can tell without
-	// waiting. It is called only once Life is ready.
-	TokensCurrent func() bool
+	// TokensCurrent reports whether Tokens would have the token with the given ID if it existed, as
+	// far as this node can tell without waiting. It is called only once Life is ready.
+	TokensCurrent func(id string) bool
 	Life          *lifecycle.State
 	Clock         clock.Clock
 }
@@ -153,7 +153,7 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if !known && id != meta.RootTokenID {
 		// Clients do not retry a denial, so a node that may have missed the token's creation must
 		// send them to another.
-		if !a.TokensCurrent() {
+		if !a.TokensCurrent(id) {
 			return nil, errTokenUnverified
 		}
 		token, known = a.findToken(id, secret) // it may have arrived since the first attempt

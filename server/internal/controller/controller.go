@@ -1,11 +1,12 @@
 // Package controller decides where replicas and leaders belong, and implements the operator RPCs
-// that influence that. Every node runs its two loops, but they act only on the meta group's leader:
+// that influence that. Every server runs its three loops, but they act only on the meta group's leader:
 //
 //   - The scheduler polls all nodes, records the shard configurations it observes and proposes new
 //     placements. Each shard's leader then carries out its own move (see package replica).
 //   - The reconciler keeps the meta group's voters and learners in line with the node registry.
+//   - The janitor forgets silent cache nodes, which the other two ignore.
 //
-// Both compute their next step with a pure function, view.schedule and planMeta. They act only on a
+// The first two compute their next step with a pure function, view.schedule and planMeta. They act only on a
 // result computed after a read barrier, which confirms leadership and includes the decisions of
 // earlier leaders. All durable state is in the meta group; a leader change loses only the times at
 // which nodes were last seen, which delays the replacement of a dead node.
@@ -46,7 +47,7 @@ type Members interface {
 // Config configures a Controller.
 type Config struct {
 	// ReplaceAfter is how long a node may be unreachable before other nodes take over its replicas
-	// and its role as a meta group voter.
+	// and its role as a meta group voter. A cache node is forgotten after at most that long.
 	ReplaceAfter time.Duration
 	// DisableBalancing limits the scheduler to repairs and drains until Rebalance is called.
 	DisableBalancing bool
@@ -89,10 +90,11 @@ func New(cfg Config) *Controller {
 	}
 }
 
-// Start runs the scheduler and the reconciler until the node stops.
+// Start runs the loops until the node stops.
 func (c *Controller) Start() {
 	c.cfg.Life.Go(c.runScheduler)
 	c.cfg.Life.Go(c.runReconciler)
+	c.cfg.Life.Go(c.runJanitor)
 }
 
 // Wake notifies the scheduler and the reconciler that the node registry has changed. It does not
@@ -125,7 +127,7 @@ func (c *Controller) view(p *poll) *view {
 	shards := c.shards()
 	addReports(shards, p)
 	return &view{
-		poll: p, nodes: c.cfg.Registry.Nodes(), shards: shards,
+		poll: p, nodes: meta.Servers(c.cfg.Registry.Nodes()), shards: shards,
 		replication: c.Replication(), replaceAfter: c.cfg.ReplaceAfter,
 	}
 }

@@ -33,7 +33,7 @@ func (c *Controller) members(ctx context.Context, _ *kvdv1.MembersRequest) (*kvd
 	wg.Wait()
 
 	resp := &kvdv1.MembersResponse{LeaderNode: uint64(st.Leader)}
-	for _, node := range v.nodes {
+	for _, node := range c.cfg.Registry.Nodes() {
 		id := node.GetNodeId()
 		m := &kvdv1.MemberStatus{
 			Node:  proto.CloneOf(node),
@@ -126,7 +126,7 @@ func validateStateChange(nodes []*kvdv1.NodeRecord, replicas int, change *kvdv1.
 		return rpcerr.Invalid("%s", reason)
 	}
 	remaining := 0
-	for _, r := range nodes {
+	for _, r := range meta.Servers(nodes) {
 		if r != node && r.GetState() == meta.Active {
 			remaining++
 		}
@@ -134,7 +134,7 @@ func validateStateChange(nodes []*kvdv1.NodeRecord, replicas int, change *kvdv1.
 	switch {
 	case to == meta.Active && node.GetState() == meta.Joining:
 		return rpcerr.Invalid("node %d is joining, not draining; wait for it to catch up or decommission it", id)
-	case to == meta.Active:
+	case to == meta.Active, meta.IsCache(node):
 		return nil
 	case remaining == 0:
 		return rpcerr.Invalid("node %d is the last active node; add another node first", id)

@@ -84,7 +84,7 @@ func (c *Controller) reconcileOnce(ctx context.Context) (more bool, err error) {
 
 func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 	p := c.lastPoll.Load()
-	return planMeta(c.cfg.Registry.Nodes(), st.Conf, func(id uint64) metaMember {
+	return planMeta(meta.Servers(c.cfg.Registry.Nodes()), st.Conf, func(id uint64) metaMember {
 		if id == c.cfg.Members.NodeID() {
 			return metaMember{live: true, caughtUp: true}
 		}
@@ -159,7 +159,7 @@ type metaMember struct {
 	dead     bool // not live, and has missed all polls for Config.ReplaceAfter
 }
 
-// planMeta returns the next change to the meta group. Every node is a member, and:
+// planMeta returns the next change to the meta group. Every server is a member, and:
 //
 //  1. Healthy voters keep their vote. Learners are promoted in ID order, up to meta.MaxVoters and
 //     only to an odd total, because an even total adds no fault tolerance.

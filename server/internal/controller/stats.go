@@ -71,12 +71,12 @@ func (c *Controller) fetchStats(ctx context.Context, node *kvdv1.NodeRecord) *kv
 	return resp
 }
 
-// poll fetches the statistics of all members concurrently.
+// poll fetches the statistics of all servers concurrently.
 func (c *Controller) poll(ctx context.Context) *poll {
 	var wg sync.WaitGroup
 	var mu sync.Mutex
 	all := map[uint64]*kvdv1.GetReplicaStatsResponse{}
-	for _, node := range c.cfg.Registry.Nodes() {
+	for _, node := range meta.Servers(c.cfg.Registry.Nodes()) {
 		if node.GetState() == meta.Removed {
 			continue
 		}

@@ -110,8 +110,8 @@ func (s *shard) involves(node uint64) bool {
 // view is the input to all scheduling decisions. Its methods are pure functions.
 type view struct {
 	*poll
-	nodes        []*kvdv1.NodeRecord
-	shards       []*shard // shard n is at index n-1
+	nodes        []*kvdv1.NodeRecord // only servers
+	shards       []*shard            // shard n is at index n-1
 	replication  int
 	replaceAfter time.Duration
 }

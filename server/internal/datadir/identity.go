@@ -32,7 +32,8 @@ type Identity struct {
 	NodeID uint64             `json:"node_id"`
 	// Joined is the incarnation (random data directory ID) of a node that joined after bootstrap.
 	// It is zero for the initial nodes, whose incarnations are in the cluster spec.
-	Joined uint64 `json:"joined,omitempty,string"`
+	Joined uint64     `json:"joined,omitempty,string"`
+	Role   kvdv1.Role `json:"role,omitempty"`
 	// Opened is set once every initial replica has a durable Raft hard state. From then on, a
 	// missing hard state means that the log was lost.
 	Opened bool `json:"opened"`

@@ -104,9 +104,8 @@ func (g *Gossip) Addr() netip.AddrPort { return g.transport.advertise }
 // Forget is called for them.
 func (g *Gossip) Members() []Member { return g.table.list() }
 
-// Forget removes a node from the known peers. If the except argument is nonzero, that incarnation
-// of the node is kept.
-func (g *Gossip) Forget(nodeID, except uint64) { g.table.forget(nodeID, except) }
+// Forget removes a node from the known peers.
+func (g *Gossip) Forget(nodeID uint64) { g.table.forget(nodeID) }
 
 // Stats holds member counts and counts of what was rejected.
 type Stats struct {

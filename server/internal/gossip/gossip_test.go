@@ -419,9 +419,8 @@ func TestForget(t *testing.T) {
 	require.NoError(t, ns[2].Leave(context.Background()))
 	require.NoError(t, ns[2].Close())
 	ns[0].await("the node to leave", is(3, Left))
-	ns[0].Forget(3, 1003)
 	require.Len(t, ns[0].Members(), 2)
-	ns[0].Forget(3, 0)
+	ns[0].Forget(3)
 	require.Len(t, ns[0].Members(), 1)
 }
 

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -339,12 +338,15 @@ func (t *table) list() []Member {
 	return out
 }
 
-func (t *table) forget(id, except uint64) {
+func (t *table) forget(id uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	maps.DeleteFunc(t.mu.members, func(_ string, m *Member) bool {
-		return m.NodeID == id && m.Incarnation != except
-	})
+	for name, m := range t.mu.members {
+		if m.NodeID == id {
+			delete(t.mu.members, name)
+			t.changedLocked(name)
+		}
+	}
 }
 
 // deliver calls OnEvent until stop is closed.

@@ -25,8 +25,11 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	ready := s.cfg.Life.Ready()
 	self := s.cfg.Members.Self()
 	resp := &kvdv1.StatusResponse{
-		ClusterId: self.GetClusterId(), NodeId: self.GetNodeId(),
-		Version: s.cfg.Version, Address: s.cfg.Members.Address(),
+		ClusterId: self.GetClusterId(),
+		NodeId:    self.GetNodeId(),
+		Role:      self.GetRole(),
+		Version:   s.cfg.Version,
+		Address:   s.cfg.Members.Address(),
 	}
 	if ready {
 		resp.Members, _ = s.backend().Topology.Members()

@@ -49,6 +49,15 @@ func (s peerService) Announce(ctx context.Context, req *kvdv1.AnnounceRequest) (
 	return s.backend().Registrar.Announce(ctx, req)
 }
 
+func (s peerService) GetMetadata(
+	ctx context.Context, req *kvdv1.GetMetadataRequest,
+) (*kvdv1.GetMetadataResponse, error) {
+	if err := s.cfg.Members.CheckPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
+		return nil, err
+	}
+	return s.backend().Meta.GetMetadata(ctx, req)
+}
+
 func (s peerService) Replica(ctx context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.ReplicaResponse, error) {
 	return s.backend().Replicas.Replica(ctx, req)
 }

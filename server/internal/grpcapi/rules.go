@@ -129,6 +129,7 @@ var rules = map[string]rule{
 	kvdv1.Peer_Snapshot_FullMethodName:         {audience: peers, duringStartup: true},
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {audience: peers, duringStartup: true},
 	kvdv1.Peer_Announce_FullMethodName:         {audience: peers},
+	kvdv1.Peer_GetMetadata_FullMethodName:      {audience: peers},
 	kvdv1.Peer_Replica_FullMethodName:          {audience: peers},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {audience: peers},
 	kvdv1.Peer_Configuration_FullMethodName:    {audience: peers},

@@ -132,9 +132,10 @@ func (m *Monitor) Run(ctx context.Context) {
 }
 
 // groups returns all local groups, including the meta group.
-func (m *Monitor) groups() []*raft.Group {
-	metaGroup, _ := m.cfg.Replicas.Group(0)
-	groups := []*raft.Group{metaGroup}
+func (m *Monitor) groups() (groups []*raft.Group) {
+	if metaGroup, _ := m.cfg.Replicas.Group(0); metaGroup != nil {
+		groups = append(groups, metaGroup)
+	}
 	for _, r := range m.cfg.Replicas.All() {
 		groups = append(groups, r.Raft)
 	}

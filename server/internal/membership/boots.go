@@ -104,6 +104,12 @@ func (b *bootLog) lastSeen(node uint64) *kvdv1.Sighting {
 	return b.peers[node].proto()
 }
 
+func (b *bootLog) forget(node uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	delete(b.peers, node)
+}
+
 func (b *bootLog) sightingsLocked() map[uint64]*kvdv1.Sighting {
 	all := make(map[uint64]*kvdv1.Sighting, len(b.peers))
 	for node, s := range b.peers {

@@ -14,6 +14,9 @@
 // A node that lost its data has a new incarnation, so it cannot return under its old ID and vote
 // twice. It replaces the member that it names as its previous identity or whose address it has.
 //
+// A cache node joins in the same way, but copies the registry from a server (see meta.Mirror). The
+// cluster forgets it when it is silent, and it returns under the same ID; see Registrar.Rejoin.
+//
 // # Bootstrap
 //
 // If every seed responds that it has no cluster either, each nominates the one with the lowest

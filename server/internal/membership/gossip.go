@@ -158,10 +158,24 @@ func (g *Gossip) Start(ctx context.Context, metrics prometheus.Registerer) error
 		return err
 	}
 	g.agent.Store(agent)
+	m.Subscribe(g.forgetDeparted)
 	metrics.MustRegister(gossipCollector{agent})
 	m.cfg.Life.Go(func(ctx context.Context) { g.joinPeers(ctx, seeds) })
 	m.log.Info("gossip started", "address", agent.Addr().String(), "boot_seq", state.BootSeq)
 	return nil
+}
+
+// forgetDeparted drops the dead peers that are no longer members. Gossip would keep trying to reach
+// them, and they would eventually fill its table.
+func (g *Gossip) forgetDeparted() {
+	agent := g.agent.Load()
+	for _, member := range agent.Members() {
+		r := g.members.Node(member.NodeID)
+		if dead := member.State == gossip.Dead || member.State == gossip.Left; dead && (r == nil || removed(r)) {
+			agent.Forget(member.NodeID)
+			g.members.gossiped.Delete(member.NodeID)
+		}
+	}
 }
 
 // nextBootSeq increases the boot sequence number, which orders this node's restarts. It
@@ -205,11 +219,11 @@ func (g *Gossip) warnIfPeersGossip(ctx context.Context) {
 	}
 }
 
-// peerAddresses fetches the gossip addresses of all peers over gRPC.
+// peerAddresses fetches the gossip addresses of the servers over gRPC.
 func (g *Gossip) peerAddresses(ctx context.Context) []string {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
-	peers := g.members.Peers()
+	peers := g.members.Servers()
 	addrs := make([]string, len(peers))
 	var wg sync.WaitGroup
 	for i, p := range peers {

@@ -76,7 +76,10 @@ func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.Hell
 	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record(), Damaged: m.cfg.Life.Damage() != nil}
 	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())
-		resp.Nodes, resp.NodesIndex = m.Nodes()
+		if nodes, index := m.Nodes(); index > req.GetNodesIndex() {
+			resp.Nodes = nodes
+			resp.NodesIndex = index
+		}
 		resp.LastSeen = m.boots.lastSeen(from.GetNodeId())
 		resp.OtherBoots = m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())
 	}
@@ -96,8 +99,12 @@ func (m *Manager) call(ctx context.Context, addr string, f func(context.Context,
 
 // probe sends Hello to whichever process listens at addr.
 func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResponse, err error) {
+	req := &kvdv1.HelloRequest{From: m.Self()}
+	if _, index := m.Nodes(); m.cfg.Life.Hosting() { // Verify needs each server's own copy
+		req.NodesIndex = index
+	}
 	err = m.call(ctx, addr, func(ctx context.Context, c kvdv1.PeerClient) error {
-		resp, err = c.Hello(ctx, &kvdv1.HelloRequest{From: m.Self()})
+		resp, err = c.Hello(ctx, req)
 		return err
 	})
 	return resp, err
@@ -124,12 +131,16 @@ func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, erro
 // HelloAll returns the Hello responses of this node and of all members that respond within a
 // second, by node ID. It also adopts the newest copy of the node registry found in the responses.
 func (m *Manager) HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse {
+	return m.helloEach(ctx, m.Peers())
+}
+
+func (m *Manager) helloEach(ctx context.Context, peers []Peer) map[uint64]*kvdv1.HelloResponse {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	responses := map[uint64]*kvdv1.HelloResponse{m.NodeID(): {Self: m.Self(), Record: m.record()}}
 	var mu sync.Mutex
 	var wg sync.WaitGroup
-	for _, p := range m.Peers() {
+	for _, p := range peers {
 		wg.Go(func() {
 			if resp, err := m.hello(ctx, p); err == nil && m.IsMember(resp.GetSelf(), p.NodeID) {
 				mu.Lock()

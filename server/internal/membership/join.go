@@ -99,6 +99,8 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 		return err
 	case req.GetPrevious() != nil:
 		return errors.New("cannot rebuild this node: no other node has the cluster's data; see kvd recover")
+	case m.isCache():
+		return errors.New("the servers in --join have not created a cluster yet")
 	case m.cfg.BootstrapExpect == 0:
 		return errors.New("no node in --join belongs to a cluster; set --bootstrap-expect on every node to create one")
 	}
@@ -119,9 +121,7 @@ func (m *Manager) joinIncarnation() (uint64, error) {
 	return incarnation, m.dir.WriteJSON(joinFile, incarnation)
 }
 
-func (m *Manager) requestJoin(
-	ctx context.Context, s seed, req *kvdv1.JoinRequest,
-) (resp *kvdv1.JoinResponse, err error) {
+func (m *Manager) sendJoin(ctx context.Context, s seed, req *kvdv1.JoinRequest) (resp *kvdv1.JoinResponse, err error) {
 	if s.address == m.address {
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
 	}
@@ -131,6 +131,12 @@ func (m *Manager) requestJoin(
 		resp, err = c.Join(ctx, req)
 		return err
 	})
+	return resp, err
+}
+
+// requestJoin is like sendJoin, but returns ErrRefused if retrying cannot help.
+func (m *Manager) requestJoin(ctx context.Context, s seed, req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error) {
+	resp, err := m.sendJoin(ctx, s, req)
 	if err == nil {
 		return resp, nil
 	}
@@ -143,7 +149,7 @@ func (m *Manager) requestJoin(
 }
 
 func (m *Manager) completeJoin(resp *kvdv1.JoinResponse, incarnation uint64) error {
-	id := &datadir.Identity{Spec: resp.GetSpec(), NodeID: resp.GetNodeId()}
+	id := &datadir.Identity{Spec: resp.GetSpec(), NodeID: resp.GetNodeId(), Role: m.cfg.Role}
 	if founderID(id.Spec, incarnation) == 0 {
 		id.Joined = incarnation
 	}

@@ -42,6 +42,7 @@ type Peer struct {
 
 // Config configures a Manager. Fields without a comment are described in server.Config.
 type Config struct {
+	Role                kvdv1.Role
 	Version             string
 	BootstrapExpect     int
 	Join                []string
@@ -52,6 +53,8 @@ type Config struct {
 	DuplicateTimeout    time.Duration
 	Lookup              func(ctx context.Context, host string) ([]string, error)
 
+	// CacheID is the share of chunks that a cache node asks for when it joins. See meta.CacheShare.
+	CacheID uint64
 	// BootID identifies this process. See RandomID.
 	BootID uint64
 	// Transport configures the connections to other nodes. The Manager supplies Self, Record,
@@ -122,6 +125,10 @@ func (m *Manager) Load(dir *datadir.Dir) error {
 	if id == nil {
 		return err
 	}
+	if id.Role != m.cfg.Role {
+		return refused("%s belongs to a node with --role %s; start it with that role, or use an empty directory",
+			dir.Path(), RoleName(id.Role))
+	}
 	m.identity.Store(id)
 	if err := m.loadView(); err != nil {
 		m.log.Warn("failed to load the member list; using the bootstrap and --join addresses", "err", err)
@@ -171,7 +178,13 @@ func (m *Manager) ClusterID() string { return m.Spec().GetClusterId() }
 
 // Self returns the identity that the node presents in peer RPCs.
 func (m *Manager) Self() *kvdv1.Identity {
-	self := &kvdv1.Identity{BootId: m.cfg.BootID, Boots: m.boots.own.Load(), Protocol: Protocol, MinProtocol: minProtocol}
+	self := &kvdv1.Identity{
+		BootId:      m.cfg.BootID,
+		Boots:       m.boots.own.Load(),
+		Protocol:    Protocol,
+		MinProtocol: minProtocol,
+		Role:        m.cfg.Role,
+	}
 	if id := m.Identity(); id != nil {
 		self.ClusterId = id.Spec.GetClusterId()
 		self.NodeId = id.NodeID
@@ -197,6 +210,8 @@ func (m *Manager) record() *kvdv1.NodeRecord {
 		Version:     m.cfg.Version,
 		Host:        cmp.Or(m.cfg.Host, registered.GetHost()),
 		CacheBytes:  cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
+		Role:        m.cfg.Role,
+		CacheId:     m.cfg.CacheID,
 	}
 	if !m.cfg.NoZone {
 		r.Zone = cmp.Or(m.cfg.Zone, registered.GetZone())

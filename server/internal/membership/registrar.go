@@ -75,11 +75,12 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	node := req.GetNode()
 	spec := m.Spec()
 	previous := req.GetPrevious().GetClusterId()
+	rebuildsInRecovered := previous == spec.GetRecoveredFrom() && node.GetNodeId() == 0
 	if err := validateRecord(node); err != nil {
 		return nil, err
 	}
 	switch founder := founderID(spec, node.GetIncarnation()); {
-	case node.GetNodeId() != 0:
+	case node.GetNodeId() != 0 && (!meta.IsCache(node) || previous == ""):
 		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
 	case node.GetIncarnation() == 0:
 		return nil, rpcerr.Invalid("join request has no incarnation (data directory ID)")
@@ -90,7 +91,7 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 			"the contacted node has no cluster yet: it is starting, is being repaired or has no --bootstrap-expect")
 	case founder != 0:
 		return m.joinResponse(founder), nil
-	case previous != "" && previous != spec.GetClusterId() && previous != spec.GetRecoveredFrom():
+	case previous != "" && previous != spec.GetClusterId() && !rebuildsInRecovered:
 		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
 		// A node that was started without --join accepts no members. If it later lost its disk, it
@@ -123,9 +124,20 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 			return nil, err
 		}
 	}
+	// The node must never see a member list in which its predecessor still has its share of chunks.
+	for _, old := range nodes {
+		if meta.IsCache(old) && (r.succeeds(req, old) || r.inheritsDrives(ctx, req.GetNode(), old)) {
+			if _, err := r.meta.ProposeNode(ctx, meta.Forget(old.GetNodeId())); err != nil {
+				return nil, err
+			}
+		}
+	}
 	result, err := r.meta.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: req.GetNode()}})
 	if err != nil {
 		return nil, err
+	}
+	if result.Rejected != "" {
+		return nil, wrongCluster("%s", result.Rejected)
 	}
 	node := result.Node
 	if removed(node) || node.GetState() == meta.Decommissioning {
@@ -135,7 +147,7 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 		r.members.log.Warn("joining node has gossip disabled; set --gossip-listen on it",
 			"peer", node.GetNodeId(), "address", node.GetAddress())
 	}
-	for _, old := range nodes {
+	for _, old := range meta.Servers(nodes) {
 		if err := r.replace(ctx, req, old, node.GetNodeId()); err != nil {
 			return nil, err
 		}
@@ -143,13 +155,30 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 	return r.members.joinResponse(node.GetNodeId()), nil
 }
 
-// replace decommissions an existing member if the joining node has that member's address or names
-// that member as its previous identity. Matching the wrong member loses no data, because a
-// decommissioning node keeps its replicas and votes until they have moved.
+// succeeds reports whether a joining node takes the place of another member: it has that
+// member's address, or names it as its previous identity.
+func (r *Registrar) succeeds(req *kvdv1.JoinRequest, old *kvdv1.NodeRecord) bool {
+	node := req.GetNode()
+	if old.GetIncarnation() == node.GetIncarnation() {
+		return false
+	}
+	return old.GetAddress() == node.GetAddress() || r.members.IsMember(req.GetPrevious(), old.GetNodeId())
+}
+
+// inheritsDrives reports whether a joining node asks for the share of a cache node that is gone.
+func (r *Registrar) inheritsDrives(ctx context.Context, node, old *kvdv1.NodeRecord) bool {
+	if old.GetCacheId() != node.GetCacheId() || old.GetIncarnation() == node.GetIncarnation() {
+		return false
+	}
+	resp, _ := r.members.probe(ctx, old.GetAddress())
+	return !r.members.IsMember(resp.GetSelf(), old.GetNodeId())
+}
+
+// replace decommissions a server if the joining node succeeds it. Matching the wrong member loses no
+// data, because a decommissioning node keeps its replicas and votes until they have moved.
 func (r *Registrar) replace(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
 	id := old.GetNodeId()
-	succeeds := old.GetAddress() == req.GetNode().GetAddress() || r.members.IsMember(req.GetPrevious(), id)
-	if !succeeds || id == by || removed(old) || old.GetReplacedBy() != 0 {
+	if !r.succeeds(req, old) || removed(old) || old.GetReplacedBy() != 0 {
 		return nil
 	}
 	change := &kvdv1.NodeStateChange{
@@ -187,6 +216,10 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 	sameIncarnation := existing.GetIncarnation() == req.GetNode().GetIncarnation()
 	if sameAddress && !sameIncarnation && !removed(existing) {
 		switch {
+		case meta.IsCache(existing): // checkReachable has shown that it is gone
+		case meta.IsCache(req.GetNode()) && existing.GetState() != meta.Decommissioning:
+			return rpcerr.Invalid("%s is the address of node %d, a server; start it without --role cache, "+
+				"or run kvctl decommission %[2]d first", addr, id)
 		case !r.members.Redundant() && existing.GetState() != meta.Joining && existing.GetReplacedBy() == 0:
 			return rpcerr.Invalid("%s is the address of node %d, whose shards have no other replica; "+
 				"restore its data directory, or see kvd recover", addr, id)
@@ -266,9 +299,9 @@ func (r *Registrar) Run(ctx context.Context) {
 // arrive through Raft, because replication needs this node's responses.
 func (r *Registrar) findMovedPeers(ctx context.Context) {
 	m := r.members
-	for _, p := range m.Peers() {
+	for _, p := range m.Servers() {
 		if m.Connected(p.NodeID) && m.transport.Failing(p.Address) {
-			m.HelloAll(ctx)
+			m.helloEach(ctx, m.Servers())
 			return
 		}
 	}
@@ -286,7 +319,7 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	// First ask the peers to forward this node's updated registry record to the meta group's
 	// leader. A node whose address changed receives no heartbeats, so it does not know the leader.
 	req := &kvdv1.AnnounceRequest{Node: want}
-	for _, p := range m.Peers() {
+	for _, p := range m.Servers() {
 		err := m.call(ctx, p.Address, func(ctx context.Context, c kvdv1.PeerClient) error {
 			// Announce needs a quorum in the meta group. Send Hello first, so that the peer learns
 			// the new address even if there is no quorum. See noteAddress.

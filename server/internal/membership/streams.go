@@ -80,7 +80,7 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 		// The sender is unknown and may have joined during a partition, so fetch the registry from
 		// the peers. If the sender now leads the meta group, its registry record cannot arrive
 		// through Raft until this stream is accepted.
-		m.HelloAll(ctx)
+		m.helloEach(ctx, m.Servers())
 	}
 	if err := m.CheckPeer(from, toIncarnation); err != nil {
 		return nil, err
@@ -130,7 +130,7 @@ func (m *Manager) SinceLastSeen(id uint64) (time.Duration, bool) { return m.inbo
 // outboundState tracks why one peer has been rejecting this node's streams.
 type outboundState struct {
 	duplicateSince time.Time // when the peer began rejecting this node as a duplicate
-	refreshedAt    time.Time // last time a rejection triggered HelloAll
+	refreshedAt    time.Time // last time a rejection made this node ask the servers
 }
 
 // streamEnded handles the error that ended an outbound Raft stream. Calls for the same peer must
@@ -145,7 +145,7 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 		// during a partition, or its data directory may have been rolled back. Ask the peers to
 		// find out.
 		state.refreshedAt = time.Now()
-		if err := m.checkNotRolledBack(m.HelloAll(ctx)[id]); err != nil {
+		if err := m.checkNotRolledBack(m.helloEach(ctx, m.Servers())[id]); err != nil {
 			m.cfg.Life.Fail(err)
 		}
 	}
@@ -244,6 +244,15 @@ func (in *inboundStreams) remove(node uint64, s *inboundStream) {
 		in.lastSeen[node] = at
 	}
 	in.open[node] = slices.DeleteFunc(in.open[node], func(other *inboundStream) bool { return other == s })
+}
+
+func (in *inboundStreams) forget(node uint64) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	delete(in.lastSeen, node)
+	if len(in.open[node]) == 0 {
+		delete(in.open, node)
+	}
 }
 
 // otherBoots returns the boot IDs other than bootID under which the node is connected.

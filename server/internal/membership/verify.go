@@ -74,14 +74,14 @@ func (m *Manager) logConfigChanges() {
 	}
 }
 
-// checkWithPeers queries every peer once and returns an error if one rejects this node's identity.
+// checkWithPeers queries every server once and returns an error if one rejects this node's identity.
 // If another process has the same identity, the returned string says where it was seen. The boolean
 // is false if a request timed out, in which case a duplicate may have been missed.
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
 	var rollback error
 	var witnesses []*kvdv1.HelloResponse
-	for _, p := range m.Peers() {
+	for _, p := range m.Servers() {
 		if p.Address == m.address {
 			continue // this node now listens at that peer's former address
 		}
@@ -128,7 +128,7 @@ func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 	switch r := meta.FindNode(resp.GetNodes(), self.GetNodeId()); {
 	case removed(r):
 		return m.CheckNotRemoved()
-	case r == nil && resp.GetNodesIndex() < index:
+	case r == nil && (resp.GetNodesIndex() < index || m.isCache()): // see Rejoin
 		return nil
 	case r.GetIncarnation() != self.GetIncarnation():
 		return refused("node %d at %s expects incarnation (data directory ID) %016x for node %d, but %s has %016x; "+

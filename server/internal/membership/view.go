@@ -75,6 +75,9 @@ func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 		if meta.FindNode(nodes, r.GetNodeId()).GetAddress() != r.GetAddress() {
 			m.reported.Delete(r.GetNodeId())
 		}
+		if meta.FindNode(nodes, r.GetNodeId()) == nil {
+			m.forget(r, nodes)
+		}
 	}
 	if err := m.saveView(next); err != nil {
 		m.log.Warn("failed to save the member list", "err", err)
@@ -123,17 +126,25 @@ func (m *Manager) Peers() (peers []Peer) {
 	return peers
 }
 
+// Servers returns the peers that are servers.
+func (m *Manager) Servers() []Peer {
+	return slices.DeleteFunc(m.Peers(), func(p Peer) bool { return meta.IsCache(m.Node(p.NodeID)) })
+}
+
 // Redundant reports whether the cluster keeps enough replicas to rebuild a node. A node that has no
 // identity yet infers this from its own configuration.
 func (m *Manager) Redundant() bool {
 	const minReplicas = 3
+	if m.isCache() {
+		return true
+	}
 	spec := m.Spec()
 	if spec == nil {
 		return len(m.cfg.Join) > 0 && m.cfg.Replication >= minReplicas &&
 			(m.cfg.BootstrapExpect == 0 || m.cfg.BootstrapExpect >= minReplicas)
 	}
 	nodes, _ := m.Nodes()
-	members := len(slices.DeleteFunc(slices.Clone(nodes), removed))
+	members := len(slices.DeleteFunc(meta.Servers(nodes), removed))
 	return members >= minReplicas && max(spec.GetReplication(), spec.GetTargetReplication()) >= minReplicas
 }
 

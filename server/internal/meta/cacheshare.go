@@ -9,7 +9,8 @@ import (
 // A CacheShare determines which chunks of cache namespaces a node owns. See layout.KeyHash.Score.
 type CacheShare struct {
 	// ID is that of the first node in a line of replacements. A rebuilt node therefore takes over
-	// its predecessor's chunks, and the chunks of the other nodes stay where they are.
+	// its predecessor's chunks, and the chunks of the other nodes stay where they are. A cache node
+	// asks for its ID instead, and gets it unless an older member has it.
 	ID     uint64
 	Weight uint64
 }
@@ -29,9 +30,14 @@ func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
 
 	shares := make(map[uint64]CacheShare, len(nodes))
 	inherited := map[uint64]uint64{}
+	taken := map[uint64]bool{}
 	for _, n := range nodes {
 		id := n.GetNodeId()
 		share := CacheShare{ID: cmp.Or(inherited[id], id), Weight: cmp.Or(n.GetCacheBytes(), typical)}
+		if want := n.GetCacheId(); want != 0 && !taken[want] && n.GetState() != Removed {
+			share.ID = want
+			taken[want] = true
+		}
 		if by := n.GetReplacedBy(); by != 0 && inherited[by] == 0 {
 			inherited[by] = share.ID
 			share.Weight = minCacheWeight // loses every chunk to its successor

@@ -3,6 +3,7 @@ package meta
 import (
 	"context"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -10,11 +11,11 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/engine"
 )
 
 const (
@@ -36,14 +37,22 @@ type Group interface {
 	ReadIndex(ctx context.Context) (uint64, error)
 }
 
+// Machine is the part of the meta group's fsm.StateMachine that a Client uses.
+type Machine interface {
+	AppliedIndex() uint64
+	WaitApplied(ctx context.Context, index uint64) error
+}
+
 // Client reads and changes the meta group's state from any node, forwarding to the leader where
 // necessary. It does not authorize requests. Its errors are gRPC status errors.
 //
 // All fields must be set before the first method call and must not change afterward.
 type Client struct {
-	// Group, Machine, Namespaces and Tokens belong to this node's replica of the meta group.
+	// Group, Machine, Namespaces and Tokens belong to this node's replica of the meta group. On a
+	// cache node, the first two are its Mirror, and Store is nil.
 	Group      Group
-	Machine    *fsm.StateMachine
+	Machine    Machine
+	Store      *engine.Group
 	Namespaces *Namespaces
 	Tokens     *Tokens
 	Router     *router.Router
@@ -57,6 +66,8 @@ type Client struct {
 	Life   *lifecycle.State
 	Clock  clock.Clock
 	Logger *slog.Logger
+
+	lastRead atomic.Pointer[kvdv1.Metadata]
 }
 
 // Barrier waits until this node, which must be the leader, has applied every change that was

@@ -16,7 +16,7 @@ func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error)
 	if err := c.Barrier(ctx); err != nil {
 		return nil, err
 	}
-	snap, err := c.Machine.Store.OpenSnapshot()
+	snap, err := c.Store.OpenSnapshot()
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}

@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -22,8 +23,8 @@ const (
 	Removed         = kvdv1.NodeState_NODE_STATE_REMOVED
 )
 
-// Registry holds a record for every node that has ever been a member. Records are never deleted, so
-// node IDs are never reused.
+// Registry holds a record for every server that has ever been a member, and for the cache nodes that
+// have not been forgotten. A node ID is never given to another data directory.
 type Registry struct {
 	// onChange is called when the registry changes, with the log index of the change and all node
 	// records. It must not block.
@@ -48,9 +49,17 @@ func (r *Registry) Nodes() []*kvdv1.NodeRecord {
 	return nil
 }
 
+// IsCache reports whether r describes a cache node.
+func IsCache(r *kvdv1.NodeRecord) bool { return r.GetRole() == kvdv1.Role_ROLE_CACHE }
+
+// Servers returns a new slice with the records that describe servers.
+func Servers(nodes []*kvdv1.NodeRecord) []*kvdv1.NodeRecord {
+	return slices.DeleteFunc(slices.Clone(nodes), IsCache)
+}
+
 // Eligible returns the number of nodes that can hold replicas.
 func (r *Registry) Eligible() (count int) {
-	for _, n := range r.Nodes() {
+	for _, n := range Servers(r.Nodes()) {
 		switch n.GetState() {
 		case Active:
 			count++
@@ -117,10 +126,19 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 				return NodeResult{Node: n}, nil // a retried join
 			}
 		}
+		last, err := lastNodeID(b, nodes)
+		if err != nil {
+			return NodeResult{}, err
+		}
+		if id := c.Join.GetNodeId(); IsCache(c.Join) && (id > last || FindNode(nodes, id) != nil) {
+			return NodeResult{Rejected: fmt.Sprintf("node %d is not a forgotten cache node of this cluster", id)}, nil
+		}
 		changed = proto.Clone(c.Join).(*kvdv1.NodeRecord)
-		changed.NodeId, changed.State = 1, Joining
-		if len(nodes) > 0 {
-			changed.NodeId = nodes[len(nodes)-1].GetNodeId() + 1
+		changed.NodeId = last + 1
+		changed.State = Joining
+		if IsCache(changed) { // it has nothing to catch up with
+			changed.NodeId = cmp.Or(c.Join.GetNodeId(), last+1)
+			changed.State = Active
 		}
 		changed.JoinedUnixMs, changed.SinceUnixMs = now, now
 	case *kvdv1.NodeOp_Update:
@@ -152,6 +170,8 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 			changed.ReplacedBy = by
 			changed.Damage = c.StateChange.GetDamage()
 		}
+	case *kvdv1.NodeOp_Forget:
+		return NodeResult{}, r.forget(b, index, c.Forget)
 	default:
 		return NodeResult{}, errUnsupported(op)
 	}
@@ -162,9 +182,46 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		nodes[i] = changed
 	} else {
 		nodes = append(nodes, changed)
+		slices.SortFunc(nodes, func(a, b *kvdv1.NodeRecord) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
 	}
 	r.set(index, nodes)
 	return NodeResult{Node: changed}, nil
+}
+
+// forget deletes the record of a cache node, unless an operator has removed that node for good.
+func (r *Registry) forget(b *engine.Batch, index, id uint64) error {
+	node := r.Find(id)
+	if !IsCache(node) || node.GetState() == Removed {
+		return nil
+	}
+	last, err := lastNodeID(b, r.Nodes())
+	if err != nil {
+		return err
+	}
+	if err := b.PutAux(auxLastNode, nil, nodeKey(last)); err != nil {
+		return err
+	}
+	r.set(index, slices.DeleteFunc(slices.Clone(r.Nodes()), func(n *kvdv1.NodeRecord) bool { return n == node }))
+	return b.DeleteAux(auxNode, nodeKey(id))
+}
+
+// lastNodeID returns the highest node ID ever issued.
+func lastNodeID(b *engine.Batch, nodes []*kvdv1.NodeRecord) (last uint64, err error) {
+	err = b.ScanAux(auxLastNode, nil, nil, func(_, value []byte) (_ bool, err error) {
+		last, err = decodeLastNode(value)
+		return false, err
+	})
+	if len(nodes) > 0 {
+		last = max(last, nodes[len(nodes)-1].GetNodeId())
+	}
+	return last, err
+}
+
+func decodeLastNode(value []byte) (uint64, error) {
+	if len(value) != 8 {
+		return 0, fmt.Errorf("%w: the highest node ID is stored as %x", engine.ErrCorrupt, value)
+	}
+	return binary.BigEndian.Uint64(value), nil
 }
 
 func putNode(b *engine.Batch, n *kvdv1.NodeRecord) error {
@@ -214,3 +271,6 @@ func StateName(s kvdv1.NodeState) string {
 func StateChange(id uint64, to kvdv1.NodeState) *kvdv1.NodeOp {
 	return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_StateChange{StateChange: &kvdv1.NodeStateChange{NodeId: id, To: to}}}
 }
+
+// Forget returns the operation that deletes the record of a cache node.
+func Forget(id uint64) *kvdv1.NodeOp { return &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Forget{Forget: id}} }

@@ -51,21 +51,9 @@ func HasReplica(r *kvdv1.ShardReport, node uint64) bool {
 		slices.Contains(r.GetLearners(), node)
 }
 
-func (s *ShardMap) load(eng *engine.Group) error {
-	all := map[uint32]*kvdv1.ShardRecord{}
-	err := eng.ScanAux(auxShard, nil, nil, func(key, value []byte) (bool, error) {
-		r, err := decodeShardRecord(key, value)
-		if err == nil {
-			all[binary.BigEndian.Uint32(key)] = r
-		}
-		return err == nil, err
-	})
-	if err != nil {
-		return err
-	}
+func (s *ShardMap) set(all map[uint32]*kvdv1.ShardRecord) {
 	s.known.Store(&all)
 	s.onChange()
-	return nil
 }
 
 // decodeShardRecord decodes and validates a stored record. Errors wrap engine.ErrCorrupt.
@@ -117,12 +105,11 @@ func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 			return err
 		}
 	}
-	s.known.Store(&next)
-	s.onChange()
+	s.set(next)
 	return nil
 }
 
-// MaxVoters bounds the voters of the meta group; other nodes are learners. More voters would slow
+// MaxVoters bounds the voters of the meta group; other servers are learners. More voters would slow
 // every commit and add little fault tolerance.
 const MaxVoters = 5
 

@@ -1,5 +1,6 @@
 // Package meta holds the replicated state of the meta group: namespaces, tokens, the node registry
-// and the shard map. The meta group is Raft group 0, and every node has a replica of it.
+// and the shard map. The meta group is Raft group 0, and every server has a replica of it.
+// A cache node has a Mirror instead.
 //
 // The state is small, so all of it is cached in memory. Only the state machine writes the caches,
 // and it replaces them instead of modifying them. Readers need no lock but must not modify the
@@ -23,6 +24,7 @@ const (
 	auxLastID    = 'i' // empty key -> NamespaceInfo with the highest ID issued before the latest drop
 	auxToken     = 't' // token ID -> TokenRecord
 	auxNode      = 'm' // node ID -> NodeRecord
+	auxLastNode  = 'l' // empty key -> the highest node ID issued before a cache node was last forgotten
 	auxShard     = 's' // shard number -> ShardRecord
 )
 
@@ -49,7 +51,7 @@ func Bootstrap(b *engine.Batch, m *kvdv1.ClusterSpec) error {
 // ResetMembers replaces the registry and the shard map in b with those of the new cluster that the
 // spec describes.
 func ResetMembers(b *engine.Batch, m *kvdv1.ClusterSpec) (err error) {
-	for _, kind := range []byte{auxNode, auxShard} {
+	for _, kind := range []byte{auxNode, auxLastNode, auxShard} {
 		err = errors.Join(err, b.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
 			return true, b.DeleteAux(kind, key)
 		}))
@@ -62,26 +64,13 @@ func ResetMembers(b *engine.Batch, m *kvdv1.ClusterSpec) (err error) {
 
 // Load rebuilds the caches from the store, at startup and after a snapshot is installed.
 func (s State) Load(m engine.Meta) error {
-	namespaces, err := loadRecords(s.Store, auxNamespace, decodeNamespace)
-	if err != nil {
-		return err
+	md, err := readMetadata(m.Applied, func(kind byte, f func(key, value []byte) (bool, error)) error {
+		return s.Store.ScanAux(kind, nil, nil, f)
+	})
+	if err == nil {
+		s.install(md)
 	}
-	lastID, err := loadRecords(s.Store, auxLastID, decodeNamespace)
-	if err != nil {
-		return err
-	}
-	tokens, err := loadRecords(s.Store, auxToken, decodeToken)
-	if err != nil {
-		return err
-	}
-	nodes, err := loadRecords(s.Store, auxNode, decodeNode)
-	if err != nil {
-		return err
-	}
-	s.Namespaces.set(namespaces, highestID(lastID))
-	s.Tokens.set(tokens)
-	s.Registry.set(m.Applied, nodes)
-	return s.Shards.load(s.Store)
+	return err
 }
 
 // Validate returns engine.ErrCorrupt for a snapshot item that Load would reject.
@@ -91,6 +80,8 @@ func (State) Validate(it engine.Item) (err error) {
 		_, err = decodeNamespace(it.Key, it.Value)
 	case auxToken:
 		_, err = decodeToken(it.Key, it.Value)
+	case auxLastNode:
+		_, err = decodeLastNode(it.Value)
 	case auxNode:
 		_, err = decodeNode(it.Key, it.Value)
 	case auxShard:
@@ -128,15 +119,4 @@ func putRecord(b *engine.Batch, kind byte, key []byte, rec proto.Message) error 
 		return fmt.Errorf("encode %T: %w", rec, err)
 	}
 	return b.PutAux(kind, key, v)
-}
-
-// loadRecords decodes all records of a kind, in key order.
-func loadRecords[R any](store *engine.Group, kind byte, decode func(key, value []byte) (R, error)) ([]R, error) {
-	var all []R
-	err := store.ScanAux(kind, nil, nil, func(key, value []byte) (bool, error) {
-		rec, err := decode(key, value)
-		all = append(all, rec)
-		return err == nil, err
-	})
-	return all, err
 }

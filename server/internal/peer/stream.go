@@ -36,7 +36,7 @@ const (
 func (t *Transport) run(ctx context.Context, l *link) {
 	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff}
 	var lastLogged string
-	for ctx.Err() == nil && t.cfg.Record(uint64(l.to)).GetState() != kvdv1.NodeState_NODE_STATE_REMOVED {
+	for ctx.Err() == nil && !t.dropIfGone(l) {
 		opened := time.Now()
 		err := t.stream(ctx, l)
 		if ctx.Err() != nil {

@@ -100,6 +100,19 @@ func (t *Transport) link(id raft.NodeID) *link {
 	return t.mu.links[id]
 }
 
+// dropIfGone discards the link to a node that is not a member, and reports whether it did. If the node
+// becomes one, it gets a new link.
+func (t *Transport) dropIfGone(l *link) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.cfg.Record(uint64(l.to))
+	gone := r == nil || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED
+	if gone {
+		delete(t.mu.links, l.to)
+	}
+	return gone
+}
+
 // Connect opens the stream to a node even if there is nothing to send. The stream's handshake
 // carries this process's boot ID, which the other node needs to detect duplicate nodes.
 func (t *Transport) Connect(id raft.NodeID) { t.link(id) }

@@ -47,7 +47,7 @@ func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 		NodeID:      self.GetNodeId(),
 		Incarnation: self.GetIncarnation(),
 	}
-	for _, p := range members.Peers() {
+	for _, p := range members.Servers() {
 		q.Peers = append(q.Peers, p.Address)
 	}
 	return dir.MarkDamaged(q)
@@ -94,6 +94,7 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 		}
 	}
 	switch {
+	case c.Self.GetRole() == kvdv1.Role_ROLE_CACHE: // it had no replicas
 	case owner == nil:
 		c.Logger.Warn("keeping a directory of damaged data that belongs to no known cluster member; "+
 			"delete it when it is no longer needed", "path", q.Path)

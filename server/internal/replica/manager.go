@@ -50,7 +50,7 @@ type Config struct {
 	Engine   *engine.Engine
 	Arena    *arena.Arena
 	Host     *raft.Host
-	Meta     *fsm.StateMachine
+	Meta     *fsm.StateMachine // nil on a cache node, which has no group at all
 
 	// OnChange is called when a replica is added or removed, or when its leadership or
 	// configuration changes. It must not block.
@@ -87,6 +87,9 @@ type Manager struct {
 func Open(cfg Config) (*Manager, error) {
 	m := &Manager{cfg: cfg, unreadable: map[uint32]bool{}}
 	m.replicas.Store(&map[uint32]*Replica{})
+	if cfg.Meta == nil {
+		return m, nil
+	}
 	if err := m.openAll(); err != nil {
 		return nil, err
 	}
@@ -163,7 +166,7 @@ func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 
 // groups iterates over all local groups, including the meta group.
 func (m *Manager) groups(yield func(*raft.Group, *fsm.StateMachine) bool) {
-	if !yield(m.Group(0)) {
+	if m.cfg.Meta != nil && !yield(m.Group(0)) {
 		return
 	}
 	for _, r := range m.All() {
@@ -347,6 +350,9 @@ func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.
 	shard := req.GetShard()
 	if shard == 0 || shard > m.cfg.Identity.Spec.GetShards() {
 		return nil, rpcerr.Invalid("shard %d does not exist", shard)
+	}
+	if m.cfg.Meta == nil {
+		return nil, rpcerr.Invalid("node %d is a cache node and holds no replicas", m.cfg.Identity.NodeID)
 	}
 	if req.GetCreate() {
 		if err := m.ensureEmpty(shard, req.GetTerm(), req.GetConfigId()); err != nil {

@@ -256,6 +256,7 @@ func (c *Reconciler) removeIfObsolete(ctx context.Context, r *Replica) error {
 func (c *Reconciler) leaderConfiguration(ctx context.Context, shard uint32) (newest *kvdv1.ShardReport) {
 	members := c.m.cfg.Members
 	nodes, _ := members.Nodes()
+	nodes = meta.Servers(nodes)
 	reports := make([]*kvdv1.ShardReport, len(nodes))
 	var wg sync.WaitGroup
 	for i, node := range nodes {

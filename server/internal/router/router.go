@@ -127,7 +127,7 @@ func (r *Router) retries(route Route, err error) bool {
 // candidate returns a node that may know the leader. Consecutive turns go through all of them.
 func (r *Router) candidate(shard uint32, turn uint64) uint64 {
 	if shard == 0 {
-		return r.NodeID // every node has a replica of the meta group
+		return r.NodeID // every node follows the meta group
 	}
 	nodes := r.Voters(shard)
 	if !slices.Contains(nodes, r.NodeID) { // the shard may have moved here since the last report

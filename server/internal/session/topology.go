@@ -245,7 +245,13 @@ func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
 		}
 		if addr, ok := t.members.AddressOf(m.GetNodeId()); ok {
 			share := shares[m.GetNodeId()]
-			ms = append(ms, &kvdv1.Member{NodeId: m.GetNodeId(), Address: addr, CacheId: share.ID, CacheWeight: share.Weight})
+			ms = append(ms, &kvdv1.Member{
+				NodeId:      m.GetNodeId(),
+				Address:     addr,
+				CacheId:     share.ID,
+				CacheWeight: share.Weight,
+				Role:        m.GetRole(),
+			})
 		}
 	}
 	return ms, index

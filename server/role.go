@@ -1,0 +1,71 @@
+package server
+
+import (
+	"context"
+
+	"github.com/zeebo/xxh3"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
+func (c Config) isCache() bool { return c.Role == kvdv1.Role_ROLE_CACHE }
+
+// cacheID returns the share of chunks that a cache node asks for, or zero for a server. It depends on
+// neither the data directory nor the cluster, so a host keeps owning what is on its drives. Two nodes
+// on one host differ in where they listen.
+func (c Config) cacheID() uint64 {
+	if !c.isCache() {
+		return 0
+	}
+	const aboveNodeIDs = 1 << 62
+	return xxh3.HashString(c.Host+" "+c.ListenAddr)>>2 | aboveNodeIDs
+}
+
+// openMeta creates what fills the caches in state: the meta group's state machine on a server, and a
+// mirror on a cache node.
+func (n *Node) openMeta(state meta.State) {
+	if n.cfg.isCache() {
+		n.openMirror(state)
+		return
+	}
+	state.Store = n.engine.Group(0)
+	n.meta = fsm.New(0, state.Store, state)
+}
+
+func (n *Node) openMirror(state meta.State) {
+	n.mirror = meta.NewMirror(meta.MirrorConfig{
+		State:   state,
+		Members: n.members,
+		Dial:    n.peers.ConnTo,
+		Rejoin:  func(ctx context.Context) error { return n.registrar.Rejoin(ctx) },
+		Logger:  n.log,
+	})
+}
+
+// attachMeta gives c this node's view of the meta group.
+func (n *Node) attachMeta(c *meta.Client) {
+	if n.cfg.isCache() {
+		c.Group = n.mirror
+		c.Machine = n.mirror
+		return
+	}
+	c.Group = n.host.Group(0)
+	c.Machine = n.meta
+	c.Store = n.meta.Store
+}
+
+// wouldKnowToken reports whether this node would have the token with the given ID if it existed. A
+// server would if the meta group has a leader and it has applied every entry that it has received.
+func (n *Node) wouldKnowToken(id string) bool {
+	if n.cfg.isCache() {
+		return n.mirror.WouldKnowToken(id)
+	}
+	group := n.host.Group(0)
+	if group == nil { // the node is stopping
+		return false
+	}
+	st := group.Status()
+	return st.Leader != 0 && n.meta.AppliedIndex() >= max(st.Commit, st.LastIndex)
+}

@@ -1,0 +1,223 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/meta"
+)
+
+// addCacheNodes starts cache nodes with the stores and credentials of the first node, and returns
+// their indexes once every node lists them.
+func (c *testCluster) addCacheNodes(count int, change ...func(*Config)) (added []int) {
+	c.t.Helper()
+	for range count {
+		i := c.grow(c.cfgs[0].Join...)
+		cfg := &c.cfgs[i]
+		cfg.Role = kvdv1.Role_ROLE_CACHE
+		cfg.Stores = c.cfgs[0].Stores
+		cfg.Auth = c.cfgs[0].Auth
+		for _, f := range change {
+			f(cfg)
+		}
+		added = append(added, i)
+	}
+	c.mustStart(added...)
+	c.awaitListed(added...)
+	return added
+}
+
+// awaitListed waits until all running nodes list the given ones with their capacities.
+func (c *testCluster) awaitListed(nodes ...int) {
+	c.t.Helper()
+	for _, i := range nodes {
+		id := c.nodes[i].members.NodeID()
+		for _, n := range c.nodes {
+			eventually(c.t, "the node is listed", func() bool {
+				if n == nil {
+					return true
+				}
+				r := n.registry.Find(id)
+				return r != nil && (r.GetCacheBytes() > 0 || len(n.cfg.Stores) == 0)
+			})
+		}
+	}
+}
+
+// dialThrough returns a client whose only endpoint is the node at index i.
+func (c *cacheFixture) dialThrough(i int, namespace string) *client.Client {
+	defer func(endpoints []string) { c.cfg.Endpoints = endpoints }(c.cfg.Endpoints)
+	c.cfg.Endpoints = []string{c.nodes[i].Address()}
+	return c.dial(namespace)
+}
+
+func TestCacheNodeServesClients(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		i := c.addCacheNodes(1)[0]
+		require.Nil(t, c.nodes[i].host.Group(0))
+		keys, _ := c.writeSamples(100)
+
+		cfg := c.cfg
+		cfg.Endpoints = []string{c.nodes[i].Address()}
+		operator, err := admin.Dial(cfg)
+		require.NoError(t, err)
+		defer operator.Close()
+		_, err = operator.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "new", Origin: "files"})
+		require.NoError(t, err)
+		sdk := c.dialThrough(i, "new")
+		_, err = sdk.Warm(c.ctx, nil, client.WarmOptions{})
+		require.NoError(t, err)
+		require.Zero(t, c.epoch(sdk, keys...).Origin)
+		require.NotZero(t, c.nodes[i].diskCache.Stats().Entries)
+
+		replicated := c.dialThrough(i, "default")
+		_, err = replicated.Put(c.ctx, []byte("key"), []byte("value"))
+		require.NoError(t, err)
+		c.requireReadable()
+		require.Empty(t, c.nodes[i].replicas.All())
+	})
+}
+
+func TestCacheNodeChecksTokens(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startAuthCluster(t, 3, 1, func(cfg *Config) { cfg.Auth.AllowPlaintext = true })
+		i := c.addCacheNodes(1)[0]
+		status := func(token string) error {
+			_, err := c.cluster(i).Status(as(t.Context(), token), &kvdv1.StatusRequest{})
+			return err
+		}
+		unknown := tokenOf("00000000000000ff", "secret")
+		requireReason(t, status(unknown), kvdv1.ErrorDetail_REASON_NOT_READY, "it may have just been created")
+		token := c.token(0, "default:read")
+		time.Sleep(3 * time.Second)
+		requireReason(t, status(unknown), kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
+		require.NoError(t, status(token))
+
+		c.revoke(token)
+		time.Sleep(time.Second)
+		require.Error(t, status(token))
+	})
+}
+
+func TestGrowingWithCacheNodesMovesNoReplica(t *testing.T) {
+	testutil.Slow(t)
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		configurations := func() (ids []uint64) {
+			ids = append(ids, c.nodes[0].host.Group(0).Status().ConfigID)
+			for _, r := range c.nodes[0].replicas.All() {
+				require.Empty(t, c.nodes[0].shardMap.Desired(r.Number))
+				ids = append(ids, r.Raft.Status().ConfigID)
+			}
+			return ids
+		}
+		before := configurations()
+		keys, _ := c.writeSamples(300)
+		added := c.addCacheNodes(29)
+		time.Sleep(5 * time.Second)
+		require.Len(t, c.members(0).GetMembers(), 32)
+		c.epoch(c.sdk, keys...)
+		require.Equal(t, before, configurations())
+
+		for _, i := range added[:25] {
+			c.stopNode(i)
+		}
+		c.epoch(c.sdk, keys...)
+		time.Sleep(15 * time.Second)
+		require.Len(t, c.members(added[25]).GetMembers(), 7)
+		c.epoch(c.sdk, keys...)
+		require.Equal(t, before, configurations())
+	}, withBalancing, func(cfg *Config) { cfg.ReplaceAfter = 10 * time.Second })
+}
+
+func TestCacheNodeKeepsItsDrive(t *testing.T) {
+	drive := t.TempDir()
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		i := c.addCacheNodes(1, func(cfg *Config) { cfg.DiskCacheDirs = []string{drive} })[0]
+		keys, _ := c.writeSamples(100)
+		c.warm(client.WarmOptions{})
+		require.NotZero(t, c.nodes[i].diskCache.Stats().Entries)
+		restart := func(wantID uint64) {
+			c.mustStart(i)
+			c.awaitListed(i)
+			require.Equal(t, wantID, c.nodes[i].members.NodeID())
+			require.Len(t, c.members(0).GetMembers(), 2)
+			stats := c.epoch(c.dial("data"), keys...)
+			require.Zero(t, stats.Origin)
+			require.NotZero(t, stats.Disk)
+		}
+
+		c.stopNode(i)
+		time.Sleep(5 * time.Second)
+		require.Len(t, c.members(0).GetMembers(), 1, "the node is forgotten")
+		restart(2)
+
+		c.stopNode(i)
+		require.NoError(t, os.RemoveAll(c.cfgs[i].DataDir))
+		restart(3)
+	}, withFastReplace)
+}
+
+func TestForgottenCacheNodeReturnsWithoutRestart(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1, withFastReplace)
+		var cut atomic.Bool
+		i := c.addCacheNodes(1, func(cfg *Config) {
+			cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+				if cut.Load() {
+					return nil, errors.New("partitioned")
+				}
+				return testDial(ctx, addr)
+			}
+		})[0]
+		cut.Store(true)
+		c.nodes[i].peers.Forget(c.nodes[0].Address())
+		eventually(t, "the node is forgotten", func() bool { return c.nodes[0].registry.Find(2) == nil })
+
+		other := c.grow(c.cfgs[0].Join...)
+		c.mustStart(other)
+		require.EqualValues(t, 3, c.nodes[other].members.NodeID(), "IDs are not reused")
+
+		cut.Store(false)
+		c.awaitListed(i, other)
+		time.Sleep(10 * time.Second)
+		require.True(t, c.member(2).GetLive())
+		require.True(t, c.nodes[i].members.Connected(1))
+	})
+}
+
+func TestDecommissionedCacheNodeStops(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 3, 1)
+		i := c.addCacheNodes(1)[0]
+		requireInvalidArgument(t, c.decommission(i, 1)) // a cache node cannot take a server's replicas
+		require.NoError(t, c.decommission(i, 4))
+		require.ErrorIs(t, <-c.nodes[i].Fatal(), ErrRefused)
+		require.Equal(t, meta.Removed, c.stateOf(4))
+	})
+}
+
+func TestRoleIsFixed(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1)
+		c.addCacheNodes(1)
+		c.stop()
+		c.cfgs[0].Role, c.cfgs[1].Role = c.cfgs[1].Role, c.cfgs[0].Role
+		for i, role := range []string{"server", "cache"} {
+			err := c.start(i)
+			require.ErrorIs(t, err, ErrRefused)
+			require.ErrorContains(t, err, fmt.Sprint("--role ", role))
+		}
+	})
+}
