@@ -291,7 +291,7 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 				client.ErrChanged)
 		}
 		require.Zero(t, c.nodes[0].diskCache.Stats().Entries, "only what the origin has is cached")
-		for _, key := range [][]byte{[]byte(layout.CatalogKey), layout.HeadKey(0, 1)} {
+		for _, key := range [][]byte{layout.CatalogKey(c.namespaceID()), layout.HeadKey(c.namespaceID())} {
 			_, err := c.sdk.Put(c.ctx, key, nil)
 			require.ErrorIs(t, err, client.ErrInvalid)
 		}

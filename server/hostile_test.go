@@ -55,7 +55,7 @@ func (c *hostileClient) manifest() []byte {
 func (c *hostileClient) bytes(field protoreflect.Name) []byte {
 	if c.IntN(10) == 0 {
 		return oneOf(c.Rand, nil, []byte{0xff}, []byte(layout.ChunkPrefix), layout.ChunkKey(layout.ValueID(c.id()), 0),
-			layout.IndexKey(0), make([]byte, layout.MaxKeySize), make([]byte, layout.MaxKeySize+1))
+			layout.IndexKey(2, 0), make([]byte, layout.MaxKeySize), make([]byte, layout.MaxKeySize+1))
 	}
 	switch field {
 	case "id", "ids", "referrer", "part_of":

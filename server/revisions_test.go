@@ -58,7 +58,7 @@ func (c *cacheFixture) indexKeys() (keys [][]byte) {
 		ids, err := n.kv.LedIndexes(n.namespaces.ByName("data").GetId())
 		require.NoError(c.t, err)
 		for _, id := range ids {
-			keys = append(keys, layout.IndexKey(id))
+			keys = append(keys, layout.IndexKey(c.namespaceID(), id))
 		}
 	}
 	return keys
@@ -299,7 +299,7 @@ func TestJobsShareHeartbeats(t *testing.T) {
 			waiters.Go(func() { c.refresh("") })
 		}
 		catalogIndex := func() uint64 {
-			req := &kvdv1.GetRequest{NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Key: []byte(layout.CatalogKey)}
+			req := &kvdv1.GetRequest{NamespaceId: c.namespaceID(), Key: layout.CatalogKey(c.namespaceID())}
 			resp, err := c.nodes[0].kv.ReadRecord(c.ctx, req)
 			require.NoError(t, err)
 			return resp.GetVersion()

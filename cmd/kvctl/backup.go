@@ -317,27 +317,13 @@ func (b *backupRun) run(ctx, first context.Context) (err error) {
 		return err
 	}
 	b.setNamespaces(b.cluster)
-	for _, shard := range exportOrder(b.cluster) {
+	for shard := uint32(1); shard <= b.cluster.GetShards(); shard++ {
 		if err := b.shard(ctx, shard); err != nil {
 			return err
 		}
 	}
 	b.end, err = b.w.Finish()
 	return err
-}
-
-// exportOrder returns a cluster's shards, starting with the one that holds the catalogs of cache
-// namespaces. An index is stored before a catalog names it, so the shards that are exported later
-// have the indexes of all revisions in the backup, even during a refresh.
-func exportOrder(c *kvdv1.BackupCluster) []uint32 {
-	catalogs := layout.HashKey(c.GetHashSeed(), []byte(layout.CatalogKey)).Shard(c.GetShards())
-	order := []uint32{catalogs}
-	for shard := uint32(1); shard <= c.GetShards(); shard++ {
-		if shard != catalogs {
-			order = append(order, shard)
-		}
-	}
-	return order
 }
 
 func (b *backupRun) setNamespaces(c *kvdv1.BackupCluster) {

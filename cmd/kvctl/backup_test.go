@@ -6,7 +6,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"slices"
 	"testing"
 	"time"
 
@@ -18,7 +17,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // If a shard's export fails, backup discards the shard's partial output and exports it again,
@@ -35,8 +33,7 @@ func TestBackupExportLost(t *testing.T) {
 	s, err := backup.Verify(f, nil)
 	require.NoError(t, errors.Join(err, f.Close()))
 	require.Equal(t, uint64(45), s.End.GetKeys())
-	position := slices.Index(exportOrder(s.Cluster), 2)
-	require.Equal(t, uint64(132), s.Shards[position].GetIndex(), "expected the index of the third export")
+	require.Equal(t, uint64(132), s.Shards[1].GetIndex(), "expected the index of the third export")
 
 	n.failExports = 1
 	_, _, err = n.run(t, nil, "backup", "-")
@@ -199,14 +196,6 @@ func TestBackupToDirectory(t *testing.T) {
 	}
 	require.Zero(t, n.opens)
 	require.NoFileExists(t, dir+".partial")
-}
-
-func TestBackupExportsCatalogsFirst(t *testing.T) {
-	for seed := range uint64(20) {
-		order := exportOrder(&kvdv1.BackupCluster{HashSeed: seed, Shards: 4})
-		require.Equal(t, layout.HashKey(seed, []byte(layout.CatalogKey)).Shard(4), order[0])
-		require.ElementsMatch(t, []uint32{1, 2, 3, 4}, order)
-	}
 }
 
 func TestHasName(t *testing.T) {

@@ -74,9 +74,9 @@ type restoreRun struct {
 	progress *progress
 	importer *admin.Importer
 
-	names  map[uint32]string // namespace names by their ID in the backup
-	tokens []*kvdv1.TokenRecord
-	ids    map[string]uint32 // namespace IDs in the target cluster by name
+	namespaces map[uint32]*kvdv1.NamespaceInfo // by their ID in the backup
+	tokens     []*kvdv1.TokenRecord
+	ids        map[string]uint32 // namespace IDs in the target cluster by name
 
 	omitted []error // one for each value that the backup lacks
 
@@ -304,7 +304,7 @@ func (r *restoreRun) importRecord(ctx, pctx context.Context, puts *errgroup.Grou
 		r.progress.note("finished reading shard %d of the backup", rec.End.GetShard())
 	case rec.Items != nil:
 		for _, it := range rec.Items {
-			it.NamespaceId = r.ids[r.names[it.GetNamespaceId()]]
+			r.renumber(it)
 		}
 		split := r.importer.Split(rec.Items)
 		for _, shard := range slices.Sorted(maps.Keys(split)) {
@@ -324,9 +324,9 @@ func (r *restoreRun) createNamespaces(ctx context.Context, namespaces []*kvdv1.N
 	if r.ids, err = r.importer.Prepare(ctx, namespaces, nil); err != nil {
 		return err
 	}
-	r.names = map[uint32]string{}
+	r.namespaces = map[uint32]*kvdv1.NamespaceInfo{}
 	for _, ns := range namespaces {
-		r.names[ns.GetId()] = ns.GetName()
+		r.namespaces[ns.GetId()] = ns
 		if r.ids[ns.GetName()] == 0 {
 			return fmt.Errorf("the cluster did not create namespace %s, which the backup contains", ns.GetName())
 		}
@@ -365,9 +365,18 @@ func (r *restoreRun) put(ctx context.Context, shard uint32, items []*kvdv1.Backu
 	return nil
 }
 
+// renumber moves an item to the ID that its namespace has in the cluster.
+func (r *restoreRun) renumber(it *kvdv1.BackupItem) {
+	ns := r.namespaces[it.GetNamespaceId()]
+	it.NamespaceId = r.ids[ns.GetName()]
+	if ns.GetOrigin() != "" {
+		it.Key = layout.RenumberKey(it.GetKey(), it.GetNamespaceId())
+	}
+}
+
 // putLarge streams one large value from the backup into the cluster.
 func (r *restoreRun) putLarge(ctx context.Context, x *backup.Reader, it *kvdv1.BackupItem) error {
-	it.NamespaceId = r.ids[r.names[it.GetNamespaceId()]]
+	r.renumber(it)
 	got, err := r.importer.ImportLarge(ctx, it, x.CopyContents)
 	if errors.Is(err, backup.ErrOmitted) {
 		r.omitted = append(r.omitted, err)
@@ -393,7 +402,7 @@ func (r *restoreRun) count(got *kvdv1.ImportResponse, bytes uint64) {
 
 // partialError wraps err with a description of how far the restore got and how to proceed.
 func (r *restoreRun) partialError(err error) error {
-	if r.names == nil {
+	if r.namespaces == nil {
 		return fmt.Errorf("%w; nothing was restored", err)
 	}
 	r.mu.Lock()

@@ -1,6 +1,7 @@
 package layout
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
 	"math"
@@ -25,36 +26,52 @@ const RunChunks = MaxFetchBytes / ChunkSize
 const LocalShard = 0
 
 // The only replicated values of a read-only cache namespace are its catalog, the copy of its head and its
-// indexes. Their keys begin with a control character, which the key of an origin object cannot.
+// indexes. Their keys begin with catalogPrefix, which the key of an origin object cannot, and the
+// namespace's ID. Only the ID chooses the shard (see HashKey). One log entry can therefore write catalog
+// and head, and a snapshot of the shard has the manifest of every index that its catalog names.
 const (
-	CatalogKey     = "\x00catalog"
-	HeadKeyPrefix  = "\x00head/"
-	IndexKeyPrefix = "\x00index/"
+	catalogPrefix     = "\x00catalog"
+	catalogHeaderSize = len(catalogPrefix) + 4
+	indexInfix        = "index/"
 )
 
-// HeadKey returns the key of a cache namespace's head in a cluster with the given hash seed and
-// number of shards. It is in the same shard as CatalogKey, so one log entry can write both.
-func HeadKey(seed uint64, shards uint32) []byte {
-	want := HashKey(seed, []byte(CatalogKey)).Shard(shards)
-	for n := int64(0); ; n++ {
-		key := strconv.AppendInt([]byte(HeadKeyPrefix), n, 10)
-		if HashKey(seed, key).Shard(shards) == want {
-			return key
-		}
-	}
+// CatalogKey returns the key of a cache namespace's catalog.
+func CatalogKey(namespace uint32) []byte {
+	return binary.BigEndian.AppendUint32([]byte(catalogPrefix), namespace)
 }
 
+// HeadKey returns the key of a cache namespace's head.
+func HeadKey(namespace uint32) []byte { return append(CatalogKey(namespace), "head"...) }
+
+// IndexKeyPrefix returns the prefix of the keys of a cache namespace's indexes.
+func IndexKeyPrefix(namespace uint32) []byte { return append(CatalogKey(namespace), indexInfix...) }
+
 // IndexKey returns the key of an index.
-func IndexKey(id uint64) []byte { return strconv.AppendUint([]byte(IndexKeyPrefix), id, 16) }
+func IndexKey(namespace uint32, id uint64) []byte {
+	return strconv.AppendUint(IndexKeyPrefix(namespace), id, 16)
+}
 
 // ParseIndexKey is the inverse of IndexKey.
-func ParseIndexKey(key []byte) (id uint64, ok bool) {
-	digits, ok := strings.CutPrefix(string(key), IndexKeyPrefix)
+func ParseIndexKey(namespace uint32, key []byte) (id uint64, ok bool) {
+	digits, ok := bytes.CutPrefix(key, IndexKeyPrefix(namespace))
 	if !ok {
 		return 0, false
 	}
-	id, err := strconv.ParseUint(digits, 16, 64)
+	id, err := strconv.ParseUint(string(digits), 16, 64)
 	return id, err == nil
+}
+
+// RenumberKey returns what the key of a catalog, head or index becomes if its namespace gets the given
+// ID. It returns any other key unchanged.
+func RenumberKey(key []byte, namespace uint32) []byte {
+	if !hasCatalogHeader(key) {
+		return key
+	}
+	return append(CatalogKey(namespace), key[catalogHeaderSize:]...)
+}
+
+func hasCatalogHeader(key []byte) bool {
+	return len(key) >= catalogHeaderSize && string(key[:len(catalogPrefix)]) == catalogPrefix
 }
 
 // CacheKey is the key of an origin object's chunk in a node's chunk index and disk tier.

@@ -56,3 +56,19 @@ func TestPlaceOfVersionNamesNothing(t *testing.T) {
 	require.Equal(t, "hash", content)
 	require.Equal(t, "first", place)
 }
+
+func TestNamespacesHaveTheirOwnCatalogShards(t *testing.T) {
+	shardOf := func(key []byte) uint32 { return HashKey(1, key).Shard(128) }
+	used := map[uint32]bool{}
+	for namespace := range uint32(32) {
+		shard := shardOf(CatalogKey(namespace))
+		used[shard] = true
+		require.Equal(t, shard, shardOf(HeadKey(namespace)))
+		require.Equal(t, shard, shardOf(IndexKey(namespace, 7)))
+
+		id, ok := ParseIndexKey(namespace+1, RenumberKey(IndexKey(namespace, 7), namespace+1))
+		require.True(t, ok)
+		require.EqualValues(t, 7, id)
+	}
+	require.Greater(t, len(used), 20)
+}

@@ -42,11 +42,14 @@ const (
 type KeyHash struct{ Lo, Hi uint64 }
 
 // HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. All written keys of a
-// namespace have the same Lo; see WrittenPrefix.
+// namespace have the same Lo; see WrittenPrefix. So do its catalog, head and indexes.
 func HashKey(seed uint64, key []byte) KeyHash {
 	h := xxh3.Hash128Seed(key, seed)
-	if IsWrittenKey(key) {
+	switch {
+	case IsWrittenKey(key):
 		h.Lo = xxh3.HashSeed(key[:writtenHeaderSize], seed)
+	case hasCatalogHeader(key):
+		h.Lo = xxh3.HashSeed(key[:catalogHeaderSize], seed)
 	}
 	return KeyHash{Lo: h.Lo, Hi: h.Hi}
 }

@@ -55,7 +55,7 @@ func NewStore(cluster *session.Cluster, records *read.Reader) *Store {
 		records:   records,
 		chunks:    chunk.NewReader(cluster),
 		blocks:    index.NewCache(blockCacheBytes),
-		headKey:   layout.HeadKey(cluster.Namespace().Seed, cluster.Namespace().Shards),
+		headKey:   layout.HeadKey(cluster.Namespace().ID),
 		snapshots: map[string]*Snapshot{},
 		indexes:   map[uint64]*index.Reader{},
 	}
@@ -90,7 +90,7 @@ func (s *Store) Head(ctx context.Context, consistency read.Consistency) (*Head, 
 
 // Catalog reads the catalog. The caller owns it.
 func (s *Store) Catalog(ctx context.Context, consistency read.Consistency) (*kvdv1.Catalog, error) {
-	record, err := s.get(ctx, []byte(layout.CatalogKey), consistency)
+	record, err := s.get(ctx, layout.CatalogKey(s.cluster.Namespace().ID), consistency)
 	if err != nil {
 		return nil, err
 	}
@@ -206,7 +206,8 @@ func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
 	var opened []index.Part
 	for _, p := range parts {
 		if s.indexes[p.GetIndex()] == nil {
-			s.indexes[p.GetIndex()] = index.NewReader(&indexFile{store: s, key: layout.IndexKey(p.GetIndex())}, s.blocks)
+			key := layout.IndexKey(s.cluster.Namespace().ID, p.GetIndex())
+			s.indexes[p.GetIndex()] = index.NewReader(&indexFile{store: s, key: key}, s.blocks)
 		}
 		opened = append(opened, index.Part{Prefix: string(p.GetPrefix()), Reader: s.indexes[p.GetIndex()]})
 	}

@@ -29,7 +29,7 @@ const (
 
 // PutIndex stores an index as a chunked value. A running job must name its ID.
 func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data *io.SectionReader) error {
-	key := layout.IndexKey(id)
+	key := layout.IndexKey(namespace, id)
 	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
 	binary.BigEndian.PutUint32(m.ID[:], s.Local.ShardOf(key))
 	_, _ = rand.Read(m.ID[4:]) // never fails
@@ -114,7 +114,7 @@ type storedChunk struct {
 }
 
 func (s *indexFile) Size(ctx context.Context) (int64, error) {
-	resp, err := s.get(ctx, layout.IndexKey(s.id))
+	resp, err := s.get(ctx, layout.IndexKey(s.namespace, s.id))
 	if err != nil {
 		return 0, err
 	}
@@ -198,7 +198,7 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 		garbage = slices.DeleteFunc(garbage, c.uses)
 	}
 	for _, id := range garbage {
-		op := &kvdv1.DeleteOp{NamespaceId: namespace, Key: layout.IndexKey(id)}
+		op := &kvdv1.DeleteOp{NamespaceId: namespace, Key: layout.IndexKey(namespace, id)}
 		if _, err := s.write(ctx, op.Key, &kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}); err != nil {
 			return err
 		}

@@ -43,8 +43,8 @@ type Store struct {
 	UploadTTL time.Duration
 }
 
-// Leads reports whether this node leads the shard of the catalogs.
-func (s *Store) Leads() bool { return s.Local.Leads([]byte(layout.CatalogKey)) }
+// Leads reports whether this node leads the shard of a namespace's catalog.
+func (s *Store) Leads(namespace uint32) bool { return s.Local.Leads(layout.CatalogKey(namespace)) }
 
 // Read returns a namespace's catalog, linearizably. The caller owns it.
 func (s *Store) Read(ctx context.Context, namespace uint32) (Catalog, error) {
@@ -62,7 +62,7 @@ func (s *Store) read(
 	ctx context.Context, namespace uint32, consistency kvdv1.Consistency,
 ) (Catalog, *kvdv1.GetResponse, error) {
 	stored, err := s.get(ctx, &kvdv1.GetRequest{
-		NamespaceId: namespace, Key: []byte(layout.CatalogKey), Consistency: consistency,
+		NamespaceId: namespace, Key: layout.CatalogKey(namespace), Consistency: consistency,
 	})
 	if err != nil {
 		return Catalog{}, nil, err
@@ -106,7 +106,8 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 		if bytes.Equal(op.Catalog, stored.GetValue()) {
 			return c, nil
 		}
-		outcome, err := s.write(ctx, []byte(layout.CatalogKey), &kvdv1.Command{Op: &kvdv1.Command_Catalog{Catalog: op}})
+		cmd := &kvdv1.Command{Op: &kvdv1.Command_Catalog{Catalog: op}}
+		outcome, err := s.write(ctx, layout.CatalogKey(namespace), cmd)
 		if err != nil {
 			return Catalog{}, err
 		}

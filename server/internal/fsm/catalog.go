@@ -13,7 +13,7 @@ import (
 // so that the locations that readers hold stay valid.
 func (s *Shard) replaceCatalog(b *engine.Batch, index uint64, now int64, op *kvdv1.CatalogOp) (WriteResult, error) {
 	namespace := op.GetNamespaceId()
-	key := []byte(layout.CatalogKey)
+	key := layout.CatalogKey(namespace)
 	if err := s.checkKey(key); err != nil {
 		return WriteResult{}, err
 	}
@@ -27,7 +27,7 @@ func (s *Shard) replaceCatalog(b *engine.Batch, index uint64, now int64, op *kvd
 	if err != nil || r.Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 		return r, err
 	}
-	headKey := layout.HeadKey(s.cfg.HashSeed, s.cfg.NumShards)
+	headKey := layout.HeadKey(namespace)
 	head, _, err := b.Get(namespace, headKey)
 	if err != nil || bytes.Equal(head.Data, op.GetHead()) {
 		return r, err

@@ -83,13 +83,13 @@ func (s *Service) LedIndexes(namespace uint32) ([]uint64, error) {
 		if r.ServedTerm() == 0 || r.Usage(namespace).Keys == 0 {
 			continue
 		}
-		options := engine.ListOptions{Prefix: []byte(layout.IndexKeyPrefix), KeysOnly: true, Limit: listMaxLimit}
+		options := engine.ListOptions{Prefix: layout.IndexKeyPrefix(namespace), KeysOnly: true, Limit: listMaxLimit}
 		items, _, err := r.Store.List(namespace, options)
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
 		for _, it := range items {
-			if id, ok := layout.ParseIndexKey(it.Key); ok {
+			if id, ok := layout.ParseIndexKey(namespace, it.Key); ok {
 				ids = append(ids, id)
 			}
 		}
@@ -100,13 +100,14 @@ func (s *Service) LedIndexes(namespace uint32) ([]uint64, error) {
 // isCatalogItem reports whether an item of a backup is the catalog or head of a cache namespace.
 func isCatalogItem(ns *kvdv1.NamespaceInfo, it *kvdv1.BackupItem) bool {
 	key := it.GetKey()
-	return ns.GetOrigin() != "" && (string(key) == layout.CatalogKey || bytes.HasPrefix(key, []byte(layout.HeadKeyPrefix)))
+	id := ns.GetId()
+	return ns.GetOrigin() != "" && (bytes.Equal(key, layout.CatalogKey(id)) || bytes.Equal(key, layout.HeadKey(id)))
 }
 
 // importCatalog restores a catalog unless the namespace has already run a job, and adds the outcome
 // to counts. It ignores the copy of the head, which is written together with the catalog.
 func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, counts *kvdv1.ImportResponse) error {
-	if string(it.GetKey()) != layout.CatalogKey {
+	if !bytes.Equal(it.GetKey(), layout.CatalogKey(it.GetNamespaceId())) {
 		return nil
 	}
 	var restored, current kvdv1.Catalog

@@ -147,7 +147,7 @@ func (s *Service) checkKey(
 	if want == meta.RightWrite && layout.IsWrittenKey(req.GetKey()) {
 		return ns, checkWrittenKey(ns, req.GetKey())
 	}
-	_, isIndex := layout.ParseIndexKey(req.GetKey())
+	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()
 	if want == meta.RightWrite && ns.GetOrigin() != "" && !restoresIndex {
 		return nil, errReadOnlyCache(ns)

@@ -230,7 +230,7 @@ func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.Le
 func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 	u.Keys = 0
 	u.StoredBytes = 0
-	if !s.cfg.Catalogs.Leads() {
+	if !s.cfg.Catalogs.Leads(ns.GetId()) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)

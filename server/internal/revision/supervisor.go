@@ -8,6 +8,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
@@ -57,15 +59,15 @@ type heartbeat struct{ attempt, number uint64 }
 
 func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
 
-// superviseAll maintains the catalogs if this node leads their shard, and returns the new sightings.
+// superviseAll maintains the catalogs whose shards this node leads, and returns the new sightings.
 func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous sightings) sightings {
-	if !s.cfg.Catalogs.Leads() {
-		s.ages.Reset()
-		s.warmBytes.Reset()
-		return nil
-	}
 	seen := sightings{}
 	for _, ns := range namespaces {
+		if !s.cfg.Catalogs.Leads(ns.GetId()) {
+			s.ages.DeleteLabelValues(ns.GetName())
+			s.warmBytes.DeletePartialMatch(prometheus.Labels{"namespace": ns.GetName()})
+			continue
+		}
 		c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
 		if err == nil {
 			for _, j := range c.Running() {
