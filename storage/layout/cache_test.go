@@ -64,6 +64,7 @@ func TestNamespacesHaveTheirOwnCatalogShards(t *testing.T) {
 		shard := shardOf(CatalogKey(namespace))
 		used[shard] = true
 		require.Equal(t, shard, shardOf(HeadKey(namespace)))
+		require.Equal(t, shard, shardOf(WrittenKey(namespace, []byte("name"))))
 		require.Equal(t, shard, shardOf(IndexKey(namespace, 7)))
 
 		id, ok := ParseIndexKey(namespace+1, RenumberKey(IndexKey(namespace, 7), namespace+1))

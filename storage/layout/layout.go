@@ -41,15 +41,15 @@ const (
 // the fingerprint.
 type KeyHash struct{ Lo, Hi uint64 }
 
-// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. All written keys of a
-// namespace have the same Lo; see WrittenPrefix. So do its catalog, head and indexes.
+// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. The written keys, catalog,
+// head and indexes of a namespace have the same Lo, so that a save depends on only one shard.
 func HashKey(seed uint64, key []byte) KeyHash {
 	h := xxh3.Hash128Seed(key, seed)
 	switch {
 	case IsWrittenKey(key):
-		h.Lo = xxh3.HashSeed(key[:writtenHeaderSize], seed)
+		h.Lo = xxh3.HashSeed(key[len(WrittenPrefix):writtenHeaderSize], seed)
 	case hasCatalogHeader(key):
-		h.Lo = xxh3.HashSeed(key[:catalogHeaderSize], seed)
+		h.Lo = xxh3.HashSeed(key[len(catalogPrefix):catalogHeaderSize], seed)
 	}
 	return KeyHash{Lo: h.Lo, Hi: h.Hi}
 }
