@@ -191,6 +191,40 @@ func TestPiecesLeaveDrainingPartners(t *testing.T) {
 	})
 }
 
+func TestCacheNodesHoldPieces(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		w.addCacheNodes(3, func(cfg *Config) {
+			cfg.MaxInlineBytes = smallChunk
+			cfg.ChunkGrace = w.cfgs[0].ChunkGrace
+			cfg.HostID = cfg.Host
+		})
+		value := randomValue(2 * smallPiece)
+		w.writeFrom(1, "a", value)
+		writer := w.nodes[1].members.NodeID()
+		partner := w.nodes[3].members.NodeID()
+		require.Equal(t, []uint64{writer, partner}, holdersOf(w.records()[0]))
+
+		// While they have the only copies, silent nodes are not forgotten.
+		w.stopNode(1)
+		w.stopNode(3)
+		time.Sleep(70 * time.Second)
+		require.NotNil(t, w.nodes[0].registry.Find(writer))
+		w.mustStart(3)
+		within(t, time.Minute, "the repaired node to be forgotten", func() bool {
+			return w.nodes[0].registry.Find(writer) == nil
+		})
+
+		require.NoError(t, w.admin.Decommission(w.ctx, partner))
+		within(t, time.Minute, "the removal", func() bool {
+			return w.nodes[0].registry.Find(partner).GetState() == meta.Removed
+		})
+		w.awaitHolders(0, "the node was removed too early", func(nodes []uint64) bool {
+			return len(nodes) == 2 && !slices.Contains(nodes, partner)
+		})
+		w.requireValue("a", value)
+	})
+}
+
 func TestThirdCopies(t *testing.T) {
 	three := func(nodes []uint64) bool { return len(nodes) == 3 }
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {

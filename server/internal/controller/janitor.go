@@ -2,10 +2,12 @@ package controller
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 )
 
 const (
@@ -31,9 +33,10 @@ func (c *Controller) runJanitor(ctx context.Context) {
 			continue
 		}
 		silences = c.measureSilences(silences)
+		shards := sync.OnceValue(func() *view { return c.view(c.poll(ctx)) })
 		for _, node := range c.cfg.Registry.Nodes() {
 			if silence, ok := silences[node.GetNodeId()]; ok {
-				c.dismissIfDue(ctx, node, silence)
+				c.dismissIfDue(ctx, node, silence, shards)
 			}
 		}
 	}
@@ -58,15 +61,17 @@ func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint
 }
 
 // dismissIfDue removes a cache node that an operator has decommissioned, and forgets one that has been
-// silent for too long.
-func (c *Controller) dismissIfDue(ctx context.Context, node *kvdv1.NodeRecord, silence time.Duration) {
+// silent for too long. Both wait until repair has moved its pieces, unless the node seems gone for good.
+func (c *Controller) dismissIfDue(
+	ctx context.Context, node *kvdv1.NodeRecord, silence time.Duration, shards func() *view,
+) {
 	var op *kvdv1.NodeOp
 	var message string
 	switch id := node.GetNodeId(); {
-	case node.GetState() == meta.Decommissioning:
+	case node.GetState() == meta.Decommissioning && (silence > pieces.ReplaceAfter || shards().hasNoCopies(id)):
 		op = meta.StateChange(id, meta.Removed)
 		message = "removed decommissioned node"
-	case silence > min(forgetAfter, c.cfg.ReplaceAfter):
+	case silence > c.cfg.ReplaceAfter, silence > forgetAfter && shards().copiesOn(id) == 0:
 		op = meta.Forget(id)
 		message = "forgot a silent cache node"
 	default:

@@ -182,6 +182,11 @@ func (v *view) copiesOn(node uint64) (copies uint64) {
 	return copies
 }
 
+// hasNoCopies reports whether every shard's leader has said that none of its pieces is on a node.
+func (v *view) hasNoCopies(node uint64) bool {
+	return !slices.ContainsFunc(v.shards, func(s *shard) bool { return s.leader == 0 || s.copies[node] > 0 })
+}
+
 func (v *view) movingShards() []*shard {
 	return slices.DeleteFunc(slices.Clone(v.shards), func(s *shard) bool { return !s.moving() })
 }
