@@ -1,0 +1,220 @@
+package piece
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"sync/atomic"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A Buffer is memory that a hung drive may still write to after a read has given up. It is retained for as
+// long as that is possible.
+type Buffer interface {
+	// Bytes returns the memory. For direct I/O, it must be aligned to fsutil.Alignment.
+	Bytes() []byte
+	Retain()
+	Release()
+}
+
+// A heapBuffer is a Buffer from protoalias.Buffers, whose large buffers the runtime aligns to its pages.
+type heapBuffer struct {
+	data *[]byte
+	refs atomic.Int32
+}
+
+func newHeapBuffer(size int) *heapBuffer {
+	b := &heapBuffer{data: protoalias.Buffers.Get(size)}
+	b.Retain()
+	return b
+}
+
+func (b *heapBuffer) Bytes() []byte { return *b.data }
+
+func (b *heapBuffer) Retain() { b.refs.Add(1) }
+
+func (b *heapBuffer) Release() {
+	if b.refs.Add(-1) == 0 {
+		protoalias.Buffers.Put(b.data)
+	}
+}
+
+// BufferSize returns the size in bytes of a buffer for reading the n bytes at off of a chunk.
+func (c Chunk) BufferSize(off, n int) int {
+	start, end := layout.BlockRange(c.Size, off, n)
+	return recordSize(end - start)
+}
+
+// holding returns the sealed copies that have a chunk, the suspect ones last.
+func (s *Store) holding(c Chunk) (found []*entry) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var suspect []*entry
+	for _, e := range s.sealed[ID{Namespace: c.Namespace, Upload: c.Upload, First: c.Index}.span()] {
+		i := int(c.Index - e.id.First)
+		switch {
+		case i < 0 || i >= e.contents.Chunks() || e.contents.ChunkLen(i) != c.Size:
+		case e.suspect.Load():
+			suspect = append(suspect, e)
+		default:
+			found = append(found, e)
+		}
+	}
+	return append(found, suspect...)
+}
+
+// Has reports whether a sealed copy has a chunk. It does no I/O.
+func (s *Store) Has(c Chunk) bool { return len(s.holding(c)) > 0 }
+
+// MarkRead sets a mark on a chunk, which lasts until the Store is closed.
+func (s *Store) MarkRead(c Chunk) {
+	for _, e := range s.holding(c) {
+		e.read.Or(1 << (c.Index - e.id.First))
+	}
+}
+
+// WasRead reports whether MarkRead has been called for a chunk.
+func (s *Store) WasRead(c Chunk) bool {
+	copies := s.holding(c)
+	return len(copies) > 0 && copies[0].read.Load()&(1<<(c.Index-copies[0].id.First)) != 0
+}
+
+// Read reads the blocks with the n bytes at off of a chunk into a buffer of c.BufferSize(off, n) bytes. See
+// Lacks for its errors.
+func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Blocks, err error) {
+	err = s.absence()
+	for _, e := range s.holding(c) {
+		f := s.fileOf(e)
+		position := (c.Index - f.First) * int64(recordSize(f.ChunkSize))
+		b, err = s.readFile(ctx, e, e.drive.path(f), position, c, off, n, buf)
+		if err == nil || ctx.Err() != nil || errors.Is(err, errStalled) { // the buffer may still be in use
+			break
+		}
+		s.suspect(e, err)
+	}
+	return b, err
+}
+
+// absence returns the error for a chunk that is not in the index.
+func (s *Store) absence() error {
+	for _, d := range s.drives {
+		if !d.loaded.Load() {
+			return fmt.Errorf("list the copies in %s: %w", d.dir, d.problem())
+		}
+	}
+	return ErrNotFound
+}
+
+// ReadAt is like Read, but fills dst with exactly the bytes at off.
+func (s *Store) ReadAt(ctx context.Context, c Chunk, dst []byte, off int) error {
+	buf := newHeapBuffer(c.BufferSize(off, len(dst)))
+	defer buf.Release()
+	b, err := s.Read(ctx, c, off, len(dst), buf)
+	if err == nil {
+		copy(dst, buf.Bytes()[b.Offset+off-b.Start:])
+	}
+	return err
+}
+
+// readFile reads from the record at a position in a file.
+func (s *Store) readFile(
+	ctx context.Context, e *entry, path string, position int64, c Chunk, off, n int, buf Buffer,
+) (Blocks, error) {
+	start, end := layout.BlockRange(c.Size, off, n)
+	dst := buf.Bytes()[:c.BufferSize(off, n)]
+	buf.Retain()
+	err := e.drive.callWith(ctx, buf.Release, func() error {
+		f, err := s.cfg.FS.Open(path)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = f.Close() }()
+		fsutil.SetDirect(f, aligned(dst))
+		if start == 0 {
+			return readFull(f, dst, position)
+		}
+		if err := readFull(f, dst[:headerSize], position); err != nil {
+			return err
+		}
+		return readFull(f, dst[headerSize:], position+int64(headerSize+start))
+	})
+	if errors.Is(err, fs.ErrNotExist) {
+		err = fmt.Errorf("%w: its file is gone", ErrDamaged)
+	}
+	if err != nil {
+		return Blocks{}, e.wrap("read", err)
+	}
+	b, err := c.decode(dst, start, end)
+	return b, e.wrap("read", err)
+}
+
+func readFull(f io.ReaderAt, dst []byte, off int64) error {
+	n, err := f.ReadAt(dst, off)
+	switch {
+	case n == len(dst):
+		return nil
+	case err == nil || errors.Is(err, io.EOF):
+		return fmt.Errorf("%w: its file is too short", ErrDamaged)
+	}
+	return err
+}
+
+// suspect makes Confirm verify a copy for which a read has failed.
+func (s *Store) suspect(e *entry, cause error) {
+	s.mu.Lock()
+	removed := errors.Is(e.failure, ErrNotFound)
+	s.mu.Unlock()
+	if !removed && !e.suspect.Swap(true) {
+		e.drive.log.Error("failed to read written data; another copy will replace it", "err", cause)
+		s.changed()
+	}
+}
+
+// verify reads a whole copy, and compares it with the given contents. pace, if not nil, is called with the
+// size in bytes of each read.
+func (s *Store) verify(ctx context.Context, e *entry, contents Contents, pace func(bytes int64)) error {
+	path := e.drive.path(s.fileOf(e))
+	stride := recordSize(contents.ChunkSize)
+	buf := newHeapBuffer(stride)
+	defer buf.Release()
+	checksums := make([]uint64, contents.Chunks())
+	for i := range checksums {
+		c := Chunk{Upload: e.id.Upload, Index: e.id.First + int64(i), Size: contents.ChunkLen(i)}
+		b, err := s.readFile(ctx, e, path, int64(i*stride), c, 0, c.Size, buf)
+		if err != nil {
+			return err
+		}
+		checksums[i] = b.Checksum
+		if pace != nil {
+			pace(int64(c.Size))
+		}
+	}
+	if layout.PieceSum(checksums) != contents.Checksum {
+		return fmt.Errorf("%w: it has other chunks than the piece", ErrDamaged)
+	}
+	return nil
+}
+
+// Scrub verifies all sealed copies. Confirm fails for those that are damaged. pace, if not nil, is called
+// with the size in bytes of each read. Scrub returns an error only if ctx is done.
+func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) error {
+	for _, f := range s.Files() {
+		e := s.entry(f.ID)
+		if e == nil || !f.Sealed() {
+			continue
+		}
+		err := s.verify(ctx, e, f.Contents, pace)
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		if err != nil && !errors.Is(err, errStalled) {
+			s.suspect(e, err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,330 @@
+// Package piece stores copies of pieces, which are the large values of writable cache namespaces, as files.
+//
+// A copy is created with its space reserved, receives chunks in any order (write.go), and is sealed: synced,
+// and renamed so that its name describes its contents (format.go). The directory is therefore the only index,
+// and deleting a copy is an unlink. Files use direct I/O where the file system allows it.
+//
+// # Invariants
+//
+//  1. Confirm succeeds only if the file has the given contents, and it and its name are durable.
+//  2. Only sealed copies are read, and every byte that a read returns has been verified.
+//  3. A copy for which a write or a sync has failed is never confirmed, because a second sync may succeed
+//     without having stored anything.
+//  4. Only Remove deletes a file. A damaged copy may still have the only intact instance of some chunks.
+//  5. No caller waits for a hung drive for longer than stallAfter (drive.go).
+package piece
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+var (
+	// ErrNotFound means that the Store has no such copy or chunk.
+	ErrNotFound = errors.New("this node has no copy")
+	// ErrDamaged means that a file does not have the contents that it should.
+	ErrDamaged = errors.New("the copy is damaged")
+	// ErrNoDrive means that all drives are full or have failed.
+	ErrNoDrive = errors.New("no drive can take more written data")
+	// ErrInvalid means that some chunks do not fit their copy.
+	ErrInvalid = errors.New("invalid chunks")
+	// ErrSealed means that a copy accepts no more chunks.
+	ErrSealed = errors.New("the copy accepts no more chunks")
+	// ErrClosed means that the Store has been closed.
+	ErrClosed = errors.New("the store of pieces is closed")
+)
+
+// Lacks reports whether an error of Read means that trying again is of no use.
+func Lacks(err error) bool { return errors.Is(err, ErrNotFound) || errors.Is(err, ErrDamaged) }
+
+// Config configures a Store.
+type Config struct {
+	// Dirs has one directory for each drive. They are created when they are first needed.
+	Dirs []string
+	FS   vfs.FS
+	// MinFree is the space in bytes that copies leave free on each drive.
+	MinFree int64
+	Logger  *slog.Logger
+}
+
+// A Store holds a node's copies. It is safe for concurrent use.
+type Store struct {
+	cfg        Config
+	drives     []*drive
+	turn       atomic.Uint64 // spreads copies over the drives
+	generation atomic.Uint64
+
+	ctx   context.Context // ends with Close
+	stop  context.CancelFunc
+	tasks syncutil.Group
+
+	mu     sync.Mutex
+	copies map[ID]*entry
+	sealed map[span][]*entry
+}
+
+// A span is a run of layout.PieceChunks chunks, which no piece crosses.
+type span struct {
+	namespace uint32
+	upload    layout.ValueID
+	number    int64
+}
+
+func (id ID) span() span { return span{id.Namespace, id.Upload, id.First / layout.PieceChunks} }
+
+// An entry is the state of one copy.
+type entry struct {
+	id    ID
+	drive *drive
+	// busy is a semaphore that orders the changes of the file.
+	busy    chan struct{}
+	suspect atomic.Bool   // a read has failed since the file was last verified
+	read    atomic.Uint64 // has a bit for each chunk that has been read; see Store.MarkRead
+
+	// These fields are guarded by Store.mu.
+	contents Contents // zero until the copy is sealed
+	writer   *writer  // nil unless this process has created the copy and has not sealed it yet
+	failure  error    // why the copy can never be confirmed
+}
+
+// Open returns a Store with the copies in the directories. A drive that does not work is reported by
+// Drives, and Refresh tries it again.
+func Open(cfg Config) *Store {
+	s := &Store{cfg: cfg, copies: map[ID]*entry{}, sealed: map[span][]*entry{}}
+	s.ctx, s.stop = context.WithCancel(context.Background())
+	var random [8]byte
+	_, _ = rand.Read(random[:]) // never fails
+	s.generation.Store(binary.LittleEndian.Uint64(random[:]))
+	for _, dir := range cfg.Dirs {
+		s.drives = append(s.drives, &drive{
+			fs:      cfg.FS,
+			dir:     dir,
+			log:     logutil.RateLimited(cfg.Logger.With("dir", dir)),
+			changed: s.changed,
+			calls:   make(chan struct{}, maxCalls),
+			stalled: make(chan struct{}),
+		})
+	}
+	s.Refresh(s.ctx)
+	return s
+}
+
+// Refresh measures the drives' free space, and loads those that could not be loaded before. Calls must not
+// overlap.
+func (s *Store) Refresh(ctx context.Context) {
+	for _, d := range s.drives {
+		if err := cmp.Or(s.load(ctx, d), d.call(ctx, d.measure)); err != nil && ctx.Err() == nil {
+			d.fail(err)
+		}
+	}
+}
+
+func (s *Store) load(ctx context.Context, d *drive) error {
+	if d.loaded.Load() {
+		return nil
+	}
+	files, err := d.list(ctx)
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, f := range files {
+		if s.copies[f.ID] != nil {
+			continue // it is found again after the next start
+		}
+		e := s.addLocked(f.ID, d)
+		if f.Sealed() {
+			s.publishLocked(e, f.Contents)
+		}
+	}
+	d.loaded.Store(true)
+	s.changed()
+	return nil
+}
+
+func (s *Store) addLocked(id ID, d *drive) *entry {
+	e := &entry{id: id, drive: d, busy: make(chan struct{}, 1)}
+	s.copies[id] = e
+	return e
+}
+
+// publishLocked lets a sealed copy be read.
+func (s *Store) publishLocked(e *entry, c Contents) {
+	e.contents = c
+	s.sealed[e.id.span()] = append(s.sealed[e.id.span()], e)
+}
+
+func (s *Store) entry(id ID) *entry {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.copies[id]
+}
+
+func (s *Store) fileOf(e *entry) File {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return File{e.id, e.contents}
+}
+
+// Generation changes whenever Confirm may give another answer than before. It differs between Stores.
+func (s *Store) Generation() uint64 { return s.generation.Load() }
+
+func (s *Store) changed() { s.generation.Add(1) }
+
+// Files returns all copies, sealed or not, in a fixed order.
+func (s *Store) Files() []File {
+	s.mu.Lock()
+	files := make([]File, 0, len(s.copies))
+	for _, e := range s.copies {
+		files = append(files, File{e.id, e.contents})
+	}
+	s.mu.Unlock()
+	slices.SortFunc(files, func(a, b File) int {
+		return cmp.Or(slices.Compare(a.Upload[:], b.Upload[:]), cmp.Compare(a.First, b.First), cmp.Compare(a.Copy, b.Copy))
+	})
+	return files
+}
+
+// change runs f once the earlier changes of a copy have ended. It stops waiting when ctx is done, but f
+// still runs, so that no change is left half done. f must make its calls with context.Background.
+func (s *Store) change(ctx context.Context, e *entry, f func() error) error {
+	result := make(chan error, 1)
+	run := func() { result <- s.exclusively(e, f) }
+	if !s.tasks.Go(run) {
+		return ErrClosed
+	}
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (s *Store) exclusively(e *entry, f func() error) error {
+	if err := e.drive.acquire(s.ctx, e.busy); err != nil {
+		return err
+	}
+	defer func() { <-e.busy }()
+	return f()
+}
+
+// Remove deletes a copy, if it exists, and returns its reserved space.
+func (s *Store) Remove(ctx context.Context, id ID) error {
+	e := s.entry(id)
+	if e == nil {
+		return nil
+	}
+	s.abandon(e, ErrNotFound)
+	return s.change(ctx, e, func() error {
+		path := e.drive.path(s.fileOf(e))
+		err := e.drive.call(context.Background(), func() error { return s.cfg.FS.Remove(path) })
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		s.forget(e)
+		return nil
+	})
+}
+
+func (s *Store) forget(e *entry) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.copies[e.id] == e {
+		delete(s.copies, e.id)
+	}
+	key := e.id.span()
+	s.sealed[key] = slices.DeleteFunc(s.sealed[key], func(other *entry) bool { return other == e })
+	if len(s.sealed[key]) == 0 {
+		delete(s.sealed, key)
+	}
+}
+
+// Drive is the state of one directory.
+type Drive struct {
+	Dir    string
+	Copies int
+	Bytes  int64 // in sealed copies
+	// Available is the space in bytes for new copies, as of the latest Refresh or Create.
+	Available int64
+	// Fault is why the drive gets no new copies, or nil.
+	Fault error
+}
+
+// Drives returns the state of the drives, in the order of Config.Dirs. It does no I/O.
+func (s *Store) Drives() []Drive {
+	drives := make([]Drive, len(s.drives))
+	for i, d := range s.drives {
+		drives[i] = Drive{Dir: d.dir, Fault: d.problem()}
+		if drives[i].Fault == nil {
+			drives[i].Available = max(0, s.room(d))
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, e := range s.copies {
+		d := &drives[slices.Index(s.drives, e.drive)]
+		d.Copies++
+		d.Bytes += e.contents.Size
+	}
+	return drives
+}
+
+func (s *Store) room(d *drive) int64 { return d.free.Load() - d.reserved.Load() - s.cfg.MinFree }
+
+// Reserved returns the space in bytes that open copies have reserved and not yet used.
+func (s *Store) Reserved() (total int64) {
+	for _, d := range s.drives {
+		total += d.reserved.Load()
+	}
+	return total
+}
+
+// Close abandons the open copies, and waits for the calls of the drives that do not hang.
+func (s *Store) Close() {
+	s.stop()
+	s.mu.Lock()
+	var open []*entry
+	for _, e := range s.copies {
+		if e.writer != nil {
+			open = append(open, e)
+		}
+	}
+	s.mu.Unlock()
+	for _, e := range open {
+		s.abandon(e, ErrClosed)
+	}
+	s.tasks.Close()
+	for _, d := range s.drives {
+		taken := 0
+		for taken < maxCalls && d.acquire(context.Background(), d.calls) == nil {
+			taken++
+		}
+		for range taken {
+			<-d.calls
+		}
+	}
+}
+
+func (e *entry) wrap(op string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s copy %016x in %s: %w", op, e.id.Copy, e.drive.dir, err)
+}

@@ -1,0 +1,375 @@
+package piece
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"sync"
+	"unsafe"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/dustin/go-humanize"
+
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A writer is the state of an open copy.
+type writer struct {
+	chunkSize int
+	writes    sync.WaitGroup // those that have been accepted
+
+	// These fields are guarded by Store.mu.
+	lengths   []int // of each chunk; zero until it has been accepted
+	checksums []uint64
+	reserved  int64
+	sealing   bool
+
+	inUse chan struct{} // a semaphore for file, so that a hung call delays closing it
+	file  vfs.File
+}
+
+// lock waits for the file, and returns the function that releases it.
+func (w *writer) lock() (unlock func()) {
+	w.inUse <- struct{}{}
+	return func() { <-w.inUse }
+}
+
+// use calls f with the file, unless that has been closed.
+func (w *writer) use(f func(vfs.File) error) error {
+	defer w.lock()()
+	if w.file == nil {
+		return ErrClosed
+	}
+	return f(w.file)
+}
+
+// Create starts a copy of up to the given number of chunks, and reserves its space. It succeeds if the copy
+// is open already. It returns ErrSealed if it exists otherwise, and ErrNoDrive if it cannot be stored.
+func (s *Store) Create(ctx context.Context, id ID, chunkSize, chunks int) error {
+	if !validChunkSize(chunkSize) || chunks <= 0 || id.First < 0 ||
+		id.First%layout.PieceChunks+int64(chunks) > layout.PieceChunks {
+		return fmt.Errorf("%w: a piece cannot have %d chunks of %d bytes at index %d",
+			ErrInvalid, chunks, chunkSize, id.First)
+	}
+	if e := s.entry(id); e != nil {
+		return s.change(ctx, e, func() error {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			return e.closedLocked()
+		})
+	}
+	var refusals []error
+	for _, d := range s.candidates() {
+		err := d.problem()
+		if err == nil {
+			err = s.createOn(ctx, d, id, chunkSize, chunks)
+		}
+		if err == nil || ctx.Err() != nil {
+			return err
+		}
+		refusals = append(refusals, fmt.Errorf("%s: %w", d.dir, err))
+	}
+	return fmt.Errorf("%w: %v", ErrNoDrive, refusals)
+}
+
+// candidates returns the drives, those with the least left to write first.
+func (s *Store) candidates() []*drive {
+	first := int(s.turn.Add(1) % uint64(len(s.drives)))
+	drives := slices.Concat(s.drives[first:], s.drives[:first])
+	slices.SortStableFunc(drives, func(a, b *drive) int { return cmp.Compare(a.reserved.Load(), b.reserved.Load()) })
+	return drives
+}
+
+func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks int) error {
+	if err := d.call(ctx, d.measure); err != nil {
+		return err
+	}
+	w := &writer{
+		chunkSize: chunkSize,
+		inUse:     make(chan struct{}, 1),
+		lengths:   make([]int, chunks),
+		checksums: make([]uint64, chunks),
+		reserved:  int64(chunks * recordSize(chunkSize)),
+	}
+	e, err := s.reserve(d, id, w)
+	if err != nil {
+		return err
+	}
+	// This cannot be left to change: the file must exist before any other change of the new entry.
+	defer func() { <-e.busy }()
+	err = d.call(context.Background(), func() (err error) {
+		defer w.lock()()
+		if err = d.prepare(); err == nil {
+			w.file, err = s.cfg.FS.Create(d.path(File{ID: id}), vfs.WriteCategoryUnspecified)
+		}
+		return err
+	})
+	if err != nil {
+		d.prepared.Store(false) // the directory may have been deleted
+		d.fail(err)
+		s.abandon(e, err)
+	}
+	if err != nil && !errors.Is(err, errStalled) { // a hung call may yet create a file for Remove to delete
+		s.forget(e)
+	}
+	return err
+}
+
+// reserve adds the entry of a new copy. The caller must release its semaphore.
+func (s *Store) reserve(d *drive, id ID, w *writer) (*entry, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch room := s.room(d); {
+	case s.copies[id] != nil:
+		return nil, fs.ErrExist
+	case room < w.reserved:
+		return nil, fmt.Errorf("it has %s left beyond what is reserved, but a piece needs %s",
+			humanize.IBytes(uint64(max(room, 0))), humanize.IBytes(uint64(w.reserved)))
+	}
+	d.reserved.Add(w.reserved)
+	e := s.addLocked(id, d)
+	e.writer = w
+	e.busy <- struct{}{}
+	return e, nil
+}
+
+// closedLocked returns why the copy accepts no chunks, or nil.
+func (e *entry) closedLocked() error {
+	switch {
+	case e.failure != nil:
+		return e.wrap("write", e.failure)
+	case e.writer == nil || e.writer.sealing:
+		return ErrSealed
+	}
+	return nil
+}
+
+// Write adds a batch that has passed Verify to an open copy. It does not wait for the drive, so a failure
+// shows only in later calls. Even if it fails, it calls release once it no longer needs the batch's buffer.
+func (s *Store) Write(id ID, b *Batch, release func()) error {
+	e, w, err := s.accept(id, b)
+	if err != nil {
+		release()
+		return err
+	}
+	write := func() {
+		defer w.writes.Done()
+		if err := s.write(e, w, b, release); err != nil {
+			s.fail(e, err)
+		}
+	}
+	if !s.tasks.Go(write) {
+		write() // which fails
+	}
+	return nil
+}
+
+// accept records the checksums of a batch. A chunk can be sent again, but cannot change.
+func (s *Store) accept(id ID, b *Batch) (*entry, *writer, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	e := s.copies[id]
+	if e == nil {
+		return nil, nil, ErrNotFound
+	}
+	if err := e.closedLocked(); err != nil {
+		return nil, nil, err
+	}
+	w := e.writer
+	first := b.First - id.First
+	if b.checksums == nil || b.Upload != id.Upload || b.ChunkSize != w.chunkSize ||
+		b.First < id.First || first > int64(len(w.lengths)-b.Chunks()) {
+		return nil, nil, fmt.Errorf("%w: chunk %d and the %d after it are not all in the piece",
+			ErrInvalid, b.First, b.Chunks()-1)
+	}
+	lengths := w.lengths[first:]
+	checksums := w.checksums[first:]
+	for i, sum := range b.checksums {
+		if lengths[i] != 0 && (lengths[i] != len(b.Data(i)) || checksums[i] != sum) {
+			return nil, nil, fmt.Errorf("%w: chunk %d already exists with different contents", ErrInvalid, b.First+int64(i))
+		}
+	}
+	for i, sum := range b.checksums {
+		lengths[i] = len(b.Data(i))
+		checksums[i] = sum
+	}
+	w.writes.Add(1)
+	return e, w, nil
+}
+
+func (s *Store) write(e *entry, w *writer, b *Batch, release func()) error {
+	if err := e.drive.acquire(s.ctx, e.busy); err != nil {
+		release()
+		return err
+	}
+	defer func() { <-e.busy }()
+	offset := (b.First - e.id.First) * int64(recordSize(w.chunkSize))
+	write := func(f vfs.File) error {
+		fsutil.SetDirect(f, aligned(b.Buf))
+		_, err := f.WriteAt(b.Buf, offset)
+		return err
+	}
+	err := e.drive.callWith(context.Background(), release, func() error { return w.use(write) })
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	used := min(w.reserved, int64(len(b.Buf)))
+	w.reserved -= used
+	e.drive.reserved.Add(-used)
+	e.drive.free.Add(-used)
+	return err
+}
+
+func aligned(b []byte) bool {
+	return uintptr(unsafe.Pointer(unsafe.SliceData(b)))%fsutil.Alignment == 0
+}
+
+// fail abandons a copy because of its drive.
+func (s *Store) fail(e *entry, err error) {
+	if s.abandon(e, err) && s.ctx.Err() == nil {
+		e.drive.fail(err)
+	}
+}
+
+// abandon makes sure that a copy is never confirmed. It reports whether that is news.
+func (s *Store) abandon(e *entry, cause error) (first bool) {
+	s.mu.Lock()
+	first = e.failure == nil
+	e.failure = cmp.Or(e.failure, cause)
+	s.mu.Unlock()
+	s.closeWriter(e)
+	return first
+}
+
+// closeWriter returns the reserved space of an open copy, and closes its file in the background.
+func (s *Store) closeWriter(e *entry) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	w := e.writer
+	if w == nil {
+		return
+	}
+	e.writer = nil
+	e.drive.reserved.Add(-w.reserved)
+	w.reserved = 0
+	go func() {
+		defer w.lock()()
+		if w.file != nil {
+			_ = w.file.Close() // it has been synced, or does not matter
+			w.file = nil
+		}
+	}()
+}
+
+// Confirm returns nil if a copy has the given contents and is durable. It seals an open copy, which then
+// accepts no more chunks even if Confirm fails. It reads the whole file if an earlier process has left it
+// unsealed, or if a read has failed.
+func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
+	if !c.valid() {
+		return fmt.Errorf("%w: a piece cannot have %d bytes in chunks of %d", ErrInvalid, c.Size, c.ChunkSize)
+	}
+	s.mu.Lock()
+	e := s.copies[id]
+	var w *writer
+	if e != nil && e.writer != nil {
+		w = e.writer
+		w.sealing = true
+	}
+	s.mu.Unlock()
+	if e == nil {
+		return ErrNotFound
+	}
+	if w != nil {
+		w.writes.Wait()
+	}
+	return e.wrap("confirm", s.change(ctx, e, func() error { return s.confirm(e, c) }))
+}
+
+func (s *Store) confirm(e *entry, c Contents) error {
+	s.mu.Lock()
+	current, w, failure := e.contents, e.writer, e.failure
+	s.mu.Unlock()
+	switch {
+	case failure != nil:
+		return failure
+	case current == c:
+		return s.check(e, c)
+	case current != Contents{}:
+		return fmt.Errorf("%w: it was sealed with other contents", ErrDamaged)
+	case w == nil:
+		if err := s.verify(s.ctx, e, c, nil); err != nil {
+			return err
+		}
+	case !w.holds(c):
+		err := fmt.Errorf("%w: it lacks some chunks, or has others", ErrDamaged)
+		s.abandon(e, err)
+		return err
+	}
+	err := e.drive.call(context.Background(), func() error { return s.seal(e, w, c) })
+	if err != nil {
+		s.fail(e, err)
+	}
+	s.closeWriter(e)
+	return err
+}
+
+// holds reports whether the accepted chunks begin with the given contents. The writer must be sealing.
+func (w *writer) holds(c Contents) bool {
+	if c.ChunkSize != w.chunkSize || c.Chunks() > len(w.lengths) {
+		return false
+	}
+	for i := range c.Chunks() {
+		if w.lengths[i] != c.ChunkLen(i) {
+			return false
+		}
+	}
+	return layout.PieceSum(w.checksums[:c.Chunks()]) == c.Checksum
+}
+
+// seal makes a complete file durable under its final name. It must run within a call. w may be nil.
+func (s *Store) seal(e *entry, w *writer, c Contents) error {
+	d := e.drive
+	path := d.path(File{ID: e.id})
+	if err := s.syncFile(path, w); err != nil {
+		return err
+	}
+	if err := s.cfg.FS.Rename(path, d.path(File{e.id, c})); err != nil {
+		return err
+	}
+	s.mu.Lock()
+	s.publishLocked(e, c)
+	s.mu.Unlock()
+	return fsutil.SyncDir(s.cfg.FS, d.dir)
+}
+
+func (s *Store) syncFile(path string, w *writer) error {
+	if w != nil {
+		return w.use(vfs.File.SyncData)
+	}
+	f, err := s.cfg.FS.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+	return errors.Join(f.SyncData(), f.Close())
+}
+
+// check finds out whether a sealed copy is still there, and whether a suspect one is intact.
+func (s *Store) check(e *entry, c Contents) error {
+	if e.suspect.Load() {
+		if err := s.verify(s.ctx, e, c, nil); err != nil {
+			return err
+		}
+		e.suspect.Store(false)
+	}
+	path := e.drive.path(File{e.id, c})
+	return e.drive.call(context.Background(), func() error {
+		info, err := s.cfg.FS.Stat(path)
+		if err == nil && info.Size() < c.fileSize() {
+			return fmt.Errorf("%w: its file has %d bytes, want %d", ErrDamaged, info.Size(), c.fileSize())
+		}
+		return err
+	})
+}
