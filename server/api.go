@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/holder"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
@@ -127,6 +128,7 @@ func (n *Node) openServices() {
 		WriteBack:  n.writeBack,
 		Pieces:     n.keeper,
 		Copies:     n.holder,
+		Holder:     n.holder,
 		Sessions:   n.sessions,
 		Topology:   n.topology,
 		Quotas:     n.quotas,
@@ -247,7 +249,6 @@ func (n *Node) openDataServices() {
 		Logger:      logutil.RateLimited(n.log),
 	})
 	n.directory = &pieces.Directory{Router: n.router, Local: n.keeper}
-	n.holder = kvdv1.UnimplementedCopiesServer{}
 	n.chunks = chunks.NewReader(chunks.Config{
 		NodeID:   n.members.NodeID(),
 		HashSeed: n.members.Spec().GetHashSeed(),
@@ -256,6 +257,9 @@ func (n *Node) openDataServices() {
 		Maintain: func(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 			return n.cache.MaintainHere(ctx, req)
 		},
+		Pieces:        n.pieces,
+		Locate:        n.directory.Locate,
+		Namespaces:    n.metaClient,
 		Members:       n.topology.Members,
 		Dial:          n.peers.ConnTo,
 		SinceLastSeen: n.members.SinceLastSeen,
@@ -265,6 +269,19 @@ func (n *Node) openDataServices() {
 		ReadBytes:     int64(n.cfg.Memory.PeerReads()),
 		Logger:        logutil.RateLimited(n.log),
 		Metrics:       n.metrics.registry,
+	})
+	n.holder = holder.New(holder.Config{
+		NodeID:      n.members.NodeID(),
+		Store:       n.pieces,
+		Arena:       n.arena,
+		Chunks:      n.chunks,
+		Namespaces:  n.metaClient,
+		Limiter:     n.limiter,
+		BufferBytes: n.cfg.WriteBufferBytes,
+		ReadLent:    n.sessions.ReadLent,
+		Report:      n.directory.Report,
+		Logger:      n.log,
+		Metrics:     n.metrics.registry,
 	})
 	catalogs := &catalog.Store{
 		ClusterID: n.members.Spec().GetClusterId(),
@@ -283,6 +300,7 @@ func (n *Node) openDataServices() {
 		Replicas:       n.kv,
 		Arena:          n.arena,
 		Disk:           n.diskCache,
+		Pieces:         n.pieces,
 		Members:        n.topology.Members,
 		Chunks:         n.chunks,
 		ReserveBytes:   n.cfg.Memory.CopyReserve(),

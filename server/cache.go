@@ -34,6 +34,7 @@ func (n *Node) openDiskCache() {
 		// Evict cached chunks well before the disk is so full that the node rejects replicated
 		// writes.
 		MinFree:    4 * int64(n.cfg.MinFreeDisk),
+		Reserved:   n.pieces.Reserved,
 		MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry),
 		QueueBytes: int(n.cfg.Memory.DiskCacheQueue()), Owned: n.ownedChunks, Logger: n.log,
 	})

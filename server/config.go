@@ -149,6 +149,12 @@ type Config struct {
 	// DiskCacheBytes limits the disk tier in each directory. The default is 80% of the directory's
 	// volume, or half of it inside DataDir.
 	DiskCacheBytes uint64
+	// WriteDirs hold the large values of writable cache namespaces, one directory per drive. They are locked
+	// while the node runs. The default is DataDir.
+	WriteDirs []string
+	// WriteBufferBytes limits the memory for such values on their way to a drive. The default is half of
+	// the arena's staging memory.
+	WriteBufferBytes uint64
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.
 	TickInterval time.Duration

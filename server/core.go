@@ -89,6 +89,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		}
 	}
 	n.diskCache = diskcache.Open(diskcache.Config{}) // without drives, which would need goroutines
+	n.openPieces()
 	n.openServices()
 	n.life.Set(lifecycle.Serving)
 	return c, nil
@@ -166,6 +167,12 @@ func (c *Core) Sweep(ctx context.Context) error { return c.n.sweeper.Sweep(ctx) 
 // RepairPieces runs one round of audits and repairs in the shards that this node leads. Calls must not
 // overlap.
 func (c *Core) RepairPieces(ctx context.Context) error { return c.n.keeper.Repair(ctx) }
+
+// SweepCopies deletes the node's copies that no piece names. Calls must not overlap.
+func (c *Core) SweepCopies(ctx context.Context) error { return c.n.holder.Sweep(ctx) }
+
+// ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
+func (c *Core) ScrubCopies(ctx context.Context) error { return c.n.pieces.Scrub(ctx, nil) }
 
 // Pieces returns the records of all pieces in the local replica of a shard, which must exist.
 func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -23,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/gossip"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/holder"
 	"github.com/kvd-io/kvd/server/internal/integrity"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
@@ -41,6 +43,7 @@ import (
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // fenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a killed
@@ -76,6 +79,9 @@ type Node struct {
 	engine    *engine.Engine
 	arena     *arena.Arena
 	diskCache *diskcache.Cache // nil if no stores are configured
+	pieces    *piece.Store
+
+	writeDirLocks []io.Closer
 
 	// The Raft groups and the meta group's replicated state.
 	host       *raft.Host
@@ -99,7 +105,7 @@ type Node struct {
 	kv         *kv.Service
 	keeper     *pieces.Keeper
 	directory  *pieces.Directory
-	holder     kvdv1.CopiesServer
+	holder     *holder.Service
 	chunks     *chunks.Reader
 	cache      *cache.Service
 	revisions  *revision.Service
@@ -148,6 +154,9 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 // stored data is modified before it succeeds.
 func (n *Node) load(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
+		return err
+	}
+	if err := n.lockWriteDirs(); err != nil {
 		return err
 	}
 	if err := n.dir.Fence(ctx, fenceDelay, n.log); err != nil {
@@ -234,6 +243,7 @@ func (n *Node) open(context.Context) error {
 	if err := n.members.MarkOpened(); err != nil {
 		return err
 	}
+	n.openPieces()
 	n.openDiskCache()
 	n.registerStats()
 	n.openServices()
@@ -268,6 +278,8 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runExpiry)
 	n.life.Go(n.runSweeper)
 	n.life.Go(n.keeper.Run)
+	n.life.Go(n.runCopySweeper)
+	n.life.Go(n.holder.RunScrubber)
 	n.life.Go(n.revisions.Run)
 	n.life.Go(n.writeBack.Run)
 	n.life.Go(n.runQuotas)
@@ -383,6 +395,12 @@ func (n *Node) release() error {
 	}
 	if n.diskCache != nil {
 		n.diskCache.Close()
+	}
+	if n.pieces != nil {
+		n.pieces.Close()
+	}
+	for _, lock := range n.writeDirLocks {
+		errs = append(errs, lock.Close())
 	}
 	if n.arena != nil {
 		errs = append(errs, n.arena.Close())

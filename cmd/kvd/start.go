@@ -82,6 +82,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
 		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,
 			"directory for the on-disk cache of origin objects; repeat it for each drive (default: inside --data-dir)")
+		fs.StringSliceVar(&s.WriteDirs, "write-dir", nil,
+			"directory for large values written to cache namespaces; repeat it for each drive (default: --data-dir)")
 	})
 	cliflags.Group(fs, "Network", func() {
 		fs.StringVar(&s.ListenAddr, "listen", "127.0.0.1:7400",

@@ -57,6 +57,8 @@ type Config struct {
 	Capacity func(volume int64) int64
 	// MinFree is the number of bytes to leave free on each volume.
 	MinFree int64
+	// Reserved, if set, returns further bytes to leave free, which others are about to write.
+	Reserved func() int64
 	// MaxEntries bounds the number of chunks, and thus the memory that the index uses. The default
 	// is about four million.
 	MaxEntries int

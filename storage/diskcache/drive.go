@@ -163,6 +163,9 @@ func (d *drive) checkSpace() error {
 		capacity := cfg.Capacity(int64(min(volume.TotalBytes, math.MaxInt64/2)))
 		d.cache.capacity.Add(capacity - d.capacity.Swap(capacity))
 		spare := int64(min(volume.AvailBytes, math.MaxInt64/2)) - cfg.MinFree
+		if cfg.Reserved != nil {
+			spare -= cfg.Reserved()
+		}
 		d.limit = min(capacity, d.index.size+spare)
 		return nil
 	})

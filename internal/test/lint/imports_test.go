@@ -24,8 +24,8 @@ var layers = map[string][]string{
 		"activity", "gossip", "placement",
 		"rpcerr", "router", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
-		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "pieces", "chunks", "catalog",
-		"cache", "revision", "writeback",
+		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "pieces", "chunks", "holder",
+		"catalog", "cache", "revision", "writeback",
 		"sweeper", "quota", "controller", "grpcapi",
 	},
 	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",
@@ -55,6 +55,7 @@ var allowed = map[string][]string{
 
 	"storage/diskcache": {"storage/layout"},
 	"storage/index":     {"storage/layout"},
+	"storage/piece":     {"storage/layout"},
 	"storage/origin":    {"storage/layout", "storage/origin"},
 
 	"raft":              {"api/..."},

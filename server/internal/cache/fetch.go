@@ -29,11 +29,13 @@ const (
 type chunk struct {
 	key          layout.CacheKey
 	object       origin.Object
-	revision     string // see kvdv1.FetchRequest
+	upload       layout.ValueID // instead of object, if the chunk is in a piece
+	revision     string         // see kvdv1.FetchRequest
 	index        int64
 	size         int
 	skip, length int  // the requested range
 	readAhead    bool // see kvdv1.FetchRequest
+	heldTried    bool // the node's own copy of its piece has been tried
 
 	result  kvdv1.FetchResponse_Result
 	inline  *[]byte // the range, from protoalias.Buffers, if the delivery is inline
@@ -79,6 +81,7 @@ func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest,
 	}
 	r := &reply{memory: s.cfg.Arena.OpenNamespace(ns.GetId()), oneSided: req.GetOneSided() && ns.GetOneSided(), held: held}
 	r.peer = held.peer
+	r.cachedOnly = req.GetMode() == kvdv1.FetchRequest_MODE_READ_CACHED
 	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_REPLICATED {
 		return s.fetchReplicated(stream, ns, req, r)
 	}
@@ -127,7 +130,7 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 		return send(stream, &kvdv1.FetchResponse{Done: done, Table: st.table()}, chunks)
 	}
 	misses := slices.DeleteFunc(slices.Clone(chunks), (*chunk).answered)
-	if len(misses) == 0 || req.GetMode() == kvdv1.FetchRequest_MODE_READ_CACHED {
+	if len(misses) == 0 || r.cachedOnly {
 		for _, c := range misses {
 			c.result.Tier = kvdv1.Tier_TIER_ORIGIN
 		}
@@ -228,7 +231,7 @@ func parseChunks(
 		c.result.Position = uint32(i)
 		c.revision = req.GetRevision()
 		c.readAhead = req.GetReadAhead()
-		if !identify(c, wanted) {
+		if !identify(c, wanted) || c.written() != all[0].written() {
 			return nil, 0, rpcerr.Invalid("fetch chunk of key %.256q: the request has an invalid size, version or chunk index",
 				wanted.GetKey())
 		}

@@ -86,6 +86,10 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 // load answers for chunks that were not in the cache, as their owner, and calls done for each,
 // concurrently. Neighbors share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk)) {
+	if len(chunks) > 0 && chunks[0].written() {
+		st.loadWritten(ctx, chunks, d, done)
+		return
+	}
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		for _, neighbors := range splitRuns(st.askPredecessors(ctx, chunks, finish)) {
 			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })
@@ -126,12 +130,16 @@ func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d demand, 
 func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 	first := 0
 	for i, c := range chunks {
-		if i+1 == len(chunks) || chunks[i+1].index != c.index+1 || chunks[i+1].object != c.object {
+		if i+1 == len(chunks) || !chunks[i+1].follows(c) {
 			runs = append(runs, chunks[first:i+1])
 			first = i + 1
 		}
 	}
 	return runs
+}
+
+func (c *chunk) follows(previous *chunk) bool {
+	return c.index == previous.index+1 && c.object == previous.object && c.upload == previous.upload
 }
 
 // loadRun reads the chunks that no other caller is reading, and then waits for the rest. It returns

@@ -26,6 +26,9 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	r.ReadAhead = wanted[0].readAhead
 	for _, c := range wanted {
 		request := &chunks.Chunk{Object: c.object, Index: c.index}
+		if c.written() {
+			request = chunks.WrittenChunk(c.upload, c.index, c.size)
+		}
 		r.Chunks = append(r.Chunks, request)
 		r.wanted[request] = c
 	}
@@ -81,13 +84,19 @@ func (st *store) loadThrough(ctx context.Context, wanted []*chunk, d demand, don
 		}
 		st.load(ctx, owned, d, done)
 	}
-	keep := func(_ context.Context, c *chunk, b blocks) {
-		st.reserve.add(c.key, b)
-		st.memoryMu.Lock()
-		defer st.memoryMu.Unlock()
-		st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
-	}
-	loader{&st.copies, fill, keep}.load(ctx, st, wanted, d, done)
+	loader{&st.copies, fill, st.keepCopy}.load(ctx, st, wanted, d, done)
+}
+
+// keepCopy keeps a local copy of a whole chunk that has come from another node.
+func (st *store) keepCopy(_ context.Context, c *chunk, b blocks) {
+	st.reserve.add(c.key, b)
+	st.admitCopy(c, b)
+}
+
+func (st *store) admitCopy(c *chunk, b blocks) {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
 
 // reserveTime is how long the reserve keeps a copy, at most.

@@ -114,7 +114,9 @@ type reply struct {
 	memory   *arena.Namespace
 	oneSided bool // the client can and may use one-sided READs
 	peer     bool // the client is a node, which reads whole chunks and needs a checksum for each
-	held     *heldSlots
+	// cachedOnly means that the node must not look elsewhere; see MODE_READ_CACHED.
+	cachedOnly bool
+	held       *heldSlots
 }
 
 // newSlot returns a buffer that the client can read, or nil if the data has to go inline.

@@ -12,6 +12,9 @@
 // previous owner before the origin. For the clients on its own host, it reads the chunks of large objects
 // from their owners and keeps local copies.
 //
+// The large values of writable namespaces are read in the same way, from the node's own copies of their
+// pieces or from their holders (written.go).
+//
 // # Invariants
 //
 //  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
@@ -54,6 +57,7 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // maxOriginRequests limits the goroutines of one request.
@@ -75,6 +79,7 @@ type Config struct {
 	Replicas   Replicas
 	Arena      *arena.Arena
 	Disk       *diskcache.Cache // may be nil if the node has no stores
+	Pieces     *piece.Store
 	Chunks     *chunks.Reader
 	Members    func() ([]*kvdv1.Member, uint64)
 	Limiter    *admission.Limiter
@@ -153,6 +158,7 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
 		}
 		st.tagged.catalogs = s.cfg.Catalogs
+		st.pieces = s.cfg.Pieces
 		st.info = ns
 		st.hasPredecessors = s.cfg.Chunks.HasPredecessors(ns)
 		st.reserve = &s.reserve

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // store holds the chunks that this node caches for one namespace.
@@ -22,6 +23,7 @@ type store struct {
 	source    *meteredOrigin
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
+	pieces    *piece.Store
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena
 	backfill  *backfill  // shared by the node's stores
@@ -48,6 +50,9 @@ type store struct {
 // identify derives a chunk's key from a request, so that a client cannot make the node cache one
 // object's bytes under another object's key. It returns false if the request is invalid.
 func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
+	if len(wanted.GetUploadId()) > 0 {
+		return st.identifyWritten(c, wanted)
+	}
 	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}
 	c.index = wanted.GetIndex()
 	m := st.scope.Manifest(wanted.GetKey(), c.object.Version, c.object.Size)
@@ -64,7 +69,7 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 	if _, ok := st.memory.Lookup(c.key[:]); ok {
 		return kvdv1.Tier_TIER_MEMORY
 	}
-	if st.disk.Contains(st.diskKey(c)) {
+	if st.disk.Contains(st.diskKey(c)) || (c.written() && st.pieces.Has(st.pieceChunk(c))) {
 		return kvdv1.Tier_TIER_DISK
 	}
 	return kvdv1.Tier_TIER_ORIGIN
@@ -77,6 +82,10 @@ func (st *store) readCached(ctx context.Context, chunks []*chunk, r *reply) {
 	for _, c := range chunks {
 		if st.readMemory(c, r) {
 			c.result.Tier = kvdv1.Tier_TIER_MEMORY
+			continue
+		}
+		if c.written() {
+			reads = append(reads, func() { st.readHeld(ctx, c, r) })
 			continue
 		}
 		key := st.diskKey(c)

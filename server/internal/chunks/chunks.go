@@ -1,14 +1,14 @@
 // Package chunks is how a node reaches chunks that may be on other nodes: replicated chunks at their
-// replicas (replicated.go), and cached chunks at their owners (owners.go). It ranks nodes and fails
-// over between them as clients do, so both ask the same node for a chunk. The data of cached chunks
-// (fetch.go) travels in one-sided READs (link.go) where possible. The package performs no
-// authorization.
+// replicas (replicated.go), cached chunks at their owners (owners.go), and written chunks at the holders
+// of their pieces (holders.go). It ranks nodes and fails over between them as clients do, so both ask
+// the same node for a chunk. The data of all but replicated chunks (fetch.go) travels in one-sided READs
+// (link.go) where possible. The package performs no authorization.
 //
 // # Invariants
 //
 //  1. A chunk's data is passed on only if it matches the checksum in the other node's response.
 //  2. Requests form no cycle. A node that reads through asks an owner, and an owner asks its
-//     predecessors only for what they have.
+//     predecessors, or the holders, only for what they have.
 //  3. No READ writes to a buffer after the call that posted it has returned.
 package chunks
 
@@ -27,7 +27,9 @@ import (
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/router"
+	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // Config configures a Reader. All fields except Providers, ReadBytes and Metrics are required.
@@ -38,6 +40,11 @@ type Config struct {
 	Router   *router.Router
 	// Maintain serves a request for Cache.Maintain on this node.
 	Maintain func(context.Context, *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
+
+	// Pieces holds this node's copies of pieces, and Locate finds the others.
+	Pieces     *piece.Store
+	Locate     func(context.Context, *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error)
+	Namespaces auth.Namespaces
 
 	// Members lists the cluster's nodes, and Dial connects to one.
 	Members func() ([]*kvdv1.Member, uint64)
@@ -63,6 +70,7 @@ type Reader struct {
 	links    *links
 	reading  *semaphore.Weighted // in bytes
 	lateness lateness
+	known    knownPieces
 	bytes    *prometheus.CounterVec
 }
 

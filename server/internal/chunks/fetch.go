@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -271,7 +272,8 @@ func (t *transfer) readSlot(ctx context.Context, l *link, c *Chunk, result *kvdv
 		return
 	}
 	data := protoalias.Buffers.Get(c.size())
-	if err := l.read(ctx, layout.Place{Region: result.GetRegion(), Offset: result.GetOffset()}, *data); err != nil {
+	read := rdma.Read{Region: rdma.RegionID(result.GetRegion()), Offset: result.GetOffset(), Dst: *data}
+	if err := l.read(ctx, read); err != nil {
 		protoalias.Buffers.Put(data)
 		return
 	}

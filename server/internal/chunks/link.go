@@ -252,12 +252,12 @@ func (ls *links) close() (err error) {
 	return err
 }
 
-// read fills dst with one READ. It writes nothing to dst after it returns.
-func (l *link) read(ctx context.Context, at layout.Place, dst []byte) error {
-	if err := l.addRegion(ctx, at.Region); err != nil {
+// read executes READs of one region. It writes nothing to their destinations after it returns.
+func (l *link) read(ctx context.Context, reads ...rdma.Read) error {
+	if err := l.addRegion(ctx, uint32(reads[0].Region)); err != nil {
 		return err
 	}
-	b := &rdma.Batch{Reads: []rdma.Read{{Region: rdma.RegionID(at.Region), Offset: at.Offset, Dst: dst}}}
+	b := &rdma.Batch{Reads: reads}
 	b.Reset()
 	l.conn.Post(b)
 	done := b.Wait(ctx, maxReadSilence)

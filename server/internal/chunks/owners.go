@@ -53,10 +53,11 @@ func (r *Reader) Nodes() []Node {
 	return nodes
 }
 
-// A Chunk is a request about one chunk of an origin object. Its outcome is in Err and Tier.
+// A Chunk is a request about one chunk of an origin object or a piece. Its outcome is in Err and Tier.
 type Chunk struct {
 	failover.State[Node]
 	Object origin.Object
+	Upload layout.ValueID // zero for an origin object; see WrittenChunk
 	Index  int64
 	// Tier is where the chunk was found.
 	Tier kvdv1.Tier
@@ -65,6 +66,9 @@ type Chunk struct {
 }
 
 func (c *Chunk) size() int {
+	if c.Upload.InPieces() {
+		return int(c.Object.Size)
+	}
 	m := layout.Manifest{Size: c.Object.Size, ChunkSize: layout.ChunkSize}
 	return m.ChunkLen(c.Index)
 }
@@ -88,7 +92,11 @@ func (r *Reader) callOwners(
 	placements := make(map[*Chunk]layout.KeyHash, len(chunks))
 	for _, c := range chunks {
 		c.State = failover.State[Node]{}
-		placements[c] = r.placement(namespace, c.Object.Key, c.Index)
+		if c.Upload.InPieces() {
+			placements[c] = layout.PiecePlacement(c.Upload, c.Index)
+		} else {
+			placements[c] = r.placement(namespace, c.Object.Key, c.Index)
+		}
 	}
 	delays := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
 	call := failover.Call[Node, *Chunk]{
@@ -129,12 +137,16 @@ func byNode(chunks []*Chunk, attempt func(node uint64, batch []*Chunk)) {
 func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
 	req := &kvdv1.FetchRequest{NamespaceId: namespace, Mode: mode}
 	for _, c := range chunks {
-		req.Chunks = append(req.Chunks, &kvdv1.FetchRequest_Chunk{
+		wanted := &kvdv1.FetchRequest_Chunk{
 			Key:     []byte(c.Object.Key),
 			Version: []byte(c.Object.Version),
 			Size:    c.Object.Size,
 			Index:   c.Index,
-		})
+		}
+		if c.Upload.InPieces() {
+			wanted.UploadId = c.Upload[:]
+		}
+		req.Chunks = append(req.Chunks, wanted)
 	}
 	return req
 }

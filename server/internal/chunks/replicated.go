@@ -25,8 +25,8 @@ type Replicas interface {
 	ReadIntact(namespace uint32, key, dst []byte) bool
 }
 
-// ReadValue fills dst with the bytes at an offset of a replicated value, from this node's replicas
-// where it has them. An error wraps ErrMissing or is a status error.
+// ReadValue fills dst with the bytes at an offset of a value that is not in an origin, from this node's
+// replicas and copies where it has them. An error wraps ErrMissing or is a status error.
 func (r *Reader) ReadValue(ctx context.Context, namespace uint32, m layout.Manifest, offset int64, dst []byte) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallelReads)
@@ -39,6 +39,9 @@ func (r *Reader) ReadValue(ctx context.Context, namespace uint32, m layout.Manif
 }
 
 func (r *Reader) readSpan(ctx context.Context, namespace uint32, span layout.Span, dst []byte) error {
+	if span.ID.InPieces() {
+		return r.readWritten(ctx, namespace, span, dst)
+	}
 	key := layout.ChunkKey(span.ID, span.Index)
 	if span.Length == span.ChunkLen && r.cfg.Replicas.ReadIntact(namespace, key, dst) {
 		return nil

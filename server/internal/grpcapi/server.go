@@ -108,6 +108,7 @@ type Backend struct {
 	WriteBack  *writeback.Service
 	Pieces     kvdv1.PiecesServer
 	Copies     kvdv1.CopiesServer
+	Holder     kvdv1.HolderServer
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Quotas     *quota.Manager
@@ -214,6 +215,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
 	s.registerBackend(r, &kvdv1.Pieces_ServiceDesc, func(b *Backend) any { return b.Pieces })
 	s.registerBackend(r, &kvdv1.Copies_ServiceDesc, func(b *Backend) any { return b.Copies })
+	s.registerBackend(r, &kvdv1.Holder_ServiceDesc, func(b *Backend) any { return b.Holder })
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })

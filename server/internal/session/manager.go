@@ -247,6 +247,15 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 	return &kvdv1.ConnectResponse{Answer: answer}, nil
 }
 
+// ReadLent fills dst from the memory that one of the caller's sessions has lent; see rdma.Lender.
+func (m *Manager) ReadLent(ctx context.Context, session, dst []byte, offset uint64) error {
+	s, err := m.sessions.get(session, auth.FromContext(ctx))
+	if err != nil {
+		return err
+	}
+	return s.readLent(dst, offset)
+}
+
 // sessionDomain checks that a session may use a transport and returns its protection domain.
 func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string) (*session, *domain, error) {
 	s, err := m.sessions.get(id, auth.FromContext(ctx))

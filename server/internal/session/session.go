@@ -4,6 +4,8 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/hex"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -90,6 +92,19 @@ func (s *session) remove(ep rdma.Endpoint) {
 	defer s.mu.Unlock()
 	delete(s.mu.endpoints, ep)
 	s.mu.connections--
+}
+
+// readLent fills dst from the memory that the client has lent over one of the session's connections.
+func (s *session) readLent(dst []byte, offset uint64) error {
+	s.mu.Lock()
+	endpoints := slices.Collect(maps.Keys(s.mu.endpoints))
+	s.mu.Unlock()
+	for _, ep := range endpoints {
+		if b, ok := ep.(rdma.Borrower); ok && b.ReadLent(dst, offset) == nil {
+			return nil
+		}
+	}
+	return rdma.ErrAccess
 }
 
 // evict signals the session's stream handler to return.

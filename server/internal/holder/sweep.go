@@ -1,0 +1,66 @@
+package holder
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+const (
+	// reportPage limits the copies in one report.
+	reportPage = 1024
+
+	// scrubRate, in bytes per second, covers 5 TiB per day.
+	scrubRate     = 64 << 20
+	scrubInterval = 24 * time.Hour
+)
+
+// Sweep reports the node's copies to the leaders of their shards, and deletes those that they release. That
+// covers deleted values, abandoned uploads, replaced copies and requests that came late. Calls must not overlap.
+func (s *Service) Sweep(ctx context.Context) (err error) {
+	s.cfg.Store.Refresh(ctx)
+	byShard := map[uint32][]piece.ID{}
+	for _, f := range s.cfg.Store.Files() {
+		byShard[f.Upload.Shard()] = append(byShard[f.Upload.Shard()], f.ID)
+	}
+	for _, shard := range slices.Sorted(maps.Keys(byShard)) {
+		for page := range slices.Chunk(byShard[shard], reportPage) {
+			err = cmp.Or(err, s.report(ctx, shard, page))
+		}
+	}
+	return err
+}
+
+func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) error {
+	req := &kvdv1.ReportCopiesRequest{NodeId: s.cfg.NodeID, Shard: shard}
+	for _, id := range ids {
+		reported := &kvdv1.ReportCopiesRequest_Copy{UploadId: id.Upload[:], FirstChunk: id.First, Id: id.Copy}
+		req.Copies = append(req.Copies, reported)
+	}
+	resp, err := s.cfg.Report(ctx, req)
+	for _, id := range ids {
+		if slices.Contains(resp.GetReleased(), id.Copy) {
+			s.close(id)
+			err = cmp.Or(err, s.cfg.Store.Remove(ctx, id))
+		}
+	}
+	return err
+}
+
+// RunScrubber verifies all copies at a limited rate, once per day until ctx is done. The first pass begins
+// at once, because a node confirms the copies that it has sealed before a restart without reading them.
+func (s *Service) RunScrubber(ctx context.Context) {
+	pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes)*time.Second/scrubRate) }
+	for {
+		start := time.Now()
+		if s.cfg.Store.Scrub(ctx, pace) != nil || !syncutil.Sleep(ctx, scrubInterval-time.Since(start)) {
+			return
+		}
+	}
+}

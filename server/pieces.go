@@ -1,0 +1,58 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"slices"
+
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+// lockWriteDirs makes sure that no other node uses the write directories, whose copies belong to whichever
+// node has them. A drive that does not work is left to the health check.
+func (n *Node) lockWriteDirs() error {
+	for _, dir := range n.cfg.WriteDirs {
+		if n.cfg.FS.MkdirAll(dir, 0o700) != nil {
+			continue
+		}
+		lock, err := n.cfg.FS.Lock(filepath.Join(dir, "pieces.lock"))
+		if _, cannotOpen := errors.AsType[*fs.PathError](err); cannotOpen {
+			continue
+		}
+		if err != nil {
+			return configError(fmt.Errorf("lock --write-dir %s: %w; name it once, and give each node its own", dir, err))
+		}
+		n.writeDirLocks = append(n.writeDirLocks, lock)
+	}
+	return nil
+}
+
+// openPieces opens the node's copies of pieces.
+func (n *Node) openPieces() {
+	dirs := slices.Clone(n.cfg.WriteDirs)
+	if len(dirs) == 0 {
+		dirs = []string{n.cfg.DataDir}
+	}
+	for i, dir := range dirs {
+		dirs[i] = piece.Dir(dir, n.ClusterID())
+	}
+	n.pieces = piece.Open(piece.Config{
+		Dirs: dirs,
+		FS:   n.cfg.FS,
+		// This is where a node that has run out of space accepts writes again.
+		MinFree: int64(n.cfg.MinFreeDisk + n.cfg.MinFreeDisk/2),
+		Logger:  n.log,
+	})
+}
+
+// runCopySweeper periodically deletes the copies that no piece names.
+func (n *Node) runCopySweeper(ctx context.Context) {
+	every(ctx, n.cfg.Clock, min(n.cfg.ChunkGrace/4, maxSweepInterval), func() {
+		if err := n.holder.Sweep(ctx); err != nil && ctx.Err() == nil {
+			n.log.Info("failed to delete unused copies of written data; will retry", "err", err)
+		}
+	})
+}
