@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -142,6 +143,9 @@ type awaitNodes struct{}
 func (awaitNodes) run(ctx context.Context, s *workerState) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectAllTimeout)
 	defer cancel()
+	if kvd, ok := s.reader.source.(kvdSource); ok {
+		diag.ConnectAll(ctx, kvd.sdk)
+	}
 	for start := time.Now(); ; {
 		peers := s.reader.stats().Peers
 		i := slices.IndexFunc(peers, func(p client.PeerStats) bool {

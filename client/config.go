@@ -85,7 +85,7 @@ type Config struct {
 	Transport string
 	// RequireRDMA makes Dial fail with ErrNoRDMA unless every reachable node can be read through an
 	// RDMA device. Shared memory does not qualify. If a device fails later, the node is read over
-	// gRPC, never tcp, until the device recovers.
+	// gRPC, never tcp, until the device recovers. To check this, Dial connects to every node.
 	RequireRDMA bool
 	// Providers lists the available transports in order of preference. The default is shm, verbs
 	// and tcp. Client.Close closes each rdma.Initiator that the Client created from these

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/internal/tuning"
 )
 
-// Dial returns a Client once one node has accepted a session. It connects to the other nodes in the
-// background. Slow, overloaded and starting nodes are retried with jittered backoff until ctx is
+// Dial returns a Client once one node has accepted a session. It connects to each other node when
+// a call first needs it. Slow, overloaded and starting nodes are retried with jittered backoff until ctx is
 // done or Config.DialTimeout expires. Dial fails immediately if every endpoint refuses the
 // connection or rejects the client.
 //

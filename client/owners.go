@@ -21,15 +21,16 @@ type Owner struct {
 }
 
 // Owners returns the nodes that this Client can reach in a cache namespace, in order of their IDs. Other
-// clients may see other nodes, so a job that divides its work by owner must share one result.
+// clients may see other nodes, so a job that divides its work by owner must share one result. Owners
+// connects to every node.
 func (c *Client) Owners(ctx context.Context) ([]Owner, error) {
 	if _, err := c.objects.Origin("get owners"); err != nil {
 		return nil, err
 	}
 	ctx, cancel := c.cluster.WithDeadline(ctx)
 	defer cancel()
-	owner.AwaitAll(ctx, c.cluster)
-	local := c.cluster.Members.Local()
+	c.cluster.Members.ConnectAll(ctx)
+	local := c.cluster.Members.Local(ctx)
 	var owners []Owner
 	for _, n := range c.cluster.Members.All() {
 		if n.Health() != nodehealth.Failed {

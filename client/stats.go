@@ -87,8 +87,9 @@ type TransportFallback struct {
 type PeerStats struct {
 	NodeID      uint64
 	Address     string
-	Transport   string // a provider name or "grpc"
+	Transport   string // a provider name or "grpc"; empty until the node has been tried
 	Reason      string // why Transport was chosen
+	Idle        bool   // no call has needed the node yet, so the Client has not tried to connect
 	Connected   bool
 	Sessions    uint64 // gRPC sessions opened so far
 	Connections uint64 // one-sided connections established so far

@@ -158,7 +158,9 @@ var transportNames = map[string]string{"shm": "shared memory", "verbs": "RDMA", 
 func describeTransports(peers []client.PeerStats) string {
 	var names []string
 	for _, p := range peers {
-		names = append(names, transportNames[p.Transport])
+		if p.Transport != "" {
+			names = append(names, transportNames[p.Transport])
+		}
 	}
 	slices.Sort(names)
 	return strings.Join(slices.Compact(names), " and ")

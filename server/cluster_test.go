@@ -287,13 +287,14 @@ func (c *testCluster) keyOf(number, shards uint32) string {
 	}
 }
 
-// leaderOf waits until all running nodes agree on the leader of a shard and returns its index.
+// leaderOf waits until all running replicas of a shard agree on its leader and returns its index.
 func (c *testCluster) leaderOf(shard uint32) (leader int) {
 	c.t.Helper()
+	hasReplica := func(n *Node) bool { return n != nil && n.shard(shard) != nil }
 	eventually(c.t, "all nodes agree on the leader", func() bool {
 		leader = -1
 		for i, n := range c.nodes {
-			if n != nil && n.shard(shard).ServedTerm() != 0 {
+			if hasReplica(n) && n.shard(shard).ServedTerm() != 0 {
 				leader = i
 			}
 		}
@@ -301,7 +302,7 @@ func (c *testCluster) leaderOf(shard uint32) (leader int) {
 			return false
 		}
 		for _, n := range c.nodes {
-			if n != nil && n.host.Group(raft.GroupID(shard)).Status().Leader != raft.NodeID(leader+1) {
+			if hasReplica(n) && n.host.Group(raft.GroupID(shard)).Status().Leader != raft.NodeID(leader+1) {
 				return false
 			}
 		}

@@ -85,6 +85,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		Zone:             cfg.Zone,
 		Rack:             cfg.Rack,
 		Host:             cfg.Host,
+		HostID:           cfg.HostID,
 		NoZone:           cfg.NoZone,
 		NoRack:           cfg.NoRack,
 		BootstrapTimeout: cfg.BootstrapTimeout,

@@ -68,6 +68,9 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 	count(writeRetries, s.WriteRetries)
 	count(unknown, s.UnknownOutcomes)
 	for _, p := range s.Peers {
+		if p.Idle {
+			continue
+		}
 		node := strconv.FormatUint(p.NodeID, 10)
 		is := 0.0
 		if p.Connected {

@@ -9,6 +9,10 @@ import (
 	"github.com/kvd-io/kvd/client/internal/stack"
 )
 
+// ConnectAll connects c to the nodes that it has not needed yet, so that its Stats describe them all.
+// It returns when each node has been tried once, or ctx is done.
+func ConnectAll(ctx context.Context, c *client.Client) { stack.Of(c).Cluster.Members.ConnectAll(ctx) }
+
 // NodeProbe holds the results of [ProbeTransports] for one node: the transport in use and the
 // reason for it, or an error if there is no session, and a [ProbeResult] for each transport.
 type NodeProbe = session.NodeProbe

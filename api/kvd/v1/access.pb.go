@@ -528,6 +528,7 @@ type Member struct {
 	CacheId       uint64 `protobuf:"varint,3,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"`
 	CacheWeight   uint64 `protobuf:"varint,4,opt,name=cache_weight,json=cacheWeight,proto3" json:"cache_weight,omitempty"`
 	Role          Role   `protobuf:"varint,5,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
+	HostId        string `protobuf:"bytes,15,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"` // See NodeRecord.host_id.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -595,6 +596,13 @@ func (x *Member) GetRole() Role {
 		return x.Role
 	}
 	return Role_ROLE_SERVER
+}
+
+func (x *Member) GetHostId() string {
+	if x != nil {
+		return x.HostId
+	}
+	return ""
 }
 
 type SessionClosing struct {
@@ -1771,13 +1779,14 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +
-	"\x06routes\x18\x03 \x03(\v2\r.kvd.v1.RouteR\x06routes\"\x9b\x01\n" +
+	"\x06routes\x18\x03 \x03(\v2\r.kvd.v1.RouteR\x06routes\"\xb4\x01\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x19\n" +
 	"\bcache_id\x18\x03 \x01(\x04R\acacheId\x12!\n" +
 	"\fcache_weight\x18\x04 \x01(\x04R\vcacheWeight\x12 \n" +
-	"\x04role\x18\x05 \x01(\x0e2\f.kvd.v1.RoleR\x04role\"(\n" +
+	"\x04role\x18\x05 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x17\n" +
+	"\ahost_id\x18\x0f \x01(\tR\x06hostId\"(\n" +
 	"\x0eSessionClosing\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"c\n" +
 	"\x0eConnectRequest\x12\x1d\n" +

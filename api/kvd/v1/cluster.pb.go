@@ -95,12 +95,14 @@ type NodeRecord struct {
 	JoinedUnixMs int64                  `protobuf:"varint,9,opt,name=joined_unix_ms,json=joinedUnixMs,proto3" json:"joined_unix_ms,omitempty"` // Zero for a founding member.
 	SinceUnixMs  int64                  `protobuf:"varint,10,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`   // When the node entered its current state.
 	// Whether a drain moves only leadership and leaves the replicas in place.
-	LeadersOnly   bool   `protobuf:"varint,11,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"`
-	ReplacedBy    uint64 `protobuf:"varint,12,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"` // The node that took over after this one lost its data, or zero.
-	Damage        string `protobuf:"bytes,13,opt,name=damage,proto3" json:"damage,omitempty"`                            // Why the node was replaced.
-	CacheBytes    uint64 `protobuf:"varint,20,opt,name=cache_bytes,json=cacheBytes,proto3" json:"cache_bytes,omitempty"` // Capacity for cached chunks, or zero if it is not known yet.
-	Role          Role   `protobuf:"varint,21,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
-	CacheId       uint64 `protobuf:"fixed64,22,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"` // The Member.cache_id that a cache node asks for.
+	LeadersOnly bool   `protobuf:"varint,11,opt,name=leaders_only,json=leadersOnly,proto3" json:"leaders_only,omitempty"`
+	ReplacedBy  uint64 `protobuf:"varint,12,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"` // The node that took over after this one lost its data, or zero.
+	Damage      string `protobuf:"bytes,13,opt,name=damage,proto3" json:"damage,omitempty"`                            // Why the node was replaced.
+	CacheBytes  uint64 `protobuf:"varint,20,opt,name=cache_bytes,json=cacheBytes,proto3" json:"cache_bytes,omitempty"` // Capacity for cached chunks, or zero if it is not known yet.
+	Role        Role   `protobuf:"varint,21,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
+	CacheId     uint64 `protobuf:"fixed64,22,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"` // The Member.cache_id that a cache node asks for.
+	// See SessionOpened.host_id. With it, a client finds the node on its host without asking each one.
+	HostId        string `protobuf:"bytes,35,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -245,6 +247,13 @@ func (x *NodeRecord) GetCacheId() uint64 {
 		return x.CacheId
 	}
 	return 0
+}
+
+func (x *NodeRecord) GetHostId() string {
+	if x != nil {
+		return x.HostId
+	}
+	return ""
 }
 
 type MembersRequest struct {
@@ -2713,7 +2722,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xe4\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -2734,7 +2743,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\vcache_bytes\x18\x14 \x01(\x04R\n" +
 	"cacheBytes\x12 \n" +
 	"\x04role\x18\x15 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x19\n" +
-	"\bcache_id\x18\x16 \x01(\x06R\acacheId\"\x10\n" +
+	"\bcache_id\x18\x16 \x01(\x06R\acacheId\x12\x17\n" +
+	"\ahost_id\x18# \x01(\tR\x06hostId\"\x10\n" +
 	"\x0eMembersRequest\"b\n" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +

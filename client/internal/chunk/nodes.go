@@ -46,6 +46,9 @@ func (r *Reader) score(p *part, n *session.Node) float64 {
 	if p.cached() {
 		return owner.Score(n, p.placement)
 	}
+	if n.Idle() {
+		return 0 // awaitLeaders has connected to the replicas
+	}
 	if s := n.Live(); s != nil {
 		if r.leads(s, p.shard) {
 			return math.MaxFloat64
@@ -62,10 +65,12 @@ func (r *Reader) leads(s *session.Session, shard uint32) bool {
 	return rt != nil && rt.Leader == s
 }
 
-// awaitNodes waits until the best node for each part is known.
-func (r *Reader) awaitNodes(ctx context.Context, parts []*part) {
-	if slices.ContainsFunc(parts, (*part).cached) {
-		owner.AwaitAll(ctx, r.cluster)
+// awaitLeaders waits until the best node for each replicated part is known.
+func (r *Reader) awaitLeaders(ctx context.Context, parts []*part) {
+	for _, p := range parts {
+		if !p.cached() {
+			r.cluster.Routes.Use(r.cluster.Namespace().Shard(p.shard))
+		}
 	}
 	leaderUnknown := func(p *part) bool {
 		if p.cached() {
@@ -102,8 +107,8 @@ func (r *Reader) callNodes(ctx context.Context, parts []part, maxBytes int, call
 		pending[i] = &parts[i]
 		r.place(pending[i])
 	}
-	r.awaitNodes(ctx, pending)
-	through := r.chooseThrough(pending)
+	r.awaitLeaders(ctx, pending)
+	through := r.chooseThrough(ctx, pending)
 	_ = owner.Run(ctx, r.cluster, "get", pending, r.score, func(ctx context.Context, parts []*part) {
 		send := func(b *batch, waiting func()) { b.send(ctx, call, waiting) }
 		inParallel(r, makeBatches(parts, maxBytes), through, send)
@@ -163,10 +168,16 @@ func firstRun(parts []*part) (run []*part, bytes int) {
 // send makes the call, and abandons it if the node turns out to be hung.
 func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 	ctx, heartbeat, stop := b.node.Watch(ctx)
-	call(ctx, b.node, slices.Clone(b.parts), func() {
-		heartbeat()
-		waiting()
-	})
+	if err := b.node.Connect(ctx); err != nil {
+		for _, p := range b.parts {
+			p.Err = err
+		}
+	} else {
+		call(ctx, b.node, slices.Clone(b.parts), func() {
+			heartbeat()
+			waiting()
+		})
+	}
 	if err := stop(); err != nil {
 		for _, p := range b.parts {
 			if errors.Is(p.Err, context.Canceled) {

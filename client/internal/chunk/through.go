@@ -1,6 +1,7 @@
 package chunk
 
 import (
+	"context"
 	"math"
 	"slices"
 
@@ -28,18 +29,22 @@ func (p *part) readsThrough() bool { return p.through != nil && p.Node == p.thro
 
 // chooseThrough sets the node through which each shareable part is read, if its owner is on another host
 // and would be read over TCP. Over RDMA, each rank has a NIC of its own. It returns one such node, or nil.
-func (r *Reader) chooseThrough(parts []*part) (through *session.Node) {
+func (r *Reader) chooseThrough(ctx context.Context, parts []*part) (through *session.Node) {
 	if !slices.ContainsFunc(parts, func(p *part) bool { return p.shareable }) {
 		return nil
 	}
 	nodes := r.cluster.Members.All()
-	local := r.cluster.Members.Local()
+	local := r.cluster.Members.Local(ctx)
+	if len(local) == 0 {
+		return nil
+	}
 	for _, p := range parts {
 		if !p.shareable {
 			continue
 		}
 		score := func(n *session.Node) float64 { return owner.Score(n, p.placement) }
-		if best := failover.Best(nodes, score); best == nil || !best.OverSocket() || slices.Contains(local, best) {
+		best := failover.Best(nodes, score)
+		if best == nil || slices.Contains(local, best) || !r.cluster.Members.OverSocket(ctx, best, local) {
 			continue
 		}
 		p.through = failover.Best(local, score)

@@ -38,14 +38,6 @@ func Score(n *session.Node, placement layout.KeyHash) float64 {
 // CacheID returns the ID under which a node owns cached data.
 func CacheID(n *session.Node) uint64 { return cmp.Or(n.Member().GetCacheId(), n.ID) }
 
-// AwaitAll waits until each node has been dialed once. A new client would otherwise take the node
-// that it dialed first for the owner of everything.
-func AwaitAll(ctx context.Context, cluster *session.Cluster) {
-	for _, n := range cluster.Members.All() {
-		n.AwaitFirstAttempt(ctx)
-	}
-}
-
 // Run is failover.Call.Run for the nodes of a cluster. If ctx has no deadline, it gives up after
 // CallTimeout without progress. op names the operation in that error.
 func Run[R failover.Request[*session.Node]](
@@ -66,11 +58,15 @@ func Run[R failover.Request[*session.Node]](
 
 // Call sends one request to the owner of name, so that all clients use the same node for it.
 func Call(ctx context.Context, cluster *session.Cluster, op string, name []byte, f func(*conn.CacheCall) error) error {
-	AwaitAll(ctx, cluster)
 	placement := layout.HashKey(cluster.Namespace().Seed, name)
 	score := func(_ *State, n *session.Node) float64 { return Score(n, placement) }
 	var request State
-	send := func(ctx context.Context, _ []*State) { request.Err = request.Node.CallCache(ctx, f) }
+	send := func(ctx context.Context, _ []*State) {
+		request.Err = request.Node.Connect(ctx)
+		if request.Err == nil {
+			request.Err = request.Node.CallCache(ctx, f)
+		}
+	}
 	gaveUp := Run(ctx, cluster, op, []*State{&request}, score, send)
 	if errors.Is(request.Err, gaveUp) { // both are nil, or the error already names op
 		return request.Err

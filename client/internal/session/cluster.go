@@ -2,6 +2,7 @@ package session
 
 import (
 	"errors"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -51,6 +52,7 @@ type Cluster struct {
 	Transports *Transports
 	connector  *connector
 
+	reportsTo                   atomic.Uint64 // the node of ReportLoaders, or zero
 	failedReports               atomic.Uint32 // moves ReportLoaders on to the next node
 	waitWarning, blockedWarning warning
 }
@@ -70,10 +72,10 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 func (c *Cluster) ID() string { return c.connector.pool.ClusterID() }
 
 // Permanent reports whether a call should stop retrying. If a node of another cluster has taken
-// over one member's address, the call continues as long as other members are connected.
+// over one member's address, the call continues as long as other members may be reachable.
 func (c *Cluster) Permanent(err error) bool {
 	if errors.Is(err, conn.ErrWrongCluster) {
-		return len(c.Members.Sessions()) == 0
+		return !slices.ContainsFunc(c.Members.All(), func(n *Node) bool { return n.Live() != nil || n.untried() })
 	}
 	return conn.Permanent(err)
 }

@@ -28,6 +28,7 @@ type memberList interface {
 	All() []*Node
 	Node(id uint64) *Node
 	apply(members []*kvdv1.Member, version uint64)
+	keepInTouch()
 }
 
 // routeTable is told when a session has news for Routes.

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
@@ -15,8 +14,8 @@ import (
 // namespaceGrace is how long Dial retries an unknown namespace, which may have just been created.
 const namespaceGrace = 300 * time.Millisecond
 
-// Dial returns a Cluster once one node has accepted a session. It connects to the other nodes in
-// the background. All of cfg's defaults must have been applied.
+// Dial returns a Cluster once one node has accepted a session. It connects to each other node
+// when a call first needs it. All of cfg's defaults must have been applied.
 func Dial(ctx context.Context, cfg Config) (*Cluster, error) {
 	pool, err := conn.NewPool(cfg.Config)
 	if err != nil {
@@ -58,7 +57,7 @@ func (c *Cluster) dialFirst(ctx context.Context) error {
 	for round := 0; ; round++ {
 		s, failures := c.connector.dialRound(ctx, c.RPCTimeout(round))
 		if s != nil {
-			c.Members.add(&kvdv1.Member{NodeId: s.NodeID, Address: s.remote.Addr}, s)
+			c.Members.addFirst(s)
 			return nil
 		}
 		// Keep the previous errors if ctx interrupted this attempt, because they show the real

@@ -70,6 +70,7 @@ func (f *fixture) dial(t testing.TB, net rdma.Provider, edit func(*Config)) *Clu
 // ready waits until the client has a session with every running node.
 func (f *fixture) ready(t testing.TB) {
 	testutil.Eventually(t, "sessions with all nodes", func() bool {
+		f.c.Members.ConnectAll(t.Context())
 		alive := 0
 		for _, n := range f.Nodes {
 			if !n.Dead() {

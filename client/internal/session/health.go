@@ -67,9 +67,9 @@ func (b *verdictBudget) spend(nodes int) bool {
 	return true
 }
 
-// Health returns the state of the node. One without a session has failed.
+// Health returns the state of the node. One that has been tried and has no session has failed.
 func (n *Node) Health() nodehealth.State {
-	if n.sess.Load() == nil {
+	if n.sess.Load() == nil && !n.untried() {
 		return nodehealth.Failed
 	}
 	return n.health.State()
@@ -169,15 +169,25 @@ func (n *Node) suspect() {
 }
 
 // reference returns a node to compare n with, or nil. The choice varies, in case it is slow too.
+// It connects to another node only if no healthy one is in use.
 func (n *Node) reference() *Node {
 	nodes := n.c.members.All()
 	first := int(n.c.cfg.Jitter(0) * float64(len(nodes)))
+	var spare *Node
 	for i := range nodes {
-		if other := nodes[(first+i)%len(nodes)]; other != n && other.healthy() {
+		other := nodes[(first+i)%len(nodes)]
+		switch {
+		case other == n || !other.healthy():
+		case other.Live() != nil:
 			return other
+		case spare == nil:
+			spare = other
 		}
 	}
-	return nil
+	if spare != nil {
+		spare.need()
+	}
+	return spare
 }
 
 // lagsBehind reports whether n is much slower to answer a probe than the other node, which may be nil.

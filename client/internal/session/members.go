@@ -68,6 +68,35 @@ func (ms *Members) Sessions() []*Session {
 	return list
 }
 
+// ConnectAll connects to the idle nodes, and waits until each node has been tried once or ctx is done.
+func (ms *Members) ConnectAll(ctx context.Context) { connect(ctx, ms.All()) }
+
+// connect calls AwaitFirstAttempt for several nodes in parallel.
+func connect(ctx context.Context, nodes []*Node) {
+	for _, n := range nodes {
+		n.need()
+	}
+	for _, n := range nodes {
+		n.AwaitFirstAttempt(ctx)
+	}
+}
+
+// spareNodes is how many idle nodes a client turns to each time that it finds itself without a session.
+const spareNodes = 2
+
+// keepInTouch connects to some idle nodes if no session is left, because only a session tells the
+// client about members and routes. Each that fails calls it again, so the search widens quickly.
+func (ms *Members) keepInTouch() {
+	if len(ms.Sessions()) > 0 {
+		return
+	}
+	idle := slices.DeleteFunc(slices.Clone(ms.All()), func(n *Node) bool { return !n.Idle() })
+	first := int(ms.connector.cfg.Jitter(0) * float64(len(idle)))
+	for i := range min(spareNodes, len(idle)) {
+		idle[(first+i)%len(idle)].need()
+	}
+}
+
 // apply applies a member list unless it is outdated. A list with version zero can only add nodes
 // that have not been seen before.
 func (ms *Members) apply(members []*kvdv1.Member, version uint64) {
@@ -97,9 +126,10 @@ func (ms *Members) apply(members []*kvdv1.Member, version uint64) {
 	}
 	for _, m := range members {
 		if m.GetNodeId() != 0 && m.GetAddress() != "" {
-			ms.add(m, nil)
+			ms.register(m)
 		}
 	}
+	ms.keepInTouch()
 }
 
 // removeOthers disconnects from the nodes that are not in members.
@@ -122,17 +152,15 @@ func (ms *Members) removeOthers(members []*kvdv1.Member) {
 	}
 }
 
-// add registers a node and starts maintaining its session. If the caller passes an open
-// session, reads can use it as soon as add returns.
-func (ms *Members) add(m *kvdv1.Member, first *Session) {
-	n := ms.register(m)
+// addFirst registers the node of the session that Dial has opened. Reads can use it at once.
+func (ms *Members) addFirst(first *Session) {
+	n := ms.register(&kvdv1.Member{NodeId: first.NodeID, Address: first.remote.Addr})
 	if n == nil {
 		return
 	}
-	if first != nil {
-		n.publish(first, nil)
-	}
-	if !ms.connector.tasks.Go(func() { n.run(n.ctx, first) }) && first != nil {
+	n.needed.Store(true)
+	n.publish(first, nil)
+	if !ms.connector.tasks.Go(func() { n.run(n.ctx, first) }) {
 		first.close() // the Cluster is closing
 		first.stream.stop()
 	}
@@ -169,14 +197,13 @@ func (ms *Members) close() bool {
 	return wasOpen
 }
 
-// awaitRDMA waits for the first connection attempt to each node and fails if a reachable node
+// awaitRDMA connects to every node and fails if a reachable node
 // cannot be read through RDMA. Unreachable nodes are ignored.
 func (ms *Members) awaitRDMA(ctx context.Context) error {
 	var errs []error
+	ms.ConnectAll(ctx)
 	for _, n := range ms.All() {
-		select {
-		case <-n.tried:
-		case <-ctx.Done():
+		if n.connecting() {
 			return fmt.Errorf("%w: node %d did not respond in time", conn.ErrNoRDMA, n.ID)
 		}
 		if s := n.sess.Load(); s != nil && s.Conn == nil {

@@ -1,8 +1,10 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"slices"
 	"sync"
@@ -15,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// Node maintains the session with one cluster member.
+// Node maintains the session with one cluster member, from the time that a call first needs it.
 type Node struct {
 	c      *connector
 	ID     uint64
@@ -34,7 +36,8 @@ type Node struct {
 		err         error                // why there is no session
 		loggedAt    map[string]time.Time // when each transport choice was last logged
 	}
-	tried chan struct{} // closed after the first attempt to open a session
+	needed atomic.Bool   // set by Node.need
+	tried  chan struct{} // closed after the first attempt to open a session
 }
 
 const (
@@ -100,8 +103,8 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 				timeouts++
 			}
 		}
-		n.markTried()
 		if err == nil {
+			n.markTried()
 			began := time.Now()
 			err = n.serve(lifetime, s)
 			if time.Since(began) > reopenMax {
@@ -109,6 +112,8 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 			}
 		}
 		n.setErr(err)
+		n.markTried()
+		n.c.members.keepInTouch()
 		d := pause.Next()
 		if errors.Is(err, conn.ErrDenied) {
 			d = max(d, reopenDenied)
@@ -119,19 +124,65 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 	}
 }
 
-// AwaitFirstAttempt waits until the first attempt to open a session has ended or ctx is done.
+// need starts to maintain a session with the node, unless that has been done. It does not block.
+func (n *Node) need() {
+	if n.needed.Load() || n.needed.Swap(true) {
+		return
+	}
+	if !n.c.tasks.Go(func() { n.run(n.ctx, nil) }) {
+		n.setErr(conn.ErrClosed)
+		n.markTried()
+	}
+}
+
+// Idle reports whether no call has needed the node yet, so that the client has not contacted it.
+func (n *Node) Idle() bool { return !n.needed.Load() }
+
+// untried reports whether the first attempt to open a session has yet to begin or to end.
+func (n *Node) untried() bool {
+	select {
+	case <-n.tried:
+		return false
+	default:
+		return true
+	}
+}
+
+// connecting reports whether the first attempt to open a session is in progress.
+func (n *Node) connecting() bool { return !n.Idle() && n.untried() && n.Live() == nil }
+
+// AwaitFirstAttempt connects to the node if it is idle, and waits until the first attempt to open a
+// session has ended or ctx is done.
 func (n *Node) AwaitFirstAttempt(ctx context.Context) {
+	n.need()
 	select {
 	case <-n.tried:
 	case <-ctx.Done():
 	}
 }
 
+// Connect precedes a request that another node could serve too. It is like AwaitFirstAttempt, but
+// returns an error if the node was chosen before that attempt, and has turned out to be unreachable.
+func (n *Node) Connect(ctx context.Context) error {
+	if !n.untried() {
+		return nil
+	}
+	n.AwaitFirstAttempt(ctx)
+	if n.Live() != nil {
+		return nil
+	}
+	if ctx.Err() != nil {
+		return n.c.AbortError(ctx, fmt.Sprint("connect to node ", n.ID), n.Addr(), nil)
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return fmt.Errorf("%w: connect to node %d: %v", conn.ErrUnavailable, n.ID, cmp.Or(n.mu.err, conn.ErrClosed))
+}
+
 func (n *Node) markTried() {
-	select {
-	case <-n.tried:
-	default:
+	if n.untried() {
 		close(n.tried)
+		n.c.changed.Notify()
 	}
 }
 
@@ -346,13 +397,11 @@ func (n *Node) logTransport(s *Session) {
 
 // grpcOnlyLevel returns the level at which to log that a node has no one-sided transport. That is a
 // warning unless the client uses a relay, which the pool has already warned about. To learn whether
-// a relay is used, grpcOnlyLevel waits for the first attempt to reach each node.
+// a relay is used, grpcOnlyLevel tries to reach another node.
 func (c *connector) grpcOnlyLevel() slog.Level {
-	for _, n := range c.members.All() {
-		select {
-		case <-n.tried:
-		case <-c.ctx.Done():
-		}
+	nodes := c.members.All()
+	if i := slices.IndexFunc(nodes, func(n *Node) bool { return n.Live() == nil }); i >= 0 {
+		nodes[i].AwaitFirstAttempt(c.ctx)
 	}
 	if c.pool.Relaying() {
 		return slog.LevelInfo

@@ -56,8 +56,9 @@ const probeTwoSided = "two_sided"
 // and skips transports that Config.RequireTLS excludes.
 func (c *Cluster) ProbeTransports(ctx context.Context, reads int) []NodeProbe {
 	var list []NodeProbe
-	for _, n := range c.Members.All() {
-		n.AwaitFirstAttempt(ctx)
+	nodes := c.Members.All()
+	connect(ctx, nodes)
+	for _, n := range nodes {
 		list = append(list, c.connector.probeNode(ctx, n, max(reads, 1)))
 	}
 	return list

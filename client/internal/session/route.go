@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 )
 
@@ -21,6 +22,7 @@ type Shard struct {
 	hint        atomic.Uint64
 	refreshedAt atomic.Int64 // time of the last route refresh, from Env.Nanos
 	near        atomic.Pointer[replicaOrder]
+	used        atomic.Bool // see Routes.Use
 }
 
 // Route returns the latest route, which may be nil or stale.
@@ -68,6 +70,84 @@ type sessionList interface {
 	Node(id uint64) *Node
 	Session(id uint64) *Session
 	Sessions() []*Session
+}
+
+// Use connects to the shard's replicas in the background, and from now on to those that it gains.
+func (rs *Routes) Use(sh *Shard) {
+	if !sh.used.Load() {
+		rs.connectReplicas(sh)
+	}
+}
+
+// connectReplicas starts to connect to the shard's replicas, and returns them. If the sessions name
+// none, as just after the cluster has formed, any server may be one.
+func (rs *Routes) connectReplicas(sh *Shard) []*Node {
+	sessions := rs.members.Sessions()
+	if len(sessions) == 0 {
+		return nil // see Members.keepInTouch
+	}
+	var replicas []*Node
+	for _, s := range sessions {
+		info := s.replicas[sh.ID].info.Load()
+		if info == nil {
+			continue
+		}
+		for _, id := range slices.Concat(info.voters, info.outgoing) {
+			if n := rs.members.Node(id); n != nil && !slices.Contains(replicas, n) {
+				replicas = append(replicas, n)
+			}
+		}
+	}
+	if len(replicas) == 0 {
+		isCache := func(n *Node) bool { return n.Member().GetRole() == kvdv1.Role_ROLE_CACHE }
+		replicas = slices.DeleteFunc(slices.Clone(rs.members.All()), isCache)
+	}
+	for _, n := range replicas {
+		n.need()
+	}
+	sh.used.Store(true)
+	return replicas
+}
+
+// awaitReplicas connects to the shard's replicas. It returns when the client can read from the leader
+// and a quorum, when each replica has been tried, or after refreshTimeout.
+func (rs *Routes) awaitReplicas(ctx context.Context, sh *Shard) {
+	settled := func() bool {
+		connecting := slices.ContainsFunc(rs.connectReplicas(sh), (*Node).connecting)
+		return !connecting || rs.reachesQuorum(rs.bestRoute(sh))
+	}
+	if settled() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	for changed := rs.env.changed.Changed(); !settled(); changed = rs.env.changed.Changed() {
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// reachesQuorum reports whether there are sessions with a quorum of the voters of r, which may be nil.
+func (rs *Routes) reachesQuorum(r *Route) bool {
+	if r == nil {
+		return false
+	}
+	var connected uint8
+	for i, id := range r.Voters {
+		if rs.members.Session(id) != nil {
+			connected |= 1 << i
+		}
+	}
+	return r.Quorum.Reached(connected)
+}
+
+// reachable reports whether the client has a session with a node, or has yet to find out that it cannot.
+func (rs *Routes) reachable(id uint64) bool {
+	n := rs.members.Node(id)
+	return n != nil && (n.Live() != nil || n.untried())
 }
 
 // bestRoute returns the route with the highest term known to any session, or nil.
@@ -125,11 +205,11 @@ func (rs *Routes) reroute(old *Session) {
 }
 
 // Electing reports whether the shard is likely to have a usable leader soon. That is the case if a
-// connected replica knows no leader, or names a leader that the client is connected to.
+// connected replica knows no leader, or names a leader that the client can reach.
 func (rs *Routes) Electing(sh *Shard) bool {
 	for _, s := range rs.members.Sessions() {
 		info := s.replicas[sh.ID].info.Load()
-		if info != nil && info.local && (info.leader == 0 || rs.members.Session(info.leader) != nil) {
+		if info != nil && info.local && (info.leader == 0 || rs.reachable(info.leader)) {
 			return true
 		}
 	}
@@ -145,6 +225,7 @@ func (rs *Routes) Refresh(ctx context.Context, sh *Shard, stale *Route) *Route {
 	if r := sh.route.Load(); r != nil && r != stale && !r.Leader.ended.Load() {
 		return r
 	}
+	rs.awaitReplicas(ctx, sh)
 	if r := rs.bestRoute(sh); r != nil && !r.same(stale) {
 		sh.route.Store(r)
 		return r
@@ -180,7 +261,7 @@ func (rs *Routes) RefreshAsync(sh *Shard, stale *Route) {
 	}
 }
 
-// fetchRoute queries all nodes concurrently and stores the resulting route. It returns as soon as
+// fetchRoute queries all connected nodes concurrently and stores the resulting route. It returns as soon as
 // it finds a route other than the given stale one.
 func (rs *Routes) fetchRoute(sh *Shard, stale *Route) *Route {
 	sh.refreshedAt.Store(rs.env.steady.Nanos())
@@ -247,6 +328,7 @@ func (rs *Routes) Nearest(sh *Shard, now time.Time) []*Session {
 	if l := sh.near.Load(); l != nil && now.Sub(l.created) < replicaOrderTTL && l.usable() {
 		return l.sessions
 	}
+	rs.Use(sh)
 	var sessions []*Session
 	leader := sh.route.Load()
 	for _, s := range rs.members.Sessions() {
@@ -290,6 +372,9 @@ func (s *Session) Distance() int64 {
 
 // advance switches to the best known route if it is newer than the current one.
 func (rs *Routes) advance(sh *Shard) {
+	if sh.used.Load() {
+		rs.connectReplicas(sh)
+	}
 	for {
 		have := sh.route.Load()
 		next := rs.bestRoute(sh)
@@ -312,6 +397,7 @@ func (r *Route) newer(o *Route) bool {
 // Leader returns the shard's most likely leader. The tries parameter counts earlier attempts;
 // after repeated failures, the other nodes are returned in turn.
 func (rs *Routes) Leader(sh *Shard, tries int) *Node {
+	rs.Use(sh)
 	if n := rs.members.Node(sh.hint.Load()); n != nil && !n.silent() {
 		return n
 	}
@@ -324,7 +410,7 @@ func (rs *Routes) Leader(sh *Shard, tries int) *Node {
 	if tries%3 != 2 {
 		for _, s := range sessions {
 			info := s.replicas[sh.ID].info.Load()
-			if info == nil || info.leader == 0 || rs.members.Session(info.leader) == nil {
+			if info == nil || info.leader == 0 || !rs.reachable(info.leader) {
 				continue
 			}
 			if n := rs.members.Node(info.leader); n != nil && !n.silent() {
@@ -358,7 +444,12 @@ func (rs *Routes) Replicas(sh *Shard, spread uint64, leaderFirst bool) []*Node {
 	var leader uint64
 	var list []*Node
 	nodes := rs.members.All()
+	voters := rs.connectReplicas(sh)
 	for _, n := range nodes {
+		if n.connecting() && slices.Contains(voters, n) {
+			list = append(list, n)
+			continue
+		}
 		s := n.Live()
 		if s == nil {
 			continue

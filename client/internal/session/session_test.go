@@ -15,6 +15,7 @@ func TestEndedSessionIgnored(t *testing.T) {
 	var nodes []*Node
 	for id := range uint64(3) {
 		n := &Node{c: c.connector, ID: id + 1}
+		n.needed.Store(true)
 		s := &Session{c: c.connector, NodeID: n.ID, replicas: make([]Replica, 2), broken: make(chan struct{})}
 		s.published.Store(true)
 		n.sess.Store(s)

@@ -27,6 +27,7 @@ type PeerStats struct {
 	Address     string
 	Transport   string
 	Reason      string
+	Idle        bool
 	Connected   bool
 	Sessions    uint64
 	Connections uint64
@@ -57,9 +58,14 @@ func (n *Node) Stats() PeerStats {
 		NodeID: n.ID, Address: n.mu.addr,
 		Sessions: n.mu.sessions, Connections: n.mu.connections, Connected: n.sess.Load() != nil,
 	}
-	if s := n.mu.last; s != nil {
-		p.Transport, p.Reason = n.c.transports.names[s.Via], s.note
-	} else if n.mu.err != nil {
+	switch s := n.mu.last; {
+	case s != nil:
+		p.Transport = n.c.transports.names[s.Via]
+		p.Reason = s.note
+	case n.Idle():
+		p.Idle = true
+		p.Reason = "not needed yet"
+	case n.mu.err != nil:
 		p.Transport = n.c.transports.names[ViaGRPC]
 		p.Reason = n.mu.err.Error()
 	}

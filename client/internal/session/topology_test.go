@@ -85,7 +85,8 @@ func TestPushedMembers(t *testing.T) {
 		push(1, 22, nil)
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known(), "an empty member list must be ignored")
 		push(3, 23, of(1, 2, 3, 5))
-		testutil.Eventually(t, "a session with the new node", func() bool { return f.c.Members.Session(5) != nil })
+		require.NoError(t, f.c.Members.Node(5).Connect(t.Context()))
+		require.NotNil(t, f.c.Members.Session(5))
 	})
 }
 
@@ -127,7 +128,7 @@ func TestPlaintextTokenNotSentToMembers(t *testing.T) {
 		f := &fixture{Cluster: clienttest.NewCluster(t, clienttest.Options{Nodes: 1, Shards: 1})}
 		f.net = &clienttest.Net{Cluster: f.Cluster, Transport: "fake"}
 		f.c = f.dial(t, f.net, func(c *Config) { c.Token = "t" })
-		f.c.Members.add(&kvdv1.Member{NodeId: 9, Address: "192.0.2.1:7400"}, nil)
+		f.c.Members.register(&kvdv1.Member{NodeId: 9, Address: "192.0.2.1:7400"}).need()
 		testutil.Eventually(t, "the connection attempt to fail", func() bool {
 			for _, p := range f.c.Stats().Peers {
 				if p.NodeID == 9 && p.Reason != "" {

@@ -178,16 +178,6 @@ func confidential(p rdma.Provider) bool {
 	return false
 }
 
-// OverSocket reports whether the node is connected, and is read over the TCP transport or gRPC.
-func (n *Node) OverSocket() bool {
-	s := n.Live()
-	if s == nil {
-		return false
-	}
-	name := n.c.transports.names[s.Via]
-	return name == tcpName || name == TransportGRPC
-}
-
 // usesDevice reports whether the provider reads through a real or simulated RDMA device.
 func usesDevice(p rdma.Provider) bool { return p.Name() != shmName && p.Name() != tcpName }
 

@@ -43,9 +43,10 @@ func Dial(t testing.TB, cfg session.Config) *session.Cluster {
 	return c
 }
 
-// AwaitSessions waits until c has a session with every running node of the fake cluster.
+// AwaitSessions connects c to every running node of the fake cluster.
 func AwaitSessions(t testing.TB, c *session.Cluster, fake *clienttest.Cluster) {
 	testutil.Eventually(t, "sessions with all nodes", func() bool {
+		c.Members.ConnectAll(t.Context())
 		alive := 0
 		for _, n := range fake.Nodes {
 			if !n.Dead() {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -101,6 +102,7 @@ func TestAddressFamilies(t *testing.T) {
 			return nil
 		})
 		cl := c.dial(t, func(cfg *client.Config) { cfg.Endpoints, cfg.Transport = strings.Split(endpoints, ","), "tcp" })
+		diag.ConnectAll(t.Context(), cl)
 		await(t, "every node is read over tcp", func() error {
 			for _, p := range cl.Stats().Peers {
 				if p.Transport != "tcp" {

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/app/devcluster"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/client/diag"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/internal/tuning"
 )
@@ -191,6 +192,7 @@ func TestMixedTransports(t *testing.T) {
 	values := fill(t, c.dial(t, nil), "mixed", 60, 900)
 	byNode := func(cl *client.Client) map[uint64]client.PeerStats {
 		m := map[uint64]client.PeerStats{}
+		diag.ConnectAll(t.Context(), cl)
 		await(t, "all nodes are connected", func() error {
 			for _, p := range cl.Stats().Peers {
 				m[p.NodeID] = p

@@ -134,7 +134,10 @@ class Backlog:
 
 @dataclass(frozen=True)
 class Peer:
-    """The connection to one node. `reason` explains the choice of `transport`."""
+    """The connection to one node. `reason` explains the choice of `transport`.
+
+    A client connects to a node when it first needs it. Until then, `transport` is empty.
+    """
 
     node: int
     address: str

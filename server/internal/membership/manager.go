@@ -48,6 +48,7 @@ type Config struct {
 	Join                []string
 	Shards, Replication uint32
 	Zone, Rack, Host    string
+	HostID              string
 	NoZone, NoRack      bool
 	BootstrapTimeout    time.Duration
 	DuplicateTimeout    time.Duration
@@ -209,6 +210,7 @@ func (m *Manager) record() *kvdv1.NodeRecord {
 		Address:     m.address,
 		Version:     m.cfg.Version,
 		Host:        cmp.Or(m.cfg.Host, registered.GetHost()),
+		HostId:      m.cfg.HostID,
 		CacheBytes:  cmp.Or(m.cacheBytes.Load(), registered.GetCacheBytes()),
 		Role:        m.cfg.Role,
 		CacheId:     m.cfg.CacheID,

@@ -253,6 +253,7 @@ func retryJoin(format string, args ...any) error {
 func validateRecord(r *kvdv1.NodeRecord) error {
 	for name, value := range map[string]string{
 		"address": r.GetAddress(), "zone": r.GetZone(), "rack": r.GetRack(), "host": r.GetHost(), "version": r.GetVersion(),
+		"host ID": r.GetHostId(),
 	} {
 		if len(value) > meta.MaxNodeText {
 			return rpcerr.Invalid("the node's %s has %d bytes, but the limit is %d", name, len(value), meta.MaxNodeText)
@@ -312,7 +313,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	want := m.record()
 	have := m.Node(m.NodeID())
 	current := have.GetAddress() == want.GetAddress() && have.GetVersion() == want.GetVersion() &&
-		have.GetCacheBytes() == want.GetCacheBytes() && sameFailureDomains(have, want)
+		have.GetCacheBytes() == want.GetCacheBytes() && have.GetHostId() == want.GetHostId() &&
+		sameFailureDomains(have, want)
 	if current || have == nil || removed(have) || m.cfg.Life.Conflicted() {
 		return nil
 	}

@@ -152,6 +152,7 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed.Zone = c.Update.GetZone()
 		changed.Rack = c.Update.GetRack()
 		changed.Host = c.Update.GetHost()
+		changed.HostId = c.Update.GetHostId()
 		changed.CacheBytes = c.Update.GetCacheBytes()
 	case *kvdv1.NodeOp_StateChange:
 		have := FindNode(nodes, c.StateChange.GetNodeId())

@@ -251,6 +251,7 @@ func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
 				CacheId:     share.ID,
 				CacheWeight: share.Weight,
 				Role:        m.GetRole(),
+				HostId:      m.GetHostId(),
 			})
 		}
 	}

@@ -1,0 +1,99 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/simnic"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A countedClient remembers the addresses to which it has opened gRPC connections.
+type countedClient struct {
+	*client.Client
+	dialed sync.Map
+}
+
+func (c *cacheFixture) dialCounted(host string) *countedClient {
+	counted := &countedClient{}
+	c.cfg.HostID = host
+	c.cfg.Dialer = func(ctx context.Context, addr string) (net.Conn, error) {
+		counted.dialed.Store(addr, true)
+		return testDial(ctx, addr)
+	}
+	counted.Client = c.dial("data")
+	return counted
+}
+
+// nodes returns how many nodes the client has contacted, after any background work.
+func (c *countedClient) nodes(t *testing.T) (count int) {
+	time.Sleep(3 * time.Second)
+	for _, p := range c.Stats().Peers {
+		_, dialed := c.dialed.Load(p.Address)
+		require.Equal(t, dialed, !p.Idle, "%+v", p)
+		require.Equal(t, dialed, p.Connections > 0, "%+v", p)
+		if dialed {
+			count++
+		}
+	}
+	return count
+}
+
+func (c *countedClient) requireOneSided(t *testing.T) {
+	require.Zero(t, c.Stats().ChunkRPCBytes)
+	require.Empty(t, c.Stats().Fallbacks)
+}
+
+func TestClientsConnectOnlyToTheNodesTheyNeed(t *testing.T) {
+	const (
+		nodes = 9
+		size  = 4 * layout.RunChunks * layout.ChunkSize
+	)
+	virtual(t, func(t *testing.T) {
+		fabric, err := simnic.New(simnic.Config{Clock: struct{ clock.Clock }{clock.System}})
+		require.NoError(t, err)
+		t.Cleanup(fabric.Close)
+		c := newCacheFixture(t, nodes, func(cfg *Config) {
+			cfg.ArenaBytes = 256 << 20 // with slots for the whole model
+			cfg.HostID = fmt.Sprint("host ", founderID(cfg))
+			cfg.Providers = []rdma.Provider{renamedProvider{fabric.Host(cfg.HostID), "tcp"}}
+		})
+		c.cfg.Transport = client.TransportAuto
+		c.cfg.Providers = []rdma.Provider{renamedProvider{fabric.Host("client"), "tcp"}}
+		c.write("model", size)
+		c.write("sample", 100<<10)
+		c.warm(client.WarmOptions{})
+		items := c.list("")
+		model, sample := items[0], items[1]
+
+		reader := c.dialCounted("elsewhere")
+		require.Equal(t, 1, reader.nodes(t), "the endpoint")
+		require.Len(t, reader.Stats().Peers, nodes)
+		require.Equal(t, client.ChunkStats{OneSided: 1}, c.load(reader.Client, sample))
+		require.LessOrEqual(t, reader.nodes(t), 2, "and the owner")
+		_, err = reader.Get(c.ctx, []byte("absent"))
+		require.ErrorIs(t, err, client.ErrNotFound)
+		require.Less(t, reader.nodes(t), nodes, "and the replicas of the catalog and the index")
+		reader.requireOneSided(t)
+
+		rank := c.dialCounted("host 7")
+		require.NotZero(t, c.load(rank.Client, model).Peer)
+		require.Equal(t, 2, rank.nodes(t), "the endpoint and the host's node")
+		rank.requireOneSided(t)
+
+		orphan := c.dialCounted("elsewhere")
+		c.stopNode(0)
+		require.Equal(t, 3, orphan.nodes(t), "the endpoint and two others")
+		_, err = orphan.Get(c.ctx, sample.Key)
+		require.NoError(t, err, "after the loss of the only node that it knew")
+	})
+}
