@@ -63,6 +63,7 @@ func TestNamespacesHaveTheirOwnCatalogShards(t *testing.T) {
 	for namespace := range uint32(32) {
 		shard := shardOf(CatalogKey(namespace))
 		used[shard] = true
+		require.Equal(t, shard, shardOf(WrittenKey(namespace, []byte("key"))))
 		require.Equal(t, shard, shardOf(HeadKey(namespace)))
 		require.Equal(t, shard, shardOf(IndexKey(namespace, 7)))
 

@@ -1,6 +1,7 @@
 package layout
 
 import (
+	"encoding/binary"
 	"math"
 	"math/bits"
 
@@ -42,14 +43,16 @@ const (
 type KeyHash struct{ Lo, Hi uint64 }
 
 // HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. All written keys of a
-// namespace have the same Lo; see WrittenPrefix. So do its catalog, head and indexes.
+// namespace have the same Lo; see WrittenPrefix. Its catalog, head and indexes have that Lo too,
+// so that the namespace depends on one shard.
 func HashKey(seed uint64, key []byte) KeyHash {
 	h := xxh3.Hash128Seed(key, seed)
 	switch {
 	case IsWrittenKey(key):
 		h.Lo = xxh3.HashSeed(key[:writtenHeaderSize], seed)
 	case hasCatalogHeader(key):
-		h.Lo = xxh3.HashSeed(key[:catalogHeaderSize], seed)
+		namespace := binary.BigEndian.Uint32(key[len(catalogPrefix):])
+		h.Lo = xxh3.HashSeed(WatermarkKey(namespace), seed)
 	}
 	return KeyHash{Lo: h.Lo, Hi: h.Hi}
 }
