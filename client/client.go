@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/client/internal/read"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/stack"
+	"github.com/kvd-io/kvd/client/internal/upload"
 	"github.com/kvd-io/kvd/client/internal/write"
 )
 
@@ -19,6 +20,7 @@ type Client struct {
 	records *read.Reader
 	objects *object.Namespace
 	writes  *write.Sender
+	uploads *upload.Uploader
 	locks   *lock.Table
 	chunks  *chunk.Reader
 
@@ -34,6 +36,7 @@ func (c *Client) Close() error {
 	if c.revision != "" {
 		return nil // a view does not own the connections
 	}
+	defer c.uploads.Close()
 	return c.cluster.Close()
 }
 

@@ -42,13 +42,14 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	window := write.NewWindow()
 	c.writes = write.NewSender(cluster, window, c.records)
 	c.locks = lock.NewTable(cluster)
+	c.uploads = upload.NewUploader(cluster, window)
 	c.objects = object.NewNamespace(object.Layers{
 		Cluster:   cluster,
 		Records:   c.records,
 		Chunks:    c.chunks,
 		ReadAhead: chunk.NewBudget(cfg.ReadAheadBytes),
 		Writes:    c.writes,
-		Uploads:   upload.NewUploader(cluster, window),
+		Uploads:   c.uploads,
 		Locks:     c.locks,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})

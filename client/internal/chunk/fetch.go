@@ -86,7 +86,12 @@ func (r *Reader) fetchInline(
 
 func (p *part) wanted() *kvdv1.FetchRequest_Chunk {
 	c := &kvdv1.FetchRequest_Chunk{Key: p.key, Size: int64(p.ChunkLen)}
-	if p.cached() {
+	switch {
+	case p.written():
+		c.Key = nil
+		c.UploadId = p.ID[:]
+		c.Index = p.Index
+	case p.cached():
 		c.Key = p.valueKey
 		c.Version = []byte(p.manifest.OriginVersion)
 		c.Size = p.manifest.Size
@@ -114,6 +119,8 @@ func (r *Reader) applyResult(n *session.Node, p *part, result *kvdv1.FetchRespon
 		p.place = layout.Place{Region: result.GetRegion(), Offset: result.GetOffset()}
 		p.answer = result
 		return true
+	case p.onlyIfHeld:
+		p.Err = errNotHeld
 	}
 	return false
 }

@@ -19,7 +19,7 @@ func (r *Reader) Scope() layout.CacheScope {
 
 // place sets the fields that say where a part is. One without a manifest is cached metadata.
 func (r *Reader) place(p *part) {
-	if p.manifest != nil && !p.manifest.Cached() {
+	if p.manifest != nil && !p.manifest.Cached() && !p.written() {
 		p.key = layout.ChunkKey(p.ID, p.Index)
 		hash, sh := r.cluster.Namespace().HashKey(p.key)
 		p.hash = hash
@@ -33,7 +33,11 @@ func (r *Reader) place(p *part) {
 	p.cacheKey = layout.MakeCacheKey(p.ID, p.Index)
 	p.key = p.cacheKey[:]
 	p.hash = layout.HashKey(r.cluster.Namespace().Seed, p.key)
-	p.placement = r.Scope().Placement(p.valueKey, p.Index)
+	if p.written() {
+		p.placement = layout.PiecePlacement(p.ID, p.Index)
+	} else {
+		p.placement = r.Scope().Placement(p.valueKey, p.Index)
+	}
 	p.shard = layout.LocalShard
 }
 
@@ -94,7 +98,7 @@ func (r *Reader) awaitLeaders(ctx context.Context, parts []*part) {
 	}
 }
 
-// A nodeCall makes one attempt at some parts, which are all cached or all replicated, and sets their
+// A nodeCall makes one attempt at some parts, which are all of one kind, and sets their
 // errors. It calls waiting if the node turns out to be waiting for the origin. It may modify the
 // slice.
 type nodeCall func(ctx context.Context, n *session.Node, parts []*part, waiting func())
@@ -109,6 +113,7 @@ func (r *Reader) callNodes(ctx context.Context, parts []part, maxBytes int, call
 	}
 	r.awaitLeaders(ctx, pending)
 	through := r.chooseThrough(ctx, pending)
+	pending = r.readHeld(ctx, pending, maxBytes, call)
 	_ = owner.Run(ctx, r.cluster, "get", pending, r.score, func(ctx context.Context, parts []*part) {
 		send := func(b *batch, waiting func()) { b.send(ctx, call, waiting) }
 		inParallel(r, makeBatches(parts, maxBytes), through, send)
@@ -128,6 +133,7 @@ func makeBatches(parts []*part, maxBytes int) []*batch {
 	type group struct {
 		node    *session.Node
 		cached  bool
+		written bool
 		through bool
 	}
 	var batches []*batch
@@ -135,7 +141,7 @@ func makeBatches(parts []*part, maxBytes int) []*batch {
 	for len(parts) > 0 {
 		run, bytes := firstRun(parts)
 		parts = parts[len(run):]
-		g := group{run[0].Node, run[0].cached(), run[0].readsThrough()}
+		g := group{run[0].Node, run[0].cached(), run[0].written(), run[0].readsThrough()}
 		b := open[g]
 		if b == nil || len(b.parts)+len(run) > layout.MaxCacheBatch || bytes > maxBytes-b.bytes {
 			b = &batch{node: g.node}

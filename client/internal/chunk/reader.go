@@ -129,6 +129,9 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 		mode = kvdv1.FetchRequest_MODE_READ
 		futile = r.futileLookups.Load() >= maxFutileLookups
 	}
+	if parts[0].onlyIfHeld {
+		mode = kvdv1.FetchRequest_MODE_READ_CACHED
+	}
 	if parts[0].readsThrough() {
 		mode = kvdv1.FetchRequest_MODE_READ_THROUGH
 		if !r.coldThrough.Load() { // the node waits for the host's link, which more requests would not speed up
@@ -181,6 +184,8 @@ type part struct {
 	placement layout.KeyHash // ranks the nodes
 	shard     uint32         // whose index holds the key; layout.LocalShard if the chunk is cached
 	through   *session.Node  // the host's node, if that is asked before the owners
+	// onlyIfHeld keeps the node from looking elsewhere; see readHeld.
+	onlyIfHeld bool
 	lookup
 
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
@@ -191,6 +196,10 @@ type part struct {
 
 func (p *part) succeeded() bool { return p.tier != kvdv1.Tier_TIER_UNSPECIFIED }
 
+// hasOwners reports whether a value's chunks are read like cached ones, rather than from replicas.
+func hasOwners(m *layout.Manifest) bool { return m.Cached() || m.ID.InPieces() }
+
+// cached reports whether a part has an owner, which gets it from an origin or from the holders of a piece.
 func (p *part) cached() bool { return p.shard == layout.LocalShard }
 
 // inParallel calls f for every item, r.Parallelism at a time. A call that reports that it is waiting

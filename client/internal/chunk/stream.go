@@ -276,7 +276,7 @@ func (s *Stream) extendLocked(pos int64) {
 	s.idle.Reset(releaseAfter)
 
 	unit := int64(layout.ChunkSize) // the largest prefetch
-	if s.manifest.Cached() {
+	if hasOwners(s.manifest) {
 		unit *= layout.RunChunks
 	}
 	growth := int64(warmGrowth)
@@ -301,7 +301,7 @@ func (s *Stream) extendLocked(pos int64) {
 		// a block boundary keeps the next from fetching the same block.
 		span := s.spanLocked(end)
 		size := max(layout.BlockSize, 1<<(bits.Len64(uint64(window))-1)/2)
-		if s.manifest.Cached() && size > layout.ChunkSize {
+		if hasOwners(s.manifest) && size > layout.ChunkSize {
 			size = int(min(unit-end%unit, s.stop-end))
 		} else {
 			size = min(span.Length, size-span.Offset%layout.BlockSize)

@@ -18,7 +18,7 @@ import (
 // shareable reports whether a range is worth reading through the host's node. That node transfers whole
 // chunks, so the ranges of samples, which a host reads only once, are not.
 func (rg *Range) shareable() bool {
-	if !rg.Manifest.Cached() || rg.Manifest.Chunks() <= 1 {
+	if !hasOwners(rg.Manifest) || rg.Manifest.Size <= layout.ChunkSize {
 		return false
 	}
 	return rg.Scan || len(rg.Dst) >= layout.ChunkSize

@@ -54,6 +54,12 @@ func (n *Node) timedOut(sent time.Time) {
 	}
 }
 
+// TryBulk calls f once, for a request that is large or may wait. It gives up when the node has been silent
+// for ConnectTimeout.
+func (n *Node) TryBulk(ctx context.Context, f RPC) error {
+	return n.tryWhileAlive(ctx, n.c.cfg.ConnectTimeout, func() bool { return true }, f)
+}
+
 // tryWhileAlive calls f once. It gives up when the node has been silent for limit, or when wanted
 // returns false. Sending a large request again to a node that is working on it would only add to the
 // congestion that has delayed it.

@@ -72,6 +72,21 @@ func (s *Session) Ended() bool { return s.ended.Load() }
 // Node returns the session's node, or nil if it has left the cluster.
 func (s *Session) Node() *Node { return s.c.members.Node(s.NodeID) }
 
+// CanLend reports whether the node can read this process's memory. s may be nil.
+func (s *Session) CanLend() bool {
+	if s == nil {
+		return false
+	}
+	_, ok := s.Conn.(rdma.Lender)
+	return ok
+}
+
+// Lend lets the node read m, which must be the same in all calls, and returns the session's ID, with which
+// a request refers to it. CanLend must be true.
+func (s *Session) Lend(ctx context.Context, m *rdma.Memory) (id []byte, err error) {
+	return s.id, s.Conn.(rdma.Lender).Lend(ctx, m)
+}
+
 // LacksReplica reports whether the node is known to have no replica of the shard.
 func (s *Session) LacksReplica(shard uint32) bool {
 	info := s.replicas[shard].info.Load()

@@ -67,7 +67,7 @@ func (u *Upload) reference(extents []layout.Extent) error {
 
 // coverWritten adds an extent for the bytes written since the last one. Finish sets its UploadSize.
 func (u *Upload) coverWritten() {
-	written := u.own.Size + int64(len(u.pending))
+	written := u.written()
 	u.extents = append(u.extents, layout.Extent{
 		ID:        u.own.ID,
 		ChunkSize: u.own.ChunkSize,

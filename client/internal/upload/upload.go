@@ -1,6 +1,9 @@
 // Package upload builds the manifests of large values. It stores new bytes as chunks, concurrently
 // and in bounded memory, and takes references to the chunks of existing values. The caller commits
 // the resulting manifest.
+//
+// The chunks go to a sink: pieces on two nodes in a writable cache namespace (pieces.go), and otherwise
+// replicated keys (replicated.go).
 package upload
 
 import (
@@ -14,14 +17,12 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/client/internal/write"
-	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -56,12 +57,28 @@ type RPC = func(context.Context, *conn.Remote) error
 type Uploader struct {
 	Namespace uint32
 	MaxInline int // the cluster's limit on a record, which also limits a chunk
-	// Window limits the chunks in flight. Uploads hold no other memory than that, and one chunk each.
+	// Window limits the chunks in flight. Uploads hold no other memory than that, and one buffer each.
 	Window  *write.Window
 	ShardOf func(key []byte) uint32
 	// CallLeader delivers a request to a shard's leader, within CallTimeout if ctx has no deadline.
 	CallLeader  func(ctx context.Context, shard uint32, rpc RPC) error
 	CallTimeout time.Duration
+
+	holders holders // nil if the Uploader cannot write to cache namespaces
+}
+
+// Close frees the memory that the Uploader has lent to nodes, once its uploads have ended.
+func (up *Uploader) Close() { up.holders.close() }
+
+// A sink stores the chunks of one upload. It reports a failure by ending the upload.
+type sink interface {
+	// newBuffer returns an empty buffer for one or more chunks from the given index on.
+	newBuffer(first int64) *buffer
+	// store takes over a buffer, and stores its chunks in the background. last is a hint that no more
+	// will follow. It passes the outcome to release once it has freed the buffer.
+	store(first int64, b *buffer, last bool, release func(error))
+	// drain waits until the chunks are durable, or the upload has ended.
+	drain()
 }
 
 // NewUploader returns an Uploader that uses a client's sessions.
@@ -71,6 +88,7 @@ func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 		MaxInline:   cluster.Namespace().MaxValue,
 		CallTimeout: cluster.Config().CallTimeout,
 		Window:      window,
+		holders:     &clusterHolders{cluster: cluster},
 		ShardOf: func(key []byte) uint32 {
 			_, shard := cluster.Namespace().HashKey(key)
 			return shard.ID
@@ -91,13 +109,14 @@ type Upload struct {
 	partOf []byte // nil unless this is a part
 	ttl    time.Duration
 
-	ctx  context.Context // canceled when the upload ends; its cause is the first error
-	fail context.CancelCauseFunc
-	puts sync.WaitGroup
+	ctx   context.Context // canceled when the upload ends; its cause is the first error
+	fail  context.CancelCauseFunc
+	tasks sync.WaitGroup // of the sink
+	sink  sink
 
 	own     layout.Manifest // covers the chunks sent so far
 	hash    *xxh3.Hasher    // of those chunks
-	pending []byte          // the chunk being filled; taken from the buffer pool
+	pending *buffer         // the chunks being filled, or nil
 
 	reserved int64 // how many bytes of chunks the upload may store
 	refusal  error // why it got no more
@@ -138,6 +157,11 @@ func (up *Uploader) open(ctx context.Context, req *kvdv1.BeginUploadRequest) (*U
 		u.reserved = resp.GetReservedBytes()
 	}
 	u.ctx, u.fail = context.WithCancelCause(ctx)
+	if u.own.ID.InPieces() {
+		u.sink = newPieceSink(u)
+	} else {
+		u.sink = newReplicatedSink(u)
+	}
 	go u.renew()
 	return u, nil
 }
@@ -170,6 +194,10 @@ func call[Req, Resp any](
 	})
 	return resp, err
 }
+
+// patience returns how long to retry a request. The whole upload fails if one does, so that is its full
+// TTL. A short TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
+func (u *Upload) patience() time.Duration { return max(u.ttl, u.up.CallTimeout) }
 
 func (u *Upload) renew() {
 	for syncutil.Sleep(u.ctx, u.ttl/4) {
@@ -205,13 +233,16 @@ func (u *Upload) reserve(size int64) error {
 func (u *Upload) Write(p []byte) (n int, err error) {
 	for n < len(p) && u.ctx.Err() == nil {
 		if u.pending == nil {
-			u.pending = (*protoalias.Buffers.Get(u.own.ChunkSize))[:0]
+			u.pending = u.sink.newBuffer(u.own.Chunks())
 		}
-		take := min(len(p)-n, u.own.ChunkSize-len(u.pending))
-		u.pending = append(u.pending, p[n:n+take]...)
-		n += take
-		if len(u.pending) == u.own.ChunkSize {
-			u.flush()
+		b := u.pending
+		// Hashing follows the copy chunk by chunk, while the data is in the CPU's cache.
+		part := p[n:][:min(len(p)-n, cap(b.data)-len(b.data), u.own.ChunkSize)]
+		b.data = append(b.data, part...)
+		_, _ = u.hash.Write(part) // never fails
+		n += len(part)
+		if len(b.data) == cap(b.data) {
+			u.flush(false)
 		}
 	}
 	return n, u.err()
@@ -229,52 +260,35 @@ func (u *Upload) err() error {
 	return err
 }
 
-// flush sends the buffered chunk to the cluster in the background.
-func (u *Upload) flush() {
-	data, index := u.pending, u.own.Chunks()
+// flush sends the buffered chunks to the cluster in the background.
+func (u *Upload) flush(last bool) {
+	b := u.pending
+	first := u.own.Chunks()
 	u.pending = nil
-	u.own.Size += int64(len(data))
+	u.own.Size += int64(len(b.data))
 	if err := u.reserve(u.own.Size); err != nil {
 		u.fail(err)
+		b.free()
 		return
 	}
-	_, _ = u.hash.Write(data) // never fails
-	release, ok := u.up.Window.Acquire(u.ctx, max(len(data), minChunkCost))
+	release, ok := u.up.Window.Acquire(u.ctx, max(len(b.data), minChunkCost))
 	if !ok {
+		b.free()
 		return // the caller finds the cause in u.err
 	}
-	u.puts.Go(func() {
-		chunk := mem.NewBuffer(&data, protoalias.Buffers)
-		err := u.putChunk(index, chunk)
-		if err != nil {
-			u.fail(err)
-		}
-		chunk.Free()
-		release(err)
-	})
+	u.sink.store(first, b, last, release)
 }
 
-func (u *Upload) putChunk(index int64, chunk mem.Buffer) error {
-	// The whole upload fails if one chunk does, so keep retrying for the upload's full TTL. A short
-	// TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
-	ctx, cancel := context.WithTimeout(u.ctx, max(u.ttl, u.up.CallTimeout))
-	defer cancel()
-	req := &kvdv1.PutChunkRequest{
-		NamespaceId: u.target.NamespaceId,
-		Id:          u.target.Id,
-		Index:       index,
-		Data:        chunk.ReadOnlyData(),
+// written returns the number of bytes that the upload has stored or buffered.
+func (u *Upload) written() int64 {
+	if u.pending == nil {
+		return u.own.Size
 	}
-	shard := u.up.ShardOf(layout.ChunkKey(u.own.ID, index))
-	resp, err := call(ctx, u.up, shard, kvdv1.UploadsClient.PutChunk, req, grpc.ForceCodecV2(protoalias.Lend(chunk)))
-	if err == nil && resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		return fmt.Errorf("%w: chunk %d already exists with different contents", conn.ErrCorrupt, index)
-	}
-	return err
+	return u.own.Size + int64(len(u.pending.data))
 }
 
 // Size returns the length of the value so far.
-func (u *Upload) Size() int64 { return u.own.Size + int64(len(u.pending)) - u.rewound + u.sharedSize }
+func (u *Upload) Size() int64 { return u.written() - u.rewound + u.sharedSize }
 
 // Finish waits until every chunk is durable and returns the manifest to commit.
 func (u *Upload) Finish() (layout.Manifest, error) {
@@ -293,11 +307,11 @@ func (u *Upload) Finish() (layout.Manifest, error) {
 // passed to Share, for as long as the upload is open.
 func (u *Upload) Rewind() (layout.Manifest, error) {
 	u.coverWritten()
-	if u.pending != nil {
+	if b := u.pending; b != nil {
 		// Only the last chunk of an upload may be short, and more may follow.
-		padding := u.pending[len(u.pending):u.own.ChunkSize]
-		clear(padding)
-		u.pending = u.pending[:u.own.ChunkSize]
+		end := (len(b.data) + u.own.ChunkSize - 1) / u.own.ChunkSize * u.own.ChunkSize
+		clear(b.data[len(b.data):end])
+		b.data = b.data[:end]
 	}
 	m, err := u.drain()
 	u.extents = nil
@@ -312,9 +326,9 @@ func (u *Upload) Rewind() (layout.Manifest, error) {
 // drain waits until every chunk is durable and returns the manifest of u.extents.
 func (u *Upload) drain() (layout.Manifest, error) {
 	if u.pending != nil {
-		u.flush()
+		u.flush(true)
 	}
-	u.puts.Wait()
+	u.sink.drain()
 	if err := u.err(); err != nil {
 		return layout.Manifest{}, err
 	}
@@ -329,7 +343,12 @@ func (u *Upload) drain() (layout.Manifest, error) {
 // Close cancels any chunk writes in flight and stops renewing the upload's TTL.
 func (u *Upload) Close() {
 	u.fail(nil)
-	u.puts.Wait()
+	u.tasks.Wait()
+	if u.pending != nil {
+		u.own.Size = u.written()
+		u.pending.free()
+		u.pending = nil
+	}
 }
 
 // Abort closes the upload and asks the server to discard its chunks, ignoring errors. It does not

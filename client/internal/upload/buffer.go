@@ -1,0 +1,113 @@
+package upload
+
+import (
+	"sync"
+
+	"google.golang.org/grpc/mem"
+
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// A buffer holds consecutive chunks of an upload.
+type buffer struct {
+	data []byte // its capacity is a whole number of chunks
+
+	// The memory is either on the heap or in a loan.
+	pooled *[]byte
+	shared mem.Buffer // set by share
+	loan   *loan
+	offset int // in the loan
+}
+
+func newHeapBuffer(size int) *buffer {
+	pooled := protoalias.Buffers.Get(size)
+	return &buffer{data: (*pooled)[:0:size], pooled: pooled}
+}
+
+// share returns the data of a heap buffer for protoalias.Lend. The data must not change afterwards.
+func (b *buffer) share() mem.Buffer {
+	if b.shared == nil {
+		*b.pooled = (*b.pooled)[:len(b.data)]
+		b.shared = mem.NewBuffer(b.pooled, protoalias.Buffers)
+	}
+	return b.shared
+}
+
+func (b *buffer) free() {
+	switch {
+	case b.loan != nil:
+		b.loan.put(b.offset)
+	case b.shared != nil:
+		b.shared.Free()
+	default:
+		protoalias.Buffers.Put(b.pooled)
+	}
+}
+
+const (
+	lentBufferSize = layout.MaxFetchBytes
+	// lentBuffers covers the window, and a buffer for each of many uploads. Only those that have been
+	// in use at once cost memory.
+	lentBuffers = 64
+)
+
+// A loan is the memory that a client lends to the nodes on its host. The zero value has none yet.
+type loan struct {
+	mu     sync.Mutex
+	memory *rdma.Memory
+	failed bool  // the memory could not be allocated
+	free   []int // offsets; the most recently used is last
+	closed bool
+}
+
+// get returns a buffer with a capacity of size bytes, at most lentBufferSize, or nil if there is none.
+func (l *loan) get(size int) *buffer {
+	l.mu.Lock()
+	if l.memory == nil && !l.failed && !l.closed {
+		l.allocateLocked()
+	}
+	if len(l.free) == 0 || l.closed {
+		l.mu.Unlock()
+		return nil
+	}
+	offset := l.free[len(l.free)-1]
+	l.free = l.free[:len(l.free)-1]
+	l.mu.Unlock()
+	l.memory.Populate(uint64(offset), uint64(size))
+	return &buffer{data: l.memory.Bytes()[offset:][:0:size], loan: l, offset: offset}
+}
+
+func (l *loan) allocateLocked() {
+	memory, err := rdma.AllocMemory("kvd-writes", lentBuffers*lentBufferSize, rdma.MemoryOptions{Shareable: true})
+	if err != nil {
+		l.failed = true
+		return
+	}
+	l.memory = memory
+	for i := lentBuffers - 1; i >= 0; i-- {
+		l.free = append(l.free, i*lentBufferSize)
+	}
+}
+
+func (l *loan) put(offset int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.free = append(l.free, offset)
+	l.freeIfUnusedLocked()
+}
+
+// close frees the memory once all buffers have been freed.
+func (l *loan) close() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.closed = true
+	l.freeIfUnusedLocked()
+}
+
+func (l *loan) freeIfUnusedLocked() {
+	if l.closed && len(l.free) == lentBuffers {
+		_ = l.memory.Free() // it fails only for a wrong address
+	}
+}
