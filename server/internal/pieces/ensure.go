@@ -19,6 +19,10 @@ type goal struct {
 	forWriter bool
 	failed    []uint64 // the nodes that have failed the writer
 
+	// salvage means that the piece has just lost its last synced copy. If the copies are damaged in different
+	// chunks, a pull still succeeds.
+	salvage bool
+
 	spare     bool              // the piece should have maxCopies
 	sightings map[uint64]uint64 // see leader.sightings
 }
@@ -44,8 +48,9 @@ func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 // target returns the member that should get another copy of a piece, or nil.
 func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	holders := v.holding(p)
-	if len(holders) == 0 || (!g.forWriter && v.answering(holders) == 0) {
-		return nil // there is no source
+	hasSource := v.answering(holders) > 0 || (g.forWriter && len(holders) > 0)
+	if !hasSource && !g.salvage {
+		return nil
 	}
 	counted := g.counted(v, p)
 	enough := len(counted) >= g.copies(v)
@@ -169,8 +174,13 @@ func (t *task) confirmCopies(ctx context.Context) error {
 			likely = append(likely, c)
 		}
 	}
-	if err := t.ask(ctx, v, likely); err != nil || !t.goal.forWriter || fsm.SyncedCopies(t.piece) > 0 {
+	readable := v.answering(v.holding(t.piece)) > 0
+	if err := t.ask(ctx, v, likely); err != nil || fsm.SyncedCopies(t.piece) > 0 {
 		return err
+	}
+	if !t.goal.forWriter {
+		t.goal.salvage = readable && len(likely) > 1
+		return nil
 	}
 	// A writer waits for nodes that may hang only if no other has the piece.
 	return t.ask(ctx, v, unlikely)
