@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/clock"
@@ -66,7 +67,8 @@ func (n *Node) runSweeper(ctx context.Context) {
 func (n *Node) runQuotas(ctx context.Context) {
 	every(ctx, n.cfg.Clock, quota.Interval, func() {
 		n.sessions.CloseDropped(n.namespaces.Dropped)
-		if err := n.quotas.Reconcile(ctx); err != nil && ctx.Err() == nil {
+		err := errors.Join(n.quotas.Reconcile(ctx), n.kv.AbortDropped(ctx, n.namespaces.Dropped))
+		if err != nil && ctx.Err() == nil {
 			n.log.Info("failed to delete keys over a storage quota or in a dropped namespace; will retry", "err", err)
 		}
 	})

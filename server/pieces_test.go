@@ -144,6 +144,40 @@ func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
 	})
 }
 
+func TestDroppedNamespaceLeavesNoPieces(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		w.store("a", randomValue(smallPiece))
+		multipart, err := w.runs.CreateMultipart(w.ctx, []byte("b"))
+		require.NoError(t, err)
+		_, err = multipart.PutPart(w.ctx, 1, randomValue(smallPiece))
+		require.NoError(t, err)
+		require.Len(t, w.copyFiles(0), 2, "a single node keeps one copy")
+		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
+		within(t, time.Minute, "all files to be deleted", func() bool { return len(w.copyFiles(0)) == 0 })
+	})
+}
+
+func TestTwoDamagedCopiesMakeAnIntactOne(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		w.writeFrom(0, "a", value)
+		damaged := w.records()[0].GetCopies()
+		for i := range 2 {
+			path := w.copyFiles(i)[0]
+			data, err := os.ReadFile(path)
+			require.NoError(t, err)
+			data[i*(len(data)-1)] ^= 1 // in the first chunk, or the last
+			require.NoError(t, os.WriteFile(path, data, 0o600))
+			require.NoError(t, w.nodes[i].pieces.Scrub(w.ctx, nil))
+		}
+		within(t, time.Minute, "new copies", func() bool {
+			p := w.records()[0]
+			return len(holdersOf(p)) == 2 && p.GetCopies()[0].GetId() != damaged[0].GetId()
+		})
+		w.requireValue("a", value)
+	})
+}
+
 func TestPiecesAreRepaired(t *testing.T) {
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		value := randomValue(2 * smallPiece)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"maps"
+	"slices"
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -193,6 +194,19 @@ func (s *Shard) Usage(namespace uint32) Usage {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
 	return s.usage.byNamespace[namespace]
+}
+
+// NamespacesWithPieces returns the IDs of the namespaces that have pieces in this shard, in order.
+func (s *Shard) NamespacesWithPieces() (ids []uint32) {
+	s.usage.mu.Lock()
+	defer s.usage.mu.Unlock()
+	for id, u := range s.usage.byNamespace {
+		if u.Pieces > 0 {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	return ids
 }
 
 // CopiesByNode returns how many copies the shard's pieces have on each node that has any.

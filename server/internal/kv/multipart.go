@@ -100,3 +100,29 @@ func (s *Service) ListMultiparts(
 	})
 	return resp, err
 }
+
+// AbortDropped aborts some of the multipart uploads that dropped namespaces have in the shards that this
+// node leads. Their pieces would otherwise stay for multipartTTL.
+func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint32) bool) error {
+	for _, r := range s.cfg.Replicas.All() {
+		for _, namespace := range r.NamespacesWithPieces() {
+			if r.ServedTerm() == 0 || !dropped(namespace) {
+				continue
+			}
+			open, err := r.Multiparts(&kvdv1.ListMultipartsRequest{NamespaceId: namespace}, multipartsPerPage)
+			if err != nil {
+				return rpcerr.FromEngine(err)
+			}
+			for _, u := range open.GetUploads() {
+				op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: u.GetId(), NamespaceId: namespace, Key: u.GetKey()}
+				ctx, cancel := context.WithTimeout(ctx, expireTimeout)
+				_, err := s.proposeUpload(ctx, r.Number, op, 0)
+				cancel()
+				if err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
