@@ -127,7 +127,6 @@ func (n *Node) openServices() {
 		Revisions:  n.revisions,
 		WriteBack:  n.writeBack,
 		Pieces:     n.keeper,
-		Copies:     n.holder,
 		Holder:     n.holder,
 		Sessions:   n.sessions,
 		Topology:   n.topology,

@@ -279,6 +279,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runSweeper)
 	n.life.Go(n.keeper.Run)
 	n.life.Go(n.runCopySweeper)
+	n.life.Go(n.runLeftoverSweeper)
 	n.life.Go(n.holder.RunScrubber)
 	n.life.Go(n.revisions.Run)
 	n.life.Go(n.writeBack.Run)

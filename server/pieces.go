@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/storage/piece"
 )
@@ -55,4 +56,15 @@ func (n *Node) runCopySweeper(ctx context.Context) {
 			n.log.Info("failed to delete unused copies of written data; will retry", "err", err)
 		}
 	})
+}
+
+// runLeftoverSweeper finds the copies that the node had in an earlier cluster, and deletes them in time.
+func (n *Node) runLeftoverSweeper(ctx context.Context) {
+	sweep := func() {
+		if err := n.pieces.SweepLeftovers(ctx, n.members.Clock().Now()); err != nil && ctx.Err() == nil {
+			n.log.Warn("failed to delete the written data of another cluster; will retry", "err", err)
+		}
+	}
+	sweep()
+	every(ctx, n.cfg.Clock, time.Minute, sweep)
 }

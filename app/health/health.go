@@ -48,6 +48,8 @@ const (
 	EndpointUnknown     Code = "endpoint_unknown"
 	ReadOnly            Code = "read_only"
 	CacheDrive          Code = "cache_drive"
+	WriteDrive          Code = "write_drive"
+	LeftoverPieces      Code = "leftover_pieces"
 	OriginFailing       Code = "origin_failing"
 	DiskFull            Code = "disk_full"
 	NoRoom              Code = "no_room"

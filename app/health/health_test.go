@@ -388,6 +388,13 @@ func TestCheck(t *testing.T) {
 		{"stalled cache drive", func(s *fixture) {
 			s.node(2).Status.CacheDrives = []*kvdv1.CacheDrive{{Dir: "/a"}, {Dir: "/b", Fault: "stalled", Cause: "no answer"}}
 		}, Degraded, []want{{Degraded, CacheDrive, []uint64{2}, nil, []string{"/b, which is stalled (no answer)", "thaw"}}}},
+		{"hung write drive", func(s *fixture) {
+			s.node(2).Status.WriteDrives = []*kvdv1.WriteDrive{{Dir: "/a"}, {Dir: "/b", Fault: "no answer"}}
+		}, Degraded, []want{{Degraded, WriteDrive, []uint64{2}, nil, []string{"/b (no answer)", "--write-dir"}}}},
+		{"pieces of an earlier cluster", func(s *fixture) {
+			leftovers := []*kvdv1.WriteDrive_Leftovers{{Dir: "/a/old", Bytes: 1 << 30}}
+			s.node(2).Status.WriteDrives = []*kvdv1.WriteDrive{{Dir: "/a", Leftovers: leftovers}}
+		}, Healthy, []want{{Info, LeftoverPieces, []uint64{2}, nil, []string{"1.0 GiB", "/a/old", "kvd recover"}}}},
 		{"follower low on disk space", func(s *fixture) { s.lead(1, 2, 1, 2, 3); s.node(2).Status.ReadOnly = true }, Degraded,
 			[]want{{Degraded, ReadOnly, []uint64{2}, nil, []string{"leads no shards", "disk space"}}}},
 		{"node starting", func(s *fixture) {

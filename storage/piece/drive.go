@@ -40,6 +40,8 @@ type drive struct {
 	reserved atomic.Int64  // the bytes that open copies have yet to write
 	free     atomic.Int64  // the bytes that were available when last measured
 
+	leftovers atomic.Pointer[[]Leftovers] // as of the latest sweep
+
 	mu       sync.Mutex
 	overdue  int           // calls that have been given up and have not returned
 	stalled  chan struct{} // closed while there are any

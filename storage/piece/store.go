@@ -265,6 +265,8 @@ type Drive struct {
 	Available int64
 	// Fault is why the drive gets no new copies, or nil.
 	Fault error
+	// Leftovers are as of the latest SweepLeftovers.
+	Leftovers []Leftovers
 }
 
 // Drives returns the state of the drives, in the order of Config.Dirs. It does no I/O.
@@ -272,6 +274,9 @@ func (s *Store) Drives() []Drive {
 	drives := make([]Drive, len(s.drives))
 	for i, d := range s.drives {
 		drives[i] = Drive{Dir: d.dir, Fault: d.problem()}
+		if leftovers := d.leftovers.Load(); leftovers != nil {
+			drives[i].Leftovers = *leftovers
+		}
 		if drives[i].Fault == nil {
 			drives[i].Available = max(0, s.room(d))
 		}

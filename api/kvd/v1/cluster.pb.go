@@ -885,6 +885,7 @@ type StatusResponse struct {
 	// Why the node's disk cannot take a new replica or a snapshot, with a remedy; empty if it can.
 	NoRoomReason  string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
 	CacheDrives   []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
+	WriteDrives   []*WriteDrive  `protobuf:"bytes,41,rep,name=write_drives,json=writeDrives,proto3" json:"write_drives,omitempty"`
 	OriginFaults  []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	Role          Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1096,6 +1097,13 @@ func (x *StatusResponse) GetCacheDrives() []*CacheDrive {
 	return nil
 }
 
+func (x *StatusResponse) GetWriteDrives() []*WriteDrive {
+	if x != nil {
+		return x.WriteDrives
+	}
+	return nil
+}
+
 func (x *StatusResponse) GetOriginFaults() []*OriginFault {
 	if x != nil {
 		return x.OriginFaults
@@ -1257,6 +1265,83 @@ func (x *CacheDrive) GetCause() string {
 	return ""
 }
 
+// WriteDrive describes one directory with a node's copies of pieces.
+type WriteDrive struct {
+	state          protoimpl.MessageState  `protogen:"open.v1"`
+	Dir            string                  `protobuf:"bytes,1,opt,name=dir,proto3" json:"dir,omitempty"`
+	UsedBytes      uint64                  `protobuf:"varint,2,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	AvailableBytes uint64                  `protobuf:"varint,3,opt,name=available_bytes,json=availableBytes,proto3" json:"available_bytes,omitempty"`
+	Fault          string                  `protobuf:"bytes,4,opt,name=fault,proto3" json:"fault,omitempty"` // Why the drive gets no new copies; human-readable. Empty if it works.
+	Leftovers      []*WriteDrive_Leftovers `protobuf:"bytes,5,rep,name=leftovers,proto3" json:"leftovers,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *WriteDrive) Reset() {
+	*x = WriteDrive{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteDrive) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteDrive) ProtoMessage() {}
+
+func (x *WriteDrive) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteDrive.ProtoReflect.Descriptor instead.
+func (*WriteDrive) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *WriteDrive) GetDir() string {
+	if x != nil {
+		return x.Dir
+	}
+	return ""
+}
+
+func (x *WriteDrive) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *WriteDrive) GetAvailableBytes() uint64 {
+	if x != nil {
+		return x.AvailableBytes
+	}
+	return 0
+}
+
+func (x *WriteDrive) GetFault() string {
+	if x != nil {
+		return x.Fault
+	}
+	return ""
+}
+
+func (x *WriteDrive) GetLeftovers() []*WriteDrive_Leftovers {
+	if x != nil {
+		return x.Leftovers
+	}
+	return nil
+}
+
 type ArenaStatus struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	LimitBytes      uint64                 `protobuf:"varint,1,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
@@ -1272,7 +1357,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1369,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1382,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1370,7 +1455,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1467,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1480,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -1498,7 +1583,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1595,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1608,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1549,7 +1634,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1561,7 +1646,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1574,7 +1659,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -1635,7 +1720,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1647,7 +1732,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1660,7 +1745,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -1681,7 +1766,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1693,7 +1778,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1706,7 +1791,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -1731,7 +1816,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1828,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1841,7 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 type UsageRequest struct {
@@ -1767,7 +1852,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1779,7 +1864,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1792,7 +1877,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 type UsageResponse struct {
@@ -1804,7 +1889,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1816,7 +1901,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1829,7 +1914,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -1860,7 +1945,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1872,7 +1957,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1885,7 +1970,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -1980,7 +2065,7 @@ type ListingStatus struct {
 
 func (x *ListingStatus) Reset() {
 	*x = ListingStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2077,7 @@ func (x *ListingStatus) String() string {
 func (*ListingStatus) ProtoMessage() {}
 
 func (x *ListingStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2090,7 @@ func (x *ListingStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListingStatus.ProtoReflect.Descriptor instead.
 func (*ListingStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListingStatus) GetNamespace() string {
@@ -2051,7 +2136,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2063,7 +2148,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2076,7 +2161,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 type ListNamespacesResponse struct {
@@ -2088,7 +2173,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2185,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2198,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2133,7 +2218,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2145,7 +2230,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2158,7 +2243,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2183,7 +2268,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2280,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2293,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2225,7 +2310,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2237,7 +2322,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2250,7 +2335,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -2295,7 +2380,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2392,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2405,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -2371,7 +2456,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +2468,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +2481,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -2443,7 +2528,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2540,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2553,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -2486,7 +2571,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2583,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2596,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 type ListTokensResponse struct {
@@ -2523,7 +2608,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2535,7 +2620,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2548,7 +2633,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2567,7 +2652,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2579,7 +2664,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2592,7 +2677,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2610,7 +2695,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2622,7 +2707,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2635,7 +2720,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 type RotateKeysRequest struct {
@@ -2647,7 +2732,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2659,7 +2744,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2672,7 +2757,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -2691,7 +2776,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2703,7 +2788,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2716,12 +2801,73 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
 	if x != nil {
 		return x.Sessions
+	}
+	return 0
+}
+
+// Leftovers is a directory with the copies that the node had in another cluster.
+type WriteDrive_Leftovers struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Dir           string                 `protobuf:"bytes,1,opt,name=dir,proto3" json:"dir,omitempty"`
+	Bytes         uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	ExpiresUnixMs int64                  `protobuf:"varint,3,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // When the node deletes them.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WriteDrive_Leftovers) Reset() {
+	*x = WriteDrive_Leftovers{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WriteDrive_Leftovers) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WriteDrive_Leftovers) ProtoMessage() {}
+
+func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WriteDrive_Leftovers.ProtoReflect.Descriptor instead.
+func (*WriteDrive_Leftovers) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15, 0}
+}
+
+func (x *WriteDrive_Leftovers) GetDir() string {
+	if x != nil {
+		return x.Dir
+	}
+	return ""
+}
+
+func (x *WriteDrive_Leftovers) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *WriteDrive_Leftovers) GetExpiresUnixMs() int64 {
+	if x != nil {
+		return x.ExpiresUnixMs
 	}
 	return 0
 }
@@ -2790,7 +2936,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xec\b\n" +
+	"\rStatusRequest\"\xa3\t\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2821,7 +2967,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rstalled_share\x18! \x01(\x01R\fstalledShare\x12&\n" +
 	"\x0fshards_in_doubt\x18\" \x03(\rR\rshardsInDoubt\x12$\n" +
 	"\x0eno_room_reason\x18# \x01(\tR\fnoRoomReason\x125\n" +
-	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x128\n" +
+	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x125\n" +
+	"\fwrite_drives\x18) \x03(\v2\x12.kvd.v1.WriteDriveR\vwriteDrives\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
@@ -2840,7 +2987,19 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"used_bytes\x18\x03 \x01(\x04R\tusedBytes\x12\x14\n" +
 	"\x05fault\x18\x04 \x01(\tR\x05fault\x12\x14\n" +
-	"\x05cause\x18\x05 \x01(\tR\x05cause\"\xf4\x01\n" +
+	"\x05cause\x18\x05 \x01(\tR\x05cause\"\x95\x02\n" +
+	"\n" +
+	"WriteDrive\x12\x10\n" +
+	"\x03dir\x18\x01 \x01(\tR\x03dir\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x02 \x01(\x04R\tusedBytes\x12'\n" +
+	"\x0favailable_bytes\x18\x03 \x01(\x04R\x0eavailableBytes\x12\x14\n" +
+	"\x05fault\x18\x04 \x01(\tR\x05fault\x12:\n" +
+	"\tleftovers\x18\x05 \x03(\v2\x1c.kvd.v1.WriteDrive.LeftoversR\tleftovers\x1a[\n" +
+	"\tLeftovers\x12\x10\n" +
+	"\x03dir\x18\x01 \x01(\tR\x03dir\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12&\n" +
+	"\x0fexpires_unix_ms\x18\x03 \x01(\x03R\rexpiresUnixMs\"\xf4\x01\n" +
 	"\vArenaStatus\x12\x1f\n" +
 	"\vlimit_bytes\x18\x01 \x01(\x04R\n" +
 	"limitBytes\x12)\n" +
@@ -2991,7 +3150,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -3009,96 +3168,100 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*StatusResponse)(nil),          // 13: kvd.v1.StatusResponse
 	(*OriginFault)(nil),             // 14: kvd.v1.OriginFault
 	(*CacheDrive)(nil),              // 15: kvd.v1.CacheDrive
-	(*ArenaStatus)(nil),             // 16: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),  // 17: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil), // 18: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),  // 19: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil), // 20: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),    // 21: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),   // 22: kvd.v1.DropNamespaceResponse
-	(*UsageRequest)(nil),            // 23: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),           // 24: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),          // 25: kvd.v1.NamespaceUsage
-	(*ListingStatus)(nil),           // 26: kvd.v1.ListingStatus
-	(*ListNamespacesRequest)(nil),   // 27: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),  // 28: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),   // 29: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),  // 30: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                   // 31: kvd.v1.Grant
-	(*TokenInfo)(nil),               // 32: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),      // 33: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 34: kvd.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 35: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 36: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 37: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 38: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 39: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 40: kvd.v1.RotateKeysResponse
-	nil,                             // 41: kvd.v1.StatusResponse.SharedSettingsEntry
-	(Role)(0),                       // 42: kvd.v1.Role
-	(*Member)(nil),                  // 43: kvd.v1.Member
-	(*ShardReplica)(nil),            // 44: kvd.v1.ShardReplica
-	(*NamespaceInfo)(nil),           // 45: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 46: kvd.v1.Backlog
+	(*WriteDrive)(nil),              // 16: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),             // 17: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),  // 18: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil), // 19: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),  // 20: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil), // 21: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),    // 22: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),   // 23: kvd.v1.DropNamespaceResponse
+	(*UsageRequest)(nil),            // 24: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),           // 25: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),          // 26: kvd.v1.NamespaceUsage
+	(*ListingStatus)(nil),           // 27: kvd.v1.ListingStatus
+	(*ListNamespacesRequest)(nil),   // 28: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),  // 29: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),   // 30: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 31: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                   // 32: kvd.v1.Grant
+	(*TokenInfo)(nil),               // 33: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),      // 34: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),     // 35: kvd.v1.CreateTokenResponse
+	(*ListTokensRequest)(nil),       // 36: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 37: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 38: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 39: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 40: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 41: kvd.v1.RotateKeysResponse
+	nil,                             // 42: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*WriteDrive_Leftovers)(nil),    // 43: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 44: kvd.v1.Role
+	(*Member)(nil),                  // 45: kvd.v1.Member
+	(*ShardReplica)(nil),            // 46: kvd.v1.ShardReplica
+	(*NamespaceInfo)(nil),           // 47: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 48: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	42, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	44, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	4,  // 2: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 3: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 4: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	43, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	44, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	16, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	41, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	45, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	46, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	17, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	42, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
 	15, // 9: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	14, // 10: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	42, // 11: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	45, // 12: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	45, // 13: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	25, // 14: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	26, // 15: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	46, // 16: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	45, // 17: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	31, // 18: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	31, // 19: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	32, // 20: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	32, // 21: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 22: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	17, // 23: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	27, // 24: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	19, // 25: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	21, // 26: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	23, // 27: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	29, // 28: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	33, // 29: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	35, // 30: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	37, // 31: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	39, // 32: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 33: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 34: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 35: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 36: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 37: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	18, // 38: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	28, // 39: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	20, // 40: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	22, // 41: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	24, // 42: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	30, // 43: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	34, // 44: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	36, // 45: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	38, // 46: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	40, // 47: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 48: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 49: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 50: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 51: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	37, // [37:52] is the sub-list for method output_type
-	22, // [22:37] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	16, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	14, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	44, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	43, // 13: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	47, // 14: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	47, // 15: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	26, // 16: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	27, // 17: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	48, // 18: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	47, // 19: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	32, // 20: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	32, // 21: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	33, // 22: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 23: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 24: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 25: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 26: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 27: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 28: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 29: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 30: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 31: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 32: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	38, // 33: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	40, // 34: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 35: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 36: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 37: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 38: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 39: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 40: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 41: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 42: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 43: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 44: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 45: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 46: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 47: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	39, // 48: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	41, // 49: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 50: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 51: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 52: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 53: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	39, // [39:54] is the sub-list for method output_type
+	24, // [24:39] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3110,14 +3273,14 @@ func file_kvd_v1_cluster_proto_init() {
 	file_kvd_v1_operator_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[18].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   41,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -62,6 +62,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.ReadOnly = resp.ReadOnlyReason != ""
 	resp.NoRoomReason = s.cfg.Disk.FullReason()
 	resp.CacheDrives = s.backend().Cache.Drives()
+	resp.WriteDrives = s.backend().Holder.Drives()
 	resp.OriginFaults = s.backend().Cache.OriginFaults()
 	resp.ShardCount = spec.GetShards()
 	resp.Replication = uint32(s.backend().Controller.Replication())

@@ -39,6 +39,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/holder"
 	"github.com/kvd-io/kvd/server/internal/kv"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/membership"
@@ -107,8 +108,7 @@ type Backend struct {
 	Revisions  *revision.Service
 	WriteBack  *writeback.Service
 	Pieces     kvdv1.PiecesServer
-	Copies     kvdv1.CopiesServer
-	Holder     kvdv1.HolderServer
+	Holder     *holder.Service
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Quotas     *quota.Manager
@@ -214,7 +214,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	kvdv1.RegisterKVServer(r, kvService{Server: s})
 	kvdv1.RegisterUploadsServer(r, uploadService{Server: s})
 	s.registerBackend(r, &kvdv1.Pieces_ServiceDesc, func(b *Backend) any { return b.Pieces })
-	s.registerBackend(r, &kvdv1.Copies_ServiceDesc, func(b *Backend) any { return b.Copies })
+	s.registerBackend(r, &kvdv1.Copies_ServiceDesc, func(b *Backend) any { return b.Holder })
 	s.registerBackend(r, &kvdv1.Holder_ServiceDesc, func(b *Backend) any { return b.Holder })
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })

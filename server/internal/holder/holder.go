@@ -98,6 +98,22 @@ func New(cfg Config) *Service {
 	return s
 }
 
+// Drives describes the node's drives. It does no I/O.
+func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
+	for _, d := range s.cfg.Store.Drives() {
+		drive := &kvdv1.WriteDrive{Dir: d.Dir, UsedBytes: uint64(d.Bytes), AvailableBytes: uint64(d.Available)}
+		if d.Fault != nil {
+			drive.Fault = d.Fault.Error()
+		}
+		for _, l := range d.Leftovers {
+			drive.Leftovers = append(drive.Leftovers,
+				&kvdv1.WriteDrive_Leftovers{Dir: l.Dir, Bytes: uint64(l.Bytes), ExpiresUnixMs: l.Expires.UnixMilli()})
+		}
+		drives = append(drives, drive)
+	}
+	return drives
+}
+
 // parse returns the name of an assigned copy.
 func parse(a *kvdv1.Assignment) (piece.ID, error) {
 	p := a.GetPiece()
