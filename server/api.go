@@ -74,6 +74,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 			Credentials:   n.creds,
 			Tokens:        n.tokens,
 			PeerHosts:     n.members.Hosts,
+			Unjoined:      func() bool { return n.members.Identity() == nil },
 			TokensCurrent: n.wouldKnowToken,
 			Life:          n.life,
 			Clock:         n.members.Clock(),

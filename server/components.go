@@ -89,6 +89,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		NoZone:           cfg.NoZone,
 		NoRack:           cfg.NoRack,
 		BootstrapTimeout: cfg.BootstrapTimeout,
+		BootstrapDelay:   cfg.BootstrapDelay,
 		DuplicateTimeout: cfg.DuplicateTimeout,
 		Transport: peer.Config{
 			// Only the Raft host's messages can fail to reach a peer, so the host exists by then.

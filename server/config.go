@@ -77,6 +77,9 @@ type Config struct {
 	BootstrapExpect int
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
 	BootstrapTimeout time.Duration
+	// BootstrapDelay is how long the nodes in Join listen for calls from the servers of an earlier
+	// cluster before they create one. A server's calls can be three seconds apart.
+	BootstrapDelay time.Duration
 	// DuplicateTimeout is how long another process may claim this node's identity before this node
 	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
 	// is 20 seconds.

@@ -102,6 +102,8 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	if cfg.Memory != 0 {
 		cfg.Env = append([]string{fmt.Sprint("KVD_MEMORY=", cfg.Memory)}, cfg.Env...)
 	}
+	// The ports were free, so no earlier cluster can be using them.
+	cfg.Env = append([]string{"KVD_BOOTSTRAP_DELAY=1ms"}, cfg.Env...)
 	c := &Cluster{cfg: cfg}
 	addrs, err := chooseAddrs(cfg)
 	if err != nil {
@@ -144,15 +146,32 @@ func dataDir(dir string, id uint64) string { return filepath.Join(dir, fmt.Sprin
 // Join adds a node and waits until it is serving. It assumes that the cluster assigns the next
 // sequential node ID, which is true only if this Cluster started every other member.
 func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
+	return c.join(ctx, strings.Join(c.Endpoints(), ","), extra...)
+}
+
+func (c *Cluster) join(ctx context.Context, seeds string, extra ...string) (*Node, error) {
 	addrs, err := chooseAddrs(Config{Nodes: 1})
 	if err != nil {
 		return nil, err
 	}
-	n := c.addNode(addrs[0], slices.Concat([]string{"--join", strings.Join(c.Endpoints(), ",")}, c.cfg.Args, extra))
+	n := c.addNode(addrs[0], slices.Concat([]string{"--join", seeds}, c.cfg.Args, extra))
 	if err := n.Start(); err != nil {
 		return nil, err
 	}
 	return n, n.AwaitServing(ctx)
+}
+
+// JoinCache adds cache nodes whose --join names only the founding nodes. See Join.
+func (c *Cluster) JoinCache(ctx context.Context, count int) (added []*Node, err error) {
+	seeds := strings.Join(c.Endpoints()[:c.cfg.Nodes], ",")
+	for range count {
+		n, err := c.join(ctx, seeds, "--role", "cache")
+		if err != nil {
+			return added, err
+		}
+		added = append(added, n)
+	}
+	return added, nil
 }
 
 func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {

@@ -165,6 +165,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	cliflags.Hidden(fs, func() {
 		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 0,
 			"how long a node without data waits to join or create a cluster (default: no limit)")
+		fs.DurationVar(&s.BootstrapDelay, "bootstrap-delay", 4*time.Second,
+			"how long to listen for the servers of an earlier cluster before creating one")
 		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
 			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
 		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")

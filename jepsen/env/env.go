@@ -190,7 +190,10 @@ func (e *Env) makeNodes(prefix string) error {
 			"--shards", strconv.Itoa(e.cfg.Shards),
 			"--shm-dir", filepath.Join(e.cfg.DataDir, "shm"),
 		}, e.Credentials.NodeArgs(), e.cfg.Args)
-		n.join = []string{"--join", strings.Join(addrs[:e.cfg.Nodes], ","), "--bootstrap-expect", strconv.Itoa(e.cfg.Nodes)}
+		n.join = []string{
+			"--join", strings.Join(addrs[:e.cfg.Nodes], ","), "--bootstrap-expect", strconv.Itoa(e.cfg.Nodes),
+			"--bootstrap-delay", "1ms",
+		}
 		n.args = append(n.args, e.cfg.NodeArgs[id]...)
 		if i < e.cfg.Nodes {
 			n.mu.member, n.mu.inUse = id, true

@@ -88,14 +88,17 @@ func (p peerProof) GetRequestMetadata(context.Context, ...string) (map[string]st
 
 func (peerProof) RequireTransportSecurity() bool { return false }
 
-// Authenticator verifies the credentials of incoming RPCs. All fields are required and must not
-// change after first use.
+// Authenticator verifies the credentials of incoming RPCs. Its fields must not change
+// after first use.
 type Authenticator struct {
 	Config      Config
 	Credentials Credentials
 	Tokens      *meta.Tokens
 	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
 	PeerHosts func() []string
+	// Unjoined, which is optional, reports whether this node has no cluster yet. It then knows only its
+	// seeds, but must hear any node, and so accepts every certificate with which one could join.
+	Unjoined func() bool
 	// TokensCurrent reports whether Tokens would have the token with the given ID if it existed, as
 	// far as this node can tell without waiting. It is called only once Life is ready.
 	TokensCurrent func(id string) bool
@@ -180,6 +183,9 @@ var (
 
 // Peer authenticates a node of this cluster.
 func (a *Authenticator) Peer(ctx context.Context) (Principal, error) {
+	if a.Unjoined != nil && a.Unjoined() {
+		return a.peerOn(ctx, connectionOf(ctx).certifiedHosts())
+	}
 	return a.peerOn(ctx, a.PeerHosts())
 }
 
@@ -261,6 +267,18 @@ func connectionOf(ctx context.Context) (c connection) {
 		c.tls = &info
 	}
 	return c
+}
+
+// certifiedHosts returns the hosts that the caller's certificate names, without verifying it.
+func (c connection) certifiedHosts() (hosts []string) {
+	if c.tls == nil || len(c.tls.State.PeerCertificates) == 0 {
+		return nil
+	}
+	leaf := c.tls.State.PeerCertificates[0]
+	for _, ip := range leaf.IPAddresses {
+		hosts = append(hosts, ip.String())
+	}
+	return append(hosts, leaf.DNSNames...)
 }
 
 // header returns the value of a key in the request's gRPC metadata. It returns "" if the key has no

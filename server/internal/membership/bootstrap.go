@@ -2,10 +2,14 @@ package membership
 
 import (
 	"cmp"
+	"context"
 	"crypto/rand"
 	"fmt"
+	"net"
 	"slices"
+	"time"
 
+	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -21,13 +25,51 @@ func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
 	m.candidate.Store(&kvdv1.Candidate{Node: self, Settings: settings, Coordinator: coordinator})
 }
 
+// callMemory is how long a server's call keeps a node from creating a cluster. A server that misses a
+// member calls it every few seconds.
+const callMemory = 5 * time.Second
+
+// A call is a request from a server of an existing cluster.
+type call struct {
+	from *kvdv1.Identity
+	host string
+	at   time.Time
+}
+
+// noteCall remembers a request if it comes from a server while this node has no cluster.
+func (m *Manager) noteCall(ctx context.Context, from *kvdv1.Identity) {
+	if m.Identity() != nil || from.GetClusterId() == "" || from.GetRole() != kvdv1.Role_ROLE_SERVER {
+		return
+	}
+	c := &call{from: from, host: "an unknown host", at: time.Now()}
+	if p, ok := grpcpeer.FromContext(ctx); ok {
+		c.host, _, _ = net.SplitHostPort(p.Addr.String())
+	}
+	m.lastCall.Store(c)
+}
+
+// checkNoSurvivor returns an error unless this node has listened for long enough without hearing from a
+// server. The seeds can all be empty although their cluster lives on in servers that are not seeds.
+func (m *Manager) checkNoSurvivor() error {
+	if c := m.lastCall.Load(); c != nil && time.Since(c.at) < callMemory {
+		return fmt.Errorf("refusing to create a second cluster: server %d of cluster %s is still running on %s and "+
+			"expects a member at this address; add its address to --join, restore this node's data directory, "+
+			"or stop that cluster's servers (kvd recover can salvage their data)",
+			c.from.GetNodeId(), c.from.GetClusterId(), c.host)
+	}
+	if time.Since(m.started) < m.cfg.BootstrapDelay {
+		return fmt.Errorf("listening for servers of an earlier cluster for %v before creating one", m.cfg.BootstrapDelay)
+	}
+	return nil
+}
+
 // bootstrap creates the cluster if all seeds (the nodes in --join) have chosen this node as the
 // coordinator. Otherwise it updates this node's own choice and returns an error that says what it
 // is waiting for. The argument must hold a response from every seed.
 func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 	self := m.candidate.Load()
 	founders, err := selectFounders(self, seeds, m.cfg.BootstrapExpect)
-	if err != nil {
+	if err := cmp.Or(m.checkNoSurvivor(), err); err != nil {
 		m.nominate(self.GetNode(), 0)
 		return err
 	}

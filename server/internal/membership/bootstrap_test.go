@@ -146,3 +146,45 @@ func TestSpecReplication(t *testing.T) {
 		require.Equal(t, []uint32{tc.initial, tc.target}, []uint32{m.GetReplication(), m.GetTargetReplication()}, "%+v", tc)
 	}
 }
+
+func TestEmptySeedsBesideSurvivors(t *testing.T) {
+	// survivor returns a node that outlives the three seeds, which have lost their disks.
+	survivor := func(e *env, role kvdv1.Role) (seeds []*node, other *node) {
+		seeds = e.startCluster(3)
+		other = e.newNode(seeds[0].config.Join...)
+		other.config.Role = role
+		e.start(other)
+		for _, n := range seeds {
+			n.stop()
+			n.path = e.t.TempDir()
+			n.config.BootstrapDelay = 4 * time.Second
+			n.config.BootstrapTimeout = 30 * time.Second
+		}
+		time.Sleep(time.Minute) // the survivor's retries slow down
+		return seeds, other
+	}
+	run(t, "a server prevents a new cluster until it stops", func(t *testing.T, e *env) {
+		seeds, server := survivor(e, kvdv1.Role_ROLE_SERVER)
+		errs := make(chan error)
+		for _, n := range seeds {
+			go func() { errs <- n.start() }()
+		}
+		for range seeds {
+			require.ErrorIs(t, <-errs, ErrRefused)
+		}
+		for _, n := range seeds {
+			require.Contains(t, n.logs.String(), "server 4 of cluster "+server.ClusterID())
+		}
+		server.stop()
+		e.start(seeds...)
+	})
+	run(t, "a cache node does not, even as a seed", func(t *testing.T, e *env) {
+		seeds, cache := survivor(e, kvdv1.Role_ROLE_CACHE)
+		for _, n := range seeds {
+			n.config.Join = append(n.config.Join, cache.addr)
+		}
+		e.start(seeds...)
+		require.NotEqual(t, cache.ClusterID(), seeds[0].ClusterID())
+		require.Len(t, seeds[0].Spec().GetNodes(), 3)
+	})
+}

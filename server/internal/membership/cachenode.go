@@ -17,6 +17,11 @@ func RoleName(r kvdv1.Role) string { return strings.ToLower(strings.TrimPrefix(r
 
 func (m *Manager) isCache() bool { return m.cfg.Role == kvdv1.Role_ROLE_CACHE }
 
+// hearsServer reports whether a server of this node's cluster is connected to it.
+func (m *Manager) hearsServer() bool {
+	return slices.ContainsFunc(m.Servers(), func(p Peer) bool { return m.Connected(p.NodeID) })
+}
+
 // Rejoin registers a cache node again under its ID, in case the cluster has forgotten it. That is safe
 // because the node has never voted. If an operator has removed it, the node fails.
 func (r *Registrar) Rejoin(ctx context.Context) error {

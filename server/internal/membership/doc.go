@@ -22,7 +22,8 @@
 // If every seed responds that it has no cluster either, each nominates the one with the lowest
 // incarnation. Once all agree, that node stores a spec that lists their incarnations, and the
 // others receive it with their next attempt to join. A seed that does not respond blocks bootstrap,
-// because it may belong to an existing cluster.
+// because it may belong to an existing cluster. So does a server of any cluster that calls one of the
+// seeds, for which they first listen during Config.BootstrapDelay. Cache nodes never block it.
 //
 // # Duplicate nodes
 //

@@ -71,8 +71,9 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 }
 
 // Hello implements kvdv1.PeerServer.
-func (m *Manager) Hello(_ context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
+func (m *Manager) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
 	from := req.GetFrom()
+	m.noteCall(ctx, from)
 	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record(), Damaged: m.cfg.Life.Damage() != nil}
 	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())

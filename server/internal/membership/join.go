@@ -89,6 +89,7 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 			errs[i] = err
 		case resp.GetSpec() != nil:
 			return m.completeJoin(resp, req.GetNode().GetIncarnation())
+		case meta.IsCache(resp.GetCandidate().GetNode()): // it has no say in creating a cluster
 		default:
 			candidates = append(candidates, resp.GetCandidate())
 		}

@@ -51,6 +51,7 @@ type Config struct {
 	HostID              string
 	NoZone, NoRack      bool
 	BootstrapTimeout    time.Duration
+	BootstrapDelay      time.Duration
 	DuplicateTimeout    time.Duration
 	Lookup              func(ctx context.Context, host string) ([]string, error)
 
@@ -81,6 +82,8 @@ type Manager struct {
 	identityMu sync.Mutex // serializes changes to identity and its file
 	identity   atomic.Pointer[datadir.Identity]
 	candidate  atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
+	lastCall   atomic.Pointer[call]            // nil unless a server called before this node had an identity
+	started    time.Time
 
 	viewMu      sync.Mutex // serializes changes to view and its file, and guards the callbacks
 	view        atomic.Pointer[view]
@@ -98,6 +101,7 @@ type Manager struct {
 // New returns a Manager that has no node identity yet. Load or Join assigns one.
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, log: cfg.Logger, inbound: newInboundStreams(cfg.Clock.Now)}
+	m.started = time.Now()
 	m.boots.progressed = syncutil.NewSignal()
 	m.clock = clock.NewCluster(cfg.Clock)
 	t := cfg.Transport

@@ -84,6 +84,8 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
 	case node.GetIncarnation() == 0:
 		return nil, rpcerr.Invalid("join request has no incarnation (data directory ID)")
+	case m.isCache() && !m.hearsServer():
+		return &kvdv1.JoinResponse{Candidate: &kvdv1.Candidate{Node: m.record()}}, nil
 	case spec == nil && m.candidate.Load() != nil:
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
 	case spec == nil:
