@@ -333,6 +333,18 @@ func TestInitialNodesSpreadAcrossZones(t *testing.T) {
 	})
 }
 
+func TestMetaGroupSurvivesAZone(t *testing.T) {
+	testutil.Slow(t)
+	virtual(t, func(t *testing.T) {
+		c := startCluster(t, 9, 1, func(cfg *Config) { cfg.Zone = fmt.Sprint("zone-", (founderID(cfg)-1)/3) })
+		time.Sleep(10 * time.Second)
+		for i := range 3 {
+			c.stopNode(i)
+		}
+		c.requireMetaCommits(8)
+	})
+}
+
 // After a partition, a node must accept a meta group leader that joined in the meantime.
 func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
 	virtual(t, func(t *testing.T) {

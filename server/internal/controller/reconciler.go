@@ -167,6 +167,7 @@ type metaMember struct {
 //     healthy voters still form a quorum without it.
 //  3. The new voters must have a live quorum. Otherwise the group would be stuck in the joint
 //     configuration.
+//  4. A learner takes a voter's place if that spreads the voters better over zones, racks and hosts.
 func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uint64) metaMember) metaChange {
 	voters := conf.GetVoters()
 	learners := conf.GetLearners()
@@ -226,8 +227,66 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	case total%2 == 0 && len(promote) > 0:
 		promote = promote[:len(promote)-1]
 	}
-	if !majority(slices.Concat(keep, promote), func(id uint64) bool { return status(id).live }) {
+	next := spreadVoters(nodes, slices.Concat(keep, promote), candidates)
+	if !majority(next, func(id uint64) bool { return status(id).live }) {
 		return metaChange{} // this check also prevents removing the last voter
 	}
-	return metaChange{promote: promote, demote: slices.Concat(demote, spare), remove: remove}
+	return metaChange{
+		promote: without(next, voters),
+		demote:  slices.Concat(demote, spare, without(keep, next)),
+		remove:  remove,
+	}
+}
+
+// spreadVoters replaces voters by candidates for as long as fewer voters then share a failure domain.
+func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint64 {
+	for improved := true; improved; {
+		improved = false
+		for _, candidate := range candidates {
+			// Try the voters that are about to be promoted first, because replacing those costs nothing.
+			for i := range slices.Backward(voters) {
+				next := slices.Clone(voters)
+				next[i] = candidate
+				if !slices.Contains(voters, candidate) && slices.Compare(sharing(nodes, next), sharing(nodes, voters)) < 0 {
+					voters = next
+					improved = true
+				}
+			}
+		}
+	}
+	return voters
+}
+
+// sharing returns how many pairs of the given nodes share a zone, a rack and a host. Domains nest as in
+// placement.Node.
+func sharing(nodes []*kvdv1.NodeRecord, ids []uint64) []int {
+	var zones, racks, hosts int
+	for i, id := range ids {
+		a := meta.FindNode(nodes, id)
+		for _, other := range ids[:i] {
+			b := meta.FindNode(nodes, other)
+			if a.GetZone() != b.GetZone() {
+				continue
+			}
+			zones++
+			if a.GetRack() != b.GetRack() {
+				continue
+			}
+			racks++
+			if a.GetHost() != "" && a.GetHost() == b.GetHost() {
+				hosts++
+			}
+		}
+	}
+	return []int{zones, racks, hosts}
+}
+
+// without returns the IDs that are not excluded.
+func without(ids, excluded []uint64) (rest []uint64) {
+	for _, id := range ids {
+		if !slices.Contains(excluded, id) {
+			rest = append(rest, id)
+		}
+	}
+	return rest
 }

@@ -246,3 +246,30 @@ func TestPlanMetaConverges(t *testing.T) {
 		}
 	}
 }
+
+// Whatever the order in which servers joined, the loss of one of three zones, or of the racks or hosts
+// of a single zone, leaves the meta group a quorum.
+func TestPlanMetaSpreadsVoters(t *testing.T) {
+	for seed := range uint64(300) {
+		rnd := rand.New(rand.NewPCG(seed, 5))
+		nodes, status := metaFixture(3*(2+rnd.Uint64N(3)), nil, nil)
+		domainOf := map[uint64]string{}
+		for i, position := range rnd.Perm(len(nodes)) {
+			r := nodes[position]
+			domain := string(rune('a' + i%3))
+			domainOf[r.GetNodeId()] = domain
+			r.Host = string(rune('a' + rnd.IntN(26)))
+			*[]*string{&r.Zone, &r.Rack, &r.Host}[seed%3] = domain
+		}
+		conf := &raftpb.ConfState{Voters: ids(1, 2, 3)}
+		for steps := 0; !planMeta(nodes, conf, status).none(); steps++ {
+			require.Less(t, steps, 40, "seed %d: did not converge", seed)
+			applyMeta(conf, planMeta(nodes, conf, status))
+		}
+		require.Len(t, conf.GetVoters(), meta.MaxVoters)
+		for _, lost := range []string{"a", "b", "c"} {
+			survives := func(id uint64) bool { return domainOf[id] != lost }
+			require.True(t, majority(conf.GetVoters(), survives), "seed %d: %v in %v", seed, conf, domainOf)
+		}
+	}
+}
