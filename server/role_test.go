@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
@@ -205,6 +206,50 @@ func TestDecommissionedCacheNodeStops(t *testing.T) {
 		require.NoError(t, c.decommission(i, 4))
 		require.ErrorIs(t, <-c.nodes[i].Fatal(), ErrRefused)
 		require.Equal(t, meta.Removed, c.stateOf(4))
+	})
+}
+
+func TestLostCacheNodesNeedNoOperator(t *testing.T) {
+	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
+		requireHealthy := func(nodes int, codes ...health.Code) {
+			t.Helper()
+			collected, err := c.admin.Report(c.ctx)
+			require.NoError(t, err)
+			report := health.Check(collected, health.Limits{})
+			var found []health.Code
+			for _, r := range report.Reasons {
+				found = append(found, r.Code)
+			}
+			require.Equal(t, codes, found, "%+v", report)
+			require.Equal(t, health.Healthy, report.Verdict)
+			require.Equal(t, nodes, report.Nodes)
+		}
+		added := c.addCacheNodes(2)
+		time.Sleep(time.Second)
+		requireHealthy(5)
+		c.stopNode(added[0])
+		c.stopNode(added[1])
+		time.Sleep(time.Second)
+		requireHealthy(5, health.CacheNodeAway)
+		time.Sleep(10 * time.Second)
+		requireHealthy(3)
+	}, func(cfg *Config) { cfg.ReplaceAfter = 5 * time.Second })
+}
+
+// A node without a cluster does not know the hosts of the survivors, or of other members that call it.
+func TestEmptySeedHearsSurvivorOverTLS(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		ca := testutil.NewCA(t, "nodes")
+		c := startCluster(t, 1, 1, func(cfg *Config) { cfg.TLS = tlsFiles(t, ca, t.TempDir(), "127.0.0.1") })
+		survivor := c.grow(c.cfgs[0].Join...)
+		c.cfgs[survivor].ListenAddr = "10.0.0.2:7400"
+		c.cfgs[survivor].TLS = tlsFiles(t, ca, t.TempDir(), "10.0.0.2")
+		c.mustStart(survivor)
+
+		c.stopNode(0)
+		c.cfgs[0].DataDir = t.TempDir()
+		c.cfgs[0].BootstrapDelay = 4 * time.Second
+		require.ErrorContains(t, c.start(0), "refusing to create a second cluster: server 2")
 	})
 }
 

@@ -176,6 +176,8 @@ func (c *checker) ineligible(id uint64) string {
 	switch {
 	case r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED:
 		return "has been removed"
+	case c.caches[id]:
+		return "is a cache node"
 	case n == nil || n.Err != nil:
 		return "is unreachable"
 	case shedsReplicas(r):
@@ -192,7 +194,7 @@ func (c *checker) ineligible(id uint64) string {
 // scheduler ignores disk space.
 func (c *checker) allReadOnly() bool {
 	return !slices.ContainsFunc(c.cluster.Nodes, func(n admin.NodeReport) bool {
-		return n.Err == nil && !n.Status.GetReadOnly()
+		return n.Err == nil && !n.Status.GetReadOnly() && !c.caches[n.NodeID]
 	})
 }
 
@@ -206,7 +208,7 @@ func (c *checker) ineligibleNodes(node uint64) (causes, remedies []string) {
 	for _, id := range ids {
 		r := c.members[id].GetNode()
 		reason := c.ineligible(id)
-		if id == node || reason == "" || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
+		if id == node || reason == "" || c.caches[id] || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
 			continue
 		}
 		causes = append(causes, fmt.Sprintf("node %d %s", id, reason))

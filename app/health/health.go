@@ -36,6 +36,7 @@ type Code string
 const (
 	ClusterUnreachable  Code = "cluster_unreachable"
 	NodeUnreachable     Code = "node_unreachable"
+	CacheNodeAway       Code = "cache_node_away"
 	NodeStarting        Code = "node_starting"
 	NodeDamaged         Code = "node_damaged"
 	Diverged            Code = "diverged"
@@ -101,6 +102,8 @@ type Report struct {
 	Nodes     int `json:"nodes"`
 	Reachable int `json:"nodes_reachable"`
 	Gossiping int `json:"nodes_gossiping"`
+	// Servers counts the known nodes that are not cache nodes.
+	Servers int `json:"servers"`
 	// Shards counts the data shards, and Serving those that have a serving leader.
 	Shards  int `json:"shards"`
 	Serving int `json:"shards_serving"`
@@ -127,6 +130,7 @@ type checker struct {
 	limits  Limits
 	members map[uint64]*kvdv1.MemberStatus
 	nodes   map[uint64]*admin.NodeReport
+	caches  map[uint64]bool // IDs of the cache nodes
 	hints   map[uint64]Hint
 	report  Report
 	merged  map[string]int // index into report.Reasons; see addShard
@@ -145,6 +149,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		limits:  l,
 		members: map[uint64]*kvdv1.MemberStatus{},
 		nodes:   map[uint64]*admin.NodeReport{},
+		caches:  CacheNodes(s),
 		merged:  map[string]int{},
 		report:  Report{ClusterID: s.ClusterID, Reasons: []Reason{}},
 	}
@@ -175,6 +180,24 @@ func Check(s admin.ClusterReport, l Limits) Report {
 	}
 	c.finish()
 	return c.report
+}
+
+// CacheNodes returns the IDs of the members that are cache nodes. It needs no quorum.
+func CacheNodes(s admin.ClusterReport) map[uint64]bool {
+	ids := map[uint64]bool{}
+	for _, m := range s.Members {
+		if r := m.GetNode(); r.GetRole() == kvdv1.Role_ROLE_CACHE {
+			ids[r.GetNodeId()] = true
+		}
+	}
+	for _, n := range s.Nodes {
+		for _, m := range n.Status.GetMembers() {
+			if m.GetRole() == kvdv1.Role_ROLE_CACHE {
+				ids[m.GetNodeId()] = true
+			}
+		}
+	}
+	return ids
 }
 
 func memberAt(members []*kvdv1.MemberStatus, address string) uint64 {

@@ -31,18 +31,26 @@ func (c *checker) checkNodes() {
 		}
 		c.add(Unavailable, ClusterUnreachable, nil, none+"; check that the nodes are running and that --endpoints is correct")
 	}
+	var away []uint64
 	for _, n := range c.cluster.Nodes {
 		switch {
 		case n.NodeID == 0 && n.Err != nil && c.report.Reachable > 0:
 			c.add(Info, EndpointUnknown, nil, fmt.Sprintf(
 				"endpoint %s is unreachable (%s) and matches no known node; correct --endpoints", n.Address, shortError(n)))
 			continue
+		case c.isAway(n):
+			away = append(away, n.NodeID)
 		case n.Err != nil:
 			c.checkUnreachable(n)
 		default:
 			c.checkReachable(n)
 		}
-		c.report.Nodes++
+		c.countNode(n.NodeID)
+	}
+	if len(away) > 0 {
+		c.add(Info, CacheNodeAway, away, fmt.Sprintf(
+			"cache %s: not serving; other nodes fetch the chunks again, and the cluster forgets a silent cache node "+
+				"after a minute; no action is needed", formatNodes(away)))
 	}
 	for _, m := range c.cluster.Members {
 		r := m.GetNode()
@@ -52,13 +60,29 @@ func (c *checker) checkNodes() {
 			c.add(Degraded, NodeRebuilding, []uint64{r.GetNodeId()}, fmt.Sprintf(
 				"node %d is being rebuilt as node %d (%s), with %s left to copy; keep the other nodes running until it finishes",
 				r.GetNodeId(), r.GetReplacedBy(), r.GetDamage(), count(uint64(m.GetReplicas()), "replica")))
-		case c.nodes[r.GetNodeId()] == nil:
-			c.report.Nodes++
+		case c.nodes[r.GetNodeId()] == nil && !c.caches[r.GetNodeId()]:
+			c.countNode(r.GetNodeId())
 			c.add(Degraded, NodeUnreachable, []uint64{r.GetNodeId()}, fmt.Sprintf(
 				"node %d is a member, but no reachable node knows its address; start it and check that it can reach its peers",
 				r.GetNodeId()))
 		}
 	}
+}
+
+func (c *checker) countNode(id uint64) {
+	c.report.Nodes++
+	if !c.caches[id] {
+		c.report.Servers++
+	}
+}
+
+// isAway reports whether n is a cache node that is coming or going. One that only this host cannot
+// reach is a problem, because it stays a member.
+func (c *checker) isAway(n admin.NodeReport) bool {
+	const silentMs = 2000 // two missed heartbeats
+	m := c.members[n.NodeID]
+	heard := m.GetLive() && m.GetLastSeenAgoMs() < silentMs
+	return c.caches[n.NodeID] && (n.Starting || (n.Err != nil && !heard))
 }
 
 // checkUnreachable reports a node that did not respond.
@@ -274,7 +298,7 @@ func (c *checker) checkReadOnly(n admin.NodeReport, subject string) {
 func (c *checker) checkRoom(n admin.NodeReport, subject string) {
 	reason := n.Status.GetNoRoomReason()
 	switch {
-	case reason == "":
+	case reason == "", c.caches[n.NodeID]:
 	case c.awaitsReplica(n.NodeID):
 		c.add(Degraded, NoRoom, []uint64{n.NodeID}, fmt.Sprintf("%s cannot catch up: %s", subject, reason))
 	case !n.Status.GetReadOnly():

@@ -50,11 +50,11 @@ func (c *checker) checkShards() {
 	c.checkShardCount()
 	if wanted > replication && replication > 0 {
 		level := Degraded
-		if c.report.Nodes == 1 {
+		if c.report.Servers == 1 {
 			level = Info // a single node is not expected to tolerate failures
 		}
 		c.add(level, UnderReplicated, nil, fmt.Sprintf(
-			"the active nodes can hold only %d of the configured %d replicas per shard; add nodes with kvd start --join",
+			"the active servers can hold only %d of the configured %d replicas per shard; add some with kvd start --join",
 			replication, wanted))
 	}
 }
@@ -62,14 +62,14 @@ func (c *checker) checkShards() {
 // checkShardCount reports a cluster in which some nodes cannot lead any shard. Only leaders keep
 // large replicated values in memory.
 func (c *checker) checkShardCount() {
-	nodes, shards := c.report.Nodes, c.report.Shards
+	nodes, shards := c.report.Servers, c.report.Shards
 	if shards == 0 || shards >= nodes {
 		return
 	}
 	c.add(Info, TooFewShards, nil, fmt.Sprintf(
-		"the cluster has more nodes (%d) than shards (%d), "+
-			"so some nodes lead no shard and serve no large replicated values; "+
-			"cache namespaces are not affected; to use all nodes, restore a backup into a new cluster started with --shards %d",
+		"the cluster has more servers (%d) than shards (%d), "+
+			"so some lead no shard and serve no large replicated values; "+
+			"cache namespaces are not affected; to use all servers, restore a backup into a new cluster started with --shards %d",
 		nodes, shards, 4*nodes))
 }
 

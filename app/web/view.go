@@ -177,6 +177,7 @@ func (ns *namespaceView) readRate() (rate float64) {
 type nodeView struct {
 	ID          uint64         `json:"id"`
 	Address     string         `json:"address"`
+	Cache       bool           `json:"cache,omitempty"`
 	Level       health.Verdict `json:"level"`
 	State       string         `json:"state"`
 	Version     string         `json:"version"`
@@ -190,10 +191,11 @@ type nodeView struct {
 	ReadRate    float64        `json:"readRate"`
 }
 
-func newNodeView(r admin.NodeReport, activity *kvdv1.ActivityResponse) nodeView {
+func newNodeView(r admin.NodeReport, cache bool, activity *kvdv1.ActivityResponse) nodeView {
 	n := nodeView{
 		ID:          r.NodeID,
 		Address:     r.Address,
+		Cache:       cache,
 		Level:       health.Healthy,
 		State:       "serving",
 		Version:     r.Status.GetVersion(),
@@ -202,6 +204,8 @@ func newNodeView(r admin.NodeReport, activity *kvdv1.ActivityResponse) nodeView 
 		MemoryLimit: r.Status.GetArena().GetLimitBytes(),
 	}
 	switch {
+	case r.Err != nil && cache:
+		n.Level, n.State = health.Info, "away"
 	case r.Err != nil:
 		n.Level, n.State = health.Unavailable, "unreachable"
 	case r.Starting:
@@ -269,9 +273,10 @@ func newClientViews(namespace string, nodes []*kvdv1.ActivityResponse) (all []*c
 // health verdict, as in the gRPC API.
 func newView(s *snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *view {
 	v := &view{UnixMs: s.cluster.At.UnixMilli(), Health: s.health}
+	caches := health.CacheNodes(s.cluster)
 	for i, r := range s.cluster.Nodes {
 		v.IntervalMs = cmp.Or(v.IntervalMs, s.activity[i].GetIntervalMs())
-		v.Nodes = append(v.Nodes, newNodeView(r, s.activity[i]))
+		v.Nodes = append(v.Nodes, newNodeView(r, caches[r.NodeID], s.activity[i]))
 	}
 	if !operator {
 		v.Nodes, v.Health.Reasons = nil, nil

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 
@@ -106,9 +107,26 @@ func (a *Client) fetchStatus(ctx context.Context, addr string) (*kvdv1.StatusRes
 	return resp, nil
 }
 
+// forgetDeparted drops the members that no node lists anymore.
+func (a *Client) forgetDeparted(byAddr map[string]NodeStatus) {
+	listed := map[uint64]bool{}
+	for _, s := range byAddr {
+		for _, m := range s.Status.GetMembers() {
+			listed[m.GetNodeId()] = true
+		}
+	}
+	if len(listed) == 0 {
+		return
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	maps.DeleteFunc(a.mu.members, func(id uint64, _ string) bool { return !listed[id] })
+}
+
 // mergeStatus returns one entry per node, since a node may be reachable at several addresses. It
 // also returns an error if no node responded.
 func (a *Client) mergeStatus(byAddr map[string]NodeStatus) ([]NodeStatus, error) {
+	a.forgetDeparted(byAddr)
 	a.mu.Lock()
 	idOf := make(map[string]uint64)
 	for id, addr := range a.mu.members {

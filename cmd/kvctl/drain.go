@@ -253,13 +253,15 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 	if err != nil {
 		return remaining{}, "", err
 	}
+	isServer := false // a cache node that is forgotten meanwhile has no entry
 	for _, m := range list {
 		if m.GetNode().GetNodeId() == d.node {
+			isServer = m.GetNode().GetRole() == kvdv1.Role_ROLE_SERVER
 			left = remainingOf(m, d.leadersOnly)
 			left.member = d.finalState != 0 && m.GetNode().GetState() != d.finalState
 		}
 	}
-	if quorumRisk := quorumWithout(list, d.node); quorumRisk != "" && d.finalState == 0 {
+	if quorumRisk := quorumWithout(list, d.node); quorumRisk != "" && isServer && d.finalState == 0 {
 		if d.leadersOnly && left.count() == 0 {
 			// The meta group needs this node for a quorum. A leaders-only drain leaves the node a
 			// voter, so fail now instead of waiting.

@@ -21,6 +21,7 @@ import (
 type memberRow struct {
 	Node    uint64 `json:"node"`
 	Address string `json:"address"`
+	Role    string `json:"role"` // server or cache
 	State   string `json:"state"`
 	Live    bool   `json:"live"`
 	// LastSeenMs is the time since the meta group leader last received a message from the node. It
@@ -107,6 +108,7 @@ func rowOf(m *kvdv1.MemberStatus) memberRow {
 	r := memberRow{
 		Node:       n.GetNodeId(),
 		Address:    n.GetAddress(),
+		Role:       strings.ToLower(strings.TrimPrefix(n.GetRole().String(), "ROLE_")),
 		State:      nodeState(n),
 		Live:       m.GetLive(),
 		LastSeenMs: m.LastSeenAgoMs,
@@ -124,6 +126,16 @@ func rowOf(m *kvdv1.MemberStatus) memberRow {
 		r.Since = time.UnixMilli(ms).UTC().Format(time.RFC3339)
 	}
 	return r
+}
+
+func (r memberRow) roleCell() string {
+	switch {
+	case r.Role == "cache":
+		return r.Role
+	case r.Voter:
+		return "voter"
+	}
+	return "learner"
 }
 
 // formatLastSeen formats an age in milliseconds as a table cell.
@@ -151,6 +163,7 @@ func commonProtocol(rows []memberRow) string {
 	for _, r := range rows {
 		switch {
 		case r.State == "removed":
+		case r.Protocol == nil && r.Role == "cache": // it is checked when it returns
 		case r.Protocol == nil:
 			unreachable = append(unreachable, strconv.FormatUint(r.Node, 10))
 		default:
@@ -181,7 +194,7 @@ func newMembers(s *settings) *cobra.Command {
   STATE      joining, active, draining, decommissioning or removed
   LIVE       whether the node is connected; a hung node stays connected for about 20s
   LAST SEEN  time since the node's last message, normally under a second
-  META ROLE  voter or learner in the meta group
+  ROLE       voter or learner (a server's role in the meta group), or cache
   PROTOCOL   newest peer protocol version that the node supports
   GOSSIP     advisory state: alive, suspect, dead, left, unknown or off`,
 		Example: `  kvctl members
@@ -204,7 +217,7 @@ func newMembers(s *settings) *cobra.Command {
 					return printJSON(cmd.OutOrStdout(), rows)
 				}
 				header := []any{
-					"node", "address", "state", "live", "last seen", "meta role",
+					"node", "address", "state", "live", "last seen", "role",
 					"replicas", "leaders", "bytes", "zone", "rack", "host", "version", "protocol",
 				}
 				if gossips {
@@ -212,12 +225,8 @@ func newMembers(s *settings) *cobra.Command {
 				}
 				t := newTable(cmd.OutOrStdout(), header...)
 				for _, r := range rows {
-					role := "learner"
-					if r.Voter {
-						role = "voter"
-					}
 					row := []any{
-						r.Node, r.Address, r.State, r.Live, formatLastSeen(r.LastSeenMs), role, r.Replicas, r.Leaders,
+						r.Node, r.Address, r.State, r.Live, formatLastSeen(r.LastSeenMs), r.roleCell(), r.Replicas, r.Leaders,
 						humanize.IBytes(r.Bytes), r.Zone, r.Rack, r.Host, r.Version, orDash(r.Protocol),
 					}
 					if gossips {

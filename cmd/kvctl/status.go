@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -81,10 +82,12 @@ func printNodes(cmd *cobra.Command, nodes []admin.NodeStatus) {
 		}
 		state := "serving"
 		switch {
-		case len(st.GetShards()) == 0:
+		case st.GetShardCount() == 0 && len(st.GetShards()) == 0:
 			state = "starting"
 		case st.GetReadOnly():
 			state = "read-only"
+		case st.GetRole() == kvdv1.Role_ROLE_CACHE:
+			state = "serving (cache)"
 		}
 		leaders := 0
 		for _, sh := range st.GetShards() {

@@ -76,7 +76,7 @@ const RANK_COLUMNS = [
   ["Blocked for", "number", (r) => r.blocked >= 1 && `${count(r.blocked)} s`],
 ];
 const NODE_COLUMNS = [
-  ["Node", "", (n) => [element("strong", "", n.id), muted(` ${n.address}`)]],
+  ["Node", "", (n) => [element("strong", "", n.id), muted(` ${n.address}${n.cache ? " (cache)" : ""}`)]],
   ["State", "", (n) => badge(n.level, n.state)],
   ["Reads", "number", (n) => n.readRate && rate(n.readRate)],
   ["CPU cores", "number", (n) => n.cores && n.cores.toFixed(2)],
