@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -23,6 +24,7 @@ type hostileClient struct {
 	*rand.Rand
 	namespace uint32
 	ids       [][]byte // of uploads
+	prefix    []byte   // of its keys
 }
 
 func oneOf[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }
@@ -58,14 +60,14 @@ func (c *hostileClient) bytes(field protoreflect.Name) []byte {
 			layout.IndexKey(2, 0), make([]byte, layout.MaxKeySize), make([]byte, layout.MaxKeySize+1))
 	}
 	switch field {
-	case "id", "ids", "referrer", "part_of":
+	case "id", "ids", "upload_id", "referrer", "part_of":
 		return c.id()
 	case "value", "manifest":
 		return c.manifest()
 	case "attributes":
 		return nil
 	}
-	return oneOf(c.Rand, []byte("a"), []byte("b"))
+	return slices.Concat(c.prefix, oneOf(c.Rand, []byte("a"), []byte("b")))
 }
 
 func (c *hostileClient) value(f protoreflect.FieldDescriptor) protoreflect.Value {
@@ -113,6 +115,56 @@ func (c *hostileClient) message(d protoreflect.MessageDescriptor) *dynamicpb.Mes
 	return m
 }
 
+// attack sends random requests to the unary methods of each file's first service, on the first node.
+func (c *hostileClient) attack(
+	ctx context.Context, cluster *testCluster, requests int, files ...protoreflect.FileDescriptor,
+) {
+	var methods []protoreflect.MethodDescriptor
+	for _, file := range files {
+		all := file.Services().Get(0).Methods()
+		for i := range all.Len() {
+			if m := all.Get(i); !m.IsStreamingClient() && !m.IsStreamingServer() {
+				methods = append(methods, m)
+			}
+		}
+	}
+	for range requests {
+		method := oneOf(c.Rand, methods...)
+		req := c.message(method.Input())
+		resp := dynamicpb.NewMessage(method.Output())
+		call, cancel := context.WithTimeout(ctx, time.Second)
+		err := cluster.conns[0].Invoke(call, fmt.Sprintf("/%s/%s", method.Parent().FullName(), method.Name()), req, resp)
+		cancel()
+		if err == nil && method.Name() == "Begin" {
+			c.ids = append(c.ids, resp.Get(method.Output().Fields().ByName("id")).Bytes())
+		}
+		require.NoError(cluster.t, cluster.nodes[0].life.Damage(), "%s %v", method.Name(), req)
+		require.NoError(cluster.t, cluster.nodes[0].life.Err(), "%s %v", method.Name(), req)
+	}
+}
+
+// A writer that sends no chunks gets no piece confirmed, whatever it claims, and leaves no files behind.
+func TestHostileWriterOfPieces(t *testing.T) {
+	seed := testutil.Seed(t)
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		namespace := w.nodes[0].namespaces.ByName("runs").GetId()
+		c := &hostileClient{
+			Rand:      rand.New(rand.NewPCG(seed, 0)),
+			namespace: namespace,
+			ids:       [][]byte{{3: 1, 15: 0}},
+			prefix:    layout.WrittenKey(namespace, nil),
+		}
+		pieces := kvdv1.File_kvd_v1_piece_proto
+		c.attack(as(t.Context(), writableRoot), w.testCluster, 3000,
+			kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_holder_proto, pieces, pieces, pieces)
+		require.NotEmpty(t, w.copyFiles(0), "too few requests were valid")
+		for _, p := range w.records() {
+			require.Empty(t, holdersOf(p))
+		}
+		within(t, time.Minute, "all files to be deleted", func() bool { return len(w.copyFiles(0)) == 0 })
+	})
+}
+
 // No request crashes a node, damages a shard or touches a namespace that the token has no right to.
 func TestHostileRequests(t *testing.T) {
 	seed := testutil.Seed(t)
@@ -132,30 +184,8 @@ func TestHostileRequests(t *testing.T) {
 		}
 		ctx := as(t.Context(), g.token(0, "mine:read,write"))
 
-		var methods []protoreflect.MethodDescriptor
-		for _, file := range []protoreflect.FileDescriptor{
-			kvdv1.File_kvd_v1_kv_proto, kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_operator_proto,
-		} {
-			all := file.Services().Get(0).Methods()
-			for i := range all.Len() {
-				if m := all.Get(i); !m.IsStreamingClient() && !m.IsStreamingServer() {
-					methods = append(methods, m)
-				}
-			}
-		}
-		for range 5000 {
-			method := oneOf(c.Rand, methods...)
-			req := c.message(method.Input())
-			resp := dynamicpb.NewMessage(method.Output())
-			call, cancel := context.WithTimeout(ctx, time.Second)
-			err := g.conns[0].Invoke(call, fmt.Sprintf("/%s/%s", method.Parent().FullName(), method.Name()), req, resp)
-			cancel()
-			if err == nil && method.Name() == "Begin" {
-				c.ids = append(c.ids, resp.Get(method.Output().Fields().ByName("id")).Bytes())
-			}
-			require.NoError(t, g.nodes[0].life.Damage(), "%s %v", method.Name(), req)
-			require.NoError(t, g.nodes[0].life.Err(), "%s %v", method.Name(), req)
-		}
+		c.attack(ctx, g.testCluster, 5000,
+			kvdv1.File_kvd_v1_kv_proto, kvdv1.File_kvd_v1_upload_proto, kvdv1.File_kvd_v1_operator_proto)
 		require.Greater(t, shard.AppliedIndex(), uint64(500), "too few requests were valid")
 		<-time.After(10 * time.Second) // for the sweeper
 		require.NoError(t, g.nodes[0].life.Damage())
