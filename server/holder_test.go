@@ -1,0 +1,361 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/faultfs"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/shm"
+	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// withDrives is like withPlaced, with a drive for the pieces of each node that can fail.
+func withDrives(t *testing.T, nodes int, f func(*testing.T, placedFixture, []*faultfs.FS)) {
+	drives := make([]*faultfs.FS, nodes)
+	withPlaced(t, nodes, func(t *testing.T, w placedFixture) {
+		defer setFault(faultfs.None, drives...)
+		f(t, w, drives)
+	}, func(cfg *Config) {
+		drive := faultfs.New(cfg.FS, "/pieces")
+		drives[founderID(cfg)-1] = drive
+		cfg.FS = drive
+	})
+}
+
+func setFault(fault faultfs.Fault, drives ...*faultfs.FS) {
+	for _, d := range drives {
+		d.Set(fault)
+	}
+}
+
+// dialFrom returns a client on the host of the node at index i.
+func (w placedFixture) dialFrom(i int) *client.Client {
+	w.cfg.HostID = w.cfgs[i].HostID
+	w.cfg.Endpoints = []string{w.cfgs[i].ListenAddr}
+	return w.dial("runs")
+}
+
+// readFrom checks a value through a new client on the host of the node at index i.
+func (w placedFixture) readFrom(i int, key string, want []byte) client.ChunkStats {
+	cl := w.dialFrom(i)
+	got, err := cl.Get(w.ctx, []byte(key))
+	require.NoError(w.t, err)
+	require.True(w.t, slices.Equal(want, got.Data), "%s has other contents", key)
+	return cl.Stats().Chunks
+}
+
+// saveWith writes a value from the first node's host, and calls interrupt in the middle of a piece.
+func (w placedFixture) saveWith(key string, value []byte, interrupt func()) error {
+	writer, err := w.dialFrom(0).Create(w.ctx, []byte(key))
+	require.NoError(w.t, err)
+	defer writer.Abort()
+	_, err = writer.Write(value[:len(value)/2])
+	require.NoError(w.t, err)
+	time.Sleep(time.Second)
+	interrupt()
+	_, _ = writer.Write(value[len(value)/2:]) // Close returns the error too
+	return writer.Close()
+}
+
+// awaitNoGarbage waits until the running nodes have only the files of the pieces, and no reservations.
+func (w placedFixture) awaitNoGarbage() {
+	within(w.t, 3*time.Minute, "unused copies to be deleted", func() bool {
+		wanted := 0
+		for _, p := range w.records() {
+			wanted += len(p.GetCopies())
+		}
+		for i, n := range w.nodes {
+			if n != nil && n.pieces.Reserved() > 0 {
+				return false
+			}
+			wanted -= len(w.copyFiles(i))
+		}
+		return wanted == 0
+	})
+}
+
+func longPieces(cfg *Config) { cfg.PieceChunks = 12 }
+
+func TestSavesAvoidABadDrive(t *testing.T) {
+	withDrives(t, 3, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
+		faults := []faultfs.Fault{faultfs.Full, faultfs.Slow, faultfs.Hung, faultfs.Broken, faultfs.Unsyncing}
+		for i, fault := range faults {
+			bad := drives[i%2] // of the first holder, or of its partner
+			key := string(fault)
+			value := randomValue(4*smallPiece + 1)
+			require.NoError(t, w.saveWith(key, value, func() { bad.Set(fault) }), fault)
+			w.readFrom(0, key, value)
+			w.readFrom(2, key, value)
+			bad.Set(faultfs.None)
+			time.Sleep(15 * time.Second) // until the node gets new pieces again
+		}
+		w.awaitHolders(time.Minute, "two copies", func(nodes []uint64) bool { return len(nodes) >= 2 })
+		w.awaitNoGarbage()
+	})
+}
+
+func TestSaveFailsClearlyWithoutDrives(t *testing.T) {
+	withDrives(t, 3, func(t *testing.T, w placedFixture, drives []*faultfs.FS) {
+		value := randomValue(4 * smallPiece)
+		err := w.saveWith("k", value, func() { setFault(faultfs.Full, drives[1:]...) })
+		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorContains(t, err, "free disk space")
+		_, err = w.runs.Stat(w.ctx, []byte("k"))
+		require.ErrorIs(t, err, client.ErrNotFound)
+		w.awaitNoGarbage()
+		require.Empty(t, w.records())
+
+		setFault(faultfs.None, drives...)
+		w.writeFrom(0, "k", value)
+		w.readFrom(1, "k", value)
+	})
+}
+
+func TestHolderDiesInMidPiece(t *testing.T) {
+	for victim := range 2 {
+		withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+			value := randomValue(18 * smallChunk)
+			require.NoError(t, w.saveWith("k", value, func() { w.stopNode(victim) }))
+			require.EqualValues(t, 8*smallChunk, w.records()[0].GetSize(), "the piece ends at the last confirmed chunk")
+			w.readFrom(2, "k", value)
+			require.NoError(t, w.start(victim))
+			w.awaitNoGarbage()
+		}, longPieces)
+	}
+}
+
+func TestDeadWriterLeavesNothing(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		cl := w.dialFrom(0)
+		writer, err := cl.Create(w.ctx, []byte("k"))
+		require.NoError(t, err)
+		_, err = writer.Write(randomValue(20 * smallChunk))
+		require.NoError(t, err)
+		time.Sleep(time.Second)
+		require.NotEmpty(t, w.copyFiles(0))
+		require.NotZero(t, w.nodes[0].pieces.Reserved())
+		require.NoError(t, cl.Close())
+		within(t, time.Minute, "the upload to expire", func() bool { return len(w.records()) == 0 })
+		w.awaitNoGarbage()
+		require.ErrorIs(t, writer.Close(), client.ErrClosed)
+	}, longPieces)
+}
+
+func TestRestoreReadsTheHostsCopies(t *testing.T) {
+	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
+		const chunks = 2*layout.PieceChunks + 1 // so that there are several owners
+		value := randomValue(chunks * smallChunk)
+		w.writeFrom(1, "k", value)
+		w.stop()
+		for _, err := range w.startAll(0, 1, 2, 3) {
+			require.NoError(t, err)
+		}
+		require.Equal(t, client.ChunkStats{Disk: chunks}, w.readFrom(1, "k", value))
+		require.Equal(t, client.ChunkStats{Disk: chunks}, w.readFrom(3, "k", value), "the partner's host")
+		for _, n := range w.nodes {
+			require.Zero(t, counted(t, n, "kvd_cache_peer_bytes_total", ""))
+		}
+		// What is read again stays in memory.
+		w.readFrom(1, "k", value)
+		require.Equal(t, client.ChunkStats{Memory: chunks}, w.readFrom(1, "k", value))
+
+		w.stopNode(1)
+		w.readFrom(0, "k", value)
+	}, func(cfg *Config) { cfg.PieceChunks = layout.PieceChunks })
+}
+
+// Each copy has another damaged chunk, so repair must combine them.
+func TestDamagedCopiesYieldAnIntactOne(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		w.writeFrom(0, "k", value)
+		var damaged []string
+		for i := range 2 {
+			path := w.copyFiles(i)[0]
+			data, err := os.ReadFile(path)
+			require.NoError(t, err)
+			data[5000+i*len(data)/2] ^= 1
+			require.NoError(t, os.WriteFile(path, data, 0o600))
+			damaged = append(damaged, path)
+		}
+		w.readFrom(0, "k", value)
+		w.readFrom(1, "k", value)
+		within(t, 2*time.Minute, "both copies to be replaced", func() bool {
+			files := slices.Concat(w.copyFiles(0), w.copyFiles(1))
+			return !slices.Contains(files, damaged[0]) && !slices.Contains(files, damaged[1])
+		})
+		w.refusal.Store(nil)
+		w.flush()
+		w.requireOrigin(map[string][]byte{"k": value})
+	})
+}
+
+func TestOnlyTheWriterAddsChunks(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		writer, err := w.dialFrom(0).Create(w.ctx, []byte("k"))
+		require.NoError(t, err)
+		value := randomValue(5 * smallChunk)
+		_, err = writer.Write(value)
+		require.NoError(t, err)
+		time.Sleep(time.Second)
+		p := w.records()[0]
+		send := func(token string, holder int, change func(*kvdv1.WriteChunksRequest)) error {
+			c := p.GetCopies()[holder]
+			req := &kvdv1.WriteChunksRequest{Data: make([]byte, smallChunk)}
+			req.Batch = &kvdv1.ChunkBatch{
+				NamespaceId: p.GetNamespaceId(),
+				CopyId:      c.GetId(),
+				Size:        smallChunk,
+				Checksums:   []uint64{layout.ValueSum(req.Data)},
+			}
+			change(req)
+			_, err := kvdv1.NewHolderClient(w.conns[c.GetNodeId()-1]).Write(as(w.ctx, token), req)
+			return err
+		}
+		at := func(index int64) func(*kvdv1.WriteChunksRequest) {
+			return func(req *kvdv1.WriteChunksRequest) { req.Batch.FirstChunk = index }
+		}
+		g := &authCluster{testCluster: w.testCluster, root: writableRoot}
+		for _, grant := range []string{"runs:read,write", "runs:read", "data:read,write"} {
+			requireReason(t, send(g.token(0, grant), 0, at(4)), kvdv1.ErrorDetail_REASON_DENIED, grant)
+		}
+		requireReason(t, send(writableRoot, 1, at(4)), kvdv1.ErrorDetail_REASON_DENIED, "the second holder")
+		for i, change := range []func(*kvdv1.WriteChunksRequest){
+			at(0), at(-1), at(12), at(1 << 62),
+			func(req *kvdv1.WriteChunksRequest) { req.Data = nil },
+			func(req *kvdv1.WriteChunksRequest) { req.Batch.Size = 1 << 31 },
+			func(req *kvdv1.WriteChunksRequest) { req.Batch.Checksums = nil },
+		} {
+			requireReason(t, send(writableRoot, 0, change), kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT, i)
+		}
+		wrongSum := func(req *kvdv1.WriteChunksRequest) { req.Batch.Checksums[0]++ }
+		requireReason(t, send(writableRoot, 0, wrongSum), kvdv1.ErrorDetail_REASON_CORRUPT)
+		_, err = kvdv1.NewHolderClient(w.conns[1]).Forward(as(w.ctx, writableRoot), &kvdv1.ForwardChunksRequest{})
+		require.Error(t, err)
+
+		require.NoError(t, writer.Close())
+		w.readFrom(1, "k", value)
+	}, longPieces)
+}
+
+// Each buffer has room for one batch, which both partners fill at the same time.
+func TestPartnersWithFullBuffers(t *testing.T) {
+	withPlaced(t, 2, func(t *testing.T, w placedFixture) {
+		value := randomValue(8 * smallPiece)
+		var writers sync.WaitGroup
+		for i := range 6 {
+			cl := w.dialFrom(i % 2)
+			writers.Go(func() {
+				_, err := cl.Put(w.ctx, fmt.Append(nil, i), value)
+				assert.NoError(t, err)
+			})
+		}
+		began := time.Now()
+		writers.Wait()
+		require.Less(t, time.Since(began), time.Second, "virtual time passes only while all goroutines wait")
+	}, func(cfg *Config) { cfg.WriteBufferBytes = 1 })
+}
+
+func TestWriteDirs(t *testing.T) {
+	dirs := []string{filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")}
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		value := randomValue(4 * smallPiece)
+		w.writeFrom(0, "k", value)
+		require.Empty(t, w.copyFiles(0))
+		for _, d := range w.nodes[0].pieces.Drives() {
+			require.NotZero(t, d.Copies, d.Dir)
+		}
+
+		other := testConfig(t, 1, 1)
+		other.WriteDirs = dirs[1:]
+		_, err := Start(context.Background(), other)
+		require.ErrorIs(t, err, ErrConfig)
+
+		w.stopNode(0)
+		slices.Reverse(w.cfgs[0].WriteDirs)
+		require.NoError(t, w.start(0))
+		w.readFrom(0, "k", value)
+	}, func(cfg *Config) { cfg.WriteDirs = slices.Clone(dirs) })
+}
+
+// receivedOver returns the transports over which a node has received the chunks of pieces.
+func receivedOver(t *testing.T, n *Node) string {
+	families, err := n.metrics.registry.Gather()
+	require.NoError(t, err)
+	var transports []string
+	for _, f := range families {
+		for _, m := range f.GetMetric() {
+			if f.GetName() == "kvd_piece_received_bytes_total" {
+				transports = append(transports, m.GetLabel()[1].GetValue())
+			}
+		}
+	}
+	return strings.Join(transports, ",")
+}
+
+func TestSaveAvoidsGRPC(t *testing.T) {
+	t.Parallel()
+	ca := testutil.NewCA(t, "nodes")
+	rootFile := secretFile(t, tokenOf(meta.RootTokenID, "root"))
+	c := &cacheFixture{ctx: t.Context(), dir: t.TempDir()}
+	local := &shm.Provider{SocketDir: t.TempDir()}
+	c.testCluster = startCluster(t, 2, 1, func(cfg *Config) {
+		cfg.ArenaBytes = 256 << 20
+		cfg.TLS = tlsFiles(t, ca, t.TempDir(), "127.0.0.1")
+		cfg.TLS.ClientCAFile = cfg.TLS.PeerCAFile
+		cfg.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: rootFile}
+		cfg.Stores = []origin.Store{origin.DirStore("files", c.dir)}
+		secure, err := LoadTLS(cfg.TLS, slog.New(slog.DiscardHandler))
+		require.NoError(t, err)
+		cfg.Providers = []rdma.Provider{&tcp.Provider{ServerTLS: secure.ServerConfig()}}
+		if founderID(cfg) == 1 {
+			cfg.HostID = shm.HostID()
+			cfg.Providers = append(cfg.Providers, local)
+		}
+	})
+	c.cfg = client.Config{
+		Endpoints: []string{c.nodes[1].Address()},
+		TLS:       ca.Client(ca, time.Now().Add(time.Hour), "client.example"),
+		TokenFile: rootFile,
+	}
+	var err error
+	c.admin, err = admin.Dial(c.cfg)
+	require.NoError(t, err)
+	defer c.admin.Close()
+	spec := admin.NamespaceSpec{Name: "runs", Origin: "files", Writable: true, RequireTLS: true}
+	_, err = c.admin.CreateNamespace(c.ctx, spec)
+	require.NoError(t, err)
+
+	value := randomValue(9<<20 + 1)
+	_, err = c.dial("runs").Put(c.ctx, []byte("k"), value)
+	require.NoError(t, err)
+	require.Equal(t, "shm", receivedOver(t, c.nodes[0]))
+	require.Equal(t, "tcp", receivedOver(t, c.nodes[1]))
+
+	got, err := c.dial("runs").Get(c.ctx, []byte("k"))
+	require.NoError(t, err)
+	require.True(t, slices.Equal(value, got.Data))
+	for _, n := range c.nodes {
+		require.Zero(t, counted(t, n, "kvd_cache_grpc_bytes_total", ""))
+		require.Zero(t, counted(t, n, "kvd_cache_peer_bytes_total", ""))
+	}
+}
