@@ -40,13 +40,38 @@ func (n *Node) openPieces() {
 	for i, dir := range dirs {
 		dirs[i] = piece.Dir(dir, n.ClusterID())
 	}
+	// A recovery puts copies into the data directory, and so did the node before it had write directories.
+	old := piece.Dir(n.cfg.DataDir, n.ClusterID())
+	if slices.Contains(dirs, old) {
+		old = ""
+	}
 	n.pieces = piece.Open(piece.Config{
-		Dirs: dirs,
-		FS:   n.cfg.FS,
+		Dirs:   dirs,
+		OldDir: old,
+		FS:     n.cfg.FS,
 		// This is where a node that has run out of space accepts writes again.
 		MinFree: int64(n.cfg.MinFreeDisk + n.cfg.MinFreeDisk/2),
 		Logger:  n.log,
 	})
+}
+
+// lowDataDisk is the free space below which the data directory limits the written values that a node keeps,
+// even if it has only the small ones.
+const lowDataDisk = 1 << 30
+
+// roomForWrites returns how many more bytes of written values the node can store.
+func (n *Node) roomForWrites() uint64 {
+	available := n.disk.Available()
+	drives := slices.DeleteFunc(n.pieces.Drives(), func(d piece.Drive) bool { return d.Fault != nil })
+	// Dropping values would not repair a drive.
+	if len(n.cfg.WriteDirs) == 0 || len(drives) == 0 || available < lowDataDisk {
+		return available
+	}
+	var total uint64
+	for _, d := range drives {
+		total += uint64(d.Available)
+	}
+	return total
 }
 
 // runCopySweeper periodically deletes the copies that no piece names.

@@ -21,7 +21,8 @@ func newRecover() *cobra.Command {
 permanently lost its quorum. Stop all nodes first. The data in DIR is not changed.
 
 Each shard is taken from its newest readable replica. The report lists the shards that may have
-lost acknowledged writes.`,
+lost acknowledged writes, and the files that awaited upload and have lost a piece. Also name each
+--write-dir of the nodes, and the data directories of cache nodes, because they hold pieces.`,
 		Example: `  kvd recover --dry-run /var/lib/kvd /mnt/node2
   kvd recover --into /var/lib/kvd.new /var/lib/kvd /mnt/node2`,
 		RunE: func(cmd *cobra.Command, dirs []string) error {
@@ -50,11 +51,15 @@ func printRecovery(w io.Writer, r *server.RecoveryReport, into string) {
 		fmt.Fprintln(w, note)
 	}
 	fmt.Fprintln(w)
+	complete := "no acknowledged write is lost"
+	if len(r.LostValues) > 0 {
+		complete = "all records survived"
+	}
 	for _, row := range []struct {
 		shards  []uint32
 		outcome string
 	}{
-		{r.Complete, "no acknowledged write is lost"},
+		{r.Complete, complete},
 		{r.Uncertain, "may have lost recent writes, because too few intact replicas survived"},
 		{r.Partial, "some keys are lost, because every surviving replica is corrupt"},
 		{r.Lost, "all keys are lost, because no replica survived"},
@@ -65,6 +70,13 @@ func printRecovery(w io.Writer, r *server.RecoveryReport, into string) {
 	}
 	if len(r.Incomplete()) > 0 {
 		fmt.Fprintln(w, "Writes that awaited upload may be lost too; kvctl cluster health will name their namespaces.")
+	}
+	for _, v := range r.LostValues {
+		fmt.Fprintf(w, "namespace %s: %q awaited upload, and has lost a piece\n", v.Namespace, v.Key)
+	}
+	if len(r.LostValues) > 0 {
+		fmt.Fprintln(w, "Recover again with the directories of the other nodes, or else run kvctl resolve --rollback "+
+			"in these namespaces of the new cluster.")
 	}
 	if into == "" {
 		fmt.Fprintln(w, "\nDry run: no cluster was created.")

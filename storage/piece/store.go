@@ -56,7 +56,9 @@ func Lacks(err error) bool { return errors.Is(err, ErrNotFound) || errors.Is(err
 type Config struct {
 	// Dirs has one directory for each drive. They are created when they are first needed.
 	Dirs []string
-	FS   vfs.FS
+	// OldDir, if set, may have copies too, but gets no new ones.
+	OldDir string
+	FS     vfs.FS
 	// MinFree is the space in bytes that copies leave free on each drive.
 	MinFree int64
 	Logger  *slog.Logger
@@ -110,7 +112,11 @@ func Open(cfg Config) *Store {
 	var random [8]byte
 	_, _ = rand.Read(random[:]) // never fails
 	s.generation.Store(binary.LittleEndian.Uint64(random[:]))
-	for _, dir := range cfg.Dirs {
+	dirs := cfg.Dirs
+	if old, _ := List(cfg.FS, cfg.OldDir); cfg.OldDir != "" && len(old) > 0 {
+		dirs = append(slices.Clone(dirs), cfg.OldDir)
+	}
+	for _, dir := range dirs {
 		s.drives = append(s.drives, &drive{
 			fs:      cfg.FS,
 			dir:     dir,
@@ -269,7 +275,8 @@ type Drive struct {
 	Leftovers []Leftovers
 }
 
-// Drives returns the state of the drives, in the order of Config.Dirs. It does no I/O.
+// Drives returns the state of the drives, in the order of Config.Dirs, and then that of Config.OldDir
+// if it had copies. It does no I/O.
 func (s *Store) Drives() []Drive {
 	drives := make([]Drive, len(s.drives))
 	for i, d := range s.drives {
@@ -277,7 +284,7 @@ func (s *Store) Drives() []Drive {
 		if leftovers := d.leftovers.Load(); leftovers != nil {
 			drives[i].Leftovers = *leftovers
 		}
-		if drives[i].Fault == nil {
+		if drives[i].Fault == nil && i < len(s.cfg.Dirs) {
 			drives[i].Available = max(0, s.room(d))
 		}
 	}

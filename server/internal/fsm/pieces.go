@@ -50,6 +50,12 @@ func EndChunk(p *kvdv1.Piece) int64 {
 	return p.GetFirstChunk() + (p.GetSize()+chunkSize-1)/chunkSize
 }
 
+// ChunkRange returns the index of an extent's first chunk, and the one after its last.
+func ChunkRange(e layout.Extent) (first, end int64) {
+	size := int64(e.ChunkSize)
+	return e.Offset / size, (e.Offset + e.Length + size - 1) / size
+}
+
 // SyncedCopies returns the number of nodes that have a synced copy of a piece.
 func SyncedCopies(p *kvdv1.Piece) int {
 	var nodes []uint64
@@ -128,6 +134,37 @@ func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error
 
 // ScanPieces calls f for each of the shard's pieces, sealed or not, until it returns false.
 func (s *Shard) ScanPieces(f func(*kvdv1.Piece) bool) error { return scanPieces(s.Store, nil, nil, f) }
+
+// PiecesOf returns the sealed pieces that hold a value's bytes. It returns ErrValueLost if a record is missing,
+// which only a recovery or the end of an upload can cause.
+func (s *Shard) PiecesOf(m layout.Manifest) (all []*kvdv1.Piece, err error) {
+	for _, e := range m.Slice(0, m.Size) {
+		first, end := ChunkRange(e)
+		pieces, err := sealedPieces(s.Store, e.ID[:], first, end)
+		if err != nil {
+			return nil, err
+		}
+		for _, p := range pieces {
+			if p.FirstChunk <= first {
+				first = EndChunk(p)
+			}
+		}
+		if first < end {
+			return nil, ErrValueLost
+		}
+		all = append(all, pieces...)
+	}
+	return all, nil
+}
+
+// HasPieces reports whether a shard's stored state has the record of any piece.
+func HasPieces(store *engine.Group) (found bool, err error) {
+	err = scanPieces(store, nil, nil, func(*kvdv1.Piece) bool {
+		found = true
+		return false
+	})
+	return found, err
+}
 
 // checkPieceItem validates a snapshot item of kind auxPiece.
 func checkPieceItem(it engine.Item) error {

@@ -164,6 +164,56 @@ func (q Queue) ScanClean(f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxClean, q.namespace, 0, f)
 }
 
+// CleanPieces returns the pieces of a value that ScanClean has found. It returns none if the value is inline,
+// or if the key no longer has it.
+func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
+	v, _, _, err := statWithManifest(q.shard.Store, q.namespace, c.Key)
+	m, ok := manifestOf(v)
+	if !ok || m.Cached() || v.Version != c.Index {
+		return nil, err
+	}
+	return withoutLoss(q.shard.PiecesOf(m))
+}
+
+// PiecesToSend returns the pieces from which a queued change must be uploaded. There are none if canCopy is
+// set and the origin has the same bytes under the change's source key.
+func (q Queue) PiecesToSend(c *kvdv1.Change, canCopy bool) ([]*kvdv1.Piece, error) {
+	if len(c.ValueId) == 0 {
+		return nil, nil
+	}
+	if canCopy && c.SourceIndex != 0 {
+		source, err := q.OriginState(c.SourceKey)
+		if err != nil || (len(source.GetVersion()) > 0 && source.GetIndex() == c.SourceIndex) {
+			return nil, err
+		}
+	}
+	data, err := q.Data(c)
+	if err != nil {
+		return withoutLoss(nil, err)
+	}
+	m, err := decodeManifest(data)
+	if err != nil {
+		return nil, err
+	}
+	return withoutLoss(q.shard.PiecesOf(m))
+}
+
+// withoutLoss ignores missing records, because a scan of the queue races with their deletion.
+func withoutLoss(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
+	if errors.Is(err, ErrValueLost) {
+		return nil, nil
+	}
+	return pieces, err
+}
+
+// Needs reports whether a queued change uses chunks of an upload.
+func (q Queue) Needs(uploadID []byte) bool {
+	usage := &q.shard.usage
+	usage.mu.Lock()
+	defer usage.mu.Unlock()
+	return usage.queuedChunks[string(uploadID)] > 0
+}
+
 // Change returns a queued change, or nil.
 func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)

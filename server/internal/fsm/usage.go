@@ -39,7 +39,7 @@ type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
 	copies      map[uint64]uint64 // of pieces, by node
-	// queuedChunks counts the queued changes that use each upload's chunks. Guarded by the apply lock.
+	// queuedChunks counts the queued changes that use each upload's chunks.
 	queuedChunks map[string]int64
 }
 
@@ -131,6 +131,8 @@ func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sig
 
 // countChunks adds or removes a user of an upload's chunks, and reports whether it is the only one.
 func (t *usageTable) countChunks(id string, sign int64) (only bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	if t.queuedChunks == nil {
 		t.queuedChunks = map[string]int64{}
 	}

@@ -6,10 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -60,26 +57,14 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 
 // loggedValues is like fsm.SharingValues for the log entries that r has not applied.
 func (r *replica) loggedValues(f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
-	for next := r.meta.Applied + 1; next <= r.last; {
-		entries, err := r.engine.LogEntries(r.group, next, r.last+1, batchBytes)
-		if err != nil {
-			return err
+	return r.unappliedCommands(func(cmd *kvdv1.Command) {
+		put := cmd.GetPut()
+		upload := cmd.GetUpload()
+		if m, err := layout.DecodeManifest(put.GetValue()); err == nil && put.GetManifest() {
+			f(put.GetNamespaceId(), m.ID[:], m)
 		}
-		for _, e := range entries {
-			cmd := &kvdv1.Command{}
-			if proto.Unmarshal(raft.ProposalData(e), cmd) != nil {
-				continue
-			}
-			put := cmd.GetPut()
-			upload := cmd.GetUpload()
-			if m, err := layout.DecodeManifest(put.GetValue()); err == nil && put.GetManifest() {
-				f(put.GetNamespaceId(), m.ID[:], m)
-			}
-			if m, err := layout.DecodeManifest(upload.GetPart().GetManifest()); err == nil {
-				f(upload.GetNamespaceId(), upload.GetPartOf(), m)
-			}
+		if m, err := layout.DecodeManifest(upload.GetPart().GetManifest()); err == nil {
+			f(upload.GetNamespaceId(), upload.GetPartOf(), m)
 		}
-		next += uint64(len(entries))
-	}
-	return nil
+	})
 }

@@ -4,6 +4,7 @@
 // For each Raft group it picks the replica that would win an election and treats its whole log as
 // committed, because any entry may have been acknowledged. The new node replays that log when it
 // starts. The new cluster has a new ID, so nodes and clients of the old one cannot mix with it.
+// The new node also gets one intact copy of each piece (pieces.go).
 package salvage
 
 import (
@@ -33,6 +34,8 @@ type Report struct {
 	Uncertain []uint32 // a quorum may have acknowledged writes that no surviving replica has
 	Partial   []uint32 // only the readable keys of a corrupt replica are present
 	Lost      []uint32 // shards left empty because no replica survived
+
+	LostValues []LostValue // in the order of their writes
 }
 
 // Incomplete returns the shards that may lack acknowledged writes.
@@ -42,7 +45,7 @@ func (r *Report) note(format string, args ...any) {
 	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
 }
 
-// Run builds a new data directory from the surviving directories in dirs. The destination, named by
+// Run builds a new data directory from the surviving data and write directories in dirs. The destination, named by
 // "into", must be empty or absent. If no destination is given, Run only reports what it would
 // recover.
 func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error) {
@@ -68,6 +71,10 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 		return nil, fmt.Errorf("%w: no directory has a readable copy of the namespaces and tokens (%s); restore a backup",
 			datadir.ErrInvalid, strings.Join(report.Notes, "; "))
 	}
+	pieces, err := planPieces(ctx, dirs, chosen, report)
+	if err != nil {
+		return nil, err
+	}
 	if into == "" {
 		return report, nil
 	}
@@ -78,8 +85,11 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	if incomplete := report.Incomplete(); len(incomplete) > 0 {
 		repairs[0] = append(repairs[0], lossCommand(old, incomplete))
 	}
+	for shard, commands := range pieces.commands {
+		repairs[shard] = append(repairs[shard], commands...)
+	}
 	spec := successor(old)
-	if err := write(ctx, into, spec, chosen, repairs); err != nil {
+	if err := write(ctx, into, spec, chosen, repairs, pieces); err != nil {
 		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
 	report.ClusterID = spec.GetClusterId()
@@ -155,6 +165,7 @@ func successor(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 // on an incomplete directory.
 func write(
 	ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*replica, repairs map[uint32][]*kvdv1.Command,
+	pieces *pieceImport,
 ) error {
 	dir, err := datadir.Open(path)
 	if err != nil {
@@ -172,6 +183,9 @@ func write(
 	}
 	if err := e.Close(); err != nil {
 		return err
+	}
+	if err := pieces.install(ctx, path, spec.GetClusterId()); err != nil {
+		return fmt.Errorf("copy the pieces: %w", err)
 	}
 	return dir.SaveIdentity(&datadir.Identity{Spec: spec, NodeID: nodeID, Opened: true})
 }

@@ -56,6 +56,7 @@ func (s *survivors) open(dirs []string, report *Report) error {
 		}
 		for _, data := range datadir.Copies(path) {
 			switch err := s.add(data, report); {
+			case errors.Is(err, errNoData) && hasPieces(data):
 			case errors.Is(err, errNoData), errors.Is(err, datadir.ErrDamaged), errors.Is(err, engine.ErrCorrupt):
 				report.note("%s: skipped: %v", data, err)
 			case err != nil:
