@@ -79,6 +79,10 @@ var (
 	// ErrPossibleLoss means that writes may have been lost before they reached the origin, as in a
 	// recovery from quorum loss. It lasts until an operator runs kvctl namespace acknowledge-loss.
 	ErrPossibleLoss = conn.ErrPossibleLoss
+	// ErrValueLost means that a written value has not reached the origin, and that no node which answers
+	// has all of it. Reads of that value, flushes and all writes to the namespace fail with it until a
+	// holder returns or an operator calls [Client.RollBack]. It wraps ErrCorrupt.
+	ErrValueLost = conn.ErrValueLost
 	// ErrInvalidKey means that the namespace's origin cannot store a key. It wraps ErrInvalid.
 	ErrInvalidKey = conn.ErrInvalidKey
 	// ErrKeyTooLong means that a key, or a part of it between slashes, is too long. It wraps

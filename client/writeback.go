@@ -10,8 +10,8 @@ import (
 
 // WritesBack reports whether the namespace is writable and has an origin.
 //
-// A write or delete in such a namespace returns once a quorum has it, and is dirty until the cluster
-// has repeated it in the origin. It takes effect there only after all that were acknowledged before it
+// A write or delete in such a namespace returns once it is on the disks of two nodes, and is dirty until
+// the cluster has repeated it in the origin. It takes effect there only after all that were acknowledged before it
 // began, except for logs (see [AsLog]). It replaces whatever the origin has, unless it has a condition,
 // appends, or has waited for more than ten minutes. Keys must be relative paths, and values cannot
 // expire. At the namespace's dirty limit, writes wait for the origin and then fail with [ErrDirtyLimit].
@@ -52,9 +52,9 @@ func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
 // If progress is not nil, Flush calls it several times per second with what it still waits for.
 //
 // Flush waits through an outage of the origin until ctx is done. It fails as soon as a change meets an
-// obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull] or another
-// [ErrOrigin]. The changes stay queued in any case. If writes may have been lost, Flush waits for the
-// others and then returns [ErrPossibleLoss].
+// obstacle that needs an operator: [ErrOriginConflict], [ErrOriginDenied], [ErrOriginFull], another
+// [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case. If writes may have been lost, Flush
+// waits for the others and then returns [ErrPossibleLoss].
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
 	return c.objects.Flush(ctx, prefix, progress)
 }
@@ -89,4 +89,31 @@ const (
 // the key has no dirty change, and requires admin permission on the namespace.
 func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
 	return c.objects.Resolve(ctx, key, kvdv1.ResolveRequest_Resolution(r))
+}
+
+// A Rollback describes the changes that [Client.RollBack] discards: the oldest one that has lost its data
+// (see [ErrValueLost]), and all later ones. Its fields are:
+//
+//	Changes int64 // their number; zero if none is lost
+//	Bytes   int64 // their size
+//	Earlier int64 // the number of earlier changes, which are kept
+//	Listed  []struct {
+//		Key    string
+//		Delete bool
+//		Size   int64 // in bytes
+//		Lost   bool
+//	} // the oldest 1,000, in order
+type Rollback = object.Rollback
+
+// PlanRollback describes what a rollback would discard. It requires admin permission on the namespace.
+func (c *Client) PlanRollback(ctx context.Context) (Rollback, error) {
+	return c.objects.PlanRollback(ctx)
+}
+
+// RollBack waits until the origin has the changes before a plan's, and then discards the plan's at once, so
+// that each of their keys has what the origin has. Stop the writers first, or it can discard half of their work.
+//
+// If the plan is outdated, as it is once a holder has returned, it discards nothing and returns [ErrConflict].
+func (c *Client) RollBack(ctx context.Context, plan Rollback) error {
+	return c.objects.RollBack(ctx, plan)
 }

@@ -195,6 +195,7 @@ var exceptions = []struct {
 	{client.ErrSourceRemains, "OutcomeUnknownError"},
 	{client.ErrDirtyLimit, "DirtyLimitError"},
 	{client.ErrPossibleLoss, "PossibleLossError"},
+	{client.ErrValueLost, "ValueLostError"},
 	{client.ErrOriginConflict, "OriginConflictError"},
 	{client.ErrOriginArchived, "OriginArchivedError"},
 	{client.ErrOriginFull, "OriginFullError"},

@@ -37,6 +37,8 @@ var s3Errors = []struct {
 	{client.ErrDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
 	{client.ErrOriginDenied, apiError(http.StatusForbidden, "AccessDenied", "")},
 	{client.ErrOriginArchived, apiError(http.StatusForbidden, "InvalidObjectState", "")},
+	// Not InternalError, which clients would retry and often report without its message.
+	{client.ErrValueLost, apiError(http.StatusConflict, "ValueLost", "")},
 	{client.ErrQuotaExceeded, apiError(http.StatusForbidden, "QuotaExceeded", "")},
 	{client.ErrOutcomeUnknown, apiError(http.StatusInternalServerError, "InternalError", "")},
 	{client.ErrExhausted, apiError(http.StatusServiceUnavailable, "SlowDown", "")},

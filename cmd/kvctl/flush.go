@@ -28,7 +28,8 @@ upload them whether or not this command runs, so interrupting it loses nothing.
 
 The command waits through an outage of the origin. It fails if the origin has a conflicting change
 (exit code 4), denies access (6) or is full (8), and if --wait expires (5). It also fails (1) if
-a recovery or restore may have lost writes, until you run kvctl namespace acknowledge-loss.`,
+a write has lost its data (see kvctl resolve --rollback), and if a recovery or restore may have
+lost writes, until you run kvctl namespace acknowledge-loss.`,
 		Example: `  kvctl -n runs flush
   kvctl -n runs flush run-42/ --wait 10m`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
@@ -61,7 +62,7 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 		}
 		err = fmt.Errorf("%w: --wait expired: %v", client.ErrUnavailable, err) // whatever the origin's last error was
 	}
-	if err != nil && p.left.Changes > 0 {
+	if err != nil && p.left.Changes > 0 && !errors.Is(err, client.ErrValueLost) {
 		return fmt.Errorf("%w; the cluster keeps the %s that the origin lacks", err, backlogText(p.left))
 	}
 	if err != nil {
@@ -124,10 +125,10 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 }
 
 func newResolve(s *settings) *cobra.Command {
-	var overwrite, discard bool
+	var overwrite, discard, rollback, yes bool
 	cmd := &cobra.Command{
-		Use:   "resolve KEY --overwrite | --discard",
-		Short: "Decide a conflict between a write and the origin",
+		Use:   "resolve (KEY --overwrite | KEY --discard | --rollback)",
+		Short: "Decide a conflict with the origin, or give up lost writes",
 		Long: `A write or delete normally replaces whatever the origin has. It stops at another program's change only
 if it has a condition, appends to the object, or has waited for more than ten minutes. Later changes then
 wait too, and kvctl flush and kvctl cluster health name the key. This command ends that, even while the
@@ -139,19 +140,38 @@ drops only that, and later writes of the key are uploaded. --overwrite cannot se
 
 One of the two versions is lost. To keep both, first copy the one that you give up. The changes of other
 keys then go ahead, even a marker whose shard you have discarded, and the deletion of older checkpoints.
+
+--rollback is for writes that were lost with their nodes before they were uploaded. It shows the oldest
+such write and ALL later changes of the namespace, asks, and discards them. The origin still gets the
+earlier changes, and the namespace then has what the origin has. Stop the jobs that write to it first.
+If the nodes can come back, start them instead: the uploads then continue by themselves.
+
 Requires admin permission on the namespace.`,
 		Example: `  kvctl -n runs resolve run-42/latest --overwrite
 
   kvctl -n runs get run-42/latest --file latest.ours
-  kvctl -n runs resolve run-42/latest --discard`,
-		Args: exactArgs("KEY"),
+  kvctl -n runs resolve run-42/latest --discard
+
+  kvctl -n runs resolve --rollback`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if rollback && (overwrite || discard || len(args) > 0) {
+				return usagef("--rollback applies to the whole namespace; omit the key, --overwrite and --discard")
+			}
+			if rollback {
+				return nil
+			}
+			return exactArgs("KEY")(cmd, args)
+		},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if overwrite == discard {
+			if overwrite == discard && !rollback {
 				return usagef("choose --overwrite to keep the cluster's version, or --discard to keep the origin's")
 			}
 			return s.withClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				if !c.WritesBack() {
 					return usagef("resolve: namespace %s does not write to an origin; select one with -n", s.namespace)
+				}
+				if rollback {
+					return s.rollBack(ctx, cmd, c, yes)
 				}
 				key := []byte(args[0])
 				resolve := overwriteKey
@@ -169,7 +189,51 @@ Requires admin permission on the namespace.`,
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "keep the cluster's version, and replace the origin's")
 	cmd.Flags().BoolVar(&discard, "discard", false,
 		"drop the key's queued changes, or only those that have lost their data")
+	cmd.Flags().BoolVar(&rollback, "rollback", false, "discard the oldest lost write and all later changes")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt of --rollback")
 	return cmd
+}
+
+// rollBack is kvctl resolve --rollback. ctx limits only the plan, because the operator and the origin take
+// their time.
+func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.Client, yes bool) error {
+	plan, err := c.PlanRollback(ctx)
+	if err != nil {
+		return err
+	}
+	if plan.Changes == 0 {
+		return s.printResult(cmd, plan, "namespace %s has no lost write, so there is nothing to roll back", s.namespace)
+	}
+	out := cmd.ErrOrStderr()
+	printRollback(out, plan)
+	amount := backlogText(client.Backlog{Changes: plan.Changes, Bytes: plan.Bytes})
+	if err := confirm(cmd, yes, "discard "+amount); err != nil {
+		return err
+	}
+	if plan.Earlier > 0 {
+		fmt.Fprintf(out, "waiting until origin %s has %s\n", c.Origin(), plural(uint64(plan.Earlier), "earlier change"))
+	}
+	if err := c.RollBack(cmd.Context(), plan); err != nil {
+		return err
+	}
+	return s.printResult(cmd, plan, "discarded %s; namespace %s has what origin %s has", amount, s.namespace, c.Origin())
+}
+
+func printRollback(out io.Writer, plan client.Rollback) {
+	for _, c := range plan.Listed {
+		key := printableKey([]byte(c.Key))
+		switch {
+		case c.Delete:
+			fmt.Fprintf(out, "delete  %s\n", key)
+		case c.Lost:
+			fmt.Fprintf(out, "write   %s (%s, lost)\n", key, sizeText(c.Size))
+		default:
+			fmt.Fprintf(out, "write   %s (%s)\n", key, sizeText(c.Size))
+		}
+	}
+	if more := plan.Changes - int64(len(plan.Listed)); more > 0 {
+		fmt.Fprintf(out, "and %d more\n", more)
+	}
 }
 
 // A resolved says what a key has after kvctl resolve.

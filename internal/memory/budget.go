@@ -52,6 +52,10 @@ func (b Budget) Requests() uint64 { return b.buffers() / 8 }
 // OriginReads limits the total bytes in flight from origins. One origin can use half of it.
 func (b Budget) OriginReads() uint64 { return b.Heap / 4 }
 
+// OriginWrites limits the total bytes in flight to origins. One origin can use half of it. Stores limit the
+// bandwidth of each connection, so this bounds the speed of a node's uploads.
+func (b Budget) OriginWrites() uint64 { return b.buffers() / 2 }
+
 // PeerReads limits the total bytes of the chunks that are being read from other nodes.
 func (b Budget) PeerReads() uint64 { return b.buffers() / 8 }
 

@@ -131,9 +131,10 @@ func CheckWriteKey(key string) error {
 }
 
 // PartSize returns the size in bytes of all but the last part of an object. It is a multiple of 1 MiB.
+// A part stays in memory while one connection sends it, so small ones allow more connections.
 func PartSize(objectSize int64) int64 {
 	const mib = 1 << 20
-	return max(16, (objectSize+maxParts*mib-1)/(maxParts*mib)) * mib
+	return max(8, (objectSize+maxParts*mib-1)/(maxParts*mib)) * mib
 }
 
 // OpenWritable is like Open, for an origin that kvd also writes. Such an origin may have no objects.

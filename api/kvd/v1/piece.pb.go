@@ -550,8 +550,11 @@ func (x *LocatePiecesRequest) GetStale() bool {
 }
 
 type LocatePiecesResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Pieces        []*Piece               `protobuf:"bytes,1,rep,name=pieces,proto3" json:"pieces,omitempty"` // Those that have any of the chunks, in order. At most 1,024.
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Pieces []*Piece               `protobuf:"bytes,1,rep,name=pieces,proto3" json:"pieces,omitempty"` // Those that have any of the chunks, in order. At most 1,024.
+	// The first chunks of those that are not worth waiting for: no holder has answered the leader for long,
+	// or none does now and their values have been replaced by stubs.
+	Lost          []int64 `protobuf:"varint,2,rep,packed,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -589,6 +592,13 @@ func (*LocatePiecesResponse) Descriptor() ([]byte, []int) {
 func (x *LocatePiecesResponse) GetPieces() []*Piece {
 	if x != nil {
 		return x.Pieces
+	}
+	return nil
+}
+
+func (x *LocatePiecesResponse) GetLost() []int64 {
+	if x != nil {
+		return x.Lost
 	}
 	return nil
 }
@@ -1345,9 +1355,10 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\vfirst_chunk\x18\x03 \x01(\x03R\n" +
 	"firstChunk\x12\x16\n" +
 	"\x06chunks\x18\x04 \x01(\x03R\x06chunks\x12\x14\n" +
-	"\x05stale\x18\x05 \x01(\bR\x05stale\"=\n" +
+	"\x05stale\x18\x05 \x01(\bR\x05stale\"Q\n" +
 	"\x14LocatePiecesResponse\x12%\n" +
-	"\x06pieces\x18\x01 \x03(\v2\r.kvd.v1.PieceR\x06pieces\"\xd4\x01\n" +
+	"\x06pieces\x18\x01 \x03(\v2\r.kvd.v1.PieceR\x06pieces\x12\x12\n" +
+	"\x04lost\x18\x02 \x03(\x03R\x04lost\"\xd4\x01\n" +
 	"\x13ReportCopiesRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x128\n" +

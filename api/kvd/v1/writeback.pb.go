@@ -67,7 +67,7 @@ func (x ResolveRequest_Resolution) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ResolveRequest_Resolution.Descriptor instead.
 func (ResolveRequest_Resolution) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3, 0}
 }
 
 // Condition says which objects in the origin the change may replace.
@@ -120,7 +120,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17, 0}
 }
 
 type WriteBackOp_Action int32
@@ -137,6 +137,7 @@ const (
 	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_SEAL          WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
+	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 40 // Discard all queued changes, if none is older than the index.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -153,6 +154,7 @@ var (
 		8:  "ACTION_EVICT",
 		9:  "ACTION_FORGET",
 		10: "ACTION_SEAL",
+		40: "ACTION_ROLLBACK",
 	}
 	WriteBackOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED":   0,
@@ -166,6 +168,7 @@ var (
 		"ACTION_EVICT":         8,
 		"ACTION_FORGET":        9,
 		"ACTION_SEAL":          10,
+		"ACTION_ROLLBACK":      40,
 	}
 )
 
@@ -193,7 +196,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 0}
 }
 
 type BacklogRequest struct {
@@ -288,8 +291,12 @@ type Backlog struct {
 	WritersWaiting bool       `protobuf:"varint,21,opt,name=writers_waiting,json=writersWaiting,proto3" json:"writers_waiting,omitempty"` // A write has had to wait for room in the last few seconds.
 	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by uploads that have not been committed.
 	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
+	LostChanges int64 `protobuf:"varint,40,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
+	// The pieces that the changes need, grouped by their holders. It is unset until the leader has looked.
+	Pieces        *DirtyPieces `protobuf:"bytes,41,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Backlog) Reset() {
@@ -427,6 +434,73 @@ func (x *Backlog) GetLoss() *ItemError {
 	return nil
 }
 
+func (x *Backlog) GetLostChanges() int64 {
+	if x != nil {
+		return x.LostChanges
+	}
+	return 0
+}
+
+func (x *Backlog) GetPieces() *DirtyPieces {
+	if x != nil {
+		return x.Pieces
+	}
+	return nil
+}
+
+// DirtyPieces describes the copies of the pieces that an origin does not have yet.
+type DirtyPieces struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Groups        []*DirtyPieces_Group   `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	LackingCopies int64                  `protobuf:"varint,2,opt,name=lacking_copies,json=lackingCopies,proto3" json:"lacking_copies,omitempty"` // Pieces with fewer synced copies on nodes that answer than they require.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DirtyPieces) Reset() {
+	*x = DirtyPieces{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DirtyPieces) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DirtyPieces) ProtoMessage() {}
+
+func (x *DirtyPieces) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DirtyPieces.ProtoReflect.Descriptor instead.
+func (*DirtyPieces) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *DirtyPieces) GetGroups() []*DirtyPieces_Group {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *DirtyPieces) GetLackingCopies() int64 {
+	if x != nil {
+		return x.LackingCopies
+	}
+	return 0
+}
+
 type ResolveRequest struct {
 	state         protoimpl.MessageState    `protogen:"open.v1"`
 	NamespaceId   uint32                    `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -438,7 +512,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -450,7 +524,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -463,7 +537,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ResolveRequest) GetNamespaceId() uint32 {
@@ -496,7 +570,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -508,7 +582,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -521,12 +595,166 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ResolveResponse) GetFound() bool {
 	if x != nil {
 		return x.Found
+	}
+	return false
+}
+
+type RollbackRequest struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	// Nothing is discarded unless these are those of the current plan.
+	From          uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
+	Through       uint64 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RollbackRequest) Reset() {
+	*x = RollbackRequest{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RollbackRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RollbackRequest) ProtoMessage() {}
+
+func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
+func (*RollbackRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RollbackRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *RollbackRequest) GetFrom() uint64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *RollbackRequest) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
+	}
+	return 0
+}
+
+// RollbackPlan describes the changes that a rollback discards. It is empty if none is lost.
+type RollbackPlan struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	From           uint64                 `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`       // The log index of the oldest lost change.
+	Through        uint64                 `protobuf:"varint,2,opt,name=through,proto3" json:"through,omitempty"` // That of the latest write or delete.
+	Changes        int64                  `protobuf:"varint,3,opt,name=changes,proto3" json:"changes,omitempty"`
+	Bytes          int64                  `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Listed         []*RollbackPlan_Change `protobuf:"bytes,5,rep,name=listed,proto3" json:"listed,omitempty"`                                        // The oldest of them, in order.
+	EarlierChanges int64                  `protobuf:"varint,6,opt,name=earlier_changes,json=earlierChanges,proto3" json:"earlier_changes,omitempty"` // These are kept, and must reach the origin first.
+	Done           bool                   `protobuf:"varint,7,opt,name=done,proto3" json:"done,omitempty"`                                           // This request has discarded the changes.
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RollbackPlan) Reset() {
+	*x = RollbackPlan{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RollbackPlan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RollbackPlan) ProtoMessage() {}
+
+func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RollbackPlan.ProtoReflect.Descriptor instead.
+func (*RollbackPlan) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *RollbackPlan) GetFrom() uint64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *RollbackPlan) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
+	}
+	return 0
+}
+
+func (x *RollbackPlan) GetChanges() int64 {
+	if x != nil {
+		return x.Changes
+	}
+	return 0
+}
+
+func (x *RollbackPlan) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *RollbackPlan) GetListed() []*RollbackPlan_Change {
+	if x != nil {
+		return x.Listed
+	}
+	return nil
+}
+
+func (x *RollbackPlan) GetEarlierChanges() int64 {
+	if x != nil {
+		return x.EarlierChanges
+	}
+	return 0
+}
+
+func (x *RollbackPlan) GetDone() bool {
+	if x != nil {
+		return x.Done
 	}
 	return false
 }
@@ -541,7 +769,7 @@ type PruneRequest struct {
 
 func (x *PruneRequest) Reset() {
 	*x = PruneRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -553,7 +781,7 @@ func (x *PruneRequest) String() string {
 func (*PruneRequest) ProtoMessage() {}
 
 func (x *PruneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -566,7 +794,7 @@ func (x *PruneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneRequest.ProtoReflect.Descriptor instead.
 func (*PruneRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PruneRequest) GetNamespaceId() uint32 {
@@ -591,7 +819,7 @@ type PruneResponse struct {
 
 func (x *PruneResponse) Reset() {
 	*x = PruneResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +831,7 @@ func (x *PruneResponse) String() string {
 func (*PruneResponse) ProtoMessage() {}
 
 func (x *PruneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +844,7 @@ func (x *PruneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PruneResponse.ProtoReflect.Descriptor instead.
 func (*PruneResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
 }
 
 type ReconcileRequest struct {
@@ -629,7 +857,7 @@ type ReconcileRequest struct {
 
 func (x *ReconcileRequest) Reset() {
 	*x = ReconcileRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +869,7 @@ func (x *ReconcileRequest) String() string {
 func (*ReconcileRequest) ProtoMessage() {}
 
 func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +882,7 @@ func (x *ReconcileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileRequest.ProtoReflect.Descriptor instead.
 func (*ReconcileRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReconcileRequest) GetNamespaceId() uint32 {
@@ -680,7 +908,7 @@ type ReconcileResponse struct {
 
 func (x *ReconcileResponse) Reset() {
 	*x = ReconcileResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -692,7 +920,7 @@ func (x *ReconcileResponse) String() string {
 func (*ReconcileResponse) ProtoMessage() {}
 
 func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -705,7 +933,7 @@ func (x *ReconcileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileResponse.ProtoReflect.Descriptor instead.
 func (*ReconcileResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReconcileResponse) GetRemoved() []bool {
@@ -725,7 +953,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +965,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +978,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -775,7 +1003,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -787,7 +1015,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -800,7 +1028,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 type SendPartRequest struct {
@@ -817,7 +1045,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +1057,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +1070,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -896,7 +1124,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +1136,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1149,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -941,7 +1169,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1181,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1194,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -991,7 +1219,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1003,7 +1231,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1016,7 +1244,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 // Change is a write or delete in an upload queue.
@@ -1056,7 +1284,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1068,7 +1296,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1081,7 +1309,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -1249,7 +1477,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1489,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1502,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -1302,7 +1530,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1314,7 +1542,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1327,7 +1555,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -1360,7 +1588,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1372,7 +1600,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1385,7 +1613,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -1444,7 +1672,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1456,7 +1684,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1469,7 +1697,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -1511,7 +1739,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1751,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1764,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -1553,6 +1781,126 @@ func (x *Arrival) GetCommit() uint64 {
 	return 0
 }
 
+type DirtyPieces_Group struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Holders       []uint64               `protobuf:"varint,1,rep,packed,name=holders,proto3" json:"holders,omitempty"` // The nodes with a synced copy, whether or not they answer. Sorted.
+	Pieces        int64                  `protobuf:"varint,2,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DirtyPieces_Group) Reset() {
+	*x = DirtyPieces_Group{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DirtyPieces_Group) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DirtyPieces_Group) ProtoMessage() {}
+
+func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DirtyPieces_Group.ProtoReflect.Descriptor instead.
+func (*DirtyPieces_Group) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2, 0}
+}
+
+func (x *DirtyPieces_Group) GetHolders() []uint64 {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
+func (x *DirtyPieces_Group) GetPieces() int64 {
+	if x != nil {
+		return x.Pieces
+	}
+	return 0
+}
+
+type RollbackPlan_Change struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Delete        bool                   `protobuf:"varint,2,opt,name=delete,proto3" json:"delete,omitempty"`
+	Size          int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`
+	Lost          bool                   `protobuf:"varint,4,opt,name=lost,proto3" json:"lost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RollbackPlan_Change) Reset() {
+	*x = RollbackPlan_Change{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RollbackPlan_Change) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RollbackPlan_Change) ProtoMessage() {}
+
+func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RollbackPlan_Change.ProtoReflect.Descriptor instead.
+func (*RollbackPlan_Change) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6, 0}
+}
+
+func (x *RollbackPlan_Change) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *RollbackPlan_Change) GetDelete() bool {
+	if x != nil {
+		return x.Delete
+	}
+	return false
+}
+
+func (x *RollbackPlan_Change) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *RollbackPlan_Change) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
 type ReconcileRequest_Key struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -1564,7 +1912,7 @@ type ReconcileRequest_Key struct {
 
 func (x *ReconcileRequest_Key) Reset() {
 	*x = ReconcileRequest_Key{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1924,7 @@ func (x *ReconcileRequest_Key) String() string {
 func (*ReconcileRequest_Key) ProtoMessage() {}
 
 func (x *ReconcileRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1937,7 @@ func (x *ReconcileRequest_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReconcileRequest_Key.ProtoReflect.Descriptor instead.
 func (*ReconcileRequest_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9, 0}
 }
 
 func (x *ReconcileRequest_Key) GetKey() []byte {
@@ -1624,7 +1972,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1984,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1997,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17, 0}
 }
 
 func (x *Change_Chunks) GetUploadId() []byte {
@@ -1681,7 +2029,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1693,7 +2041,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1706,7 +2054,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -1760,7 +2108,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12\x12\n" +
-	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xf7\x03\n" +
+	"\x04wait\x18\x04 \x01(\bR\x04wait\"\xc7\x04\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -1782,7 +2130,15 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x0fwriters_waiting\x18\x15 \x01(\bR\x0ewritersWaiting\x12\x1d\n" +
 	"\n" +
 	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
-	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\"\xe4\x01\n" +
+	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
+	"\flost_changes\x18( \x01(\x03R\vlostChanges\x12+\n" +
+	"\x06pieces\x18) \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xa2\x01\n" +
+	"\vDirtyPieces\x121\n" +
+	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
+	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x1a9\n" +
+	"\x05Group\x12\x18\n" +
+	"\aholders\x18\x01 \x03(\x04R\aholders\x12\x16\n" +
+	"\x06pieces\x18\x02 \x01(\x03R\x06pieces\"\xe4\x01\n" +
 	"\x0eResolveRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12A\n" +
@@ -1795,7 +2151,24 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x14RESOLUTION_OVERWRITE\x10\x01\x12\x16\n" +
 	"\x12RESOLUTION_DISCARD\x10\x02\"'\n" +
 	"\x0fResolveResponse\x12\x14\n" +
-	"\x05found\x18\x01 \x01(\bR\x05found\"I\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\"b\n" +
+	"\x0fRollbackRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
+	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
+	"\athrough\x18\x03 \x01(\x04R\athrough\"\xba\x02\n" +
+	"\fRollbackPlan\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\x04R\x04from\x12\x18\n" +
+	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
+	"\achanges\x18\x03 \x01(\x03R\achanges\x12\x14\n" +
+	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\x123\n" +
+	"\x06listed\x18\x05 \x03(\v2\x1b.kvd.v1.RollbackPlan.ChangeR\x06listed\x12'\n" +
+	"\x0fearlier_changes\x18\x06 \x01(\x03R\x0eearlierChanges\x12\x12\n" +
+	"\x04done\x18\a \x01(\bR\x04done\x1aZ\n" +
+	"\x06Change\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
+	"\x06delete\x18\x02 \x01(\bR\x06delete\x12\x12\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\x12\x12\n" +
+	"\x04lost\x18\x04 \x01(\bR\x04lost\"I\n" +
 	"\fPruneRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"\x0f\n" +
@@ -1875,7 +2248,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xe1\x04\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf6\x04\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -1887,7 +2260,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12+\n" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
-	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xe8\x01\n" +
+	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xfd\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -1900,14 +2273,16 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\fACTION_EVICT\x10\b\x12\x11\n" +
 	"\rACTION_FORGET\x10\t\x12\x0f\n" +
 	"\vACTION_SEAL\x10\n" +
-	"\"5\n" +
+	"\x12\x13\n" +
+	"\x0fACTION_ROLLBACK\x10(\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xad\x03\n" +
+	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xe8\x03\n" +
 	"\tWriteBack\x125\n" +
 	"\n" +
 	"GetBacklog\x12\x16.kvd.v1.BacklogRequest\x1a\x0f.kvd.v1.Backlog\x12:\n" +
-	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x124\n" +
+	"\aResolve\x12\x16.kvd.v1.ResolveRequest\x1a\x17.kvd.v1.ResolveResponse\x129\n" +
+	"\bRollback\x12\x17.kvd.v1.RollbackRequest\x1a\x14.kvd.v1.RollbackPlan\x124\n" +
 	"\x05Prune\x12\x14.kvd.v1.PruneRequest\x1a\x15.kvd.v1.PruneResponse\x12@\n" +
 	"\tReconcile\x12\x18.kvd.v1.ReconcileRequest\x1a\x19.kvd.v1.ReconcileResponse\x124\n" +
 	"\x05Evict\x12\x14.kvd.v1.EvictRequest\x1a\x15.kvd.v1.EvictResponse\x12=\n" +
@@ -1927,66 +2302,76 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0), // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),          // 1: kvd.v1.Change.Condition
 	(WriteBackOp_Action)(0),        // 2: kvd.v1.WriteBackOp.Action
 	(*BacklogRequest)(nil),         // 3: kvd.v1.BacklogRequest
 	(*Backlog)(nil),                // 4: kvd.v1.Backlog
-	(*ResolveRequest)(nil),         // 5: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),        // 6: kvd.v1.ResolveResponse
-	(*PruneRequest)(nil),           // 7: kvd.v1.PruneRequest
-	(*PruneResponse)(nil),          // 8: kvd.v1.PruneResponse
-	(*ReconcileRequest)(nil),       // 9: kvd.v1.ReconcileRequest
-	(*ReconcileResponse)(nil),      // 10: kvd.v1.ReconcileResponse
-	(*EvictRequest)(nil),           // 11: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),          // 12: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),        // 13: kvd.v1.SendPartRequest
-	(*SendPartResponse)(nil),       // 14: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),     // 15: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),    // 16: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                 // 17: kvd.v1.Change
-	(*KeyChanges)(nil),             // 18: kvd.v1.KeyChanges
-	(*Replacements)(nil),           // 19: kvd.v1.Replacements
-	(*OriginState)(nil),            // 20: kvd.v1.OriginState
-	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                // 22: kvd.v1.Arrival
-	(*ReconcileRequest_Key)(nil),   // 23: kvd.v1.ReconcileRequest.Key
-	(*Change_Chunks)(nil),          // 24: kvd.v1.Change.Chunks
-	(*WriteBackOp_Step)(nil),       // 25: kvd.v1.WriteBackOp.Step
-	(*ItemError)(nil),              // 26: kvd.v1.ItemError
+	(*DirtyPieces)(nil),            // 5: kvd.v1.DirtyPieces
+	(*ResolveRequest)(nil),         // 6: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),        // 7: kvd.v1.ResolveResponse
+	(*RollbackRequest)(nil),        // 8: kvd.v1.RollbackRequest
+	(*RollbackPlan)(nil),           // 9: kvd.v1.RollbackPlan
+	(*PruneRequest)(nil),           // 10: kvd.v1.PruneRequest
+	(*PruneResponse)(nil),          // 11: kvd.v1.PruneResponse
+	(*ReconcileRequest)(nil),       // 12: kvd.v1.ReconcileRequest
+	(*ReconcileResponse)(nil),      // 13: kvd.v1.ReconcileResponse
+	(*EvictRequest)(nil),           // 14: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),          // 15: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),        // 16: kvd.v1.SendPartRequest
+	(*SendPartResponse)(nil),       // 17: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),     // 18: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),    // 19: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                 // 20: kvd.v1.Change
+	(*KeyChanges)(nil),             // 21: kvd.v1.KeyChanges
+	(*Replacements)(nil),           // 22: kvd.v1.Replacements
+	(*OriginState)(nil),            // 23: kvd.v1.OriginState
+	(*WriteBackOp)(nil),            // 24: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                // 25: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),      // 26: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),    // 27: kvd.v1.RollbackPlan.Change
+	(*ReconcileRequest_Key)(nil),   // 28: kvd.v1.ReconcileRequest.Key
+	(*Change_Chunks)(nil),          // 29: kvd.v1.Change.Chunks
+	(*WriteBackOp_Step)(nil),       // 30: kvd.v1.WriteBackOp.Step
+	(*ItemError)(nil),              // 31: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	26, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	19, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	26, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
-	0,  // 3: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	23, // 4: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
-	1,  // 5: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	24, // 6: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	25, // 7: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	2,  // 8: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	20, // 9: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	3,  // 10: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	5,  // 11: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	7,  // 12: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
-	9,  // 13: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
-	11, // 14: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	13, // 15: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	15, // 16: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 17: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	6,  // 18: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	8,  // 19: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
-	10, // 20: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
-	12, // 21: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	14, // 22: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	16, // 23: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	17, // [17:24] is the sub-list for method output_type
-	10, // [10:17] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	31, // 0: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	22, // 1: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	31, // 2: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	5,  // 3: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
+	26, // 4: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	0,  // 5: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	27, // 6: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	28, // 7: kvd.v1.ReconcileRequest.keys:type_name -> kvd.v1.ReconcileRequest.Key
+	1,  // 8: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	29, // 9: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	30, // 10: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	2,  // 11: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	23, // 12: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	3,  // 13: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	6,  // 14: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	8,  // 15: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	10, // 16: kvd.v1.WriteBack.Prune:input_type -> kvd.v1.PruneRequest
+	12, // 17: kvd.v1.WriteBack.Reconcile:input_type -> kvd.v1.ReconcileRequest
+	14, // 18: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	16, // 19: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	18, // 20: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 21: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	7,  // 22: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	9,  // 23: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	11, // 24: kvd.v1.WriteBack.Prune:output_type -> kvd.v1.PruneResponse
+	13, // 25: kvd.v1.WriteBack.Reconcile:output_type -> kvd.v1.ReconcileResponse
+	15, // 26: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	17, // 27: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	19, // 28: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	21, // [21:29] is the sub-list for method output_type
+	13, // [13:21] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -2001,7 +2386,7 @@ func file_kvd_v1_writeback_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   23,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	WriteBack_GetBacklog_FullMethodName = "/kvd.v1.WriteBack/GetBacklog"
 	WriteBack_Resolve_FullMethodName    = "/kvd.v1.WriteBack/Resolve"
+	WriteBack_Rollback_FullMethodName   = "/kvd.v1.WriteBack/Rollback"
 	WriteBack_Prune_FullMethodName      = "/kvd.v1.WriteBack/Prune"
 	WriteBack_Reconcile_FullMethodName  = "/kvd.v1.WriteBack/Reconcile"
 	WriteBack_Evict_FullMethodName      = "/kvd.v1.WriteBack/Evict"
@@ -40,6 +41,9 @@ type WriteBackClient interface {
 	GetBacklog(ctx context.Context, in *BacklogRequest, opts ...grpc.CallOption) (*Backlog, error)
 	// Resolve unblocks the changes of one key. It requires admin rights in the namespace.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*ResolveResponse, error)
+	// Rollback discards the oldest lost change and all later ones, or only describes them. It requires
+	// admin rights in the namespace.
+	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error)
 	// Prune removes the written keys that the current revision has made obsolete.
 	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
 	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
@@ -75,6 +79,16 @@ func (c *writeBackClient) Resolve(ctx context.Context, in *ResolveRequest, opts 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ResolveResponse)
 	err := c.cc.Invoke(ctx, WriteBack_Resolve_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *writeBackClient) Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RollbackPlan)
+	err := c.cc.Invoke(ctx, WriteBack_Rollback_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -143,6 +157,9 @@ type WriteBackServer interface {
 	GetBacklog(context.Context, *BacklogRequest) (*Backlog, error)
 	// Resolve unblocks the changes of one key. It requires admin rights in the namespace.
 	Resolve(context.Context, *ResolveRequest) (*ResolveResponse, error)
+	// Rollback discards the oldest lost change and all later ones, or only describes them. It requires
+	// admin rights in the namespace.
+	Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error)
 	// Prune removes the written keys that the current revision has made obsolete.
 	Prune(context.Context, *PruneRequest) (*PruneResponse, error)
 	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
@@ -169,6 +186,9 @@ func (UnimplementedWriteBackServer) GetBacklog(context.Context, *BacklogRequest)
 }
 func (UnimplementedWriteBackServer) Resolve(context.Context, *ResolveRequest) (*ResolveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
+}
+func (UnimplementedWriteBackServer) Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error) {
+	return nil, status.Error(codes.Unimplemented, "method Rollback not implemented")
 }
 func (UnimplementedWriteBackServer) Prune(context.Context, *PruneRequest) (*PruneResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Prune not implemented")
@@ -238,6 +258,24 @@ func _WriteBack_Resolve_Handler(srv interface{}, ctx context.Context, dec func(i
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(WriteBackServer).Resolve(ctx, req.(*ResolveRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _WriteBack_Rollback_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RollbackRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WriteBackServer).Rollback(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WriteBack_Rollback_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WriteBackServer).Rollback(ctx, req.(*RollbackRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -346,6 +384,10 @@ var WriteBack_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Resolve",
 			Handler:    _WriteBack_Resolve_Handler,
+		},
+		{
+			MethodName: "Rollback",
+			Handler:    _WriteBack_Rollback_Handler,
 		},
 		{
 			MethodName: "Prune",

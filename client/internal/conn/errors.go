@@ -40,6 +40,7 @@ var (
 	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
 	ErrDirty             = errors.New("the origin lacks some writes")
 	ErrPossibleLoss      = errors.New("writes may have been lost")
+	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
 	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
 	ErrKeyTooLong        = fmt.Errorf("%w", ErrInvalidKey)
 	ErrValueTooLarge     = fmt.Errorf("%w: value too large", ErrInvalid)

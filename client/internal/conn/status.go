@@ -26,6 +26,7 @@ var classes = map[kvdv1.ErrorDetail_Reason]error{
 	kvdv1.ErrorDetail_REASON_DIRTY_LIMIT:          ErrDirtyLimit,
 	kvdv1.ErrorDetail_REASON_DIRTY:                ErrDirty,
 	kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS:        ErrPossibleLoss,
+	kvdv1.ErrorDetail_REASON_VALUE_LOST:           ErrValueLost,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: ErrUnknownRevision,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      ErrInvalidTag,

@@ -138,7 +138,7 @@ func (ns *Namespace) readChunks(ctx context.Context, keys [][]byte, results []re
 func (ns *Namespace) rereadChanged(ctx context.Context, b *Batch, pack *read.Packer, opts read.Options) {
 	var changed []int
 	for i := range b.results {
-		if err := b.results[i].Err; err != nil && !b.listed[i] && errors.Is(err, conn.ErrChanged) {
+		if err := b.results[i].Err; err != nil && !b.listed[i] && isGone(err) {
 			changed = append(changed, i)
 		}
 	}
@@ -154,6 +154,11 @@ func (ns *Namespace) rereadChanged(ctx context.Context, b *Batch, pack *read.Pac
 		})
 	}
 	_ = g.Wait() // errors are reported per key
+}
+
+// isGone reports whether a read has failed because the value's bytes are no longer where its record said.
+func isGone(err error) bool {
+	return errors.Is(err, conn.ErrChanged) || errors.Is(err, conn.ErrValueLost)
 }
 
 // reread replaces a result that holds no value by the key's current value.

@@ -12,6 +12,7 @@ package object
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -158,6 +159,16 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 		case err == nil:
 			o.Data = dst
 			return o.Record, nil
+		case errors.Is(err, conn.ErrValueLost):
+			current, lookupErr := ns.successor(ctx, o, dst) // such as the stub of a value that the origin has
+			if errors.Is(lookupErr, conn.ErrCorrupt) {
+				return read.Record{}, fmt.Errorf("get %q: %w", o.Key, err)
+			}
+			if lookupErr != nil {
+				return read.Record{}, lookupErr
+			}
+			o = current
+			continue
 		case !errors.Is(err, conn.ErrChanged):
 			return read.Record{}, err
 		case ns.origin != nil && ns.origin.fixed != nil: // a revision has no other version

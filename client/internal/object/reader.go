@@ -25,7 +25,7 @@ type Reader struct {
 
 	object Object
 	stream *chunk.Stream // nil if the value is not stored as chunks
-	// moved continues for a Reader of a copy that the origin has made since it was opened.
+	// moved continues for a Reader whose value's bytes have moved since it was opened; see follow.
 	moved atomic.Pointer[Reader]
 }
 
@@ -76,9 +76,11 @@ func (r *Reader) manifest() *layout.Manifest {
 }
 
 // follow reports whether a read that has failed with err can continue with r.moved. The object that a
-// copy borrows may be deleted as soon as the origin has made the copy.
+// copy borrows may be deleted as soon as the origin has made the copy, and a value that has lost its pieces
+// becomes a stub if the origin has it.
 func (r *Reader) follow(ctx context.Context, err error) bool {
-	if !errors.Is(err, conn.ErrChanged) || r.object.Manifest.OriginKey == "" {
+	copied := errors.Is(err, conn.ErrChanged) && r.object.Manifest.OriginKey != ""
+	if !copied && !errors.Is(err, conn.ErrValueLost) {
 		return false
 	}
 	o, err := r.ns.Lookup(ctx, r.object.Key, read.Options{Consistency: read.Linearizable, OmitValue: true})

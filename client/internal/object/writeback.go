@@ -11,6 +11,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/write"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -34,7 +35,10 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(con
 	if !ns.WritesBack() {
 		return nil
 	}
-	req := &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix}
+	return ns.flush(ctx, &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Prefix: prefix}, progress)
+}
+
+func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(conn.Backlog)) error {
 	var began time.Time
 	var left conn.Backlog
 	for {
@@ -105,6 +109,72 @@ func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveReq
 			key, conn.ErrNotFound)
 	}
 	return err
+}
+
+// Rollback is the plan of a rollback. Package client re-exports and documents it.
+type Rollback struct {
+	Changes int64             `json:"changes"`
+	Bytes   int64             `json:"bytes"`
+	Earlier int64             `json:"earlier_changes"`
+	Listed  []DiscardedChange `json:"listed"`
+
+	from, through uint64 // log indexes
+}
+
+// DiscardedChange is one of a Rollback's changes.
+type DiscardedChange struct {
+	Key    string `json:"key"`
+	Delete bool   `json:"delete"`
+	Size   int64  `json:"size"`
+	Lost   bool   `json:"lost"`
+}
+
+// PlanRollback describes the oldest lost change and all later ones.
+func (ns *Namespace) PlanRollback(ctx context.Context) (Rollback, error) {
+	plan, err := ns.rollback(ctx, Rollback{})
+	r := Rollback{
+		Changes: plan.GetChanges(),
+		Bytes:   plan.GetBytes(),
+		Earlier: plan.GetEarlierChanges(),
+		from:    plan.GetFrom(),
+		through: plan.GetThrough(),
+	}
+	for _, c := range plan.GetListed() {
+		r.Listed = append(r.Listed,
+			DiscardedChange{Key: string(c.GetKey()), Delete: c.GetDelete(), Size: c.GetSize(), Lost: c.GetLost()})
+	}
+	return r, err
+}
+
+// RollBack flushes the changes before those of a plan, and discards the plan's.
+func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
+	if r.from == 0 {
+		return nil
+	}
+	earlier := &kvdv1.BacklogRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, Through: r.from - 1}
+	var left conn.Backlog
+	err := ns.flush(ctx, earlier, func(b conn.Backlog) { left = b })
+	if err != nil && (left.Changes > 0 || !errors.Is(err, conn.ErrPossibleLoss)) {
+		return fmt.Errorf("roll back: the changes before the lost one must reach the origin first: %w", err)
+	}
+	plan, err := ns.rollback(ctx, r)
+	switch {
+	case err != nil, plan.GetDone():
+		return err
+	case plan.GetChanges() == 0:
+		return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush shows what is left", write.ErrConflict)
+	}
+	return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
+		write.ErrConflict)
+}
+
+func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.RollbackPlan, err error) {
+	req := &kvdv1.RollbackRequest{NamespaceId: ns.layers.Cluster.Namespace().ID, From: r.from, Through: r.through}
+	err = ns.callQueue(ctx, "roll back", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
+		plan, err = queue.Rollback(ctx, req)
+		return err
+	})
+	return plan, err
 }
 
 // Prune makes reads under a prefix see the origin's changes that a refresh has found.

@@ -39,6 +39,7 @@ from ._errors import (
     UnavailableError,
     UnknownNamespaceError,
     UnknownRevisionError,
+    ValueLostError,
     WrongClusterError,
 )
 from ._files import Reader, Writer
@@ -100,6 +101,7 @@ __all__ = [
     "UnavailableError",
     "UnknownNamespaceError",
     "UnknownRevisionError",
+    "ValueLostError",
     "Writer",
     "WrongClusterError",
 ]

@@ -511,6 +511,7 @@ class Client:
 
         Raises:
             OriginConflictError, OriginDeniedError, OriginFullError: An operator has to act.
+            ValueLostError: No node that answers has the data of a write.
             PossibleLossError: A recovery or restore may have lost writes.
         """
         args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}

@@ -104,6 +104,10 @@ class CorruptError(Error):
     """A node detected data corruption."""
 
 
+class ValueLostError(CorruptError):
+    """A written value was lost before its upload. See `kvctl resolve --rollback`."""
+
+
 class DamagedIndexError(CorruptError):
     """A revision's listing cannot be read. A refresh replaces it."""
 

@@ -187,11 +187,16 @@ func (s *Service) openStore(namespace uint32) *store {
 // OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a status
 // error. It performs no I/O.
 func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
+	return s.OpenOriginWith(ns, s.originMemory)
+}
+
+// OpenOriginWith is like OpenOrigin for a connection that does not use the memory of reads.
+func (s *Service) OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
 	open := origin.Open
 	if ns.GetWritable() {
 		open = origin.OpenWritable
 	}
-	o, err := open(s.cfg.Stores, ns.GetOrigin(), s.originMemory)
+	o, err := open(s.cfg.Stores, ns.GetOrigin(), memory)
 	if err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
 	}

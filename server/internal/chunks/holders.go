@@ -70,7 +70,7 @@ func (k *knownPieces) put(s span, pieces []*kvdv1.Piece) {
 	k.spans[s] = pieces
 }
 
-func (r *Reader) locate(ctx context.Context, s span, stale bool) ([]*kvdv1.Piece, error) {
+func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
 	resp, err := r.cfg.Locate(ctx, &kvdv1.LocatePiecesRequest{
 		NamespaceId: s.namespace,
 		UploadId:    s.upload[:],
@@ -81,7 +81,7 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) ([]*kvdv1.Piece
 	if err == nil {
 		r.known.put(s, resp.GetPieces())
 	}
-	return resp.GetPieces(), err
+	return resp.GetPieces(), resp.GetLost(), err
 }
 
 // FromHolders reads written chunks from the holders of their pieces. Afterwards, a chunk has been used or has
@@ -105,11 +105,12 @@ func (r *Reader) FromHolders(ctx context.Context, read Read) {
 func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chunk) {
 	pieces := r.known.get(s)
 	if pieces == nil {
-		pieces, _ = r.locate(ctx, s, true) // after an error, the leader is asked below
+		pieces, _, _ = r.locate(ctx, s, true) // after an error, the leader is asked below
 	}
 	isBusy := func(c *Chunk) bool { return c.Err != nil && classify(c.Err) == failover.Busy }
 	delays := backoff.Backoff{Min: 5 * minRetryDelay, Max: maxRetryDelay}
 	var err error
+	var lost []int64
 	settled := false // the holders that were asked are the current ones
 	for range maxRounds {
 		for _, p := range pieces {
@@ -123,21 +124,22 @@ func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chu
 			continue
 		}
 		asked := pieces
-		pieces, err = r.locate(ctx, s, false)
+		pieces, lost, err = r.locate(ctx, s, false)
 		settled = err == nil && slices.EqualFunc(asked, pieces, func(a, b *kvdv1.Piece) bool { return proto.Equal(a, b) })
 		if err != nil || settled {
 			break
 		}
 	}
 	for _, c := range pending {
-		exists := slices.ContainsFunc(pieces, func(p *kvdv1.Piece) bool { return covers(p, c) })
+		i := slices.IndexFunc(pieces, func(p *kvdv1.Piece) bool { return covers(p, c) })
 		switch {
 		case isBusy(c):
-		case settled && !exists:
+		case settled && i < 0:
 			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, "a chunk of the value no longer exists")
-		case settled && c.Err == nil:
+		case settled && (c.Err == nil || slices.Contains(lost, pieces[i].GetFirstChunk())):
 			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
-				"no node has an intact copy of chunk %d of the value; kvctl flush shows what to do", c.Index)
+				"the value was lost: no node that answers has an intact copy of its chunk %d; "+
+					"kvctl flush names the lost files, and the remedy", c.Index)
 		default:
 			cause := cmp.Or(c.Err, err, errors.New("they keep changing"))
 			c.Err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,

@@ -244,6 +244,8 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return s.evictClean(b, index, namespace, step.GetIndex())
 	case kvdv1.WriteBackOp_ACTION_FORGET:
 		return s.forget(b, index, namespace, step.GetKey(), step.GetIndex())
+	case kvdv1.WriteBackOp_ACTION_ROLLBACK:
+		return s.rollBack(b, index, op, step.GetIndex())
 	}
 	c, err := loadChange(b, auxChange, namespace, step.GetIndex())
 	if c == nil {
@@ -307,6 +309,26 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		return fmt.Errorf("%w: unknown write-back action %v; upgrade kvd on this node", engine.ErrCorrupt, step.GetAction())
 	}
 	return s.saveChange(b, namespace, c)
+}
+
+// rollBack discards all queued changes, unless one is older than from. Doing so in one entry keeps a
+// crash from leaving a part of them to be uploaded.
+func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, from uint64) error {
+	var queued []uint64
+	err := scanChanges(b, auxChange, op.GetNamespaceId(), 0, func(c *kvdv1.Change) bool {
+		queued = append(queued, c.Index)
+		return true
+	})
+	if err != nil || len(queued) == 0 || queued[0] < from {
+		return err
+	}
+	for _, change := range queued {
+		discard := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: change}
+		if err := s.applyStep(b, index, op, discard); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // strayRequests reports whether the origin may yet apply a request for c, given how many it has applied.

@@ -91,6 +91,7 @@ var rules = map[string]rule{
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients},
 	kvdv1.WriteBack_Resolve_FullMethodName:    {audience: clients, audited: true},
+	kvdv1.WriteBack_Rollback_FullMethodName:   {audience: clients, audited: true},
 	kvdv1.WriteBack_Prune_FullMethodName:      {audience: clients},
 	kvdv1.WriteBack_Reconcile_FullMethodName:  {audience: clients},
 	kvdv1.WriteBack_Evict_FullMethodName:      {audience: peers},

@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -136,7 +137,7 @@ func (s *Service) WritersWaiting(namespace uint32) bool {
 func (s *Service) proposeReservation(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
-	if err := checkWrittenSize(ns, size); err != nil {
+	if err := cmp.Or(checkWrittenSize(ns, size), s.cfg.CheckLoss(ns.GetId())); err != nil {
 		return nil, err
 	}
 	shard := s.ShardOf(op.GetKey())

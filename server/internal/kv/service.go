@@ -76,6 +76,8 @@ type Config struct {
 	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
 	// UploadsBlocked says why a queue that this node leads is not moving, or returns "".
 	UploadsBlocked func(namespace uint32) string
+	// CheckLoss returns a status error while such a queue has a change that has lost its data.
+	CheckLoss func(namespace uint32) error
 
 	Replicas   Replicas
 	Namespaces auth.Namespaces

@@ -184,6 +184,9 @@ func (s *Service) Delete(
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
 	if layout.IsWrittenKey(op.GetKey()) {
+		if err := s.cfg.CheckLoss(ns.GetId()); err != nil {
+			return nil, err
+		}
 		op.Arrival = s.arrival(op.GetKey())
 		cmd.Format = fsm.WriteBackFormat
 	}

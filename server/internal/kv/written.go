@@ -69,6 +69,9 @@ func checkWrittenSize(ns *kvdv1.NamespaceInfo, size int64) error {
 
 // checkWrittenPut applies the rules for a namespace with an origin to a valid put of a written key.
 func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
+	if err := s.cfg.CheckLoss(ns.GetId()); err != nil {
+		return err
+	}
 	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
 		return err
 	}

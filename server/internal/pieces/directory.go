@@ -62,7 +62,19 @@ func (k *Keeper) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*k
 		return nil, err
 	}
 	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return p.GetNamespaceId() != req.GetNamespaceId() })
-	return &kvdv1.LocatePiecesResponse{Pieces: pieces[:min(len(pieces), maxLocated)]}, nil
+	resp := &kvdv1.LocatePiecesResponse{Pieces: pieces[:min(len(pieces), maxLocated)]}
+	if req.GetStale() {
+		return resp, nil // only a leader polls the holders
+	}
+	v := k.view()
+	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != dead }
+	for _, p := range resp.Pieces {
+		abandoned := v.condition(p) >= Unreachable && k.cfg.Abandon != nil && k.cfg.Abandon(ctx, p)
+		if abandoned || !slices.ContainsFunc(v.holding(p), mayReturn) {
+			resp.Lost = append(resp.Lost, p.GetFirstChunk())
+		}
+	}
+	return resp, nil
 }
 
 // checkRead returns a status error unless a read of a replica, which returned err, is valid.

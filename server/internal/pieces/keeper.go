@@ -44,7 +44,7 @@ type Replicas interface {
 	All() []*replica.Replica
 }
 
-// Config configures a Keeper. All fields are required.
+// Config configures a Keeper. All fields except Abandon are required.
 type Config struct {
 	NodeID uint64
 	// Copies is how many synced copies a piece needs, if the cluster has that many nodes.
@@ -58,6 +58,8 @@ type Config struct {
 	Barrier func(ctx context.Context, shard uint32) (*replica.Replica, error)
 	// CheckRoom returns a status error if a namespace may not store another piece.
 	CheckRoom func(*kvdv1.NamespaceInfo) error
+	// Abandon reports whether the readers of a piece whose holders do not answer can use the origin instead.
+	Abandon func(context.Context, *kvdv1.Piece) bool
 
 	// Nodes returns the registry, with the removed nodes, and a number that changes with it.
 	Nodes func() ([]*kvdv1.NodeRecord, uint64)

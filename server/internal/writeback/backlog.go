@@ -156,21 +156,42 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 // returns "" if they were not. It is cheap enough for every write.
 func (s *Service) Obstacle(namespace uint32) string {
 	if obstacles := s.obstacles.Load(); obstacles != nil {
-		return (*obstacles)[namespace]
+		return (*obstacles)[namespace].message
 	}
 	return ""
 }
 
+// An obstacle is what keeps a namespace's changes from its origin.
+type obstacle struct {
+	message string
+	lost    bool // a change has lost its data
+}
+
+// CheckLoss returns a status error while a queue that this node leads has a lost change. A write would
+// never reach the origin then, and a rollback would discard it. It is cheap enough for every write.
+func (s *Service) CheckLoss(namespace uint32) error {
+	obstacles := s.obstacles.Load()
+	if obstacles == nil || !(*obstacles)[namespace].lost {
+		return nil
+	}
+	l := s.leaderOf(namespace)
+	if l == nil {
+		return nil
+	}
+	return l.uploader.lossError(l.uploader.lostChanges()) // the loss may have been resolved since
+}
+
 func (s *Service) noteObstacles() {
-	obstacles := map[uint32]string{}
+	obstacles := map[uint32]obstacle{}
 	for _, ns := range s.cfg.Namespaces.List() {
 		if r := s.localReplica(ns); r == nil || r.Usage(ns.GetId()).DirtyChanges == 0 {
 			continue
 		}
 		b := s.LedBacklog(ns)
-		aboutToBeDiscarded := ns.GetName() == s.cfg.WriteThrough && needsOperator(b.GetError())
-		if b.GetBlocked() && !aboutToBeDiscarded {
-			obstacles[ns.GetId()] = b.GetError().GetMessage()
+		lost := b.GetLostChanges() > 0
+		aboutToBeDiscarded := ns.GetName() == s.cfg.WriteThrough && (lost || needsOperator(b.GetError()))
+		if (lost || b.GetBlocked()) && !aboutToBeDiscarded {
+			obstacles[ns.GetId()] = obstacle{message: b.GetError().GetMessage(), lost: lost}
 		}
 	}
 	s.obstacles.Store(&obstacles)
@@ -228,6 +249,8 @@ func blockedReason(e *kvdv1.ItemError) string {
 		return "denied"
 	case kvdv1.ErrorDetail_REASON_ORIGIN_FULL:
 		return "full"
+	case kvdv1.ErrorDetail_REASON_VALUE_LOST:
+		return "lost"
 	case kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED,
 		kvdv1.ErrorDetail_REASON_CORRUPT, kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:
 		return "other"

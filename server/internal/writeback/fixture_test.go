@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -33,7 +34,7 @@ import (
 const (
 	lifetime = time.Minute
 	// largeSize needs three parts.
-	largeSize = 40 << 20
+	largeSize = 20 << 20
 )
 
 // An object's version is its contents, as in S3, where equal bytes have equal ETags. The contents of a
@@ -59,6 +60,8 @@ type world struct {
 	onChange  func(write origin.Write, replaced object)
 	fault     func(op, key string) error // called without mu
 	partsSent int
+	// down has the uploads whose holders do not answer.
+	down map[layout.ValueID]bool
 
 	uploader *uploader
 	stop     func()
@@ -91,6 +94,7 @@ func inWorld(t *testing.T, f func(*world)) {
 			large:   map[layout.ValueID]string{},
 			objects: map[string]object{},
 			uploads: map[string]bool{},
+			down:    map[layout.ValueID]bool{},
 			stop:    func() {},
 			shard: fsm.NewShard(fsm.ShardConfig{
 				Number:    1,
@@ -117,7 +121,8 @@ func (w *world) apply(cmd *kvdv1.Command) fsm.WriteResult {
 	index := w.shard.AppliedIndex() + 1
 	results, err := w.shard.Apply([]raft.Entry{{Index: index, Term: w.term, Data: data}}, index, w.term)
 	assert.NoError(w.t, err)
-	return results[0].(fsm.WriteResult)
+	result, _ := results[0].(fsm.WriteResult)
+	return result
 }
 
 func written(name string) []byte { return layout.WrittenKey(1, []byte(name)) }
@@ -171,13 +176,52 @@ func (w *world) put(name, contents string, edits ...edit) (version uint64) {
 func (w *world) putLarge(name, contents, source string, edits ...edit) (version uint64) {
 	m := layout.Manifest{Size: largeSize, ChunkSize: layout.ChunkSize, Digest: layout.Digest([]byte(contents))}
 	binary.BigEndian.PutUint64(m.ID[8:], w.shard.AppliedIndex())
+	m.ID = m.ID.WithPieces()
 	w.mu.Lock()
 	w.large[m.ID] = contents
 	w.mu.Unlock()
-	begin := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_BEGIN, Id: m.ID[:], NamespaceId: 1, Key: written(name)}
+	begin := &kvdv1.UploadOp{
+		Action:        kvdv1.UploadOp_ACTION_BEGIN,
+		Id:            m.ID[:],
+		NamespaceId:   1,
+		Key:           written(name),
+		ReservedBytes: m.Size,
+	}
 	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
+	w.addPiece(written(name), m.ID, 0, m.Size, w.shard.AppliedIndex()) // a holder of its own
 	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: m.Encode(), Manifest: true, SourceKey: written(source)}
 	return w.applyPut(op, edits)
+}
+
+// addPiece gives an open upload a sealed piece with a synced copy on each holder.
+func (w *world) addPiece(key []byte, id layout.ValueID, first, size int64, holders ...uint64) {
+	p := &kvdv1.Piece{
+		NamespaceId: 1,
+		UploadId:    id[:],
+		FirstChunk:  first,
+		ChunkSize:   layout.ChunkSize,
+		MaxChunks:   layout.PieceChunks,
+	}
+	for _, node := range holders {
+		p.Copies = append(p.Copies, &kvdv1.PieceCopy{Id: node, NodeId: node, Synced: true})
+	}
+	seal := &kvdv1.SealPieceRequest{NamespaceId: 1, UploadId: id[:], FirstChunk: first, Size: size}
+	op := &kvdv1.PieceOp{Term: w.term, Steps: []*kvdv1.PieceOp_Step{
+		{Key: key, Change: &kvdv1.PieceOp_Step_Open{Open: p}},
+		{Key: key, Change: &kvdv1.PieceOp_Step_Seal{Seal: seal}},
+	}}
+	w.apply(&kvdv1.Command{Op: &kvdv1.Command_Piece{Piece: op}})
+}
+
+// setDown stops or starts the holders of the large values with the given contents.
+func (w *world) setDown(contents string, down bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for id, name := range w.large {
+		if name == contents {
+			w.down[id] = down
+		}
+	}
 }
 
 // renameInOrigin renames a value that only the origin has.
@@ -473,8 +517,24 @@ func (n *node) addPart(u origin.Upload) error {
 	return nil
 }
 
-func (n *node) SendPart(_ context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error) {
+func (*node) Alone() bool { return false }
+
+func (n *node) Condition(p *kvdv1.Piece) pieces.Condition {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.down[layout.ValueID(p.UploadId)] {
+		return pieces.Unreachable
+	}
+	return pieces.Safe
+}
+
+func (n *node) SendPart(
+	_ context.Context, _ uint64, u origin.Upload, p origin.Part, m layout.Manifest,
+) (origin.Part, error) {
 	err := n.request("part", u.Key, func() error {
+		if n.down[m.Extents[0].ID] {
+			return errors.New("no holder answers")
+		}
 		assert.Equal(n.t, p.Offset, m.Extents[0].Offset)
 		p.Tag = n.large[m.Extents[0].ID]
 		n.partsSent++

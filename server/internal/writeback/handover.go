@@ -22,7 +22,10 @@ const (
 func (s *Service) handOver(ctx context.Context) {
 	for _, ns := range s.cfg.Namespaces.List() {
 		b := s.LedBacklog(ns)
-		if b.GetError() == nil || b.GetAgeMs() < handOverAfter.Milliseconds() || blockedReason(b.GetError()) == "conflict" {
+		if b.GetError() == nil || b.GetAgeMs() < handOverAfter.Milliseconds() {
+			continue
+		}
+		if reason := blockedReason(b.GetError()); reason == "conflict" || reason == "lost" {
 			continue
 		}
 		r := s.localReplica(ns)

@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/server/internal/proposal"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -21,7 +22,6 @@ const indexCacheBytes = 1 << 20
 
 // nodeWork is the work that a leader leaves to its node. Service implements it.
 type nodeWork interface {
-	read(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error
 	sendPartFrom(ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64) (tag string, err error)
 }
 
@@ -103,12 +103,18 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 // Read implements Cluster.
 func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
 	data := make([]byte, m.Size)
-	err := l.node.read(ctx, l.ns.GetId(), m, data)
+	err := l.cfg.Chunks.ReadValue(ctx, l.ns.GetId(), m, 0, data)
 	return data, err
 }
 
 // SendPart implements Cluster.
-func (l *leader) SendPart(ctx context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error) {
+func (l *leader) SendPart(
+	ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest,
+) (origin.Part, error) {
+	holders, err := holdersOf(l.replica.Shard, m)
+	if err != nil {
+		return p, err
+	}
 	req := &kvdv1.SendPartRequest{
 		NamespaceId: l.ns.GetId(),
 		Key:         u.Key,
@@ -117,12 +123,19 @@ func (l *leader) SendPart(ctx context.Context, u origin.Upload, p origin.Part, m
 		Offset:      p.Offset,
 		Manifest:    m.Encode(),
 	}
-	err := l.senders.do(ctx, func(node uint64) (err error) {
+	job := partJob{change: change, size: m.Size, holders: holders}
+	err = l.senders.do(ctx, job, func(ctx context.Context, node uint64) (err error) {
 		p.Tag, err = l.node.sendPartFrom(ctx, node, req, m.Size)
 		return err
 	})
 	return p, err
 }
+
+// Alone implements Cluster.
+func (l *leader) Alone() bool { return l.cfg.Alone() }
+
+// Condition implements Cluster.
+func (l *leader) Condition(p *kvdv1.Piece) pieces.Condition { return l.cfg.Condition(p) }
 
 // bind returns a context for a request that also ends with the term.
 func (l *leader) bind(ctx context.Context) (context.Context, context.CancelFunc) {

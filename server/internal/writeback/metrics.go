@@ -15,11 +15,14 @@ var (
 	replaced = newDesc("kvd_writeback_replaced_objects_total",
 		"Objects of other programs that were overwritten or deleted in the origin.")
 	blocked = newDesc("kvd_writeback_blocked",
-		"1 while a write or delete fails in the origin, by reason: conflict, denied, full, unavailable or other.", "reason")
+		"1 while a write or delete fails in the origin, by reason: conflict, denied, full, lost, unavailable or other.",
+		"reason")
 
 	openBytes      = newDesc("kvd_writeback_open_bytes", "Room reserved by unfinished writes and multipart uploads.")
 	writersWaiting = newDesc("kvd_writeback_writers_waiting", "1 while writes wait at the dirty limit.")
 	possibleLoss   = newDesc("kvd_writeback_possible_loss", "1 until an operator acknowledges a possible loss.")
+	lackingCopies  = newDesc("kvd_writeback_pieces_lacking_copies",
+		"Pieces that the origin does not have yet, and that have too few copies on nodes that answer.")
 )
 
 // Describe implements prometheus.Collector.
@@ -30,6 +33,7 @@ func (s *Service) Describe(ch chan<- *prometheus.Desc) {
 	ch <- openBytes
 	ch <- writersWaiting
 	ch <- possibleLoss
+	ch <- lackingCopies
 }
 
 // Collect implements prometheus.Collector.
@@ -54,6 +58,7 @@ func (s *Service) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(replaced, prometheus.CounterValue,
 			float64(b.Replacements.GetObjects()), ns.GetName())
 		gauge(openBytes, float64(b.OpenBytes))
+		gauge(lackingCopies, float64(b.Pieces.GetLackingCopies()))
 		if b.WritersWaiting {
 			gauge(writersWaiting, 1)
 		}

@@ -2,18 +2,14 @@ package writeback
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"sync"
+	"maps"
+	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/protoalias"
-	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache"
-	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -21,89 +17,42 @@ import (
 )
 
 const (
-	// partsPerNode is the number of a namespace's parts that one node has in flight. maxParts limits
-	// those of one value in the whole cluster.
-	partsPerNode = 8
-	maxParts     = 256
-
-	// A node gets partTimeout and a second per MiB to upload a part.
-	partTimeout = 15 * time.Second
+	// A node that neither fails nor has an idle partner gets partTimeout, and timePerMiB for each MiB,
+	// to upload a part. That is long, because all nodes may be sharing a slow link to the origin.
+	partTimeout = 30 * time.Second
+	timePerMiB  = 4 * time.Second
 )
 
-// senders shares the parts of a namespace among the nodes, so that the upload is not limited by one
-// node's network link. Consecutive chunks are in different shards, so in a large cluster no node holds
-// much more of a part than any other.
-type senders struct {
-	self   uint64
-	nodes  func() []uint64   // those that are connected, and this one
-	health *nodehealth.Table // shared with the node's readers
-	// failures is not shared, because a node that cannot write to this origin may still serve reads.
-	failures nodehealth.Table
-
-	freed syncutil.Notifier
-	mu    sync.Mutex
-	busy  map[uint64]int
-}
-
-func newSenders(self uint64, nodes func() []uint64, health *nodehealth.Table) *senders {
-	return &senders{self: self, nodes: nodes, health: health, busy: map[uint64]int{}}
-}
-
-// do calls send for the least busy node, once one has room. If another node fails, this one tries too,
-// so that an error is never that of a single peer.
-func (s *senders) do(ctx context.Context, send func(node uint64) error) error {
-	node, err := s.acquire(ctx)
-	if err != nil {
-		return err
-	}
-	defer s.release(node)
-	err = send(node)
-	if err == nil || node == s.self || ctx.Err() != nil {
-		return err
-	}
-	if err := send(s.self); err != nil {
-		return err // the origin or the value is at fault
-	}
-	s.failures.Of(node).Fail()
-	return nil
-}
-
-func (s *senders) acquire(ctx context.Context) (node uint64, err error) {
-	for {
-		freed := s.freed.Changed()
-		if node := s.tryAcquire(); node != 0 {
-			return node, nil
+// holdersOf returns the nodes that can send a range of a value with the least help from others.
+func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
+	held := map[uint64]int64{} // in chunks
+	var most int64
+	for _, e := range m.Slice(0, m.Size) {
+		first, end := fsm.ChunkRange(e)
+		pieces, err := shard.Pieces(e.ID, first, end-first)
+		if err != nil {
+			return nil, err
 		}
-		select {
-		case <-freed:
-		case <-ctx.Done():
-			return 0, ctx.Err()
+		for _, p := range pieces {
+			for _, node := range syncedHolders(p) {
+				held[node] += min(end, fsm.EndChunk(p)) - max(first, p.GetFirstChunk())
+				most = max(most, held[node])
+			}
 		}
 	}
+	maps.DeleteFunc(held, func(_ uint64, chunks int64) bool { return 2*chunks <= most })
+	return slices.Sorted(maps.Keys(held)), nil
 }
 
-func (s *senders) tryAcquire() (best uint64) {
-	nodes := s.nodes()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, node := range nodes {
-		health := max(s.health.Of(node).State(), s.failures.Of(node).State())
-		usable := s.busy[node] < partsPerNode && health == nodehealth.Healthy
-		if usable && (best == 0 || s.busy[node] < s.busy[best]) {
-			best = node
+// syncedHolders returns the distinct nodes that have a synced copy of a piece, in order.
+func syncedHolders(p *kvdv1.Piece) (nodes []uint64) {
+	for _, c := range p.GetCopies() {
+		if c.GetSynced() {
+			nodes = append(nodes, c.GetNodeId())
 		}
 	}
-	if best != 0 {
-		s.busy[best]++
-	}
-	return best
-}
-
-func (s *senders) release(node uint64) {
-	s.mu.Lock()
-	s.busy[node]--
-	s.mu.Unlock()
-	s.freed.Notify()
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
 }
 
 // sendPartFrom has a node upload a part, and returns the part's tag.
@@ -117,7 +66,7 @@ func (s *Service) sendPartFrom(
 	if err != nil {
 		return "", err
 	}
-	ctx, cancel := context.WithTimeout(ctx, partTimeout+time.Duration(size>>20)*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, partTimeout+time.Duration(size>>20)*timePerMiB)
 	defer cancel()
 	resp, err := kvdv1.NewWriteBackClient(conn).SendPart(ctx, req)
 	return resp.GetTag(), err
@@ -152,19 +101,10 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	defer release()
 	data := protoalias.Buffers.Get(int(m.Size))
 	defer protoalias.Buffers.Put(data)
-	if err := s.read(ctx, ns.GetId(), m, *data); err != nil {
+	if err := s.cfg.Chunks.ReadValue(ctx, ns.GetId(), m, 0, *data); err != nil {
 		return "", err
 	}
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
 	part, err := o.PutPart(ctx, upload, origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}, *data)
 	return part.Tag, err
-}
-
-// read fills dst with a large value.
-func (s *Service) read(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error {
-	err := s.cfg.Chunks.ReadValue(ctx, namespace, m, 0, dst)
-	if errors.Is(err, chunks.ErrMissing) {
-		return fmt.Errorf("%w: %w", fsm.ErrValueLost, err)
-	}
-	return err
 }

@@ -2,10 +2,11 @@
 //
 // Package fsm queues a change in the log entry that commits it. The leader of that shard runs an
 // uploader (uploader.go), with a task for each of the oldest changes (task.go). A task waits for its turn
-// (order.go), and replaces what the origin has unless that is a conflict (conflict.go, learn.go). Any node
-// may send the parts of a large value (parts.go). The leader also evicts clean values, and removes the
-// records that a revision has made obsolete (space.go, hidden.go). If it cannot write to the origin but
-// another node can, it steps down (handover.go).
+// (order.go), and replaces what the origin has unless that is a conflict (conflict.go, learn.go). The
+// holders of a large value's pieces send its parts (parts.go, senders.go). The leader watches those
+// pieces (survey.go), and stops at a change that has lost one (loss.go). It also evicts clean values, and
+// removes the records that a revision has made obsolete (space.go, hidden.go). If it cannot write to the
+// origin but another node can, it steps down (handover.go).
 //
 // # Invariants
 //
@@ -22,9 +23,12 @@
 //  6. A record is removed only if reads that do not find it see the same state of the origin or a newer one.
 //  7. A node inspects and changes an origin only if it has just seen the namespace's mark there, or has
 //     recreated it in a bucket where it saw it before (marks.go).
+//  8. While a change is known to lack data, no change with a higher index sends such a request, even if
+//     the two were concurrent. That knowledge is not stored, so it ends when a holder returns.
 package writeback
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"slices"
@@ -48,6 +52,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -62,6 +67,8 @@ const (
 	diskInterval = 5 * time.Second
 	// abandonTimeout limits the time for aborting the uploads of a dropped namespace.
 	abandonTimeout = 10 * time.Second
+
+	defaultMemoryBytes = 256 << 20
 )
 
 // Shards gives access to this node's replicas. kv.Service implements it.
@@ -75,19 +82,21 @@ type Shards interface {
 
 // Cache gives access to origins. cache.Service implements it.
 type Cache interface {
-	OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error)
+	OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
 	MarkID(ns *kvdv1.NamespaceInfo) string
 	DescribeAtOwner(
 		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
 	) (layout.Description, error)
 }
 
-// Config configures a Service. All fields except Metrics are required.
+// Config configures a Service. All fields except MemoryBytes and Metrics are required.
 type Config struct {
 	NodeID   uint64
 	HashSeed uint64
 	// RequestLifetime is how long after its sender has given up an origin may still apply a request.
 	RequestLifetime time.Duration
+	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
+	MemoryBytes uint64
 	// FollowsOrigins means that clients read what the origin has now instead of the current revision.
 	FollowsOrigins bool
 	// WriteThrough names a namespace whose client deals with the changes that the origin refuses, if any.
@@ -104,6 +113,10 @@ type Config struct {
 	Cache    Cache
 	Chunks   *chunks.Reader
 	Router   *router.Router
+	// Condition judges the copies of a piece whose shard this node leads.
+	Condition func(*kvdv1.Piece) pieces.Condition
+	// Alone reports whether the cluster has no other member.
+	Alone func() bool
 	// Nodes returns the IDs of this node and of those that it is connected to.
 	Nodes  func() []uint64
 	Health *nodehealth.Table
@@ -121,7 +134,8 @@ type Config struct {
 // Service implements kvdv1.WriteBackServer.
 type Service struct {
 	kvdv1.UnimplementedWriteBackServer
-	cfg Config
+	cfg    Config
+	memory *origin.Memory
 
 	uploadedBytes *prometheus.CounterVec
 
@@ -132,8 +146,8 @@ type Service struct {
 		leaders map[uint32]*leader
 		origins map[uint32]*origin.Origin
 	}
-	// obstacles has the result of Obstacle by namespace ID. It is nil until Run is called.
-	obstacles atomic.Pointer[map[uint32]string]
+	// obstacles describes the blocked namespaces by ID. It is nil until Run is called.
+	obstacles atomic.Pointer[map[uint32]obstacle]
 
 	running sync.WaitGroup
 	// accepting is done once this node takes no more parts from others.
@@ -146,7 +160,8 @@ func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
-		cfg: cfg,
+		cfg:    cfg,
+		memory: origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
 		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_writeback_uploaded_bytes_total",
 			Help: "Size of the writes that reached the origin while this node led their queue.",
@@ -292,7 +307,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	if o := s.mu.origins[ns.GetId()]; o != nil {
 		return o, nil
 	}
-	o, err := s.cfg.Cache.OpenOrigin(ns)
+	o, err := s.cfg.Cache.OpenOriginWith(ns, s.memory)
 	if err != nil {
 		return nil, err
 	}
@@ -380,6 +395,36 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 		}
 		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
 	})
+}
+
+// Rollback implements kvdv1.WriteBackServer.
+func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
+	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
+		return nil, err
+	}
+	var plan *kvdv1.RollbackPlan
+	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
+		plan, err = l.uploader.rollBack(ctx, req)
+		return err
+	})
+	return plan, err
+}
+
+// Abandon reports whether readers should stop waiting for a piece whose holders do not answer, because the origin
+// has all values that use it. Those have become stubs by then. Evicting them only on demand keeps them through
+// a restart of the cluster.
+func (s *Service) Abandon(ctx context.Context, p *kvdv1.Piece) bool {
+	l := s.leaderOf(p.GetNamespaceId())
+	if l == nil || l.uploader.queue.Needs(p.GetUploadId()) {
+		return false
+	}
+	ctx, cancel := l.bind(ctx)
+	defer cancel()
+	return l.uploader.evictForReader(ctx) == nil
 }
 
 // Prune implements kvdv1.WriteBackServer.

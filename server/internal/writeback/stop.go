@@ -68,12 +68,22 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 			}
 			syncutil.Sleep(ctx, maxWait)
 		}
-		if ctx.Err() != nil || needsOperator(left.GetError()) {
+		if ctx.Err() != nil || (needsOperator(left.GetError()) && !s.hasLastCopy(left)) {
 			return left
 		}
 		progress(left)
 	}
 	return nil
+}
+
+// hasLastCopy reports whether repair may be about to copy a dirty piece that only this node can serve.
+func (s *Service) hasLastCopy(b *kvdv1.Backlog) bool {
+	if b.GetPieces().GetLackingCopies() == 0 || s.cfg.Alone() {
+		return false
+	}
+	return slices.ContainsFunc(b.GetPieces().GetGroups(), func(g *kvdv1.DirtyPieces_Group) bool {
+		return slices.Contains(g.GetHolders(), s.cfg.NodeID)
+	})
 }
 
 // Stranded returns the backlogs that this node's replicas have and that no other node works on. Call

@@ -25,17 +25,20 @@ import (
 type task struct {
 	*uploaderConfig
 	*turn
-	queue      fsm.Queue
-	multiparts *semaphore.Weighted
+	queue  fsm.Queue
+	copies *semaphore.Weighted
+	// checkEarlier fails while a change before the given index lacks data.
+	checkEarlier func(index uint64) error
 
 	// Only run uses these.
-	change     *kvdv1.Change // its value is final once it is sealed
-	upload     origin.Upload // has no ID until this task has logged one
-	parts      []origin.Part // those without a tag are missing
-	cannotCopy bool
+	change *kvdv1.Change // its value is final once it is sealed
+	upload origin.Upload // has no ID until this task has logged one
+	parts  []origin.Part // those without a tag are missing
+	alone  bool          // as the cluster was when the task began
 
-	sent    atomic.Int64 // bytes
-	failure atomic.Pointer[failure]
+	sent       atomic.Int64 // bytes
+	failure    atomic.Pointer[failure]
+	cannotCopy atomic.Bool // the origin has failed to copy the value from its source
 }
 
 // A failure is the outcome of a task's latest try.
@@ -46,8 +49,8 @@ type failure struct {
 	impossible bool
 }
 
-func (f *failure) isCorrupt() bool {
-	return f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_CORRUPT
+func (f *failure) isLoss() bool {
+	return f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_VALUE_LOST
 }
 
 // run reports whether the change has left the queue. It returns false only if ctx is done.
@@ -113,8 +116,8 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if ctx.Err() != nil {
 			return false
 		}
-		lost := errors.Is(err, errSourceLost) || errors.Is(err, fsm.ErrValueLost)
-		f := &failure{err: t.explain(err), began: began, impossible: lost || isInvalidKey(err)}
+		impossible := errors.Is(err, errSourceLost) || isInvalidKey(err)
+		f := &failure{err: t.explain(err), began: began, impossible: impossible}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
 			if !t.writeThrough || !needsOperator(f.err) {
@@ -159,9 +162,7 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
 	case errors.Is(err, fsm.ErrValueLost):
-		err = refuse(kvdv1.ErrorDetail_REASON_CORRUPT, fmt.Sprintf("upload %q: %v", t.key(), err),
-			"run "+resolve+" --discard, but first copy whatever the later changes delete or replace in the origin, "+
-				"because they will then proceed without it")
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST, "upload %q: %v", t.key(), err)
 	}
 	item := cache.ItemError(err)
 	if !needsOperator(item) && item.GetDetail().GetReason() != kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE {
@@ -227,9 +228,18 @@ func (t *task) write() origin.Write {
 	}
 }
 
+// multipart reports whether the change needs a multipart upload. Even a single part is worth one if
+// another node may hold it: the holder sends it, and need not wait for the change's turn.
 func (t *task) multipart() bool {
-	isCopy := t.change.SourceIndex != 0 && t.change.Size > 0
-	return isCopy || t.change.Size > origin.PartSize(t.change.Size)
+	c := t.change
+	isCopy := c.SourceIndex != 0 && c.Size > 0
+	switch {
+	case isCopy, c.Size > origin.PartSize(c.Size), c.UploadId != "":
+		return true
+	case c.Attempts > 0:
+		return false // an upload ID would hide that a put may still be on its way
+	}
+	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone
 }
 
 // uploadParts gives the origin all parts of a value that needs a multipart upload.
@@ -237,10 +247,12 @@ func (t *task) uploadParts(ctx context.Context) error {
 	if !t.multipart() {
 		return nil
 	}
-	if err := t.multiparts.Acquire(ctx, 1); err != nil {
-		return err
+	if t.change.SourceIndex != 0 { // the nodes limit the parts that they send themselves
+		if err := t.copies.Acquire(ctx, 1); err != nil {
+			return err
+		}
+		defer t.copies.Release(1)
 	}
-	defer t.multiparts.Release(1)
 	if t.upload.ID == "" {
 		if err := t.createUpload(ctx); err != nil {
 			return err
@@ -253,7 +265,8 @@ func (t *task) uploadParts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if t.parts == nil && !t.cannotCopy && len(source.GetVersion()) > 0 && source.GetIndex() == t.change.SourceIndex {
+	if t.parts == nil && !t.cannotCopy.Load() && len(source.GetVersion()) > 0 &&
+		source.GetIndex() == t.change.SourceIndex {
 		return t.copyParts(ctx, source)
 	}
 	return t.checkUpload(t.sendParts(ctx))
@@ -309,7 +322,7 @@ func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
 		return err
 	}
 	// The source may have changed, or the store may be unable to copy. The cluster has the bytes.
-	t.cannotCopy = true
+	t.cannotCopy.Store(true)
 	if err := t.createUpload(ctx); err != nil {
 		return err
 	}
@@ -338,7 +351,7 @@ func (t *task) sendParts(ctx context.Context) error {
 		}
 		g.Go(func() error {
 			part := layout.Compose(layout.ValueID{}, m.Slice(p.Offset, min(size, m.Size-p.Offset)))
-			sent, err := t.cluster.SendPart(ctx, t.upload, p, part)
+			sent, err := t.cluster.SendPart(ctx, t.index, t.upload, p, part)
 			if err != nil {
 				failed.Store(true)
 				return err
@@ -356,7 +369,11 @@ func (t *task) manifest() (layout.Manifest, error) {
 	if err != nil {
 		return layout.Manifest{}, err
 	}
-	return layout.DecodeManifest(data)
+	m, err := layout.DecodeManifest(data)
+	if err == nil {
+		_, err = t.shard.PiecesOf(m) // no survey finds a piece whose record is missing
+	}
+	return m, err
 }
 
 // publish makes the change visible in the origin and removes it from the queue.
@@ -461,6 +478,9 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	logged := false
 	w := t.write()
 	w.Approve = func(current origin.Object, writeID string) error {
+		if err := t.checkEarlier(t.index); err != nil {
+			return err
+		}
 		known, err := t.queue.OriginState(t.storedKey)
 		if err != nil {
 			return err

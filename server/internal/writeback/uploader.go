@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/fsm"
+	"github.com/kvd-io/kvd/server/internal/pieces"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -23,8 +25,10 @@ import (
 const (
 	// maxTasks is how far an uploader looks ahead in its queue. Logs do not count, because they wait.
 	maxTasks = 256
-	// maxMultiparts is the number of values whose parts are uploaded at the same time.
-	maxMultiparts = 16
+	// maxCopies is the number of values that the origin is copying at the same time.
+	maxCopies = 16
+	// maxParts is the number of one value's parts that are in flight or waiting for a node.
+	maxParts = 256
 
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
@@ -55,8 +59,13 @@ type Cluster interface {
 	Describe(ctx context.Context, key string) (layout.Description, error)
 	// Read returns the bytes of a large value.
 	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
-	// SendPart has some node upload the bytes of m as a part. It limits the parts in flight.
-	SendPart(ctx context.Context, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
+	// SendPart has some node upload the bytes of m as a part of the change with the given index. It
+	// limits the parts in flight.
+	SendPart(ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
+	// Alone reports whether this node is the only one, and so holds all pieces.
+	Alone() bool
+	// Condition judges the copies of a piece.
+	Condition(*kvdv1.Piece) pieces.Condition
 }
 
 // uploaderConfig configures an uploader. All fields are required.
@@ -78,54 +87,71 @@ type uploaderConfig struct {
 // each of the oldest changes, and keeps nothing that its successor cannot rebuild from the log.
 type uploader struct {
 	uploaderConfig
-	queue      fsm.Queue
-	multiparts *semaphore.Weighted
-	discards   chan discardRequest
+	queue    fsm.Queue
+	copies   *semaphore.Weighted
+	pauses   chan pause
+	readers  chan chan<- error      // see evictForReader
+	surveyed atomic.Pointer[survey] // nil until run has made the first
 
 	mu    sync.Mutex
 	tasks []*task // in order of their changes
 }
 
-type discardRequest struct {
-	ctx    context.Context
-	key    []byte
+// A pause is work that needs all tasks to be stopped.
+type pause struct {
+	work   func() error
 	result chan<- error
 }
 
 func newUploader(cfg uploaderConfig) *uploader {
 	return &uploader{
-		uploaderConfig: cfg, queue: cfg.shard.Queue(cfg.scope.Namespace),
-		multiparts: semaphore.NewWeighted(maxMultiparts), discards: make(chan discardRequest),
+		uploaderConfig: cfg,
+		queue:          cfg.shard.Queue(cfg.scope.Namespace),
+		copies:         semaphore.NewWeighted(maxCopies),
+		pauses:         make(chan pause),
+		readers:        make(chan chan<- error, maxReaders),
 	}
 }
 
 // run uploads changes until ctx is done.
 func (u *uploader) run(ctx context.Context) {
 	for ctx.Err() == nil {
+		u.survey() // before any task can overtake a lost change
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() { u.dispatch(working, &wg) })
 		wg.Go(func() { u.learn(working) })
-		var discard discardRequest
+		wg.Go(func() { u.watch(working) })
+		var p pause
 		select {
-		case discard = <-u.discards:
+		case p = <-u.pauses:
 		case <-ctx.Done():
 		}
 		stop()
 		wg.Wait()
 		// No task may be sending a change while it is discarded. The others start over, as they would
 		// under a new leader.
-		if discard.result != nil {
-			discard.result <- u.discardStopped(discard.ctx, discard.key)
+		if p.work != nil {
+			err := p.work()
+			u.forgetTasks() // their failures may be about changes that are gone
+			p.result <- err
 		}
+	}
+}
+
+// whilePaused calls work while no task runs. ctx must be done once run has returned.
+func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
+	result := make(chan error, 1)
+	select {
+	case u.pauses <- pause{work, result}:
+		return <-result
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 }
 
 // dispatch starts the tasks of the queued changes, and of those that follow, until ctx is done.
 func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
-	u.mu.Lock()
-	u.tasks = nil
-	u.mu.Unlock()
 	var turns order
 	slots := semaphore.NewWeighted(maxTasks)
 	for next := uint64(0); ctx.Err() == nil; {
@@ -172,7 +198,15 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 
 // add creates the task of a change.
 func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
-	t := &task{uploaderConfig: &u.uploaderConfig, turn: turn, queue: u.queue, multiparts: u.multiparts, change: c}
+	t := &task{
+		uploaderConfig: &u.uploaderConfig,
+		turn:           turn,
+		queue:          u.queue,
+		copies:         u.copies,
+		checkEarlier:   u.checkEarlier,
+		change:         c,
+		alone:          u.cluster.Alone(),
+	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.tasks = append(u.tasks, t)
@@ -186,20 +220,36 @@ func (u *uploader) remove(t *task) {
 	t.end()
 }
 
+func (u *uploader) forgetTasks() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.tasks = nil
+}
+
 func (u *uploader) currentTasks() []*task {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return slices.Clone(u.tasks)
 }
 
-// describe adds the progress and the first failure of the tasks in a backlog to it.
+// describe adds to a backlog the state of its pieces, and the progress and first failure of its tasks.
 func (u *uploader) describe(b *kvdv1.Backlog) {
+	if s := u.surveyed.Load(); s != nil {
+		b.Pieces = s.pieces
+	}
+	lost := u.lostChanges()
+	b.LostChanges = int64(len(lost))
+	// A flush ends at this error, so it must not come while earlier changes are being saved.
+	if len(lost) > 0 && lost[0].Index <= b.Through && !u.progressesBefore(lost[0].Index) {
+		b.BlockedKey = layout.WrittenName(lost[0].Key)
+		b.Error = rpcerr.Item(u.lossError(lost))
+	}
 	for _, t := range u.currentTasks() {
 		if t.index > b.Through {
 			break
 		}
 		b.SentBytes = min(b.SentBytes+t.sent.Load(), b.Bytes)
-		if f := t.failure.Load(); f != nil && b.Error == nil {
+		if f := t.failure.Load(); f != nil && !f.isLoss() && b.Error == nil {
 			b.BlockedKey = []byte(t.key())
 			b.Error = f.err
 			b.ErrorAgeMs = time.Since(f.began).Milliseconds()
@@ -219,6 +269,10 @@ func (u *uploader) hurry(through uint64) {
 
 // overwrite lets a queued change replace whatever the origin has.
 func (u *uploader) overwrite(ctx context.Context, index uint64) error {
+	if slices.Contains(u.lostIndexes(), index) {
+		return rpcerr.Invalid("overwriting cannot help, because the change has lost its data; " +
+			"use --rollback, or --discard if the later changes may reach the origin without it")
+	}
 	tasks := u.currentTasks()
 	i := slices.IndexFunc(tasks, func(t *task) bool { return t.index == index })
 	if i >= 0 {
@@ -234,22 +288,12 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 }
 
 // discard drops the queued changes of a written key: the first ones if they have lost their data, and
-// otherwise all. ctx must be done once run has returned.
+// otherwise all.
 func (u *uploader) discard(ctx context.Context, key []byte) error {
-	result := make(chan error, 1)
-	select {
-	case u.discards <- discardRequest{ctx, key, result}:
-		return <-result
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+	return u.whilePaused(ctx, func() error { return u.discardStopped(ctx, key) })
 }
 
 func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
-	u.mu.Lock()
-	stopped := u.tasks
-	u.tasks = nil
-	u.mu.Unlock()
 	queued, err := u.queue.ChangesOf(key)
 	if err != nil || len(queued) == 0 {
 		return err
@@ -257,25 +301,17 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	// An origin that is down, or that rejects the key, must not keep the queue blocked.
 	asking, cancel := context.WithTimeout(ctx, discardTimeout)
 	defer cancel()
-	changes := u.discardable(asking, queued, stopped)
+	changes := u.discardable(asking, queued)
 	for _, c := range changes {
 		if err := u.checkCopies(asking, c); err != nil {
 			return err
 		}
 	}
-	name := string(layout.WrittenName(key))
-	if id := changes[0].UploadId; id != "" {
-		if err := u.origin.Abort(asking, origin.Upload{Key: name, ID: id}); err != nil {
-			u.log.Warn("failed to abort the upload of a discarded value; its parts remain in the origin", "err", err)
-		}
-	}
+	u.abortDiscarded(asking, changes[0])
 	// The changes that remain must not take what the origin has now for the version that their writers saw.
 	var current *kvdv1.OriginState
 	if len(changes) == len(queued) {
-		current, _, err = inspect(asking, u.origin, name)
-		if err != nil {
-			u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
-		}
+		current = u.inspectDiscarded(asking, key)
 	}
 	var steps []*kvdv1.WriteBackOp_Step
 	for _, c := range changes {
@@ -286,12 +322,32 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	return u.cluster.Commit(ctx, steps...)
 }
 
+// abortDiscarded ends the multipart upload of a change that is about to be discarded, if it has one.
+func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
+	if c.UploadId == "" {
+		return
+	}
+	upload := origin.Upload{Key: string(layout.WrittenName(c.Key)), ID: c.UploadId}
+	if err := u.origin.Abort(ctx, upload); err != nil {
+		u.log.Warn("failed to abort the upload of a discarded value; its parts remain in the origin", "err", err)
+	}
+}
+
+// inspectDiscarded returns what the origin has under a written key, or nil if it does not say.
+func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.OriginState {
+	current, _, err := inspect(ctx, u.origin, string(layout.WrittenName(key)))
+	if err != nil {
+		u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
+	}
+	return current
+}
+
 // discardable returns those of a key's changes that a discard drops. Giving up a change without data is no
 // decision for the origin's version, so the later ones stay. Each has its whole value, and only the first
 // ones can leave the queue.
-func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change, stopped []*task) []*kvdv1.Change {
+func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*kvdv1.Change {
 	for i, c := range changes {
-		lost, err := u.isLost(ctx, c, stopped)
+		lost, err := u.isLost(ctx, c)
 		switch {
 		case lost:
 		case i > 0:
@@ -306,18 +362,15 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change, sto
 }
 
 // isLost reports whether neither the cluster nor the origin has the data of a change.
-func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change, stopped []*task) (bool, error) {
+func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 	if c.Delete {
 		return false, nil
 	}
 	if len(c.Stub) > 0 {
 		return u.isSourceLost(ctx, c)
 	}
-	// Only an upload finds out that chunks are missing.
-	for _, t := range stopped {
-		if f := t.failure.Load(); t.index == c.Index && f != nil && f.isCorrupt() {
-			return true, nil
-		}
+	if slices.Contains(u.lostIndexes(), c.Index) {
+		return true, nil
 	}
 	_, err := u.queue.Data(c)
 	if errors.Is(err, fsm.ErrValueLost) {

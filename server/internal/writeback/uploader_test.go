@@ -8,15 +8,12 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/nodehealth"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -418,7 +415,7 @@ func TestLostValueCanBeDiscarded(t *testing.T) {
 		require.NoError(w.t, errors.Join(b.Delete(1, written("lost")), b.Commit()))
 		w.elect()
 		w.settle()
-		require.Equal(w.t, kvdv1.ErrorDetail_REASON_CORRUPT, w.backlog().Error.Detail.Reason)
+		require.Equal(w.t, kvdv1.ErrorDetail_REASON_VALUE_LOST, w.backlog().Error.Detail.Reason)
 		require.NoError(w.t, w.uploader.discard(w.t.Context(), written("lost")))
 		w.settle()
 		require.Equal(w.t, map[string]string{"later": "y"}, w.contents())
@@ -577,38 +574,6 @@ func TestObsolete(t *testing.T) {
 		r.version = test.version
 		assert.Equal(t, test.want, r.obsolete(c, test.listed, oldestKept), "%+v", test)
 	}
-}
-
-func TestSendersShareThePartsAndAvoidAFailedNode(t *testing.T) {
-	testutil.Bubble(t, func(t *testing.T) {
-		var health nodehealth.Table
-		s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3} }, &health)
-		var sent [4]atomic.Int64
-		send := func(parts int, broken uint64) {
-			for range parts {
-				go func() {
-					assert.NoError(t, s.do(context.Background(), func(node uint64) error {
-						sent[node].Add(1)
-						time.Sleep(time.Second)
-						if node == broken {
-							return errors.New("broken")
-						}
-						return nil
-					}))
-				}()
-			}
-			synctest.Wait()
-		}
-		send(100, 3)
-		for node := 1; node <= 3; node++ {
-			require.EqualValues(t, partsPerNode, sent[node].Load())
-		}
-		time.Sleep(3 * time.Second)
-		require.Equal(t, nodehealth.Healthy, health.Of(3).State(), "the node may still serve reads")
-		time.Sleep(7 * time.Second)
-		require.EqualValues(t, partsPerNode, sent[3].Load())
-		require.EqualValues(t, 100, sent[1].Load()+sent[2].Load())
-	})
 }
 
 func TestOverwriteRefusesAKeyThatTheOriginCannotStore(t *testing.T) {

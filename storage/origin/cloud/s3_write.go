@@ -19,7 +19,7 @@ import (
 )
 
 // copyConcurrency is the number of parts of one object that are copied at a time.
-const copyConcurrency = 16
+const copyConcurrency = 32
 
 // unsignedPayload saves a pass of SHA-256 over the data. The signature covers its CRC-32 instead.
 var unsignedPayload = s3.WithAPIOptions(v4.SwapComputePayloadSHA256ForUnsignedPayloadMiddleware)

@@ -1,0 +1,124 @@
+package writeback
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+func TestSenders(t *testing.T) {
+	const parts = 10 * partsPerNode
+	errBroken := errors.New("broken")
+	for name, test := range map[string]struct {
+		took    map[uint64]time.Duration // by node; a second if it is absent
+		broken  []uint64
+		senders []uint64 // those that may succeed
+		within  time.Duration
+	}{
+		"holders share the parts": {senders: []uint64{2, 3}, within: 5 * time.Second},
+		"a slow origin moves no part": {
+			took:    map[uint64]time.Duration{2: time.Minute, 3: time.Minute},
+			senders: []uint64{2, 3},
+			within:  5 * time.Minute,
+		},
+		"a holder hangs": {
+			took:    map[uint64]time.Duration{3: time.Hour},
+			senders: []uint64{2},
+			within:  12 * time.Second,
+		},
+		"a holder cannot write":    {broken: []uint64{3}, senders: []uint64{2}, within: 20 * time.Second},
+		"neither holder can write": {broken: []uint64{2, 3}, senders: []uint64{1, 4}, within: 20 * time.Second},
+		"no node can write":        {broken: []uint64{1, 2, 3, 4}, within: time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
+				var health nodehealth.Table
+				s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3, 4} }, &health)
+				var mu sync.Mutex
+				var senders []uint64
+				send := func(ctx context.Context, node uint64) error {
+					if !syncutil.Sleep(ctx, max(test.took[node], time.Second)) {
+						return ctx.Err()
+					}
+					if slices.Contains(test.broken, node) {
+						return errBroken
+					}
+					mu.Lock()
+					defer mu.Unlock()
+					senders = append(senders, node)
+					return nil
+				}
+				began := time.Now()
+				var wg sync.WaitGroup
+				for range parts {
+					wg.Go(func() {
+						err := s.do(t.Context(), partJob{size: 1, holders: []uint64{2, 3}}, send)
+						assert.Equal(t, test.senders == nil, errors.Is(err, errBroken), "%v", err)
+					})
+				}
+				wg.Wait()
+				slices.Sort(senders)
+				require.Subset(t, test.senders, slices.Compact(senders))
+				require.LessOrEqual(t, time.Since(began), test.within) // in virtual time
+				require.Equal(t, nodehealth.Healthy, health.Of(3).State(), "the node may still serve reads")
+			})
+		})
+	}
+}
+
+func TestOlderChangesAreSentFirst(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		s := newSenders(1, func() []uint64 { return []uint64{1} }, &nodehealth.Table{})
+		for range partsPerNode {
+			_, err := s.acquire(t.Context(), partJob{})
+			require.NoError(t, err)
+		}
+		sent := make(chan uint64, 3)
+		for _, change := range []uint64{9, 5, 7} {
+			go func() {
+				assert.NoError(t, s.do(t.Context(), partJob{change: change, size: 1}, func(context.Context, uint64) error {
+					sent <- change
+					return nil
+				}))
+			}()
+			synctest.Wait()
+		}
+		s.release(1)
+		require.Equal(t, []uint64{5, 7, 9}, []uint64{<-sent, <-sent, <-sent})
+	})
+}
+
+func TestHoldersOf(t *testing.T) {
+	inWorld(t, func(w *world) {
+		const chunk = layout.ChunkSize
+		m := layout.Manifest{ID: layout.ValueID{}.WithPieces(), Size: 20 * chunk, ChunkSize: chunk}
+		begin := &kvdv1.UploadOp{
+			Action:        kvdv1.UploadOp_ACTION_BEGIN,
+			Id:            m.ID[:],
+			NamespaceId:   1,
+			Key:           written("k"),
+			ReservedBytes: m.Size,
+		}
+		w.apply(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
+		w.addPiece(written("k"), m.ID, 0, 10*chunk, 1, 2)
+		w.addPiece(written("k"), m.ID, 10, 10*chunk, 3, 4)
+		for offset, want := range map[int64][]uint64{0: {1, 2}, 3: {1, 2}, 6: {1, 2, 3, 4}, 9: {3, 4}} {
+			holders, err := holdersOf(w.shard, layout.Compose(layout.ValueID{}, m.Slice(offset*chunk, 8*chunk)))
+			require.NoError(w.t, err)
+			require.Equal(w.t, want, holders, "from chunk %d", offset)
+		}
+	})
+}
