@@ -228,12 +228,16 @@ func (c *checker) ineligibleNodes(node uint64) (causes, remedies []string) {
 // checkDrained reports a drained node and whether it is safe to stop.
 func (c *checker) checkDrained(node uint64) {
 	level, text := Degraded, ""
+	dirty := PiecesWithout(c.cluster, node)
 	switch lost, catchingUp := QuorumWithout(c.cluster, node); {
 	case len(lost) > 0:
 		text = "but not safe to stop: " + FormatShards(lost) +
 			" would lose quorum; start the other voters and undo the drain of any that have restarted"
 	case len(catchingUp) > 0:
 		text = "but not safe to stop until other voters of " + FormatShards(catchingUp) + " have received a snapshot"
+	case len(dirty) > 0:
+		text = "but not safe to stop while it has the last copy of writes to " + strings.Join(dirty, ", ") +
+			"; wait until they are uploaded or copied, and undo the drain of any node that has restarted"
 	default:
 		level = Info
 		text = fmt.Sprintf("and it is safe to stop; run kvctl drain %d --undo to return it to service", node)
@@ -246,12 +250,7 @@ func (c *checker) checkDrained(node uint64) {
 // an operator may stop them at any time. Groups that would regain a quorum once a pending snapshot
 // is installed are returned in the catchingUp result instead of the lost result.
 func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint32) {
-	stops := map[uint64]bool{node: true}
-	for _, m := range s.Members {
-		if r := m.GetNode(); r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING && r.GetLeadersOnly() {
-			stops[r.GetNodeId()] = true
-		}
-	}
+	stops := stoppingNodes(s, node)
 	replicas := map[uint32]map[uint64]*kvdv1.ShardReplica{} // by shard and node
 	leading := map[uint32]*kvdv1.ShardReplica{}
 	for _, n := range s.Nodes {
@@ -295,6 +294,17 @@ func QuorumWithout(s admin.ClusterReport, node uint64) (lost, catchingUp []uint3
 	slices.Sort(lost)
 	slices.Sort(catchingUp)
 	return lost, catchingUp
+}
+
+// stoppingNodes returns the given node and those in a leaders-only drain.
+func stoppingNodes(s admin.ClusterReport, node uint64) map[uint64]bool {
+	stops := map[uint64]bool{node: true}
+	for _, m := range s.Members {
+		if r := m.GetNode(); r.GetState() == kvdv1.NodeState_NODE_STATE_DRAINING && r.GetLeadersOnly() {
+			stops[r.GetNodeId()] = true
+		}
+	}
+	return stops
 }
 
 // needsSnapshot reports whether replica r is too far behind to catch up from the leader's log. It

@@ -83,6 +83,8 @@ const (
 	UploadOverdue       Code = "upload_overdue"
 	DirtyLimitReached   Code = "dirty_limit_reached"
 	WritersWaiting      Code = "writers_waiting"
+	ValueLost           Code = "value_lost"
+	LackingCopies       Code = "lacking_copies"
 	PossibleLoss        Code = "possible_loss"
 )
 

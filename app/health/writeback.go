@@ -2,6 +2,7 @@ package health
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -48,13 +49,23 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 		add(Degraded, WritersWaiting, "writers of namespace %s are waiting, because %s: %s",
 			name, WaitCause(b), waitAdvice(b))
 	}
-	switch {
-	case b.GetError().GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
+	switch reason := b.GetError().GetDetail().GetReason(); {
+	case reason == kvdv1.ErrorDetail_REASON_VALUE_LOST:
+		add(Degraded, ValueLost, "%s", b.GetError().GetMessage())
+	case b.GetLostChanges() > 0:
+		add(Degraded, ValueLost, "namespace %s has lost %s, and refuses new ones; kvctl -n %[1]s flush names them "+
+			"once the earlier changes are uploaded", name, count(uint64(b.GetLostChanges()), "write"))
+	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
 		add(Degraded, UploadConflict, "%s: %s", state, b.GetError().GetMessage())
 	case b.GetBlocked():
 		add(Degraded, UploadBlocked, "%s: %s", state, b.GetError().GetMessage())
 	case age >= overdueAge:
 		add(Degraded, UploadOverdue, "%s; kvctl -n %s flush shows the progress", state, name)
+	}
+	if lacking := b.GetPieces().GetLackingCopies(); lacking > 0 && b.GetLostChanges() == 0 {
+		add(Degraded, LackingCopies, "namespace %s has too few copies of %s that its origin does not have yet; "+
+			"stop no other node until they are uploaded or copied, which needs a holder and a node with free disk space",
+			name, count(uint64(lacking), "piece"))
 	}
 	if b.GetLoss() != nil {
 		add(Degraded, PossibleLoss, "%s", b.GetLoss().GetMessage())
@@ -65,6 +76,27 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 			"run kvctl namespace set %s --dirty-limit SIZE", state, name)
 	}
 	return reasons
+}
+
+// PiecesWithout returns the writable namespaces that would have no copy of a dirty piece if the given node
+// stopped now. Like QuorumWithout, it counts nodes in a leaders-only drain as down. It includes those whose
+// leaders have not looked at their pieces yet.
+func PiecesWithout(cluster admin.ClusterReport, node uint64) (namespaces []string) {
+	stops := stoppingNodes(cluster, node)
+	stays := func(id uint64) bool {
+		answers := func(n admin.NodeReport) bool { return n.NodeID == id && n.Err == nil }
+		return !stops[id] && slices.ContainsFunc(cluster.Nodes, answers)
+	}
+	isLast := func(g *kvdv1.DirtyPieces_Group) bool {
+		return slices.Contains(g.GetHolders(), node) && !slices.ContainsFunc(g.GetHolders(), stays)
+	}
+	for _, b := range Backlogs(cluster) {
+		if b.GetChanges() > 0 && (b.GetPieces() == nil || slices.ContainsFunc(b.GetPieces().GetGroups(), isLast)) {
+			namespaces = append(namespaces, b.GetNamespace())
+		}
+	}
+	slices.Sort(namespaces)
+	return namespaces
 }
 
 // WaitCause says why the writers of a namespace wait, as a clause that can follow "because".

@@ -93,6 +93,10 @@ func diagnoseWrites(ns *namespaceView) []finding {
 		f.Title = "Writers of namespace " + ns.Name + " are waiting, because " + health.WaitCause(ns.backlog)
 	case health.PossibleLoss:
 		f.Title = "Namespace " + ns.Name + " may have lost writes"
+	case health.ValueLost:
+		f.Title = "Namespace " + ns.Name + " has lost writes, and refuses new ones"
+	case health.LackingCopies:
+		f.Title = "Writes to namespace " + ns.Name + " have too few copies"
 	case health.UploadOverdue:
 		f.Title = "Uploads of namespace " + ns.Name + " to origin " + ns.Origin + " are far behind"
 	default:

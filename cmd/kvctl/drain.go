@@ -298,6 +298,10 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 		if left.needed > 0 {
 			problem = ": other voters of " + health.FormatShards(catchingUp) + " are still receiving a snapshot"
 		}
+		left.lastCopies = health.PiecesWithout(survey, d.node)
+		if len(left.lastCopies) > 0 {
+			problem += ": waiting until they are uploaded or copied; undo the drain of any node that has restarted"
+		}
 	}
 	if left.count() == 0 {
 		return remaining{}, "", nil
@@ -350,6 +354,8 @@ type remaining struct {
 	metaLeader        bool // the node leads the meta group
 	member            bool // the node has not been removed yet
 	needed            int  // shards that temporarily need the node for a quorum
+
+	lastCopies []string // namespaces with dirty pieces that no other node could serve
 }
 
 // remainingOf counts the replicas and leaders that remain on member m, ignoring replicas and
@@ -364,7 +370,7 @@ func remainingOf(m *kvdv1.MemberStatus, leadersOnly bool) remaining {
 }
 
 func (r remaining) count() int {
-	n := r.replicas + r.leaders + r.copies + r.needed
+	n := r.replicas + r.leaders + r.copies + r.needed + len(r.lastCopies)
 	for _, has := range []bool{r.metaVote, r.metaLeader, r.member} {
 		if has {
 			n++
@@ -404,6 +410,9 @@ func (r remaining) String() string {
 	}
 	if r.needed > 0 {
 		parts = append(parts, "a vote needed for the quorum of "+plural(r.needed, "shard"))
+	}
+	if len(r.lastCopies) > 0 {
+		parts = append(parts, "the last copy of writes to "+strings.Join(r.lastCopies, ", "))
 	}
 	if last := len(parts) - 1; last > 0 {
 		return strings.Join(parts[:last], ", ") + " and " + parts[last]

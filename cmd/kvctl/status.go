@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -19,17 +21,23 @@ func newStatus(s *settings) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
 		Short: "Show node status",
-		Long: `Show the status of each node. The exit code is 5 if no node responds, and 6 if the endpoints
-belong to different clusters or do not match --cluster-id.`,
+		Long: `Show the status of each node, and warn of writes that lack copies or are not reaching their origin.
+The exit code is 5 if no node responds, and 6 if the endpoints belong to different clusters or do
+not match --cluster-id.`,
 		Example: `  kvctl status
   kvctl status -o json`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				var report admin.ClusterReport
+				var reporting sync.WaitGroup
+				reporting.Go(func() { report, _ = a.Report(ctx) }) // the warnings are a courtesy
 				nodes, err := a.Status(ctx)
+				reporting.Wait()
 				if err != nil {
 					return err
 				}
+				defer warnOfWrites(cmd, report)
 				if s.output == "json" {
 					return printStatusJSON(cmd, nodes)
 				}
@@ -37,6 +45,17 @@ belong to different clusters or do not match --cluster-id.`,
 				return nil
 			})
 		},
+	}
+}
+
+// warnOfWrites reports the writes that are at risk, which no single node's status shows.
+func warnOfWrites(cmd *cobra.Command, report admin.ClusterReport) {
+	for _, b := range health.Backlogs(report) {
+		for _, reason := range health.CheckBacklog(b) {
+			if reason.Level == health.Degraded {
+				fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s\n", reason.Text)
+			}
+		}
 	}
 }
 

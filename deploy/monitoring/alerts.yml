@@ -67,6 +67,14 @@ groups:
           summary: "Namespace {{ $labels.namespace }} may have lost writes that its origin lacks."
           description: Check the origin, and then run kvctl namespace acknowledge-loss.
 
+      - alert: KvdWritesLackCopies
+        expr: max by (job, namespace) (kvd_writeback_pieces_lacking_copies) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes to namespace {{ $labels.namespace }} have too few copies."
+          description: The origin does not have them yet. Stop no node, and see kvctl cluster health.
+
       - alert: KvdWritersWaiting
         expr: max by (job, namespace) (kvd_writeback_writers_waiting) > 0
         for: 2m

@@ -246,7 +246,16 @@ tests:
     input_series:
       - {series: 'kvd_writeback_possible_loss{job="kvd", instance="a", namespace="runs"}', values: 1+0x4 stale}
       - {series: 'kvd_writeback_writers_waiting{job="kvd", instance="a", namespace="runs"}', values: 1+0x4 stale}
+      - {series: 'kvd_writeback_pieces_lacking_copies{job="kvd", instance="a", namespace="runs"}', values: 3+0x7 0}
     alert_rule_test:
+      - {alertname: KvdWritesLackCopies, eval_time: 4m}
+      - alertname: KvdWritesLackCopies
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvd, namespace: runs}
+            exp_annotations:
+              summary: Writes to namespace runs have too few copies.
+              description: The origin does not have them yet. Stop no node, and see kvctl cluster health.
       - {alertname: KvdWritersWaiting, eval_time: 1m}
       - {alertname: KvdPossibleLoss, eval_time: 6m}
       - alertname: KvdPossibleLoss

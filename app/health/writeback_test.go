@@ -1,0 +1,40 @@
+package health
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func TestPiecesInBacklogs(t *testing.T) {
+	b := &kvdv1.Backlog{Namespace: "runs", Changes: 1, LimitBytes: 1, Pieces: &kvdv1.DirtyPieces{LackingCopies: 2}}
+	require.Equal(t, LackingCopies, CheckBacklog(b)[0].Code)
+	b.LostChanges = 1
+	require.Len(t, CheckBacklog(b), 1)
+	require.Equal(t, ValueLost, CheckBacklog(b)[0].Code)
+}
+
+func TestPiecesWithout(t *testing.T) {
+	b := &kvdv1.Backlog{Namespace: "runs", Changes: 1}
+	cluster := admin.ClusterReport{
+		Nodes: []admin.NodeReport{{NodeID: 1, Backlogs: []*kvdv1.Backlog{b}}, {NodeID: 2}, {NodeID: 3}},
+	}
+	needed := []string{"runs"}
+	require.Equal(t, needed, PiecesWithout(cluster, 1), "a new leader does not know yet")
+
+	b.Pieces = &kvdv1.DirtyPieces{Groups: []*kvdv1.DirtyPieces_Group{{Holders: []uint64{2, 3}}}}
+	require.Empty(t, PiecesWithout(cluster, 2))
+
+	cluster.Nodes[2].Err = errors.New("down")
+	require.Equal(t, needed, PiecesWithout(cluster, 2))
+	require.Empty(t, PiecesWithout(cluster, 1))
+
+	cluster.Nodes[2].Err = nil
+	restarting := &kvdv1.NodeRecord{NodeId: 3, State: kvdv1.NodeState_NODE_STATE_DRAINING, LeadersOnly: true}
+	cluster.Members = []*kvdv1.MemberStatus{{Node: restarting}}
+	require.Equal(t, needed, PiecesWithout(cluster, 2))
+}
