@@ -76,6 +76,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 			PeerHosts:     n.members.Hosts,
 			Unjoined:      func() bool { return n.members.Identity() == nil },
 			TokensCurrent: n.wouldKnowToken,
+			Trust:         n.trust,
 			Life:          n.life,
 			Clock:         n.members.Clock(),
 		},
@@ -252,6 +253,15 @@ func (n *Node) openDataServices() {
 		Router:    n.router,
 		Chunks:    n.chunks,
 		UploadTTL: n.cfg.ChunkGrace,
+		Copies: catalog.OpenCopies(catalog.CopiesConfig{
+			FS:        n.cfg.FS,
+			Dir:       n.cfg.DataDir,
+			ClusterID: n.ClusterID(),
+			Dropped:   n.namespaces.Dropped,
+			Peers:     func() []uint64 { return n.connectedNodes()[1:] },
+			Dial:      n.peers.ConnTo,
+			Logger:    n.log,
+		}),
 	}
 	n.cache = cache.New(cache.Config{
 		NodeID:         n.members.NodeID(),

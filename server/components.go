@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/admission"
+	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/fsm"
@@ -114,6 +115,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		Clock:               cfg.Clock,
 		Logger:              n.log,
 	})
+	n.trust = auth.NewTrust(cfg.FS, cfg.DataDir, n.metaIsCurrent, n.members.Clock())
 	n.api = n.newAPI()
 	return n, nil
 }

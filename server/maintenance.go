@@ -38,9 +38,23 @@ func (n *Node) runMaintenance(ctx context.Context) {
 		n.replicas.SweepPending()
 		n.replicas.SettleDoubt()
 		n.snapshots.Sweep()
+		n.checkTrust()
 		n.cache.Reconcile(n.namespaces)
 		n.registerCacheCapacity()
 	})
+}
+
+// checkTrust records that the node's tokens are current, or ends their sessions if they are too old.
+func (n *Node) checkTrust() {
+	if n.cfg.Auth.Mode != AuthTokens {
+		return
+	}
+	if err := n.trust.Renew(); err != nil {
+		n.log.Warn("failed to save when the tokens were last confirmed; will retry", "err", err)
+	}
+	if !n.trust.Holds() {
+		n.tokens.CancelAll()
+	}
 }
 
 // runExpiry deletes expired tokens, keys and leases. It has its own goroutine because it waits for

@@ -59,6 +59,7 @@ type Node struct {
 	// These components exist from the start, because the node needs them to join a cluster.
 	creds      auth.Credentials
 	tokens     *meta.Tokens
+	trust      *auth.Trust
 	limiter    *admission.Limiter
 	disk       *datadir.DiskMonitor
 	corruption *integrity.Alarm
@@ -127,7 +128,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	checkFixed := func(context.Context) error { return cfg.checkFixed(n.members.Spec()) }
 	for _, step := range []func(context.Context) error{n.load, n.enterCluster, checkFixed, n.open, n.serve} {
 		if err := step(ctx); err != nil {
-			if next := n.markIfDamaged(err); next != nil {
+			if next := n.prepareRestart(err); next != nil {
 				err = fmt.Errorf("%w; %w", err, next)
 			}
 			return nil, errors.Join(err, n.release())
@@ -152,8 +153,14 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.dir.SetAside(); err != nil {
 		return err
 	}
+	if err := n.dir.DiscardObsolete(); err != nil {
+		return err
+	}
 	if err := n.members.Load(n.dir); err != nil {
 		return err
+	}
+	if err := n.trust.Load(); err != nil {
+		n.log.Warn("failed to load when the tokens were last confirmed; accepting none without a quorum", "err", err)
 	}
 	if err := n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
@@ -294,7 +301,7 @@ func (n *Node) ClusterID() string { return n.members.ClusterID() }
 func (n *Node) Stop(ctx context.Context) (err error) {
 	n.stopOnce.Do(func() {
 		// A damaged node must stop voting at once, so it skips the graceful shutdown steps.
-		if err = n.markIfDamaged(n.life.Err()); err == nil {
+		if err = n.prepareRestart(n.life.Err()); err == nil {
 			n.drainOnce.Do(func() { n.drain(ctx) })
 		} else {
 			n.life.StopStreams()

@@ -9,13 +9,14 @@ import (
 
 	"github.com/kvd-io/kvd/server/internal/datadir"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/repair"
 	"github.com/kvd-io/kvd/server/internal/salvage"
 )
 
-// ErrRestart is returned by Stop if the node found its data damaged. On its next start, the node
-// rebuilds its data from its peers.
-var ErrRestart = errors.New("the node must restart to be repaired")
+// ErrRestart is returned by Stop if the node found its data damaged, or is a cache node whose cluster
+// has been replaced. On its next start, the node joins as a new member.
+var ErrRestart = errors.New("the node must restart to join again")
 
 // IsDamage reports whether err means that a node's stored data cannot be trusted.
 func IsDamage(err error) bool { return repair.IsDamage(err) }
@@ -49,6 +50,18 @@ func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 	message := fmt.Sprintf("the disk of %s is full; free %s or enlarge it, and the node resumes by itself",
 		dir, humanize.IBytes(needed))
 	return grpcapi.ServeFullDisk(l, creds.Transport(), message), nil
+}
+
+// prepareRestart returns ErrRestart if the next start can deal with the given fatal error, and nil if a
+// restart has nothing to do with it.
+func (n *Node) prepareRestart(cause error) error {
+	if !errors.Is(cause, membership.ErrReplaced) {
+		return n.markIfDamaged(cause)
+	}
+	if err := n.dir.MarkObsolete(); err != nil {
+		return err
+	}
+	return ErrRestart
 }
 
 // markIfDamaged marks the data directory for repair if the given error indicates damaged data. It

@@ -40,8 +40,11 @@ func (n *Node) openMirror(state meta.State) {
 		Members: n.members,
 		Dial:    n.peers.ConnTo,
 		Rejoin:  func(ctx context.Context) error { return n.registrar.Rejoin(ctx) },
+		FS:      n.cfg.FS,
+		Dir:     n.cfg.DataDir,
 		Logger:  n.log,
 	})
+	n.mirror.Load()
 }
 
 // attachMeta gives c this node's view of the meta group.
@@ -56,11 +59,19 @@ func (n *Node) attachMeta(c *meta.Client) {
 	c.Store = n.meta.Store
 }
 
-// wouldKnowToken reports whether this node would have the token with the given ID if it existed. A
-// server would if the meta group has a leader and it has applied every entry that it has received.
+// wouldKnowToken reports whether this node would have the token with the given ID if it existed.
 func (n *Node) wouldKnowToken(id string) bool {
 	if n.cfg.isCache() {
 		return n.mirror.WouldKnowToken(id)
+	}
+	return n.metaIsCurrent()
+}
+
+// metaIsCurrent reports whether the meta group has a leader, and this node has its latest state as far
+// as it can tell without waiting.
+func (n *Node) metaIsCurrent() bool {
+	if n.cfg.isCache() {
+		return n.mirror.IsCurrent()
 	}
 	group := n.host.Group(0)
 	if group == nil { // the node is stopping

@@ -66,6 +66,8 @@ const (
 	NoReplica           Code = "no_replica"
 	NoLeader            Code = "no_leader"
 	NoQuorum            Code = "no_quorum"
+	ReadWithoutQuorum   Code = "read_without_quorum"
+	TokensUnconfirmed   Code = "tokens_unconfirmed"
 	NotServing          Code = "not_serving"
 	QuorumAtRisk        Code = "quorum_at_risk"
 	UnderReplicated     Code = "under_replicated"
@@ -172,6 +174,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 	c.checkNodes()
 	if c.report.Reachable > 0 {
 		c.checkShards()
+		c.checkReadsWithoutQuorum()
 		c.checkMembers()
 		c.checkUniformity()
 		c.checkOrigins()

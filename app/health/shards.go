@@ -69,7 +69,8 @@ func (c *checker) checkShardCount() {
 	c.add(Info, TooFewShards, nil, fmt.Sprintf(
 		"the cluster has more servers (%d) than shards (%d), "+
 			"so some lead no shard and serve no large replicated values; "+
-			"cache namespaces are not affected; to use all servers, restore a backup into a new cluster started with --shards %d",
+			"cache namespaces are not affected; "+
+			"to use all servers, restore a backup into a new cluster started with --shards %d",
 		nodes, shards, 4*nodes))
 }
 

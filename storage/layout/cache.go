@@ -46,6 +46,10 @@ func HeadKey(namespace uint32) []byte { return append(CatalogKey(namespace), "he
 // IndexKeyPrefix returns the prefix of the keys of a cache namespace's indexes.
 func IndexKeyPrefix(namespace uint32) []byte { return append(CatalogKey(namespace), indexInfix...) }
 
+// IndexPageSize is the unit in which nodes read and cache an index for clients that cannot reach its
+// replicas.
+const IndexPageSize = 256 << 10
+
 // IndexKey returns the key of an index.
 func IndexKey(namespace uint32, id uint64) []byte {
 	return strconv.AppendUint(IndexKeyPrefix(namespace), id, 16)

@@ -266,8 +266,12 @@ type SessionOpened struct {
 	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
 	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`        // If not zero, reads follow the origin. See server.Config.OriginTTL.
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`              // See FetchResponse.table.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Clusters with the same hash_seed descend from one another, in the order of these two fields of
+	// their ClusterSpec.
+	Generation           uint64 `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
+	ClusterCreatedUnixMs int64  `protobuf:"varint,61,opt,name=cluster_created_unix_ms,json=clusterCreatedUnixMs,proto3" json:"cluster_created_unix_ms,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *SessionOpened) Reset() {
@@ -452,6 +456,20 @@ func (x *SessionOpened) GetChunkTable() *IndexTable {
 		return x.ChunkTable
 	}
 	return nil
+}
+
+func (x *SessionOpened) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *SessionOpened) GetClusterCreatedUnixMs() int64 {
+	if x != nil {
+		return x.ClusterCreatedUnixMs
+	}
+	return 0
 }
 
 // Topology carries the changes since the session opened or since the previous Topology event. The
@@ -1746,7 +1764,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xec\x05\n" +
+	"\x05event\"\xc3\x06\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1775,7 +1793,11 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0echunk_grace_ms\x18( \x01(\x04R\fchunkGraceMs\x12\"\n" +
 	"\rorigin_ttl_ms\x182 \x01(\x04R\voriginTtlMs\x123\n" +
 	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +
-	"chunkTable\"\x84\x01\n" +
+	"chunkTable\x12\x1e\n" +
+	"\n" +
+	"generation\x18< \x01(\x04R\n" +
+	"generation\x125\n" +
+	"\x17cluster_created_unix_ms\x18= \x01(\x03R\x14clusterCreatedUnixMs\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +

@@ -196,6 +196,9 @@ type Head struct {
 	Parts    []*IndexPart           `protobuf:"bytes,2,rep,name=parts,proto3" json:"parts,omitempty"`       // The revision's, with only their prefixes and indexes.
 	// Incremented to invalidate what nodes have cached about keys that no part covers.
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
+	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
+	// It orders the copies of a catalog within one cluster.
+	Edition       uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -247,6 +250,13 @@ func (x *Head) GetParts() []*IndexPart {
 func (x *Head) GetInvalidations() uint64 {
 	if x != nil {
 		return x.Invalidations
+	}
+	return 0
+}
+
+func (x *Head) GetEdition() uint64 {
+	if x != nil {
+		return x.Edition
 	}
 	return 0
 }
@@ -907,11 +917,12 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.IndexPartR\x05value:\x028\x01\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"q\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8b\x01\n" +
 	"\x04Head\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\tR\brevision\x12'\n" +
 	"\x05parts\x18\x02 \x03(\v2\x11.kvd.v1.IndexPartR\x05parts\x12$\n" +
-	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\"\xe1\x01\n" +
+	"\rinvalidations\x18\x03 \x01(\x04R\rinvalidations\x12\x18\n" +
+	"\aedition\x18\x04 \x01(\x04R\aedition\"\xe1\x01\n" +
 	"\bRevision\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05parts\x18\x02 \x03(\x04R\x05parts\x12\x18\n" +

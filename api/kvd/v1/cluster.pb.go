@@ -875,12 +875,17 @@ type StatusResponse struct {
 	// unreadable at startup and its peers have not shown yet that they do not need it.
 	ShardsInDoubt []uint32 `protobuf:"varint,34,rep,packed,name=shards_in_doubt,json=shardsInDoubt,proto3" json:"shards_in_doubt,omitempty"`
 	// Why the node's disk cannot take a new replica or a snapshot, with a remedy; empty if it can.
-	NoRoomReason  string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
-	CacheDrives   []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
-	OriginFaults  []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
-	Role          Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NoRoomReason string         `protobuf:"bytes,35,opt,name=no_room_reason,json=noRoomReason,proto3" json:"no_room_reason,omitempty"`
+	CacheDrives  []*CacheDrive  `protobuf:"bytes,40,rep,name=cache_drives,json=cacheDrives,proto3" json:"cache_drives,omitempty"`
+	OriginFaults []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
+	Role         Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
+	// The cache namespaces whose clients have lately asked for the node's copy of the catalog.
+	ReadWithoutQuorum []string `protobuf:"bytes,70,rep,name=read_without_quorum,json=readWithoutQuorum,proto3" json:"read_without_quorum,omitempty"`
+	// If the node is out of touch with the meta group's quorum: when it stops or has stopped accepting
+	// tokens other than the root token.
+	TokensTrustedUntilUnixMs int64 `protobuf:"varint,71,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1100,6 +1105,20 @@ func (x *StatusResponse) GetRole() Role {
 		return x.Role
 	}
 	return Role_ROLE_SERVER
+}
+
+func (x *StatusResponse) GetReadWithoutQuorum() []string {
+	if x != nil {
+		return x.ReadWithoutQuorum
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetTokensTrustedUntilUnixMs() int64 {
+	if x != nil {
+		return x.TokensTrustedUntilUnixMs
+	}
+	return 0
 }
 
 // OriginFault describes an origin that a node cannot use at present.
@@ -2781,7 +2800,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xec\b\n" +
+	"\rStatusRequest\"\xdc\t\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2814,7 +2833,9 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x0eno_room_reason\x18# \x01(\tR\fnoRoomReason\x125\n" +
 	"\fcache_drives\x18( \x03(\v2\x12.kvd.v1.CacheDriveR\vcacheDrives\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
-	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x1aA\n" +
+	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
+	"\x13read_without_quorum\x18F \x03(\tR\x11readWithoutQuorum\x12>\n" +
+	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +

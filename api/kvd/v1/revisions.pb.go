@@ -405,6 +405,284 @@ func (*LeaseResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{7}
 }
 
+type GetCatalogRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	MinEdition    uint64                 `protobuf:"varint,2,opt,name=min_edition,json=minEdition,proto3" json:"min_edition,omitempty"` // See Head.edition.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetCatalogRequest) Reset() {
+	*x = GetCatalogRequest{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetCatalogRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetCatalogRequest) ProtoMessage() {}
+
+func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetCatalogRequest.ProtoReflect.Descriptor instead.
+func (*GetCatalogRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *GetCatalogRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *GetCatalogRequest) GetMinEdition() uint64 {
+	if x != nil {
+		return x.MinEdition
+	}
+	return 0
+}
+
+type GetCatalogResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Catalog       *Catalog               `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"` // Without jobs or leases. Unset if its edition is below min_edition.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetCatalogResponse) Reset() {
+	*x = GetCatalogResponse{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetCatalogResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetCatalogResponse) ProtoMessage() {}
+
+func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetCatalogResponse.ProtoReflect.Descriptor instead.
+func (*GetCatalogResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *GetCatalogResponse) GetCatalog() *Catalog {
+	if x != nil {
+		return x.Catalog
+	}
+	return nil
+}
+
+// CatalogCopies describes the copies of catalogs that a node has. Both maps are by namespace ID.
+type CatalogCopies struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Catalogs map[uint32]*Catalog    `protobuf:"bytes,1,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // The copies that the recipient may lack.
+	// In a request: the lowest edition that would be news, for each copy that the caller wants.
+	Wanted        map[uint32]uint64 `protobuf:"bytes,2,rep,name=wanted,proto3" json:"wanted,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CatalogCopies) Reset() {
+	*x = CatalogCopies{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CatalogCopies) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CatalogCopies) ProtoMessage() {}
+
+func (x *CatalogCopies) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CatalogCopies.ProtoReflect.Descriptor instead.
+func (*CatalogCopies) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *CatalogCopies) GetCatalogs() map[uint32]*Catalog {
+	if x != nil {
+		return x.Catalogs
+	}
+	return nil
+}
+
+func (x *CatalogCopies) GetWanted() map[uint32]uint64 {
+	if x != nil {
+		return x.Wanted
+	}
+	return nil
+}
+
+type ReadIndexRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Index         uint64                 `protobuf:"fixed64,2,opt,name=index,proto3" json:"index,omitempty"`
+	Offset        int64                  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	Length        int64                  `protobuf:"varint,4,opt,name=length,proto3" json:"length,omitempty"` // The range must lie within one page; see layout.IndexPageSize. It may be empty.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadIndexRequest) Reset() {
+	*x = ReadIndexRequest{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadIndexRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadIndexRequest) ProtoMessage() {}
+
+func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadIndexRequest.ProtoReflect.Descriptor instead.
+func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ReadIndexRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *ReadIndexRequest) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *ReadIndexRequest) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ReadIndexRequest) GetLength() int64 {
+	if x != nil {
+		return x.Length
+	}
+	return 0
+}
+
+type ReadIndexResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
+	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"` // Of the whole index.
+	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadIndexResponse) Reset() {
+	*x = ReadIndexResponse{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadIndexResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadIndexResponse) ProtoMessage() {}
+
+func (x *ReadIndexResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadIndexResponse.ProtoReflect.Descriptor instead.
+func (*ReadIndexResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ReadIndexResponse) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+func (x *ReadIndexResponse) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *ReadIndexResponse) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
 var File_kvd_v1_revisions_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_revisions_proto_rawDesc = "" +
@@ -430,13 +708,41 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\fLeaseRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\tR\brevision\"\x0f\n" +
-	"\rLeaseResponse2\xa4\x02\n" +
+	"\rLeaseResponse\"W\n" +
+	"\x11GetCatalogRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1f\n" +
+	"\vmin_edition\x18\x02 \x01(\x04R\n" +
+	"minEdition\"?\n" +
+	"\x12GetCatalogResponse\x12)\n" +
+	"\acatalog\x18\x01 \x01(\v2\x0f.kvd.v1.CatalogR\acatalog\"\x94\x02\n" +
+	"\rCatalogCopies\x12?\n" +
+	"\bcatalogs\x18\x01 \x03(\v2#.kvd.v1.CatalogCopies.CatalogsEntryR\bcatalogs\x129\n" +
+	"\x06wanted\x18\x02 \x03(\v2!.kvd.v1.CatalogCopies.WantedEntryR\x06wanted\x1aL\n" +
+	"\rCatalogsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12%\n" +
+	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1a9\n" +
+	"\vWantedEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"{\n" +
+	"\x10ReadIndexRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x06R\x05index\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x16\n" +
+	"\x06length\x18\x04 \x01(\x03R\x06length\"O\n" +
+	"\x11ReadIndexResponse\x12\x12\n" +
+	"\x04done\x18\x01 \x01(\bR\x04done\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x12\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data2\xef\x03\n" +
 	"\tRevisions\x129\n" +
 	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12@\n" +
 	"\tCancelJob\x12\x18.kvd.v1.CancelJobRequest\x1a\x19.kvd.v1.CancelJobResponse\x12.\n" +
 	"\x03Tag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
 	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
-	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponse\x12C\n" +
+	"\n" +
+	"GetCatalog\x12\x19.kvd.v1.GetCatalogRequest\x1a\x1a.kvd.v1.GetCatalogResponse\x12@\n" +
+	"\x10ExchangeCatalogs\x12\x15.kvd.v1.CatalogCopies\x1a\x15.kvd.v1.CatalogCopies\x12B\n" +
+	"\tReadIndex\x12\x18.kvd.v1.ReadIndexRequest\x1a\x19.kvd.v1.ReadIndexResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_revisions_proto_rawDescOnce sync.Once
@@ -450,36 +756,54 @@ func file_kvd_v1_revisions_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_revisions_proto_rawDescData
 }
 
-var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_kvd_v1_revisions_proto_goTypes = []any{
-	(*RunJobRequest)(nil),     // 0: kvd.v1.RunJobRequest
-	(*RunJobResponse)(nil),    // 1: kvd.v1.RunJobResponse
-	(*CancelJobRequest)(nil),  // 2: kvd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil), // 3: kvd.v1.CancelJobResponse
-	(*TagRequest)(nil),        // 4: kvd.v1.TagRequest
-	(*TagResponse)(nil),       // 5: kvd.v1.TagResponse
-	(*LeaseRequest)(nil),      // 6: kvd.v1.LeaseRequest
-	(*LeaseResponse)(nil),     // 7: kvd.v1.LeaseResponse
-	(*Job)(nil),               // 8: kvd.v1.Job
+	(*RunJobRequest)(nil),      // 0: kvd.v1.RunJobRequest
+	(*RunJobResponse)(nil),     // 1: kvd.v1.RunJobResponse
+	(*CancelJobRequest)(nil),   // 2: kvd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),  // 3: kvd.v1.CancelJobResponse
+	(*TagRequest)(nil),         // 4: kvd.v1.TagRequest
+	(*TagResponse)(nil),        // 5: kvd.v1.TagResponse
+	(*LeaseRequest)(nil),       // 6: kvd.v1.LeaseRequest
+	(*LeaseResponse)(nil),      // 7: kvd.v1.LeaseResponse
+	(*GetCatalogRequest)(nil),  // 8: kvd.v1.GetCatalogRequest
+	(*GetCatalogResponse)(nil), // 9: kvd.v1.GetCatalogResponse
+	(*CatalogCopies)(nil),      // 10: kvd.v1.CatalogCopies
+	(*ReadIndexRequest)(nil),   // 11: kvd.v1.ReadIndexRequest
+	(*ReadIndexResponse)(nil),  // 12: kvd.v1.ReadIndexResponse
+	nil,                        // 13: kvd.v1.CatalogCopies.CatalogsEntry
+	nil,                        // 14: kvd.v1.CatalogCopies.WantedEntry
+	(*Job)(nil),                // 15: kvd.v1.Job
+	(*Catalog)(nil),            // 16: kvd.v1.Catalog
 }
 var file_kvd_v1_revisions_proto_depIdxs = []int32{
-	8, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
-	8, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
-	0, // 2: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
-	2, // 3: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
-	4, // 4: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
-	4, // 5: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
-	6, // 6: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
-	1, // 7: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
-	3, // 8: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
-	5, // 9: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
-	5, // 10: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
-	7, // 11: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
-	7, // [7:12] is the sub-list for method output_type
-	2, // [2:7] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	15, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
+	15, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
+	16, // 2: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
+	13, // 3: kvd.v1.CatalogCopies.catalogs:type_name -> kvd.v1.CatalogCopies.CatalogsEntry
+	14, // 4: kvd.v1.CatalogCopies.wanted:type_name -> kvd.v1.CatalogCopies.WantedEntry
+	16, // 5: kvd.v1.CatalogCopies.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	0,  // 6: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
+	2,  // 7: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
+	4,  // 8: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
+	4,  // 9: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
+	6,  // 10: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
+	8,  // 11: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
+	10, // 12: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogCopies
+	11, // 13: kvd.v1.Revisions.ReadIndex:input_type -> kvd.v1.ReadIndexRequest
+	1,  // 14: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
+	3,  // 15: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
+	5,  // 16: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
+	5,  // 17: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
+	7,  // 18: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
+	9,  // 19: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
+	10, // 20: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogCopies
+	12, // 21: kvd.v1.Revisions.ReadIndex:output_type -> kvd.v1.ReadIndexResponse
+	14, // [14:22] is the sub-list for method output_type
+	6,  // [6:14] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_revisions_proto_init() }
@@ -494,7 +818,7 @@ func file_kvd_v1_revisions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_revisions_proto_rawDesc), len(file_kvd_v1_revisions_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

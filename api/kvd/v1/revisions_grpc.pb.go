@@ -19,11 +19,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Revisions_RunJob_FullMethodName    = "/kvd.v1.Revisions/RunJob"
-	Revisions_CancelJob_FullMethodName = "/kvd.v1.Revisions/CancelJob"
-	Revisions_Tag_FullMethodName       = "/kvd.v1.Revisions/Tag"
-	Revisions_DeleteTag_FullMethodName = "/kvd.v1.Revisions/DeleteTag"
-	Revisions_Lease_FullMethodName     = "/kvd.v1.Revisions/Lease"
+	Revisions_RunJob_FullMethodName           = "/kvd.v1.Revisions/RunJob"
+	Revisions_CancelJob_FullMethodName        = "/kvd.v1.Revisions/CancelJob"
+	Revisions_Tag_FullMethodName              = "/kvd.v1.Revisions/Tag"
+	Revisions_DeleteTag_FullMethodName        = "/kvd.v1.Revisions/DeleteTag"
+	Revisions_Lease_FullMethodName            = "/kvd.v1.Revisions/Lease"
+	Revisions_GetCatalog_FullMethodName       = "/kvd.v1.Revisions/GetCatalog"
+	Revisions_ExchangeCatalogs_FullMethodName = "/kvd.v1.Revisions/ExchangeCatalogs"
+	Revisions_ReadIndex_FullMethodName        = "/kvd.v1.Revisions/ReadIndex"
 )
 
 // RevisionsClient is the client API for Revisions service.
@@ -31,7 +34,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Revisions changes the catalogs of cache namespaces. Clients read catalogs and indexes like any
-// other value. Any node serves these requests, and all are safe to retry.
+// other value, unless their shards are unavailable. Any node serves these requests, and all are safe
+// to retry.
 type RevisionsClient interface {
 	// RunJob starts a job, or joins an equivalent one, and reports its state several times per second
 	// until it ends. The job continues if the stream is canceled.
@@ -44,6 +48,13 @@ type RevisionsClient interface {
 	DeleteTag(ctx context.Context, in *TagRequest, opts ...grpc.CallOption) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
+	// GetCatalog returns the node's copy of a catalog, which may be outdated. It needs no quorum.
+	GetCatalog(ctx context.Context, in *GetCatalogRequest, opts ...grpc.CallOption) (*GetCatalogResponse, error)
+	// ExchangeCatalogs leaves both nodes with the newer of their copies. Only nodes may call it.
+	ExchangeCatalogs(ctx context.Context, in *CatalogCopies, opts ...grpc.CallOption) (*CatalogCopies, error)
+	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
+	// needs no quorum, and sends heartbeats as the methods of Cache do.
+	ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadIndexResponse], error)
 }
 
 type revisionsClient struct {
@@ -113,12 +124,52 @@ func (c *revisionsClient) Lease(ctx context.Context, in *LeaseRequest, opts ...g
 	return out, nil
 }
 
+func (c *revisionsClient) GetCatalog(ctx context.Context, in *GetCatalogRequest, opts ...grpc.CallOption) (*GetCatalogResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetCatalogResponse)
+	err := c.cc.Invoke(ctx, Revisions_GetCatalog_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *revisionsClient) ExchangeCatalogs(ctx context.Context, in *CatalogCopies, opts ...grpc.CallOption) (*CatalogCopies, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CatalogCopies)
+	err := c.cc.Invoke(ctx, Revisions_ExchangeCatalogs_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *revisionsClient) ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadIndexResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Revisions_ServiceDesc.Streams[1], Revisions_ReadIndex_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ReadIndexRequest, ReadIndexResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Revisions_ReadIndexClient = grpc.ServerStreamingClient[ReadIndexResponse]
+
 // RevisionsServer is the server API for Revisions service.
 // All implementations must embed UnimplementedRevisionsServer
 // for forward compatibility.
 //
 // Revisions changes the catalogs of cache namespaces. Clients read catalogs and indexes like any
-// other value. Any node serves these requests, and all are safe to retry.
+// other value, unless their shards are unavailable. Any node serves these requests, and all are safe
+// to retry.
 type RevisionsServer interface {
 	// RunJob starts a job, or joins an equivalent one, and reports its state several times per second
 	// until it ends. The job continues if the stream is canceled.
@@ -131,6 +182,13 @@ type RevisionsServer interface {
 	DeleteTag(context.Context, *TagRequest) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
+	// GetCatalog returns the node's copy of a catalog, which may be outdated. It needs no quorum.
+	GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error)
+	// ExchangeCatalogs leaves both nodes with the newer of their copies. Only nodes may call it.
+	ExchangeCatalogs(context.Context, *CatalogCopies) (*CatalogCopies, error)
+	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
+	// needs no quorum, and sends heartbeats as the methods of Cache do.
+	ReadIndex(*ReadIndexRequest, grpc.ServerStreamingServer[ReadIndexResponse]) error
 	mustEmbedUnimplementedRevisionsServer()
 }
 
@@ -155,6 +213,15 @@ func (UnimplementedRevisionsServer) DeleteTag(context.Context, *TagRequest) (*Ta
 }
 func (UnimplementedRevisionsServer) Lease(context.Context, *LeaseRequest) (*LeaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lease not implemented")
+}
+func (UnimplementedRevisionsServer) GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetCatalog not implemented")
+}
+func (UnimplementedRevisionsServer) ExchangeCatalogs(context.Context, *CatalogCopies) (*CatalogCopies, error) {
+	return nil, status.Error(codes.Unimplemented, "method ExchangeCatalogs not implemented")
+}
+func (UnimplementedRevisionsServer) ReadIndex(*ReadIndexRequest, grpc.ServerStreamingServer[ReadIndexResponse]) error {
+	return status.Error(codes.Unimplemented, "method ReadIndex not implemented")
 }
 func (UnimplementedRevisionsServer) mustEmbedUnimplementedRevisionsServer() {}
 func (UnimplementedRevisionsServer) testEmbeddedByValue()                   {}
@@ -260,6 +327,53 @@ func _Revisions_Lease_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Revisions_GetCatalog_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetCatalogRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RevisionsServer).GetCatalog(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Revisions_GetCatalog_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RevisionsServer).GetCatalog(ctx, req.(*GetCatalogRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Revisions_ExchangeCatalogs_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CatalogCopies)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RevisionsServer).ExchangeCatalogs(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Revisions_ExchangeCatalogs_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RevisionsServer).ExchangeCatalogs(ctx, req.(*CatalogCopies))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Revisions_ReadIndex_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ReadIndexRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(RevisionsServer).ReadIndex(m, &grpc.GenericServerStream[ReadIndexRequest, ReadIndexResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Revisions_ReadIndexServer = grpc.ServerStreamingServer[ReadIndexResponse]
+
 // Revisions_ServiceDesc is the grpc.ServiceDesc for Revisions service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -283,11 +397,24 @@ var Revisions_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Lease",
 			Handler:    _Revisions_Lease_Handler,
 		},
+		{
+			MethodName: "GetCatalog",
+			Handler:    _Revisions_GetCatalog_Handler,
+		},
+		{
+			MethodName: "ExchangeCatalogs",
+			Handler:    _Revisions_ExchangeCatalogs_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "RunJob",
 			Handler:       _Revisions_RunJob_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "ReadIndex",
+			Handler:       _Revisions_ReadIndex_Handler,
 			ServerStreams: true,
 		},
 	},

@@ -102,8 +102,10 @@ type Authenticator struct {
 	// TokensCurrent reports whether Tokens would have the token with the given ID if it existed, as
 	// far as this node can tell without waiting. It is called only once Life is ready.
 	TokensCurrent func(id string) bool
-	Life          *lifecycle.State
-	Clock         clock.Clock
+	// Trust, like TokensCurrent, is used only once Life is ready.
+	Trust *Trust
+	Life  *lifecycle.State
+	Clock clock.Clock
 }
 
 // Client authenticates a client by its token.
@@ -151,6 +153,9 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	}
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
+	}
+	if id != meta.RootTokenID && !a.Trust.Holds() {
+		return nil, errTokensOutdated
 	}
 	token, known := a.findToken(id, secret)
 	if !known && id != meta.RootTokenID {

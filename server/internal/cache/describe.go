@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -74,7 +75,9 @@ func (s *Service) catchUp(ctx context.Context, st *store, claimed uint64) error 
 	if claimed <= st.invalidations.Load() {
 		return nil
 	}
-	c, err := s.cfg.Catalogs.Read(ctx, st.namespace)
+	c, err := s.cfg.Catalogs.Search(ctx, st.namespace, func(c catalog.Catalog) bool {
+		return c.Head.Invalidations >= claimed
+	})
 	if err != nil {
 		return err
 	}

@@ -90,18 +90,15 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		entries, err := view.Find(ctx, []string{key})
 		return entries[0], true, err
 	}
-	read := st.tagged.catalogs.Peek // needs no quorum
+	suffices := func(c catalog.Catalog) bool { return c.Tagged(revision) }
 	if view, ok := st.tagged.get(revision); ok {
 		entry, _, err := find(view)
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
 		}
-		read = st.tagged.catalogs.Read // a refresh may have replaced the revision's indexes
+		suffices = func(catalog.Catalog) bool { return false } // a refresh may have replaced the indexes
 	}
-	c, err := read(ctx, st.namespace)
-	if err != nil || !c.Tagged(revision) {
-		c, err = st.tagged.catalogs.Read(ctx, st.namespace)
-	}
+	c, err := st.tagged.catalogs.Search(ctx, st.namespace, suffices)
 	if err != nil || !c.Tagged(revision) {
 		return index.Entry{}, false, err
 	}

@@ -3,7 +3,8 @@
 // A namespace's catalog holds its head, revisions, tags, leases and jobs. It is one value, which
 // any node replaces by compare-and-swap, so the log of one shard orders all changes. Its revisions
 // refer to indexes, which are immutable chunked values. This file has the rules for changing a
-// catalog; store.go and indexes.go read and write the values.
+// catalog; store.go and indexes.go read and write the values. Every node also keeps a copy of each
+// catalog (copies.go), so that reading needs no quorum.
 //
 // # Invariants
 //

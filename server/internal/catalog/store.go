@@ -41,6 +41,7 @@ type Store struct {
 	Chunks    *chunks.Reader
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
+	Copies    *Copies
 }
 
 // Leads reports whether this node leads the shard of a namespace's catalog.
@@ -67,12 +68,55 @@ func (s *Store) read(
 	if err != nil {
 		return Catalog{}, nil, err
 	}
-	c := New()
-	if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(stored.GetValue(), c.Catalog); err != nil {
-		return Catalog{}, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "decode the namespace's catalog: %v", err)
+	c, err := decode(stored.GetValue())
+	if err != nil {
+		return Catalog{}, nil, err
 	}
 	c.dropForeignWatermarks(s.ClusterID)
 	return c, stored, nil
+}
+
+func decode(stored []byte) (Catalog, error) {
+	c := New()
+	if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(stored, c.Catalog); err != nil {
+		return Catalog{}, rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "decode the namespace's catalog: %v", err)
+	}
+	return c, nil
+}
+
+// Search returns a catalog that has what the caller is looking for, or else the current one. It needs a
+// quorum only if this node's copy will not do. The caller must not modify the result, which may lack jobs.
+func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) bool) (Catalog, error) {
+	if c, ok := s.Copies.Get(namespace); ok && has(c) {
+		return c, nil
+	}
+	return s.Read(ctx, namespace)
+}
+
+// SyncCopies brings this node's copies of the catalogs up to date, as far as a local replica and one
+// other node allow, and saves them. Calls must not overlap.
+func (s *Store) SyncCopies(ctx context.Context, namespaces []uint32) error {
+	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
+	defer cancel()
+	s.Copies.pull(ctx, namespaces)
+	for _, namespace := range namespaces {
+		req := &kvdv1.GetRequest{
+			NamespaceId: namespace,
+			Key:         layout.CatalogKey(namespace),
+			Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
+		}
+		stored, err := s.Local.ReadRecord(context.WithoutCancel(ctx), req)
+		if _, known := s.Copies.Get(namespace); err != nil && !known {
+			stored, err = s.get(ctx, req)
+		}
+		if err != nil {
+			continue
+		}
+		if c, err := decode(stored.GetValue()); err == nil {
+			s.Copies.adopt(namespace, c)
+		}
+	}
+	return s.Copies.save()
 }
 
 // New returns the catalog of a new namespace.
@@ -81,7 +125,7 @@ func New() Catalog {
 }
 
 // Update applies change to a namespace's catalog atomically, and returns the result. It writes
-// nothing if change fails or changes nothing.
+// nothing if change fails or changes nothing. Before it returns, it gives a new edition to all nodes.
 //
 // change is called again, with a new catalog, after a concurrent update or a write whose outcome is
 // unknown. It must therefore recognize a catalog that already has its effect.
@@ -92,10 +136,15 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 		if err != nil {
 			return Catalog{}, err
 		}
+		before := c.forReaders()
 		if err := change(c); err != nil {
 			return Catalog{}, err
 		}
 		c.claimWatermarks(s.ClusterID)
+		newEdition := !proto.Equal(before, c.forReaders())
+		if newEdition {
+			c.Head.Edition++
+		}
 		op := &kvdv1.CatalogOp{NamespaceId: namespace, IfVersion: stored.GetVersion()}
 		if op.Catalog, err = encoding.Marshal(c.Catalog); err != nil {
 			return Catalog{}, err
@@ -112,6 +161,9 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 			return Catalog{}, err
 		}
 		if outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+			if newEdition {
+				s.Copies.Spread(ctx, namespace, c)
+			}
 			return c, nil
 		}
 		syncutil.Sleep(ctx, rand.N(maxConflictDelay))

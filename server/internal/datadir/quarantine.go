@@ -21,6 +21,7 @@ const (
 	// been moved into it.
 	pendingDir     = quarantineDir + "/pending"
 	quarantineFile = "damage.json"
+	obsoleteFile   = "obsolete"
 )
 
 // NodeFiles lists the files and subdirectories that hold a node's identity and data. Other files
@@ -28,6 +29,7 @@ const (
 // directory.
 var NodeFiles = []string{
 	IdentityFile, "joining", "nodes.json", "replicas.json", "boots.json", "diverged.json",
+	"catalogs.json", "metadata.json", "trust.json",
 	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "incoming",
 }
 
@@ -79,6 +81,32 @@ func (d *Dir) SetAside() error {
 		return invalid(err)
 	}
 	return d.sync(quarantineDir)
+}
+
+// MarkObsolete durably records that the node's cluster is gone for good. The next call to
+// DiscardObsolete deletes the node's files.
+func (d *Dir) MarkObsolete() error { return d.WriteJSON(obsoleteFile, true) }
+
+// DiscardObsolete deletes the NodeFiles if they are marked as obsolete. If a crash interrupts it, the
+// next call finishes the work.
+func (d *Dir) DiscardObsolete() error {
+	if _, err := os.Stat(filepath.Join(d.path, obsoleteFile)); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	} else if err != nil {
+		return invalid(err)
+	}
+	for _, name := range NodeFiles {
+		if err := os.RemoveAll(filepath.Join(d.path, name)); err != nil {
+			return invalid(err)
+		}
+	}
+	if err := d.sync("."); err != nil {
+		return err
+	}
+	if err := d.Remove(obsoleteFile); err != nil {
+		return err
+	}
+	return d.sync(".") // the mark must not outlast the next identity
 }
 
 // Quarantined returns the copies of damaged data that SetAside has created, oldest first.

@@ -63,6 +63,10 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.NoRoomReason = s.cfg.Disk.FullReason()
 	resp.CacheDrives = s.backend().Cache.Drives()
 	resp.OriginFaults = s.backend().Cache.OriginFaults()
+	resp.ReadWithoutQuorum = s.backend().Revisions.ReadWithoutQuorum()
+	if a := s.cfg.Auth; a.Config.Mode == auth.ModeTokens {
+		resp.TokensTrustedUntilUnixMs = a.Trust.Deadline()
+	}
 	resp.ShardCount = spec.GetShards()
 	resp.Replication = uint32(s.backend().Controller.Replication())
 	resp.TargetReplication = max(spec.GetReplication(), spec.GetTargetReplication())

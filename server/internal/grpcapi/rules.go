@@ -77,6 +77,10 @@ var rules = map[string]rule{
 	kvdv1.Revisions_DeleteTag_FullMethodName: {audience: clients, audited: true},
 	kvdv1.Revisions_Lease_FullMethodName:     {audience: clients},
 
+	kvdv1.Revisions_GetCatalog_FullMethodName:       {audience: clients},
+	kvdv1.Revisions_ReadIndex_FullMethodName:        {audience: clients, unaryLike: true},
+	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {audience: peers},
+
 	kvdv1.WriteBack_GetBacklog_FullMethodName: {audience: clients},
 	kvdv1.WriteBack_Resolve_FullMethodName:    {audience: clients, audited: true},
 	kvdv1.WriteBack_Prune_FullMethodName:      {audience: clients},

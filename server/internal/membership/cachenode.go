@@ -1,8 +1,11 @@
 package membership
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 
@@ -22,8 +25,12 @@ func (m *Manager) hearsServer() bool {
 	return slices.ContainsFunc(m.Servers(), func(p Peer) bool { return m.Connected(p.NodeID) })
 }
 
+// ErrReplaced means that a cache node should give up its identity and join again.
+var ErrReplaced = errors.New("the cluster has been replaced")
+
 // Rejoin registers a cache node again under its ID, in case the cluster has forgotten it. That is safe
-// because the node has never voted. If an operator has removed it, the node fails.
+// because the node has never voted. If an operator has removed it, the node fails. If no server of its
+// cluster answers, but --join leads to a server of another, the node fails with ErrReplaced.
 func (r *Registrar) Rejoin(ctx context.Context) error {
 	m := r.members
 	names := slices.Clone(m.cfg.Join)
@@ -37,6 +44,7 @@ func (r *Registrar) Rejoin(ctx context.Context) error {
 		GossipEnabled: r.gossip.enabled(),
 		Previous:      m.Self(),
 	}
+	var successor *kvdv1.ClusterSpec
 	for _, s := range seeds {
 		resp, err := m.sendJoin(ctx, s, req)
 		switch {
@@ -45,12 +53,34 @@ func (r *Registrar) Rejoin(ctx context.Context) error {
 			return err
 		case err != nil:
 			errs = appendError(errs, fmt.Errorf("%s: %s", s.address, status.Convert(err).Message()))
-		case resp.GetSpec() != nil:
+		case resp.GetSpec().GetClusterId() == m.ClusterID():
 			m.Update(resp.GetNodesIndex(), resp.GetNodes())
 			return nil
+		case resp.GetSpec() != nil && m.isJoinSeed(s) && !precedes(resp.GetSpec(), m.Spec()):
+			successor = resp.GetSpec()
 		}
 	}
-	return errs
+	if successor == nil {
+		return errs
+	}
+	err := fmt.Errorf("%w: the servers in --join now form cluster %s; restarting to join it",
+		ErrReplaced, successor.GetClusterId())
+	m.cfg.Life.Fail(err)
+	return err
+}
+
+// isJoinSeed reports whether --join names s. The address of a former server may be anybody's by now.
+func (m *Manager) isJoinSeed(s seed) bool {
+	return slices.ContainsFunc(m.cfg.Join, func(name string) bool {
+		host, port, _ := SplitJoinAddress(name)
+		return net.JoinHostPort(host, port) == s.authority
+	})
+}
+
+// precedes reports whether cluster b descends from a, through their state or kvd recover.
+func precedes(a, b *kvdv1.ClusterSpec) bool {
+	order := cmp.Compare(a.GetCreatedUnixMs(), b.GetCreatedUnixMs())
+	return a.GetHashSeed() == b.GetHashSeed() && order < 0
 }
 
 // forget releases what this node keeps about a cache node that is not among the given members anymore.

@@ -93,6 +93,8 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 			"the contacted node has no cluster yet: it is starting, is being repaired or has no --bootstrap-expect")
 	case founder != 0:
 		return m.joinResponse(founder), nil
+	case node.GetNodeId() != 0 && previous != spec.GetClusterId() && !m.isCache():
+		return &kvdv1.JoinResponse{Spec: spec}, nil // see Rejoin
 	case previous != "" && previous != spec.GetClusterId() && !rebuildsInRecovered:
 		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:

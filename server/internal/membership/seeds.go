@@ -115,7 +115,7 @@ func appendError(errs, err error) error {
 
 // refreshFromSeeds exchanges addresses with the seeds (the nodes in --join), in case every known
 // member has changed its address or left. It fails only if all seeds other than this node belong to
-// other clusters.
+// other clusters. A cache node leaves that to Rejoin.
 func (m *Manager) refreshFromSeeds(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
@@ -148,7 +148,7 @@ func (m *Manager) refreshFromSeeds(ctx context.Context) error {
 			m.noteAddress(resp.GetSelf(), resp.GetRecord())
 		}
 	}
-	if !allForeign {
+	if !allForeign || m.isCache() {
 		return nil
 	}
 	return foreign

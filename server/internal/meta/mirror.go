@@ -7,12 +7,15 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/datadir"
 )
 
 const (
@@ -24,6 +27,8 @@ const (
 	lostPause = 250 * time.Millisecond
 	// maxUnknownTokens bounds the memory that callers with invalid tokens can take.
 	maxUnknownTokens = 4096
+
+	metadataFile = "metadata.json"
 )
 
 // Members is a node's view of the cluster.
@@ -40,6 +45,9 @@ type MirrorConfig struct {
 	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// Rejoin is called when no server has answered, which is what a forgotten node sees.
 	Rejoin func(context.Context) error
+	// FS and Dir are where the copy is saved, so that the node can serve after a restart without servers.
+	FS     vfs.FS
+	Dir    string
 	Logger *slog.Logger
 }
 
@@ -49,7 +57,8 @@ type MirrorConfig struct {
 type Mirror struct {
 	cfg MirrorConfig
 
-	installMu sync.Mutex // serializes Install
+	installMu sync.Mutex      // serializes Install
+	unsaved   *kvdv1.Metadata // only Run uses it
 
 	mu struct {
 		sync.Mutex
@@ -64,6 +73,7 @@ type Mirror struct {
 
 // NewMirror returns a Mirror that has no copy yet.
 func NewMirror(cfg MirrorConfig) *Mirror {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	m := &Mirror{cfg: cfg}
 	m.mu.changed = make(chan struct{})
 	m.mu.unknownSince = map[string]time.Time{}
@@ -72,7 +82,6 @@ func NewMirror(cfg MirrorConfig) *Mirror {
 
 // Run keeps the copy current until ctx is done.
 func (m *Mirror) Run(ctx context.Context) {
-	log := logutil.RateLimited(m.cfg.Logger)
 	for ctx.Err() == nil {
 		answered := false
 		for _, server := range m.servers() {
@@ -80,7 +89,7 @@ func (m *Mirror) Run(ctx context.Context) {
 		}
 		if !answered {
 			if err := m.cfg.Rejoin(ctx); err != nil && ctx.Err() == nil {
-				log.Warn("no server sends the cluster's metadata; will retry", "err", err)
+				m.cfg.Logger.Warn("no server sends the cluster's metadata; will retry", "err", err)
 			}
 		}
 		syncutil.Sleep(ctx, lostPause)
@@ -101,7 +110,11 @@ func (m *Mirror) follow(ctx context.Context, server *kvdv1.NodeRecord) (answered
 		sent := time.Now()
 		resp, err := m.poll(ctx, server)
 		answered = answered || err == nil
-		m.Install(resp.GetMetadata())
+		if md := resp.GetMetadata(); md.GetIndex() > m.AppliedIndex() {
+			m.Install(md)
+			m.unsaved = md
+		}
+		m.save()
 		leader := raft.NodeID(resp.GetLeaderNode())
 		m.noteLeader(leader, sent)
 		if leader == 0 || !syncutil.Sleep(ctx, pollPause) {
@@ -149,11 +162,45 @@ func (m *Mirror) Install(md *kvdv1.Metadata) {
 	m.mu.changed = make(chan struct{})
 }
 
-// ConfirmedAt returns the latest time as of which the copy is known to be current, or zero.
-func (m *Mirror) ConfirmedAt() time.Time {
+// Load installs the copy that an earlier process has saved, if there is an intact one.
+func (m *Mirror) Load() {
+	var encoded []byte
+	md := &kvdv1.Metadata{}
+	err := datadir.ReadRecord(m.cfg.FS, m.path(), &encoded)
+	if err == nil {
+		err = proto.Unmarshal(encoded, md)
+	}
+	if err != nil {
+		m.cfg.Logger.Warn("failed to load the saved metadata; waiting for a server to send it", "err", err)
+		return
+	}
+	m.Install(md)
+}
+
+// save writes the newest copy to disk, unless it is there.
+func (m *Mirror) save() {
+	if m.unsaved == nil {
+		return
+	}
+	encoded, err := proto.Marshal(m.unsaved)
+	if err == nil {
+		err = datadir.WriteRecord(m.cfg.FS, m.path(), encoded)
+	}
+	if err == nil {
+		m.unsaved = nil
+		return
+	}
+	m.cfg.Logger.Warn("failed to save the cluster's metadata; will retry", "err", err)
+	_ = m.cfg.FS.Remove(m.path()) // the older copy may have a token that is revoked by now
+}
+
+func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, metadataFile) }
+
+// IsCurrent reports whether a server that has a leader has just confirmed the copy.
+func (m *Mirror) IsCurrent() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.mu.confirmedAt
+	return m.mu.leader != 0 && time.Since(m.mu.confirmedAt) < 2*pollTimeout
 }
 
 // WouldKnowToken reports whether the copy would have the token with the given ID if it existed. That is

@@ -210,6 +210,19 @@ func (t *Tokens) CancelInvalid(now time.Time) {
 	}
 }
 
+// CancelAll cancels the streams and sessions of all tokens but the root token.
+func (t *Tokens) CancelAll() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for x, watches := range t.mu.watches {
+		for w := range watches {
+			if x != t.root {
+				w.end(ErrTokenRevoked)
+			}
+		}
+	}
+}
+
 // set replaces all replicated tokens. It reuses the *Token of each unchanged token, because Valid
 // detects revocation by comparing pointers.
 func (t *Tokens) set(recs []*kvdv1.TokenRecord) {

@@ -3,7 +3,8 @@
 //
 // A job is recorded in the catalog and runs on the node that received it (runner.go). That node
 // records a heartbeat with the job's progress every second. The leader of the catalog's shard takes
-// over jobs whose heartbeats stop, and starts periodic refreshes (supervisor.go).
+// over jobs whose heartbeats stop, and starts periodic refreshes (supervisor.go). Clients that find no
+// quorum get catalogs and indexes from any node (fallback.go).
 //
 // # Invariants
 //
@@ -85,6 +86,9 @@ type Service struct {
 		stopped  bool
 	}
 	running sync.WaitGroup
+
+	pages     indexPages
+	copyReads copyReads
 }
 
 // New returns a Service. The caller must call Run.

@@ -28,6 +28,7 @@ const (
 // this node to stop.
 func (s *Service) Run(ctx context.Context) {
 	s.running.Go(func() { s.sendHeartbeats(ctx) })
+	s.running.Go(func() { s.syncCopies(ctx) })
 	var seen sightings
 	swept := time.Now()
 	for syncutil.Sleep(ctx, superviseInterval) {

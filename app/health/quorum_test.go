@@ -1,0 +1,36 @@
+package health
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func TestReadsWithoutQuorum(t *testing.T) {
+	node := func(id uint64, deadline time.Time, namespaces ...string) admin.NodeReport {
+		return admin.NodeReport{NodeID: id, Status: &kvdv1.StatusResponse{
+			NodeId:                   id,
+			Role:                     kvdv1.Role_ROLE_CACHE,
+			ReadWithoutQuorum:        namespaces,
+			TokensTrustedUntilUnixMs: deadline.UnixMilli(),
+		}}
+	}
+	noon := time.Date(2030, 1, 2, 12, 0, 0, 0, time.UTC)
+	report := Check(admin.ClusterReport{Nodes: []admin.NodeReport{
+		node(4, noon.Add(time.Hour), "text"),
+		node(5, noon, "images", "text"),
+	}}, Limits{})
+	for code, want := range map[Code]string{
+		ReadWithoutQuorum: "read images, text at",
+		TokensUnconfirmed: "nodes 4, 5, which will not accept tokens after 2030-01-02T12:00:00Z",
+	} {
+		i := slices.IndexFunc(report.Reasons, func(r Reason) bool { return r.Code == code })
+		require.NotEqual(t, -1, i, code)
+		require.Contains(t, report.Reasons[i].Text, want)
+	}
+}
