@@ -24,7 +24,9 @@ import (
 type Consistency uint8
 
 const (
-	// DefaultConsistency selects Config.Consistency.
+	// DefaultConsistency selects Config.Consistency. If that is not set either, reads are linearizable,
+	// with one exception: while a read-only cache namespace has no quorum, they use the newest revision
+	// and tags that the nodes know, and never an older revision than the Client has already used.
 	DefaultConsistency Consistency = iota
 	// Linearizable reads reflect every write that was acknowledged, or observed by another
 	// linearizable read, before the read started.
@@ -74,7 +76,7 @@ type Config struct {
 	// Namespace is the namespace to use. The default is "default".
 	Namespace string
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
-	// Nodes of any other cluster reject requests with ErrWrongCluster.
+	// Nodes of any other cluster reject requests with ErrWrongCluster. See [Dial] for successors.
 	ClusterID string
 	// ClientName identifies the client in server logs. The default is program@host:pid.
 	ClientName string
@@ -95,7 +97,7 @@ type Config struct {
 	// is shm.HostID().
 	HostID string
 
-	// Consistency applies to reads that do not specify one. The default is Linearizable.
+	// Consistency applies to reads that do not specify one. See [DefaultConsistency].
 	Consistency Consistency
 
 	// Token authenticates the client. Alternatively, TokenFile names a file that contains the
@@ -147,9 +149,6 @@ func (c Config) WithDefaults() Config {
 	}
 	if c.Transport == "" {
 		c.Transport = TransportAuto
-	}
-	if c.Consistency == DefaultConsistency {
-		c.Consistency = Linearizable
 	}
 	if c.HostID == "" {
 		c.HostID = shm.HostID()

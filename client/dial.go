@@ -24,6 +24,10 @@ import (
 // endpoints report different clusters. It waits only briefly for slow endpoints, so a mismatch
 // found after Dial has returned is only logged.
 //
+// Unless Config.ClusterID is set, a Client of a cache namespace moves on to a successor: a cluster that
+// has started at the same addresses from the lost one's state. Views keep their revision, and reads wait
+// for it until their deadline. Writes in progress fail, and locks are lost.
+//
 // Other errors are [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied] and [ErrNoRDMA].
 func Dial(ctx context.Context, cfg Config) (*Client, error) {

@@ -77,13 +77,21 @@ func Items(keys ...[]byte) []Item {
 }
 
 func (c *Client) readOptions(opts []ReadOption) read.Options {
+	return read.Options{Consistency: c.consistency(opts, c.objects.DefaultConsistency())}
+}
+
+// consistency returns the level that the options or the configuration ask for, if any.
+func (c *Client) consistency(opts []ReadOption, otherwise read.Consistency) read.Consistency {
 	consistency := c.cfg.Consistency
 	for _, o := range opts {
 		if o.consistency != DefaultConsistency {
 			consistency = o.consistency
 		}
 	}
-	return read.Options{Consistency: read.Consistency(min(consistency, Stale))}
+	if consistency == DefaultConsistency {
+		return otherwise
+	}
+	return read.Consistency(min(consistency, Stale))
 }
 
 // set fills in a zero Value. Doing so in place saves a batch 3% over copying a returned Value.

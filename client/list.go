@@ -34,8 +34,9 @@ const (
 // In a cache namespace, List reads one revision, so the result is a snapshot. The first List of a
 // prefix lists the origin and adds the result to the current revision; all clients then see it until
 // [Client.Refresh] or [Client.Evict]. That can be slow, so a List with a [Delimiter] or a [Limit]
-// below 1000 instead queries the origin directly if the prefix is not listed. Its items then have no
-// Handle. Names that are not valid keys are always omitted; see [CountSkipped].
+// below 1000 instead queries the origin directly if the prefix is not listed. So does a List that finds
+// no quorum. Their items have no Handle. Names that are not valid keys are always omitted; see
+// [CountSkipped].
 //
 // If the namespace [Client.WritesBack], List shows its writes and deletes on top of the current revision,
 // or of the origin itself if the prefix is not listed. It then creates no revision and is no snapshot.
@@ -44,7 +45,6 @@ const (
 // a Delimiter or if the namespace writes back, and never by a view from [Client.At].
 func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) iter.Seq2[Item, error] {
 	o := mergeListOptions(opts)
-	o.consistency = cmp.Or(o.consistency, c.cfg.Consistency)
 	return func(yield func(Item, error) bool) {
 		if err := c.list(ctx, prefix, o, yield); err != nil {
 			yield(Item{}, err)
@@ -83,8 +83,8 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		StartAfter: o.startAfter,
 		Delimiter:  o.delimiter,
 		Limit:      o.limit,
-		Stale:      o.consistency == Stale,
 	}
+	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
 	query.Skipped = o.skipped
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {

@@ -27,14 +27,19 @@ import (
 // once, the view may report the content type and metadata of any of those writes.
 //
 // The view shares c's connections and caches. It is valid until c is closed, and its own Close does
-// nothing. Using it keeps the revision from being collected. It needs no quorum, and neither does At
-// if the name is an ID or the consistency is Stale.
+// nothing. Using it keeps the revision from being collected. It needs no quorum. At needs one only for
+// a tag or the current revision if the consistency is Linearizable, and by default for the current
+// revision of a writable namespace.
 func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Client, error) {
 	origin, err := c.objects.Origin("open revision")
 	if err != nil {
 		return nil, err
 	}
-	snapshot, err := origin.Open(ctx, name, c.readOptions(opts).Consistency)
+	consistency := c.consistency(opts, read.Newest)
+	if name == "" {
+		consistency = c.readOptions(opts).Consistency
+	}
+	snapshot, err := origin.Open(ctx, name, consistency)
 	if err != nil {
 		return nil, err
 	}

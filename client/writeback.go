@@ -66,7 +66,8 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog
 // Objects that the cluster knows only from the origin come first, by modification time. That is coarse,
 // so within one time the smaller objects, which markers are, count as newer.
 func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]Item, error) {
-	items, err := c.objects.ListInWriteOrder(ctx, object.Query{Prefix: prefix, Stale: c.cfg.Consistency == Stale})
+	query := object.Query{Prefix: prefix, Consistency: c.readOptions(nil).Consistency}
+	items, err := c.objects.ListInWriteOrder(ctx, query)
 	return convert(items, itemOf), err
 }
 

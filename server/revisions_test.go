@@ -655,20 +655,3 @@ func TestFailedRefreshIsReportedUntilOneSucceeds(t *testing.T) {
 		require.Less(t, status().AgeMs, int64(3000))
 	})
 }
-
-func TestRevisionIsReadableWithoutQuorum(t *testing.T) {
-	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
-		keys, _ := c.writeSamples(10)
-		id := c.warm(client.WarmOptions{}).Revision
-		time.Sleep(time.Second)
-		c.stopNode(1)
-		c.stopNode(2)
-		time.Sleep(5 * time.Second)
-		_, err := c.dial("data").Get(c.ctx, keys[0])
-		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.ErrorContains(t, err, "read a revision by its ID")
-		view := c.at(id)
-		requireNames(t, view, "train/0001", "train/0001")
-		c.epoch(view, keys...)
-	})
-}

@@ -56,6 +56,9 @@ func (bucketBackend) HeadBucket(ctx context.Context, in *s3.HeadBucketInput) (*s
 	return &s3.HeadBucketOutput{}, checkBucket(requestOf(ctx), *in.Bucket)
 }
 
+// confirmTimeout is how long checkBucket waits for a quorum.
+const confirmTimeout = time.Second
+
 // checkBucket returns nil if the bucket exists and the caller has access to it.
 func checkBucket(r *request, name string) error {
 	c, err := r.bucket(name)
@@ -63,7 +66,9 @@ func checkBucket(r *request, name string) error {
 		return err
 	}
 	// The client may have been dialed before its namespace was dropped or its token revoked.
-	namespaces, err := r.clients.namespaces(r.ctx, r.token)
+	ctx, cancel := context.WithTimeout(r.ctx, confirmTimeout)
+	defer cancel()
+	namespaces, err := r.clients.namespaces(ctx, r.token)
 	switch {
 	case client.Retryable(err): // this needs a quorum, but the reads that follow may not
 		return nil

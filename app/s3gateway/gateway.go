@@ -88,6 +88,8 @@ type Gateway struct {
 // New returns a Gateway, which the caller must shut down. It connects to the cluster on demand.
 func New(cfg Config) *Gateway {
 	cfg.StallTimeout = cmp.Or(cfg.StallTimeout, defaultStallTimeout)
+	// Outlast a restart of the cluster, but let the SDK give up first, because it can say why.
+	cfg.Client.CallTimeout = cmp.Or(cfg.Client.CallTimeout, cfg.StallTimeout*2/3)
 	// Namespaces and revisions have a wider syntax than buckets. The nodes check their names.
 	utils.SetBucketNameValidationStrict(false)
 	const readOnly, disableACL = false, true

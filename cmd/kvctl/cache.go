@@ -87,7 +87,7 @@ exits with code 8 if the objects do not all fit in the cache.`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		opts.BytesPerSecond = int64(min(rate, math.MaxInt64))
 		warm := func(ctx context.Context, c *client.Client) error { return s.warm(ctx, cmd, c, prefix, opts) }
-		return atRevision(revision, client.Linearizable, warm)(ctx, c)
+		return atRevision(revision, client.DefaultConsistency, warm)(ctx, c)
 	})
 	addRevisionFlag(cmd, &revision)
 	cmd.Flags().Var((*cliflags.Bytes)(&rate), "rate",

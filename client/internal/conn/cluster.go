@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -23,32 +24,56 @@ const (
 	maxDiscoverWait = 500 * time.Millisecond
 )
 
-// ClusterID returns the ID of the cluster that the Pool is bound to, or "" if it is unbound.
-func (p *Pool) ClusterID() string {
-	if id := p.clusterID.Load(); id != nil {
+// A binding names the cluster that requests are meant for.
+type binding struct {
+	id         atomic.Pointer[string] // nil until Bind, and constant afterward
+	succession uint32
+}
+
+func (b *binding) clusterID() string {
+	if id := b.id.Load(); id != nil {
 		return *id
 	}
 	return ""
 }
 
-// Bind permanently restricts the Pool to one cluster. It returns ErrWrongCluster if the Pool is
+// ClusterID returns the ID of the cluster that the Pool is bound to, or "" if it is unbound.
+func (p *Pool) ClusterID() string { return p.binding.Load().clusterID() }
+
+// Succession returns the number of calls of Rebind.
+func (p *Pool) Succession() uint32 { return p.binding.Load().succession }
+
+// Rebind moves the Pool to the successor of its cluster. The Remotes that Get has returned so far stay
+// bound to the predecessor.
+func (p *Pool) Rebind(id string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	b := &binding{succession: p.Succession() + 1}
+	b.id.Store(&id)
+	p.binding.Store(b)
+	for addr, r := range p.mu.remotes {
+		p.mu.remotes[addr] = newRemote(addr, r.cc, r.reach, b)
+	}
+}
+
+// Bind restricts the Pool to one cluster. It returns ErrWrongCluster if the Pool is
 // already bound to another. An empty id is ignored.
 func (p *Pool) Bind(id string) error {
-	if id == "" || p.clusterID.CompareAndSwap(nil, &id) || id == p.ClusterID() {
+	if id == "" || p.binding.Load().id.CompareAndSwap(nil, &id) || id == p.ClusterID() {
 		return nil
 	}
 	return fmt.Errorf("%w: node belongs to cluster %s, expected %s", ErrWrongCluster, id, p.ClusterID())
 }
 
-// boundConn adds the Pool's cluster ID to every RPC and stream. Checking once per address would not
+// boundConn adds a cluster ID to every RPC and stream. Checking once per address would not
 // be enough, because gRPC reconnects transparently and another cluster may have taken the address.
 type boundConn struct {
-	cc   grpc.ClientConnInterface
-	pool *Pool
+	cc      grpc.ClientConnInterface
+	binding *binding
 }
 
 func (c boundConn) withClusterID(ctx context.Context) context.Context {
-	if id := c.pool.ClusterID(); id != "" {
+	if id := c.binding.clusterID(); id != "" {
 		return metadata.AppendToOutgoingContext(ctx, kvdv1.ClusterIDHeader, id)
 	}
 	return ctx

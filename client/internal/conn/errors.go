@@ -27,6 +27,7 @@ var (
 	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
 	ErrNoRDMA           = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
+	ErrReplaced         = fmt.Errorf("%w: the cluster was replaced by a successor; start the write again", ErrUnavailable)
 	ErrClosed           = errors.New("client closed")
 
 	ErrTooSmall          = errors.New("buffer too small")
@@ -131,7 +132,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded, ErrDirty,
+		ErrQuotaExceeded, ErrDirty, ErrReplaced,
 	} {
 		if errors.Is(err, class) {
 			return true

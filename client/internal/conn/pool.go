@@ -51,7 +51,10 @@ type Config struct {
 
 // Remote holds the gRPC clients for one address.
 type Remote struct {
-	Addr      string
+	Addr string
+	// Succession is the Pool's as of when it made this Remote, whose requests reach only that cluster.
+	Succession uint32
+
 	KV        kvdv1.KVClient
 	Uploads   kvdv1.UploadsClient
 	Cache     kvdv1.CacheClient
@@ -65,7 +68,7 @@ type Remote struct {
 	Integrity kvdv1.IntegrityClient
 
 	cc      grpc.ClientConnInterface
-	reach   reachability
+	reach   *reachability // belongs to cc
 	fetches fetchStreams
 }
 
@@ -76,12 +79,15 @@ func (r *Remote) Ping(ctx context.Context) bool {
 	return code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled
 }
 
+// AnyCluster returns a client whose requests the node accepts whichever cluster it belongs to.
+func (r *Remote) AnyCluster() kvdv1.AccessClient { return kvdv1.NewAccessClient(r.cc) }
+
 // Pool holds one lazily opened connection per address. It is safe for concurrent use.
 type Pool struct {
 	cfg        Config
-	bearer     *bearer                // nil if no token is configured
-	clusterID  atomic.Pointer[string] // nil until Bind
-	mismatches sync.Map               // addresses already logged by LogMismatch
+	bearer     *bearer                 // nil if no token is configured
+	binding    atomic.Pointer[binding] // replaced under mu
+	mismatches sync.Map                // addresses already logged by LogMismatch
 	relaying   atomic.Bool
 	probes     syncutil.Group
 
@@ -99,6 +105,7 @@ func NewPool(cfg Config) (*Pool, error) {
 		return nil, err
 	}
 	p := &Pool{cfg: cfg, bearer: b}
+	p.binding.Store(&binding{})
 	p.mu.remotes = make(map[string]*Remote)
 	return p, p.Bind(cfg.ClusterID)
 }
@@ -120,24 +127,29 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot use endpoint %q: %v", ErrInvalid, addr, err)
 	}
-	bound := boundConn{cc, p}
-	r := &Remote{
-		Addr:      addr,
-		cc:        cc,
-		KV:        kvdv1.NewKVClient(bound),
-		Access:    kvdv1.NewAccessClient(bound),
-		Cluster:   kvdv1.NewClusterClient(bound),
-		Operator:  kvdv1.NewOperatorClient(bound),
-		Backup:    kvdv1.NewBackupClient(bound),
-		Integrity: kvdv1.NewIntegrityClient(bound),
-		Gossip:    kvdv1.NewGossipClient(bound),
-		Uploads:   kvdv1.NewUploadsClient(bound),
-		Cache:     kvdv1.NewCacheClient(bound),
-		Revisions: kvdv1.NewRevisionsClient(bound),
-		WriteBack: kvdv1.NewWriteBackClient(bound),
+	p.mu.remotes[addr] = newRemote(addr, cc, &reachability{}, p.binding.Load())
+	return p.mu.remotes[addr], nil
+}
+
+func newRemote(addr string, cc grpc.ClientConnInterface, reach *reachability, b *binding) *Remote {
+	bound := boundConn{cc, b}
+	return &Remote{
+		Addr:       addr,
+		Succession: b.succession,
+		cc:         cc,
+		reach:      reach,
+		KV:         kvdv1.NewKVClient(bound),
+		Access:     kvdv1.NewAccessClient(bound),
+		Cluster:    kvdv1.NewClusterClient(bound),
+		Operator:   kvdv1.NewOperatorClient(bound),
+		Backup:     kvdv1.NewBackupClient(bound),
+		Integrity:  kvdv1.NewIntegrityClient(bound),
+		Gossip:     kvdv1.NewGossipClient(bound),
+		Uploads:    kvdv1.NewUploadsClient(bound),
+		Cache:      kvdv1.NewCacheClient(bound),
+		Revisions:  kvdv1.NewRevisionsClient(bound),
+		WriteBack:  kvdv1.NewWriteBackClient(bound),
 	}
-	p.mu.remotes[addr] = r
-	return r, nil
 }
 
 func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {

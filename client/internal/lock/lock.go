@@ -26,7 +26,7 @@ import (
 var (
 	ErrLocked = errors.New("another client holds the lock")
 	ErrLost   = errors.New("lock lost: this client was unreachable for longer than the cluster's --lock-ttl, " +
-		"and another took over")
+		"and another took over, or the cluster was replaced")
 )
 
 const (
@@ -55,13 +55,14 @@ type Table struct {
 
 	commonFence atomic.Uint64 // a fence that all shards have
 
-	mu        sync.Mutex
-	lease     uint64 // zero if there is none
-	confirmed uint64 // a log index at which the lease existed
-	held      map[string]kvdv1.LockMode
-	unsettled map[string]bool // keys that the lease may hold in a higher mode than held has
-	lost      bool            // the lease under which the keys in held were locked has ended
-	state     State
+	mu         sync.Mutex
+	lease      uint64 // zero if there is none
+	succession uint32 // of the lease; see session.Cluster.Succession
+	confirmed  uint64 // a log index at which the lease existed
+	held       map[string]kvdv1.LockMode
+	unsettled  map[string]bool // keys that the lease may hold in a higher mode than held has
+	lost       bool            // the lease under which the keys in held were locked has ended
+	state      State
 }
 
 // NewTable returns a Table without locks.
@@ -188,6 +189,8 @@ func (t *Table) lockedAt(losses uint64) (uint64, error) {
 		return 0, ErrLost
 	case len(t.held) == 0:
 		return 0, nil
+	case t.succession != t.cluster.Succession():
+		return 0, ErrLost
 	}
 	return t.confirmed, nil
 }
@@ -246,6 +249,7 @@ func (t *Table) tryUpdate(ctx context.Context, want *kvdv1.LockRequest_Lock) (*k
 
 // open starts a lease. The caller must have the turn.
 func (t *Table) open(ctx context.Context) (lease uint64, err error) {
+	succession := t.cluster.Succession()
 	resp, err := t.call(ctx, t.shard(), func() *kvdv1.LockRequest {
 		return &kvdv1.LockRequest{Action: kvdv1.LockRequest_ACTION_OPEN}
 	})
@@ -258,6 +262,10 @@ func (t *Table) open(ctx context.Context) (lease uint64, err error) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.succession != succession {
+		t.commonFence.Store(0)
+	}
+	t.succession = succession
 	t.lease = resp.GetApplied()
 	return t.lease, nil
 }
@@ -346,6 +354,13 @@ func (t *Table) shard() *session.Shard {
 	return shard
 }
 
+// leasedFrom reports whether r leads to the cluster that has granted the lease, and not to a successor.
+func (t *Table) leasedFrom(r *conn.Remote) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.succession == r.Succession
+}
+
 // call sends a request to a shard's leader. It calls next for each attempt.
 func (t *Table) call(
 	ctx context.Context, shard *session.Shard, next func() *kvdv1.LockRequest,
@@ -353,6 +368,13 @@ func (t *Table) call(
 	err = t.cluster.CallLeader(ctx, "lock", shard, func(ctx context.Context, r *conn.Remote) (err error) {
 		req := next()
 		req.NamespaceId = t.cluster.Namespace().ID
+		if req.GetLease() != 0 && !t.leasedFrom(r) { // its number may belong to another client there
+			req.Lease = 0
+			if req.GetAction() == kvdv1.LockRequest_ACTION_UPDATE {
+				resp = &kvdv1.LockResponse{Outcome: kvdv1.LockResponse_OUTCOME_NO_LEASE}
+				return nil
+			}
+		}
 		resp, err = r.KV.Lock(ctx, req)
 		return err
 	})

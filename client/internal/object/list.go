@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"slices"
 
@@ -32,7 +33,8 @@ type Query struct {
 	// Limit is the number of items that the caller wants, or zero for all. It only sizes the
 	// requests; the caller must stop the iteration.
 	Limit int
-	Stale bool // any replica may answer
+	// Consistency is read.Linearizable if it is zero.
+	Consistency read.Consistency
 	// Skipped, if not nil, is increased by the number of an origin's names that are not valid keys.
 	Skipped *int64
 
@@ -43,12 +45,7 @@ type Query struct {
 
 func (q Query) pageSize() int { return min(cmp.Or(q.Limit, listPageSize), listPageSize) }
 
-func (q Query) consistency() read.Consistency {
-	if q.Stale {
-		return read.Stale
-	}
-	return read.Linearizable
-}
+func (q Query) consistency() read.Consistency { return cmp.Or(q.Consistency, read.Linearizable) }
 
 // request returns the request for the first page of a namespace's records.
 func (q Query) request(namespace uint32) *kvdv1.ListRequest {
@@ -60,7 +57,7 @@ func (q Query) request(namespace uint32) *kvdv1.ListRequest {
 		Limit:       uint32(q.pageSize()),
 		Consistency: kvdv1.Consistency_CONSISTENCY_LINEARIZABLE,
 	}
-	if q.Stale {
+	if q.Consistency == read.Stale {
 		req.Consistency = kvdv1.Consistency_CONSISTENCY_STALE
 	}
 	return req
@@ -130,7 +127,14 @@ func (f *originFinder) list(ctx context.Context, q Query, yield func([]Item) boo
 	if f.follower != nil || (f.fixed == nil && short) {
 		return f.listCurrent(ctx, q, yield)
 	}
-	snapshot, err := f.listed(ctx, q.Prefix, q.consistency())
+	head, err := f.head(ctx, q.consistency())
+	if err != nil {
+		return err
+	}
+	if head.Unconfirmed && !f.reads(head, string(q.Prefix)) { // recording a listing needs a quorum
+		return f.browse(ctx, q, yield)
+	}
+	snapshot, err := f.listedFrom(ctx, head, q.Prefix)
 	if errors.Is(err, conn.ErrQuotaExceeded) { // the catalog has no room for another prefix
 		return f.browse(ctx, q, yield)
 	}
@@ -159,20 +163,31 @@ func (f *originFinder) listed(
 	ctx context.Context, prefix []byte, consistency read.Consistency,
 ) (*revision.Snapshot, error) {
 	head, err := f.head(ctx, consistency)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
+	}
+	return f.listedFrom(ctx, head, prefix)
+}
+
+// listedFrom is like listed for a caller that has just read the head.
+func (f *originFinder) listedFrom(ctx context.Context, head *revision.Head, prefix []byte) (*revision.Snapshot, error) {
+	switch {
 	case head.View().Covers(string(prefix)):
 		return head.Snapshot, nil
 	case f.fixed != nil:
 		return nil, notListed("list all of", prefix, f.fixed)
+	case head.Unconfirmed:
+		// Wait here rather than in the job, to be able to say why.
+		if _, err := f.revisions.Head(ctx, read.Linearizable); err != nil {
+			return nil, fmt.Errorf("list %q for the first time, which needs a quorum: %w", prefix, err)
+		}
 	}
 	job, err := f.revisions.RunJob(ctx, "list", &kvdv1.Job{Kind: kvdv1.Job_KIND_LIST, Prefix: prefix}, nil)
 	if err != nil {
 		return nil, err
 	}
 	if id := job.GetProgress().GetRevision(); id != "" {
-		return f.revisions.Open(ctx, id, read.Linearizable)
+		return f.revisions.Open(ctx, id, read.Newest)
 	}
 	return f.revisions.Empty(), nil
 }

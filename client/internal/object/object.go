@@ -125,6 +125,15 @@ func (ns *Namespace) withOrigin(origin *originFinder) *Namespace {
 	return view
 }
 
+// DefaultConsistency returns the level of reads that do not ask for one. Only what a read-only cache
+// namespace or a revision holds can be known without a quorum.
+func (ns *Namespace) DefaultConsistency() read.Consistency {
+	if _, readOnly := ns.finder.(*originFinder); readOnly {
+		return read.Newest
+	}
+	return read.Linearizable
+}
+
 // Lookup returns the key's current object without reading any chunks, or conn.ErrNotFound. The
 // object refers to key.
 func (ns *Namespace) Lookup(ctx context.Context, key []byte, opts read.Options) (Object, error) {
@@ -171,13 +180,13 @@ func (ns *Namespace) getChunked(ctx context.Context, o *Object, dst []byte) (rea
 	return o.Record, nil
 }
 
-// successor returns the version that replaced one whose chunks are gone. It reads linearizably,
-// because a stale replica could keep returning the old manifest.
+// successor returns the version that replaced one whose chunks are gone. It makes no stale read,
+// because a replica could keep returning the old manifest.
 func (ns *Namespace) successor(ctx context.Context, old *Object, dst []byte) (*Object, error) {
 	if old.Manifest != nil {
 		ns.finder.invalidate(ctx, old)
 	}
-	record, err := ns.finder.lookup(ctx, old.Key, dst, read.Options{Consistency: read.Linearizable})
+	record, err := ns.finder.lookup(ctx, old.Key, dst, read.Options{Consistency: ns.DefaultConsistency()})
 	if err != nil {
 		return nil, err
 	}

@@ -132,7 +132,7 @@ func (f *originFinder) record(key []byte, e index.Entry) read.Record {
 // invalidate makes the owner of an unlisted key ask the origin again. If that fails, the next read
 // tries again. A listed key keeps its version, because reads never change a revision.
 func (f *originFinder) invalidate(ctx context.Context, o *Object) {
-	head, err := f.head(ctx, read.Linearizable)
+	head, err := f.head(ctx, read.Newest)
 	if err == nil && !f.reads(head, string(o.Key)) {
 		f.chunks.Describe(ctx,
 			[]chunk.Unlisted{{Key: o.Key, OutdatedVersion: o.Manifest.OriginVersion}}, head.Invalidations, false)

@@ -257,7 +257,8 @@ func (f *writableFinder) merge(
 // isEmpty reports whether no key has the prefix.
 func (f *writableFinder) isEmpty(ctx context.Context, q Query, prefix []byte) (bool, error) {
 	empty := true
-	err := f.list(ctx, Query{Prefix: prefix, Delimiter: q.Delimiter, Limit: 1, Stale: q.Stale}, func(page []Item) bool {
+	first := Query{Prefix: prefix, Delimiter: q.Delimiter, Limit: 1, Consistency: q.Consistency}
+	err := f.list(ctx, first, func(page []Item) bool {
 		empty = len(page) == 0
 		return empty
 	})

@@ -204,7 +204,11 @@ func (r *readCall) pause() bool {
 // ensureDeadline applies CallTimeout if the call has no deadline. Only slow paths call it, so the
 // fast path allocates no context.
 func (r *readCall) ensureDeadline() {
-	if r.stop == nil {
+	switch {
+	case r.stop != nil:
+	case r.Brief:
+		r.ctx, r.stop = r.cluster.WithPatience(r.ctx)
+	default:
 		r.ctx, r.stop = r.cluster.WithDeadline(r.ctx)
 	}
 }

@@ -27,6 +27,9 @@ type Consistency uint8
 const (
 	Linearizable Consistency = iota + 1
 	Stale
+	// Newest is Linearizable while there is a quorum, and otherwise the newest state that nodes know.
+	// It exists only for the catalog of a cache namespace, so a Reader does not accept it.
+	Newest
 )
 
 // Options configures one read.
@@ -36,6 +39,8 @@ type Options struct {
 	Attributes bool
 	// OmitValue allows the read to return Record.Omitted instead of Record.Data.
 	OmitValue bool
+	// Brief limits the read by session.Env.WithPatience, for a caller that has another source.
+	Brief bool
 }
 
 // A Record is what a shard stores under a key: a value, or the manifest of a large value.

@@ -37,7 +37,7 @@ func (s *Snapshot) Read(ctx context.Context, f func(index.View) error) error {
 	if !errors.Is(err, index.ErrDamaged) {
 		return err
 	}
-	if c, readErr := s.store.Catalog(ctx, read.Linearizable); readErr == nil {
+	if c, readErr := s.store.Catalog(ctx, read.Newest); readErr == nil {
 		current, resolveErr := s.store.resolve(c, s.ID)
 		if resolveErr != nil {
 			return resolveErr
@@ -63,7 +63,7 @@ func (s *Snapshot) Hold() {
 	}
 	cluster.Go(func() {
 		req := &kvdv1.LeaseRequest{NamespaceId: cluster.Namespace().ID, Revision: s.ID}
-		_ = s.store.Call(cluster.Context(), "lease", func(ctx context.Context, c kvdv1.RevisionsClient) error {
+		_ = s.store.call(cluster.Context(), "lease", func(ctx context.Context, c kvdv1.RevisionsClient) error {
 			_, err := c.Lease(ctx, req)
 			return err
 		})
@@ -72,6 +72,14 @@ func (s *Snapshot) Hold() {
 
 // Call sends a request that changes the catalog, with retries.
 func (s *Store) Call(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
+	err := s.call(ctx, op, rpc)
+	if err == nil {
+		s.endOutage(s.outage.Load()) // the next read must see the change
+	}
+	return err
+}
+
+func (s *Store) call(ctx context.Context, op string, rpc func(context.Context, kvdv1.RevisionsClient) error) error {
 	return owner.Call(ctx, s.cluster, op, nil, func(call *conn.CacheCall) error { return call.Revisions(rpc) })
 }
 
@@ -108,6 +116,7 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 			return JobError(latest)
 		})
 		if err == nil {
+			s.endOutage(s.outage.Load()) // the next read must see the job's result
 			break
 		}
 		// The time that owner.Call allows for failures includes the time for which the job ran.

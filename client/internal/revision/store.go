@@ -4,10 +4,13 @@
 // All of them are ordinary values, so they are read with one-sided READs where possible. Only the
 // catalog and the copy of its head are mutable. A [Snapshot] reads neither of them, unless one of
 // its indexes has gone.
+//
+// If their shards do not answer, any node supplies the catalog (outage.go) and the indexes (index.go).
 package revision
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,7 +44,12 @@ type Store struct {
 	chunks  *chunk.Reader // its own, so that indexes do not count as data in the client's statistics
 	blocks  *index.Cache
 	headKey []byte
-	head    atomic.Pointer[Head] // the one read last
+
+	lastHead      atomic.Pointer[Head]         // the record that was decoded last
+	newestHead    atomic.Pointer[Head]         // replaced under mu
+	newestCatalog atomic.Pointer[knownCatalog] // likewise
+	outage        atomic.Pointer[outage]       // nil while the catalog's shard answers
+	detourUntil   atomic.Int64                 // from Cluster.Nanos; see detourTime
 
 	mu        sync.Mutex
 	snapshots map[string]*Snapshot
@@ -65,31 +73,106 @@ func NewStore(cluster *session.Cluster, records *read.Reader) *Store {
 type Head struct {
 	*Snapshot
 	Invalidations uint64 // see kvdv1.Head
-	version       uint64
+	// Unconfirmed means that the head comes from a node's copy, because there is no quorum.
+	Unconfirmed bool
+
+	edition edition
+	version uint64 // of its record, if it comes from one
 }
 
-// Head reads the head.
+// An edition orders the states of a catalog. Any state in a cluster's successor is the newer one.
+type edition struct {
+	succession uint32 // see session.Cluster.Succession
+	number     uint64 // see kvdv1.Head
+}
+
+func (e edition) before(other edition) bool {
+	return cmp.Or(cmp.Compare(e.succession, other.succession), cmp.Compare(e.number, other.number)) < 0
+}
+
+// Head reads the head. Unless the read is linearizable, it needs no quorum and never returns an older
+// head than before.
 func (s *Store) Head(ctx context.Context, consistency read.Consistency) (*Head, error) {
+	if consistency == read.Linearizable {
+		return s.readHead(ctx, consistency)
+	}
+	o := s.outage.Load()
+	if o == nil {
+		_, err := s.readHead(ctx, consistency)
+		if err == nil {
+			return s.newestHead.Load(), nil
+		}
+		if !unanswered(ctx, err) {
+			return nil, err
+		}
+		o = s.beginOutage(err)
+	}
+	if err := s.awaitCopy(ctx, o); err != nil {
+		return nil, err
+	}
+	head := *s.newestHead.Load()
+	head.Unconfirmed = s.outage.Load() != nil
+	return &head, nil
+}
+
+// readHead reads the head from its shard.
+func (s *Store) readHead(ctx context.Context, consistency read.Consistency) (*Head, error) {
+	succession := s.cluster.Succession()
 	record, err := s.get(ctx, s.headKey, consistency)
 	if err != nil {
 		return nil, err
 	}
-	if last := s.head.Load(); last != nil && last.version == record.Version {
+	if last := s.lastHead.Load(); last != nil && last.version == record.Version && last.edition.succession == succession {
 		return last, nil
 	}
 	var stored kvdv1.Head
 	if err := proto.Unmarshal(record.Data, &stored); err != nil {
 		return nil, fmt.Errorf("decode the namespace's head: %w: %w", conn.ErrCorrupt, err)
 	}
-	head := &Head{
-		Snapshot: s.snapshot(stored.Revision, stored.Parts), Invalidations: stored.Invalidations, version: record.Version,
-	}
-	s.head.Store(head)
+	head := s.openHead(&stored, succession)
+	head.version = record.Version
+	s.noteHead(head)
+	s.lastHead.Store(head)
 	return head, nil
 }
 
-// Catalog reads the catalog. The caller owns it.
+func (s *Store) openHead(stored *kvdv1.Head, succession uint32) *Head {
+	return &Head{
+		Snapshot:      s.snapshot(stored.GetRevision(), stored.GetParts()),
+		Invalidations: stored.GetInvalidations(),
+		edition:       edition{succession, stored.GetEdition()},
+	}
+}
+
+// noteHead makes a head the newest one, unless it is older than that.
+func (s *Store) noteHead(head *Head) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if newest := s.newestHead.Load(); newest == nil || !head.edition.before(newest.edition) {
+		s.newestHead.Store(head)
+	}
+}
+
+// Catalog reads the catalog. The caller must not modify it. Unless the read is linearizable, it needs no
+// quorum, and the result may lack jobs.
 func (s *Store) Catalog(ctx context.Context, consistency read.Consistency) (*kvdv1.Catalog, error) {
+	o := s.outage.Load()
+	if o == nil || consistency == read.Linearizable {
+		c, err := s.readCatalog(ctx, consistency)
+		if consistency == read.Linearizable || !unanswered(ctx, err) {
+			return c, err
+		}
+		o = s.beginOutage(err)
+	}
+	if err := s.awaitCopy(ctx, o); err != nil {
+		return nil, err
+	}
+	return s.newestCatalog.Load().Catalog, nil
+}
+
+// readCatalog reads the catalog from its shard.
+func (s *Store) readCatalog(ctx context.Context, consistency read.Consistency) (*kvdv1.Catalog, error) {
+	succession := s.cluster.Succession()
 	record, err := s.get(ctx, layout.CatalogKey(s.cluster.Namespace().ID), consistency)
 	if err != nil {
 		return nil, err
@@ -98,18 +181,40 @@ func (s *Store) Catalog(ctx context.Context, consistency read.Consistency) (*kvd
 	if err := proto.Unmarshal(record.Data, c); err != nil {
 		return nil, fmt.Errorf("decode the namespace's catalog: %w: %w", conn.ErrCorrupt, err)
 	}
+	s.noteCatalog(c, succession)
 	return c, nil
+}
+
+// A knownCatalog is an immutable catalog and its place among the others.
+type knownCatalog struct {
+	*kvdv1.Catalog
+	edition edition
+}
+
+// noteCatalog makes a catalog and its head the newest ones, unless they are older than those.
+func (s *Store) noteCatalog(c *kvdv1.Catalog, succession uint32) {
+	head := s.openHead(c.GetHead(), succession)
+	s.noteHead(head)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if newest := s.newestCatalog.Load(); newest == nil || !head.edition.before(newest.edition) {
+		s.newestCatalog.Store(&knownCatalog{c, head.edition})
+	}
 }
 
 // get reads the head or the catalog, which are empty until the first job starts.
 func (s *Store) get(ctx context.Context, key []byte, consistency read.Consistency) (read.Record, error) {
-	record, err := s.records.Get(ctx, key, nil, read.Options{Consistency: consistency})
+	opts := read.Options{Consistency: consistency, Brief: consistency != read.Linearizable}
+	if consistency == read.Newest {
+		opts.Consistency = read.Linearizable
+	}
+	record, err := s.records.Get(ctx, key, nil, opts)
 	switch {
 	case errors.Is(err, conn.ErrNotFound):
 		return read.Record{}, nil
 	case errors.Is(err, conn.ErrUnavailable) && consistency == read.Linearizable:
-		return record, fmt.Errorf("find the current revision: %w; without a quorum, "+
-			"read a revision by its ID or use stale consistency", err)
+		return record, fmt.Errorf("find the current revision: %w; a linearizable read needs a quorum, "+
+			"but a stale read or one of a revision does not", err)
 	}
 	return record, err
 }
@@ -134,8 +239,12 @@ func (s *Store) Open(ctx context.Context, name string, consistency read.Consiste
 		return known, nil
 	}
 	c, err := s.Catalog(ctx, read.Stale)
-	if err == nil && Find(c, name) == nil && (consistency != read.Stale || c.GetTags()[name] == "") {
-		c, err = s.Catalog(ctx, read.Linearizable)
+	switch {
+	case err != nil, Find(c, name) != nil:
+	case consistency == read.Linearizable:
+		c, err = s.Catalog(ctx, consistency)
+	case consistency == read.Newest, c.GetTags()[name] == "":
+		c, err = s.Catalog(ctx, read.Newest)
 	}
 	if err != nil {
 		return nil, err
@@ -149,6 +258,10 @@ func (s *Store) resolve(c *kvdv1.Catalog, name string) (*Snapshot, error) {
 		id = name
 	}
 	r := Find(c, id)
+	if r == nil && s.outage.Load() != nil {
+		return nil, fmt.Errorf("open revision %.80q: %w: the nodes do not know it, and have no quorum to confirm that; "+
+			"check the name, and see kvctl health", name, conn.ErrUnavailable)
+	}
 	if r == nil {
 		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected; see kvctl revisions",
 			conn.ErrUnknownRevision, name)
@@ -206,8 +319,7 @@ func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
 	var opened []index.Part
 	for _, p := range parts {
 		if s.indexes[p.GetIndex()] == nil {
-			key := layout.IndexKey(s.cluster.Namespace().ID, p.GetIndex())
-			s.indexes[p.GetIndex()] = index.NewReader(&indexFile{store: s, key: key}, s.blocks)
+			s.indexes[p.GetIndex()] = index.NewReader(&indexFile{store: s, id: p.GetIndex()}, s.blocks)
 		}
 		opened = append(opened, index.Part{Prefix: string(p.GetPrefix()), Reader: s.indexes[p.GetIndex()]})
 	}
@@ -216,44 +328,4 @@ func (s *Store) snapshot(id string, parts []*kvdv1.IndexPart) *Snapshot {
 	}
 	s.snapshots[id].view.Store(new(index.NewView(opened...)))
 	return s.snapshots[id]
-}
-
-// indexFile reads one index.
-type indexFile struct {
-	store    *Store
-	key      []byte
-	manifest atomic.Pointer[layout.Manifest] // set by Size
-}
-
-// Size reads the index's manifest from any replica. Only the leader can confirm that it is missing.
-func (s *indexFile) Size(ctx context.Context) (int64, error) {
-	record, err := s.store.records.Get(ctx, s.key, nil, read.Options{Consistency: read.Stale})
-	if errors.Is(err, conn.ErrNotFound) {
-		record, err = s.store.records.Get(ctx, s.key, nil, read.Options{Consistency: read.Linearizable})
-	}
-	if err != nil && !errors.Is(err, conn.ErrNotFound) {
-		return 0, err
-	}
-	if record.Manifest == nil {
-		return 0, fmt.Errorf("%w: it is missing", index.ErrDamaged)
-	}
-	s.manifest.Store(record.Manifest)
-	return record.Manifest.Size, nil
-}
-
-func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
-	ranges := make([]chunk.Range, len(reads))
-	for i, r := range reads {
-		ranges[i] = chunk.Range{Key: s.key, Manifest: s.manifest.Load(), Offset: r.Offset, Dst: r.Dst}
-	}
-	s.store.chunks.Read(ctx, ranges)
-	for _, r := range ranges {
-		if errors.Is(r.Err, conn.ErrChanged) || errors.Is(r.Err, conn.ErrCorrupt) {
-			return fmt.Errorf("%w: %v", index.ErrDamaged, r.Err)
-		}
-		if r.Err != nil {
-			return r.Err
-		}
-	}
-	return nil
 }

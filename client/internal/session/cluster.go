@@ -71,10 +71,18 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 // ID returns the ID of the cluster.
 func (c *Cluster) ID() string { return c.connector.pool.ClusterID() }
 
+// Succession returns how many times the client has moved on to a successor of its cluster. Log indexes,
+// and so writer IDs, leases and the versions of records, have a meaning only within one succession.
+func (c *Cluster) Succession() uint32 { return c.connector.pool.Succession() }
+
 // Permanent reports whether a call should stop retrying. If a node of another cluster has taken
-// over one member's address, the call continues as long as other members may be reachable.
+// over one member's address, the call continues as long as other members may be reachable, or that
+// cluster may be a successor.
 func (c *Cluster) Permanent(err error) bool {
 	if errors.Is(err, conn.ErrWrongCluster) {
+		if c.connector.awaitsSuccessor() {
+			return false
+		}
 		return !slices.ContainsFunc(c.Members.All(), func(n *Node) bool { return n.Live() != nil || n.untried() })
 	}
 	return conn.Permanent(err)

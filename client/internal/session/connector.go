@@ -2,6 +2,7 @@ package session
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync/atomic"
 	"time"
@@ -19,6 +20,7 @@ type connector struct {
 	members    memberList
 	routes     routeTable
 
+	lineage         lineage
 	verdicts        verdictBudget
 	topologyUpdates atomic.Uint64
 }
@@ -27,7 +29,9 @@ type connector struct {
 type memberList interface {
 	All() []*Node
 	Node(id uint64) *Node
-	apply(members []*kvdv1.Member, version uint64)
+	Sessions() []*Session
+	applyFrom(from *conn.Remote, members []*kvdv1.Member, version uint64)
+	replace(successor *kvdv1.SessionOpened)
 	keepInTouch()
 }
 
@@ -35,6 +39,7 @@ type memberList interface {
 type routeTable interface {
 	advance(sh *Shard)
 	reroute(old *Session)
+	forget()
 }
 
 // openSession opens a session at addr and prepares it for reads. The call is bounded by ctx and
@@ -49,7 +54,10 @@ func (c *connector) openSession(
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	st, err := c.startStream(ctx, lifetime, r)
+	st, err := c.startStream(ctx, lifetime, r, r.Access)
+	if errors.Is(err, conn.ErrWrongCluster) {
+		err = c.followSuccessor(ctx, r, err)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -58,7 +66,7 @@ func (c *connector) openSession(
 		st.stop()
 		// A different member now has this address. Apply its member list before failing: if all
 		// known nodes have been replaced, this is the only way to find the new ones.
-		c.members.apply(st.opened.GetMembers(), st.opened.GetMembersVersion())
+		c.members.applyFrom(r, st.opened.GetMembers(), st.opened.GetMembersVersion())
 		return nil, fmt.Errorf("%w: %s now belongs to node %d, expected node %d", conn.ErrUnavailable, addr, id, want)
 	}
 	if err != nil {
@@ -96,7 +104,9 @@ func (c *connector) newSession(r *conn.Remote, st *stream) *Session {
 }
 
 // startStream opens the session's stream and waits for its first event.
-func (c *connector) startStream(ctx, lifetime context.Context, r *conn.Remote) (*stream, error) {
+func (c *connector) startStream(
+	ctx, lifetime context.Context, r *conn.Remote, access kvdv1.AccessClient,
+) (*stream, error) {
 	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
 	unbind := context.AfterFunc(ctx, stop)
@@ -109,10 +119,11 @@ func (c *connector) startStream(ctx, lifetime context.Context, r *conn.Remote) (
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
-	in, err := r.Access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
-		ClusterId: c.pool.ClusterID(), Namespace: c.cfg.Namespace,
-		LayoutVersion: layout.Version, ClientName: c.cfg.ClientName,
-		Topology: true,
+	in, err := access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
+		Namespace:     c.cfg.Namespace,
+		LayoutVersion: layout.Version,
+		ClientName:    c.cfg.ClientName,
+		Topology:      true,
 	})
 	if err != nil {
 		return fail(err)
@@ -131,7 +142,7 @@ func (c *connector) startStream(ctx, lifetime context.Context, r *conn.Remote) (
 	if !unbind() { // ctx has already canceled the stream
 		return fail(ctx.Err())
 	}
-	return &stream{opened: opened, in: in, ended: make(chan error, 1), stop: stop}, nil
+	return &stream{remote: r, opened: opened, in: in, ended: make(chan error, 1), stop: stop}, nil
 }
 
 // adoptCluster records the cluster parameters reported by the first session and checks that later
@@ -148,6 +159,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	if err := c.pool.Bind(o.GetClusterId()); err != nil {
 		return err
 	}
+	c.lineage.note(o)
 	k := &Namespace{
 		ID:         o.GetNamespaceId(),
 		Immutable:  o.GetImmutable(),

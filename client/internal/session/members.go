@@ -97,11 +97,29 @@ func (ms *Members) keepInTouch() {
 	}
 }
 
-// apply applies a member list unless it is outdated. A list with version zero can only add nodes
-// that have not been seen before.
-func (ms *Members) apply(members []*kvdv1.Member, version uint64) {
+// applyFrom applies a node's member list, unless the client has left that node's cluster.
+func (ms *Members) applyFrom(from *conn.Remote, members []*kvdv1.Member, version uint64) {
 	ms.listMu.Lock()
 	defer ms.listMu.Unlock()
+	if from.Succession == ms.connector.pool.Succession() {
+		ms.applyLocked(members, version)
+	}
+}
+
+// replace binds the client to another cluster, whose node IDs and versions are unrelated to the known ones.
+func (ms *Members) replace(successor *kvdv1.SessionOpened) {
+	ms.listMu.Lock()
+	defer ms.listMu.Unlock()
+	ms.connector.pool.Rebind(successor.GetClusterId())
+	ms.removeOthers(nil)
+	ms.version = 0
+	ms.newest = 0
+	ms.applyLocked(successor.GetMembers(), successor.GetMembersVersion())
+}
+
+// applyLocked applies a member list unless it is outdated. A list with version zero can only add nodes
+// that have not been seen before.
+func (ms *Members) applyLocked(members []*kvdv1.Member, version uint64) {
 	switch {
 	case version != 0 && version < ms.version:
 		return

@@ -204,6 +204,17 @@ func (rs *Routes) reroute(old *Session) {
 	}
 }
 
+// forget discards all routes, because terms start over in a successor cluster.
+func (rs *Routes) forget() {
+	k := rs.env.Namespace()
+	for i := range k.shardState {
+		sh := &k.shardState[i]
+		sh.route.Store(nil)
+		sh.near.Store(nil)
+		sh.hint.Store(0)
+	}
+}
+
 // Electing reports whether the shard is likely to have a usable leader soon. That is the case if a
 // connected replica knows no leader, or names a leader that the client can reach.
 func (rs *Routes) Electing(sh *Shard) bool {

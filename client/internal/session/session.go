@@ -155,6 +155,7 @@ func storeMax(to *atomic.Uint64, v uint64) {
 
 // stream is an OpenSession stream. The server keeps the session open until the stream ends.
 type stream struct {
+	remote *conn.Remote
 	opened *kvdv1.SessionOpened
 	in     grpc.ServerStreamingClient[kvdv1.SessionEvent]
 	ended  chan error // receives the error that ended the stream
@@ -330,7 +331,7 @@ func (s *Session) FetchRoutes(ctx context.Context, shards []uint32) error {
 		s.applyRoute(r, began)
 	}
 	if s.published.Load() {
-		s.c.members.apply(resp.GetMembers(), resp.GetMembersVersion())
+		s.c.members.applyFrom(s.remote, resp.GetMembers(), resp.GetMembersVersion())
 	}
 	return nil
 }

@@ -57,6 +57,6 @@ func (c *connector) applyTopology(first *Session, t *kvdv1.Topology) {
 // applyPendingMembers applies the stream's deferred member list, if any.
 func (c *connector) applyPendingMembers(st *stream) {
 	if t := st.pendingMembers.Swap(nil); t != nil {
-		c.members.apply(t.GetMembers(), t.GetMembersVersion())
+		c.members.applyFrom(st.remote, t.GetMembers(), t.GetMembersVersion())
 	}
 }

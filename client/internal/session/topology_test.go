@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/clienttest"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -76,9 +77,9 @@ func TestPushedMembers(t *testing.T) {
 		testutil.Eventually(t, "the removed node's session to end", left.ended.Load)
 		push(1, 10, of(1, 2, 3, 4, 5)) // node 1 is behind
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-		f.c.Members.apply(of(1, 2, 3, 4, 5), 0) // an unversioned list cannot restore removed nodes
+		f.c.Members.applyFrom(&conn.Remote{}, of(1, 2, 3, 4, 5), 0) // an unversioned list cannot restore removed nodes
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())
-		f.c.Members.apply([]*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
+		f.c.Members.applyFrom(&conn.Remote{}, []*kvdv1.Member{member(1), {NodeId: 6, Address: "127.0.0.1:1"}}, 0)
 		require.Equal(t, []uint64{1, 2, 3, 6}, f.c.known(), "an unversioned list can add a higher node ID")
 		push(1, 21, of(1, 2, 3))
 		require.Equal(t, []uint64{1, 2, 3}, f.c.known())

@@ -172,16 +172,21 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 	for j, i := range r.indexes {
 		w := s.newPut(b.Request(b.Entries[i]))
 		w.bulk = true
-		if w.ticket, err = s.nextTicket(registration, r.sh, w.op); err != nil {
+		if w.ticket, err = w.nextTicket(registration); err != nil {
 			failWrites(results, r.indexes[j:], err)
 			break
 		}
 		calls = append(calls, w)
 	}
 	attempt := func(ctx context.Context, n *session.Node, remote *conn.Remote) (first error) {
+		for _, w := range calls {
+			if err := w.seq.check(remote); err != nil {
+				return err
+			}
+		}
 		pending := make([]Pending, len(calls))
 		for j, w := range calls {
-			*w.stamp = s.sequencers[r.sh.ID].Stamp(w.ticket)
+			*w.stamp = w.seq.Stamp(w.ticket)
 			w.sent = 1
 			pending[j] = s.streams.Start(ctx, remote, &w.frame)
 		}
@@ -192,7 +197,7 @@ func (s *Sender) putRun(ctx context.Context, b *Batch, r *writeRun, results []Re
 					w.markAmbiguous()
 				}
 			} else if resp.GetOutcome() != kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED {
-				s.sequencers[r.sh.ID].Release(w.ticket)
+				w.seq.Release(w.ticket)
 				result := &results[r.indexes[j]]
 				w.finish(resp, n)
 				result.Version, result.Err = b.Outcome(resp)

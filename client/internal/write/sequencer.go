@@ -5,12 +5,15 @@ import (
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
 )
 
 // Sequencer numbers a client's writes to one shard. The shard keeps the result of each write until
 // the client acknowledges that result, so a retry is never applied twice. The zero value is ready
 // to use, and it is safe for concurrent use.
 type Sequencer struct {
+	succession uint32 // see session.Cluster.Succession
+
 	mu struct {
 		sync.Mutex
 		id   uint64 // writer ID, or zero if unregistered
@@ -19,6 +22,15 @@ type Sequencer struct {
 		// All are less than the next field.
 		open []uint64
 	}
+}
+
+// check fails if r leads to a successor cluster. That would take the writer ID for another client's,
+// and could answer with the result of one of its writes.
+func (w *Sequencer) check(r *conn.Remote) error {
+	if r.Succession != w.succession {
+		return conn.ErrReplaced
+	}
+	return nil
 }
 
 // Ticket identifies one write across retries.

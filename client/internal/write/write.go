@@ -37,8 +37,8 @@ type Sender struct {
 	locations   Locations
 	window      *Window
 	streams     *Streams
-	sequencers  []Sequencer        // indexed by shard ID
-	registering singleflight.Group // deduplicates the registration of writer IDs
+	sequencers  atomic.Pointer[[]Sequencer] // indexed by shard ID; see Sender.sequencer
+	registering singleflight.Group          // deduplicates the registration of writer IDs
 
 	count struct {
 		applied, retries, ambiguousAttempts, unknownOutcomes atomic.Uint64
@@ -48,11 +48,26 @@ type Sender struct {
 // NewSender returns a Sender whose large and bulk writes wait for the given congestion window.
 func NewSender(cluster *session.Cluster, window *Window, locations Locations) *Sender {
 	return &Sender{
-		cluster:    cluster,
-		locations:  locations,
-		window:     window,
-		streams:    NewStreams(cluster.Context(), cluster.Tasks(), cluster.Config().Jitter),
-		sequencers: make([]Sequencer, cluster.Namespace().Shards+1),
+		cluster:   cluster,
+		locations: locations,
+		window:    window,
+		streams:   NewStreams(cluster.Context(), cluster.Tasks(), cluster.Config().Jitter),
+	}
+}
+
+// sequencer returns the Sequencer of a shard in the cluster that the client is now bound to.
+func (s *Sender) sequencer(sh *session.Shard) *Sequencer {
+	for {
+		known := s.sequencers.Load()
+		succession := s.cluster.Succession()
+		if known != nil && (*known)[sh.ID].succession == succession {
+			return &(*known)[sh.ID]
+		}
+		fresh := make([]Sequencer, s.cluster.Namespace().Shards+1)
+		for i := range fresh {
+			fresh[i].succession = succession
+		}
+		s.sequencers.CompareAndSwap(known, &fresh)
 	}
 }
 
@@ -117,6 +132,7 @@ type writeCall struct {
 	*Sender
 	op        string
 	sh        *session.Shard
+	seq       *Sequencer
 	hash      layout.KeyHash
 	frame     kvdv1.WriteFrame
 	stamp     **kvdv1.WriterStamp // points to the frame's field for the writer ID and sequence number
@@ -130,6 +146,7 @@ type writeCall struct {
 func (s *Sender) newCall(op string, key []byte) *writeCall {
 	w := &writeCall{Sender: s, op: op}
 	w.hash, w.sh = s.cluster.Namespace().HashKey(key)
+	w.seq = s.sequencer(w.sh)
 	return w
 }
 
@@ -143,19 +160,19 @@ func (w *writeCall) run(ctx context.Context) (*kvdv1.WriteResponse, error) {
 	}
 	for {
 		if w.ticket.WriterID == 0 {
-			ticket, err := w.nextTicket(bounded, w.sh, w.op)
+			ticket, err := w.nextTicket(bounded)
 			if err != nil {
 				return nil, w.finalError(err)
 			}
 			w.ticket = ticket
 		}
 		resp, from, err := w.deliver(ctx)
-		w.sequencers[w.sh.ID].Release(w.ticket)
+		w.seq.Release(w.ticket)
 		switch {
 		case err != nil:
 			return nil, w.finalError(err)
 		case resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_WRITER_EXPIRED:
-			w.sequencers[w.sh.ID].Expire(w.ticket.WriterID)
+			w.seq.Expire(w.ticket.WriterID)
 			if w.ambiguous {
 				// An earlier attempt may have been applied, and the shard can no longer deduplicate
 				// it.
@@ -179,7 +196,10 @@ func (w *writeCall) deliver(ctx context.Context) (resp *kvdv1.WriteResponse, fro
 			8*w.cluster.Config().RetryMax)
 	}
 	err = call.Run(ctx, func(ctx context.Context, n *session.Node, r *conn.Remote) error {
-		*w.stamp = w.sequencers[w.sh.ID].Stamp(w.ticket)
+		if err := w.seq.check(r); err != nil {
+			return err
+		}
+		*w.stamp = w.seq.Stamp(w.ticket)
 		w.sent++
 		if w.sent > 1 {
 			w.count.retries.Add(1)
@@ -233,21 +253,21 @@ func (w *writeCall) finish(resp *kvdv1.WriteResponse, from *session.Node) {
 
 // nextTicket returns the writer ID and sequence number for a new write. If the Sender has no writer
 // ID in the shard, it registers one first.
-func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (Ticket, error) {
+func (w *writeCall) nextTicket(ctx context.Context) (Ticket, error) {
 	for {
-		if t, ok := s.sequencers[sh.ID].Next(); ok {
+		if t, ok := w.seq.Next(); ok {
 			return t, nil
 		}
-		result := s.registering.DoChan(fmt.Sprintf("writer %d", sh.ID), func() (any, error) {
+		result := w.registering.DoChan(fmt.Sprintf("writer %d/%d", w.seq.succession, w.sh.ID), func() (any, error) {
 			done := make(chan error, 1)
-			if !s.cluster.Go(func() { done <- s.openWriter(sh, op) }) {
+			if !w.cluster.Go(func() { done <- w.openWriter() }) {
 				return nil, conn.ErrClosed
 			}
 			return nil, <-done
 		})
 		select {
 		case <-ctx.Done():
-			return Ticket{}, s.cluster.AbortError(ctx, op, fmt.Sprintf("registering a writer in shard %d", sh.ID), nil)
+			return Ticket{}, w.cluster.AbortError(ctx, w.op, fmt.Sprintf("registering a writer in shard %d", w.sh.ID), nil)
 		case r := <-result:
 			// Concurrent writes share one registration, which has its own deadline. If it timed out
 			// but this caller has time left, try again.
@@ -263,18 +283,23 @@ func (s *Sender) nextTicket(ctx context.Context, sh *session.Shard, op string) (
 // openWriter registers a writer ID, which the shard uses to deduplicate retries. All waiting writes
 // share this one RPC, so it does not use any single caller's deadline. Retrying is harmless because
 // an unused writer ID expires.
-func (s *Sender) openWriter(sh *session.Shard, op string) error {
+func (w *writeCall) openWriter() error {
 	var resp *kvdv1.OpenWriterResponse
-	err := s.cluster.CallLeader(s.cluster.Context(), op, sh, func(ctx context.Context, r *conn.Remote) (err error) {
-		resp, err = r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: sh.ID})
+	var from *conn.Remote
+	err := w.cluster.CallLeader(w.cluster.Context(), w.op, w.sh, func(ctx context.Context, r *conn.Remote) (err error) {
+		resp, err = r.KV.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: w.sh.ID})
+		from = r
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	if resp.GetWriterId() == 0 {
-		return fmt.Errorf("%s: %w: the leader of shard %d returned no writer ID", op, conn.ErrIncompatible, sh.ID)
+	if err := w.seq.check(from); err != nil {
+		return fmt.Errorf("%s: %w", w.op, err)
 	}
-	s.sequencers[sh.ID].Register(resp.GetWriterId())
+	if resp.GetWriterId() == 0 {
+		return fmt.Errorf("%s: %w: the leader of shard %d returned no writer ID", w.op, conn.ErrIncompatible, w.sh.ID)
+	}
+	w.seq.Register(resp.GetWriterId())
 	return nil
 }

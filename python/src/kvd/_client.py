@@ -65,7 +65,8 @@ class Client:
     Args:
         namespace: The namespace to use.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
-        consistency: The guarantee of reads that do not specify one.
+        consistency: The guarantee of reads that do not specify one. By default they are
+            linearizable, except that a read-only cache namespace stays readable without a quorum.
         revision: The ID or tag of a revision of a cache namespace. See `at`.
         timeout: Seconds to wait for the connection, and for each request of a call. A call makes
             one request for each batch of keys, or for each few MiB of a large value. A listing
@@ -96,7 +97,7 @@ class Client:
         namespace: str = "default",
         *,
         endpoints: str | Iterable[str] | None = None,
-        consistency: Consistency = "linearizable",
+        consistency: Consistency | None = None,
         revision: str | None = None,
         timeout: Duration = 30,
         transport: Transport = "auto",
@@ -146,7 +147,7 @@ class Client:
                 raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         self.namespace = namespace
         self._endpoints = settings["endpoints"]
-        self._scope = Scope(encode_consistency(consistency))
+        self._scope = Scope(0 if consistency is None else encode_consistency(consistency))
         self._is_view = False
         self._pool = Pool(settings)
         self._pool.run(lambda connection: None)  # connect now to report errors early

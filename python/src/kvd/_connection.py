@@ -78,7 +78,7 @@ class Scope(NamedTuple):
     """Which state of a namespace a request reads, and how long it may take."""
 
     level: int = 0
-    """The consistency, from `encode_consistency`."""
+    """The consistency, from `encode_consistency`, or zero for the default."""
     revision: bytes = b""
     """The ID of a revision, or empty for the current state."""
     timeout_ns: int = 0
