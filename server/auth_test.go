@@ -255,6 +255,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Peer_Snapshot_FullMethodName:         {whoNode},
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {whoNode},
 	kvdv1.Peer_Announce_FullMethodName:         {whoNode},
+	kvdv1.Peer_GetMetadata_FullMethodName:      {whoNode},
 	kvdv1.Peer_Replica_FullMethodName:          {whoNode},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode},
 	kvdv1.Peer_ReadRecord_FullMethodName:       {whoNode},
@@ -494,6 +495,8 @@ func callMethod(
 		_, err = nodes.ExchangeUsage(ctx, &kvdv1.ExchangeUsageRequest{})
 	case kvdv1.Peer_Configuration_FullMethodName:
 		_, err = nodes.Configuration(ctx, &kvdv1.ConfigurationRequest{})
+	case kvdv1.Peer_GetMetadata_FullMethodName:
+		_, err = nodes.GetMetadata(ctx, &kvdv1.GetMetadataRequest{})
 	case kvdv1.Peer_Announce_FullMethodName:
 		_, err = nodes.Announce(ctx, &kvdv1.AnnounceRequest{})
 	case kvdv1.Cluster_ListNamespaces_FullMethodName:
