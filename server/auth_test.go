@@ -194,6 +194,10 @@ var allowedCallers = map[string][]string{
 	kvdv1.Revisions_DeleteTag_FullMethodName: writers,
 	kvdv1.Revisions_Lease_FullMethodName:     readers,
 
+	kvdv1.Revisions_GetCatalog_FullMethodName:       readers,
+	kvdv1.Revisions_ReadIndex_FullMethodName:        readers,
+	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {whoNode},
+
 	kvdv1.WriteBack_GetBacklog_FullMethodName: append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Prune_FullMethodName:      writers,
 	kvdv1.WriteBack_Reconcile_FullMethodName:  writers,
@@ -251,6 +255,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Peer_Snapshot_FullMethodName:         {whoNode},
 	kvdv1.Peer_SnapshotProgress_FullMethodName: {whoNode},
 	kvdv1.Peer_Announce_FullMethodName:         {whoNode},
+	kvdv1.Peer_GetMetadata_FullMethodName:      {whoNode},
 	kvdv1.Peer_Replica_FullMethodName:          {whoNode},
 	kvdv1.Peer_GetReplicaStats_FullMethodName:  {whoNode},
 	kvdv1.Peer_ReadRecord_FullMethodName:       {whoNode},
@@ -418,7 +423,8 @@ func callMethod(
 	case kvdv1.Uploads_FindReleased_FullMethodName:
 		_, err = uploads.FindReleased(ctx, &kvdv1.UploadSet{Shard: 1})
 	case kvdv1.Cache_Describe_FullMethodName, kvdv1.Cache_Fetch_FullMethodName, kvdv1.Cache_Browse_FullMethodName,
-		kvdv1.Cache_GetVersioning_FullMethodName,
+		kvdv1.Cache_GetVersioning_FullMethodName, kvdv1.Revisions_GetCatalog_FullMethodName,
+		kvdv1.Revisions_ReadIndex_FullMethodName, kvdv1.Revisions_ExchangeCatalogs_FullMethodName,
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
@@ -489,6 +495,8 @@ func callMethod(
 		_, err = nodes.ExchangeUsage(ctx, &kvdv1.ExchangeUsageRequest{})
 	case kvdv1.Peer_Configuration_FullMethodName:
 		_, err = nodes.Configuration(ctx, &kvdv1.ConfigurationRequest{})
+	case kvdv1.Peer_GetMetadata_FullMethodName:
+		_, err = nodes.GetMetadata(ctx, &kvdv1.GetMetadataRequest{})
 	case kvdv1.Peer_Announce_FullMethodName:
 		_, err = nodes.Announce(ctx, &kvdv1.AnnounceRequest{})
 	case kvdv1.Cluster_ListNamespaces_FullMethodName:
