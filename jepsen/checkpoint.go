@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/jepsen/worker"
-	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // maxCheckpointRate limits the operations per second of the checkpoint workload, so that the origin
@@ -31,7 +31,7 @@ func (r *run) serveBucket() error {
 	}
 	bucket := &s3test.Memory{}
 	bucket.Watch(func(key string) {
-		if strings.HasPrefix(key, origin.UploadDir) || strings.HasPrefix(key, origin.MarkDir) || r.deleting.Load() {
+		if strings.HasPrefix(key, layout.UploadDir) || strings.HasPrefix(key, layout.MarkDir) || r.deleting.Load() {
 			return
 		}
 		now := worker.Now()

@@ -182,6 +182,17 @@ var allowedCallers = map[string][]string{
 	kvdv1.Uploads_HoldValue_FullMethodName:      readers,
 	kvdv1.Uploads_Share_FullMethodName:          {whoAdmin, whoOperates, whoRoot}, // those who both read and write
 
+	kvdv1.Pieces_Open_FullMethodName:      writers,
+	kvdv1.Pieces_Seal_FullMethodName:      writers,
+	kvdv1.Holder_Write_FullMethodName:     writers,
+	kvdv1.Holder_WriteLent_FullMethodName: writers,
+	kvdv1.Holder_Forward_FullMethodName:   {whoNode},
+	kvdv1.Pieces_Locate_FullMethodName:    {whoNode},
+	kvdv1.Pieces_Report_FullMethodName:    {whoNode},
+	kvdv1.Copies_Prepare_FullMethodName:   {whoNode},
+	kvdv1.Copies_Confirm_FullMethodName:   {whoNode},
+	kvdv1.Copies_Pull_FullMethodName:      {whoNode},
+
 	kvdv1.Cache_Describe_FullMethodName:      readers,
 	kvdv1.Cache_Fetch_FullMethodName:         readers,
 	kvdv1.Cache_Browse_FullMethodName:        readers,
@@ -202,6 +213,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.WriteBack_Prune_FullMethodName:      writers,
 	kvdv1.WriteBack_Reconcile_FullMethodName:  writers,
 	kvdv1.WriteBack_Resolve_FullMethodName:    {whoAdmin, whoOperates, whoRoot},
+	kvdv1.WriteBack_Rollback_FullMethodName:   {whoAdmin, whoOperates, whoRoot},
 	kvdv1.WriteBack_Evict_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
@@ -429,10 +441,18 @@ func callMethod(
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName, kvdv1.WriteBack_Prune_FullMethodName,
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
-		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_Reconcile_FullMethodName:
+		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_Reconcile_FullMethodName,
+		kvdv1.WriteBack_Rollback_FullMethodName, kvdv1.Pieces_Open_FullMethodName, kvdv1.Pieces_Seal_FullMethodName,
+		kvdv1.Pieces_Locate_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})
+	case kvdv1.Holder_Write_FullMethodName, kvdv1.Holder_WriteLent_FullMethodName, kvdv1.Holder_Forward_FullMethodName:
+		req := &kvdv1.WriteChunksRequest{Batch: &kvdv1.ChunkBatch{NamespaceId: namespace}}
+		err = conn.Invoke(ctx, method, req, &kvdv1.WriteChunksResponse{})
+	case kvdv1.Pieces_Report_FullMethodName, kvdv1.Copies_Prepare_FullMethodName, kvdv1.Copies_Confirm_FullMethodName,
+		kvdv1.Copies_Pull_FullMethodName:
+		err = conn.Invoke(ctx, method, &kvdv1.ConfirmCopiesRequest{}, &kvdv1.PullCopyResponse{})
 	case kvdv1.Peer_WriteRecord_FullMethodName:
 		_, err = nodes.WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
 	case kvdv1.KV_Get_FullMethodName:

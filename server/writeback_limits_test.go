@@ -118,7 +118,7 @@ func TestDeletedMarkIsRecreatedInABucket(t *testing.T) {
 
 func TestOpenUploadsAreBounded(t *testing.T) {
 	withWritable(t, 1, 1<<20, func(t *testing.T, w *writableFixture) {
-		const quota = 12 << 20
+		const quota = 16 << 20
 		_, err := w.admin.UpdateNamespace(w.ctx, "runs", admin.NamespaceUpdate{StorageQuota: new(uint64(quota))})
 		require.NoError(t, err)
 		chunk := randomValue(layout.ChunkSize)
@@ -131,13 +131,13 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 
 		// Ranks that close only after a barrier get past the dirty limit together.
 		ranks := []*client.Writer{create("0"), create("1"), create("2")}
-		for range 3 {
+		for range layout.RunChunks {
 			for _, rank := range ranks {
 				_, err := rank.Write(chunk)
 				require.NoError(t, err)
 			}
 		}
-		require.GreaterOrEqual(t, w.queueUsage().OpenBytes, int64(6<<20))
+		require.GreaterOrEqual(t, w.queueUsage().OpenBytes, int64(len(ranks)*layout.RunChunks*len(chunk)))
 		for _, rank := range ranks {
 			require.NoError(t, rank.Close())
 		}

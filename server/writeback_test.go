@@ -428,7 +428,7 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		w.store("lost", randomValue(2<<20))
 		id := w.nodes[0].namespaces.ByName("runs").GetId()
 		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
-		within(t, time.Minute, "the queue to be deleted", func() bool {
+		within(t, 3*time.Minute, "the queue and its pieces to be deleted", func() bool {
 			return !slices.ContainsFunc(w.nodes[leader].replicas.All(), func(r *replica.Replica) bool {
 				return r.Usage(id) != fsm.Usage{}
 			})

@@ -88,7 +88,8 @@ var allowed = map[string][]string{
 		"internal/test/netns", "internal/test/s3test", "internal/test/seaweed"},
 	"demo": {"client/...", "app/devcluster", "internal/test/s3test"},
 	"jepsen": {"api/...", "client/...", "jepsen/...", "app/health", "internal/ports", "internal/test/corrupt",
-		"internal/test/faults", "internal/test/netns", "internal/test/s3test", "internal/test/testcreds"},
+		"internal/test/faults", "internal/test/netns", "internal/test/s3test", "internal/test/testcreds",
+		"storage/layout"},
 	"model": nil,
 }
 
