@@ -280,6 +280,7 @@ func (n *Node) openDataServices() {
 		Namespaces:  n.metaClient,
 		Limiter:     n.limiter,
 		BufferBytes: n.cfg.WriteBufferBytes,
+		KeepStaging: func(ns *kvdv1.NamespaceInfo) { n.cache.Open(ns) },
 		ReadLent:    n.sessions.ReadLent,
 		Report:      n.directory.Report,
 		Logger:      n.log,

@@ -40,6 +40,7 @@ func (n *Node) runMaintenance(ctx context.Context) {
 		n.replicas.SettleDoubt()
 		n.snapshots.Sweep()
 		n.cache.Reconcile(n.namespaces)
+		n.holder.Prefault(n.namespaces.List())
 		n.registerCacheCapacity()
 	})
 }

@@ -26,6 +26,14 @@ func newHeapBuffer(size int) *buffer {
 	return &buffer{data: (*pooled)[:0:size], pooled: pooled}
 }
 
+// append adds data that fits.
+func (b *buffer) append(data []byte) {
+	if b.loan != nil {
+		b.loan.memory.Populate(uint64(b.offset+len(b.data)), uint64(len(data)))
+	}
+	b.data = append(b.data, data...)
+}
+
 // share returns the data of a heap buffer for protoalias.Lend. The data must not change afterwards.
 func (b *buffer) share() mem.Buffer {
 	if b.shared == nil {
@@ -65,17 +73,15 @@ type loan struct {
 // get returns a buffer with a capacity of size bytes, at most lentBufferSize, or nil if there is none.
 func (l *loan) get(size int) *buffer {
 	l.mu.Lock()
+	defer l.mu.Unlock()
 	if l.memory == nil && !l.failed && !l.closed {
 		l.allocateLocked()
 	}
 	if len(l.free) == 0 || l.closed {
-		l.mu.Unlock()
 		return nil
 	}
 	offset := l.free[len(l.free)-1]
 	l.free = l.free[:len(l.free)-1]
-	l.mu.Unlock()
-	l.memory.Populate(uint64(offset), uint64(size))
 	return &buffer{data: l.memory.Bytes()[offset:][:0:size], loan: l, offset: offset}
 }
 

@@ -238,7 +238,7 @@ func (u *Upload) Write(p []byte) (n int, err error) {
 		b := u.pending
 		// Hashing follows the copy chunk by chunk, while the data is in the CPU's cache.
 		part := p[n:][:min(len(p)-n, cap(b.data)-len(b.data), u.own.ChunkSize)]
-		b.data = append(b.data, part...)
+		b.append(part)
 		_, _ = u.hash.Write(part) // never fails
 		n += len(part)
 		if len(b.data) == cap(b.data) {

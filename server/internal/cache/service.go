@@ -168,6 +168,10 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	return st, nil
 }
 
+// Open opens a cache namespace's chunk store, if it can. The namespace is then in use as far as the arena
+// is concerned, until it is dropped.
+func (s *Service) Open(ns *kvdv1.NamespaceInfo) { _, _ = s.store(ns) }
+
 // Table returns the index of the chunks that this node has in memory for a namespace, or nil.
 func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
 	st := s.openStore(namespace)

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/status"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/piece"
@@ -23,6 +24,25 @@ type writeBuffer struct {
 	fromWriters share
 	fromHolders share
 	pulled      share
+}
+
+// maxPrefault limits the part of the write buffer that takes memory before it is used.
+const maxPrefault = 64 << 20
+
+// Prefault faults in and registers the write buffer of the newest writable namespace, which would otherwise
+// take longer than a first checkpoint's transfer. Call it periodically. It is cheap once that is done.
+func (s *Service) Prefault(namespaces []*kvdv1.NamespaceInfo) {
+	var newest *kvdv1.NamespaceInfo
+	for _, ns := range namespaces {
+		if ns.GetWritable() && ns.GetId() > newest.GetId() {
+			newest = ns
+		}
+	}
+	if newest != nil {
+		s.cfg.KeepStaging(newest)
+		size := s.buffer.fromWriters.limit + s.buffer.fromHolders.limit
+		s.cfg.Arena.OpenNamespace(newest.GetId()).PrepareSlots(int(min(size, maxPrefault)))
+	}
 }
 
 type share struct {

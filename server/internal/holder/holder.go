@@ -47,6 +47,8 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// BufferBytes limits the write buffer. The default is half of the arena's staging memory.
 	BufferBytes uint64
+	// KeepStaging keeps the arena from freeing a namespace's staging memory between checkpoints.
+	KeepStaging func(*kvdv1.NamespaceInfo)
 	// ReadLent fills dst from the memory that one of the caller's sessions has lent.
 	ReadLent func(ctx context.Context, session, dst []byte, offset uint64) error
 	// Report sends Pieces.Report to the leader of a shard.
@@ -157,6 +159,7 @@ func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*
 	if err != nil {
 		return nil, err
 	}
+	s.cfg.KeepStaging(ns)
 	p := req.GetAssignment().GetPiece()
 	c := &openCopy{id: id, piece: p, owner: req.GetOwner()}
 	if !c.isFirst() {
