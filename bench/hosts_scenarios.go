@@ -112,12 +112,18 @@ var hostsScenarios = []hostsScenario{
 	},
 	{
 		name:    "checkpoint",
-		summary: "each rank saves a file, the bucket gets it, and a new job reads it on the same host",
+		summary: "each rank saves a file twice, the bucket gets it, and a new job reads it on the same host",
 		bucket:  func(*hostsBench) (s3test.Bucket, error) { return new(s3test.Memory), nil },
 		phases: []hostsPhase{
 			{
-				name:    "save",
+				name:    "first save",
 				prepare: []step{(*trial).startAll},
+				run:     []step{(*trial).save},
+				minimum: workSizes.save,
+			},
+			{
+				name:    "save",
+				prepare: []step{(*trial).liftLimits, (*trial).flush},
 				run:     []step{(*trial).save},
 				minimum: workSizes.save,
 			},
@@ -200,11 +206,11 @@ func (t *trial) loadModel(context.Context) error {
 	return ranks.doAll(readFile{File: t.bench.model, Length: t.bench.model.Size})
 }
 
-// checkpoint returns the file of each rank.
+// checkpoint returns each rank's file of the latest checkpoint.
 func (t *trial) checkpoint() []largeFile {
 	files := make([]largeFile, t.bench.hosts*t.bench.ranks)
 	for rank := range files {
-		files[rank].Key = fmt.Sprintf("rank-%d.pt", rank)
+		files[rank].Key = fmt.Sprintf("step-%d-rank-%d.pt", t.saves, rank)
 		files[rank].Size = int64(t.bench.checkpointSize) / int64(t.bench.ranks)
 	}
 	return files
@@ -212,6 +218,7 @@ func (t *trial) checkpoint() []largeFile {
 
 // save returns when the checkpoint would survive the loss of a host.
 func (t *trial) save(ctx context.Context) error {
+	t.saves++
 	files := t.checkpoint()
 	ranks := t.ranks()
 	if err := ranks.doEach(func(rank int) task { return writeFile{files[rank]} }); err != nil {

@@ -87,6 +87,7 @@ type trial struct {
 	bucket     *s3test.Server
 	system     hostsSystem
 	plan       [][]int // the samples of each rank, from planLocalEpoch
+	saves      int     // the checkpoints so far
 }
 
 // runTrial returns the usage of each phase of a scenario.
@@ -190,17 +191,28 @@ func (t *trial) runSteps(ctx context.Context, steps []step) error {
 // begin waits until the preparations have died down, limits the links and starts a measurement.
 func (t *trial) begin(ctx context.Context) (counters, error) {
 	t.settle(ctx)
-	var g errgroup.Group
-	g.Go(func() error { return t.bucketHost.Limit(t.bucketRate) })
-	for _, h := range t.hosts {
-		g.Go(func() error { return h.Limit(t.bench.rate) })
-	}
-	if err := g.Wait(); err != nil {
+	if err := t.limit(t.bucketRate, t.bench.rate); err != nil {
 		return counters{}, err
 	}
 	c, err := t.readCounters(ctx)
 	c.at = time.Now() // excludes the time to read them
 	return c, err
+}
+
+// limit sets the rates of the links, in Mbit/s.
+func (t *trial) limit(bucketRate, hostRate int) error {
+	var g errgroup.Group
+	g.Go(func() error { return t.bucketHost.Limit(bucketRate) })
+	for _, h := range t.hosts {
+		g.Go(func() error { return h.Limit(hostRate) })
+	}
+	return g.Wait()
+}
+
+// liftLimits speeds up the preparations for the next measurement.
+func (t *trial) liftLimits(context.Context) error {
+	const factor = 10
+	return t.limit(factor*t.bucketRate, factor*t.bench.rate)
 }
 
 // settle waits a few seconds at most until the servers use little more CPU than idle nodes do.
