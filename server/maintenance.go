@@ -41,6 +41,7 @@ func (n *Node) runMaintenance(ctx context.Context) {
 		n.snapshots.Sweep()
 		n.checkTrust()
 		n.cache.Reconcile(n.namespaces)
+		n.holder.Prefault(n.namespaces.List())
 		n.registerCacheCapacity()
 	})
 }
