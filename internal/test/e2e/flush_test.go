@@ -28,13 +28,15 @@ type stoppingCluster struct {
 }
 
 func newStoppingCluster(t *testing.T, nodes int, flushTimeout string) *stoppingCluster {
+	return startWritable(t, devcluster.Config{Nodes: nodes, Args: []string{"--flush-timeout=" + flushTimeout}})
+}
+
+func startWritable(t *testing.T, cfg devcluster.Config) *stoppingCluster {
 	c := &stoppingCluster{t: t, bucket: &s3test.Memory{}}
 	c.origin = s3test.Start(map[string]s3test.Bucket{"bucket": c.bucket})
 	t.Cleanup(c.origin.Close)
-	c.cluster = newCluster(t, devcluster.Config{
-		Nodes: nodes,
-		Args:  []string{"--store=s3=" + c.origin.BucketURL("bucket"), "--flush-timeout=" + flushTimeout},
-	})
+	cfg.Args = append(cfg.Args, "--store=s3="+c.origin.BucketURL("bucket"))
+	c.cluster = newCluster(t, cfg)
 	c.run("namespace", "create", "runs", "--origin=s3", "--writable")
 	return c
 }

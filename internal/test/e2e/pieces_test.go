@@ -1,0 +1,239 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/app/devcluster"
+	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/s3test"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+)
+
+// ranks is the number of data files in a checkpoint. With so many, every pair of nodes holds some.
+const ranks = 24
+
+// savingCluster has the writable namespace "runs", and a client of it.
+type savingCluster struct {
+	*stoppingCluster
+	runs *client.Client
+}
+
+func newSavingCluster(t *testing.T, cfg devcluster.Config, cacheNodes int) savingCluster {
+	cfg.Args = append(cfg.Args, "--chunk-grace=8s")
+	c := savingCluster{stoppingCluster: startWritable(t, cfg)}
+	c.joinCache(cacheNodes)
+	c.runs = c.dial(t, func(cfg *client.Config) { cfg.Namespace = "runs" })
+	return c
+}
+
+func (c savingCluster) joinCache(count int) {
+	ctx, cancel := withTimeout(startTimeout)
+	defer cancel()
+	_, err := c.JoinCache(ctx, count)
+	require.NoError(c.t, err)
+}
+
+func (c savingCluster) inRuns(args ...string) result {
+	c.t.Helper()
+	return c.kvctl(c.t, append([]string{"-n", "runs"}, args...)...)
+}
+
+// contentsOf returns size random bytes that depend on a key.
+func contentsOf(key string, size int) []byte {
+	var seed [32]byte
+	copy(seed[:], key)
+	data := make([]byte, size)
+	_, _ = rand.NewChaCha8(seed).Read(data) // never fails
+	return data
+}
+
+// filesOf returns the keys of a checkpoint in the order in which they are written.
+func filesOf(step string) (keys []string) {
+	for rank := range ranks {
+		keys = append(keys, fmt.Sprintf("%s/rank-%02d", step, rank))
+	}
+	return append(keys, step+"/done")
+}
+
+const fileSize = 1<<20 + 1 // the least that is stored in a piece
+
+func (c savingCluster) save(step string) {
+	c.t.Helper()
+	for _, key := range filesOf(step) {
+		_, err := c.runs.Put(c.t.Context(), []byte(key), contentsOf(key, fileSize))
+		require.NoError(c.t, err)
+	}
+}
+
+// requireSaved checks a checkpoint in the namespace and in the bucket.
+func (c savingCluster) requireSaved(step string) {
+	c.t.Helper()
+	for _, key := range filesOf(step) {
+		want := contentsOf(key, fileSize)
+		got, err := c.runs.Get(c.t.Context(), []byte(key))
+		require.NoError(c.t, err)
+		require.True(c.t, bytes.Equal(want, got.Data), key)
+		object, ok := c.bucket.Get(key)
+		require.True(c.t, ok && bytes.Equal(want, object.Bytes()), key)
+	}
+}
+
+func (c savingCluster) awaitNoCopies(nodes ...uint64) {
+	c.t.Helper()
+	await(c.t, "the copies to be deleted", func() error {
+		for _, id := range nodes {
+			if left, _ := filepath.Glob(filepath.Join(c.Node(id).DataDir, "pieces/*/*")); len(left) > 0 {
+				return fmt.Errorf("node %d has %q", id, left)
+			}
+		}
+		return nil
+	})
+}
+
+// reports returns whether the cluster's health has a reason.
+func (c savingCluster) reports(code health.Code) bool {
+	report, _ := c.health(c.t)
+	return slices.ContainsFunc(report.Reasons, func(r health.Reason) bool { return r.Code == code })
+}
+
+func (c savingCluster) awaitReport(code health.Code, want bool) {
+	c.t.Helper()
+	deadline := time.Now().Add(replaceHoldersAfter + waitTimeout)
+	for c.reports(code) != want {
+		require.True(c.t, time.Now().Before(deadline), "health should report %s: %v", code, want)
+		time.Sleep(200 * time.Millisecond)
+	}
+}
+
+// replaceHoldersAfter is how long a holder may be unreachable before its copies count as gone.
+const replaceHoldersAfter = 30 * time.Second
+
+func TestSaveWhileAnotherShardIsDown(t *testing.T) {
+	testutil.Slow(t)
+	c := newSavingCluster(t, devcluster.Config{Nodes: 12, Shards: 24, Args: []string{"--tick=200ms"}}, 0)
+	shards := c.shards(t)
+	ownShard := c.runs.ShardOf([]byte("model.pt"))
+	own := shards[slices.IndexFunc(shards, func(s shardJSON) bool { return s.Shard == ownShard })].Voters
+	var victims []uint64
+	for _, s := range shards {
+		others := slices.DeleteFunc(slices.Clone(s.Voters), func(id uint64) bool { return slices.Contains(own, id) })
+		if s.Shard != 0 && len(others) >= 2 {
+			victims = others[:2]
+		}
+	}
+	require.Len(t, victims, 2)
+	for _, id := range victims {
+		require.NoError(t, c.Node(id).Kill())
+	}
+
+	model := contentsOf("model.pt", 32<<20)
+	saved := c.kvctlIn(t, model, "-n", "runs", "put", "model.pt", "-")
+	require.Zero(t, saved.code, saved.text())
+	require.True(t, string(model) == c.inRuns("get", "model.pt").stdout)
+	c.run("-n", "runs", "flush")
+	object, ok := c.bucket.Get("model.pt")
+	require.True(t, ok && bytes.Equal(model, object.Bytes()))
+	c.awaitReport(health.NoQuorum, true)
+}
+
+// The four nodes form two pairs, of which one has only cache nodes.
+func TestHoldersRestartAndLeave(t *testing.T) {
+	testutil.Slow(t)
+	c := newSavingCluster(t, devcluster.Config{Nodes: 1}, 3)
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	c.save("step-1")
+
+	// One node of the pair may restart, but not both.
+	var refusals []result
+	for _, node := range []string{"2", "3", "4"} {
+		if r := c.kvctl(t, "drain", node, "--leaders-only", "--yes", "--wait=3s"); r.code != 0 {
+			refusals = append(refusals, r)
+		}
+	}
+	require.Len(t, refusals, 1)
+	require.Equal(t, 5, refusals[0].code)
+	require.Contains(t, refusals[0].stderr, "the last copy of writes to runs")
+	for _, node := range []string{"2", "3", "4"} {
+		c.run("drain", node, "--undo")
+	}
+
+	require.False(t, c.reports(health.LackingCopies))
+	require.NoError(t, c.Node(2).Kill())
+	c.awaitReport(health.LackingCopies, true)
+	c.restart(t, 2)
+	c.awaitReport(health.LackingCopies, false)
+
+	// Only the server survives, and it gets all pieces from nodes that are drained or repaired in time.
+	c.run("drain", "2", "--yes")
+	c.awaitNoCopies(2)
+	require.NoError(t, c.Node(2).Kill())
+	require.NoError(t, c.Node(3).Kill())
+	c.awaitReport(health.LackingCopies, true)
+	c.awaitReport(health.LackingCopies, false)
+	require.NoError(t, c.Node(4).Kill())
+	c.origin.SetFaults(s3test.Faults{})
+	c.run("-n", "runs", "flush")
+	c.requireSaved("step-1")
+
+	c.restart(t, 4)
+	c.run("-n", "runs", "del", "--prefix", "step-1/")
+	c.run("-n", "runs", "flush")
+	c.awaitNoCopies(1, 4)
+}
+
+func TestRollbackAfterHoldersAreLost(t *testing.T) {
+	testutil.Slow(t)
+	c := newSavingCluster(t, devcluster.Config{Nodes: 1}, 3)
+	c.save("step-1")
+	c.run("-n", "runs", "flush")
+	require.Contains(t, c.inRuns("resolve", "--rollback").stdout, "nothing to roll back")
+
+	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	c.save("step-2")
+	c.run("-n", "runs", "del", "--prefix", "step-1/")
+	for _, n := range c.Nodes()[1:] {
+		require.NoError(t, n.Kill())
+	}
+	c.origin.SetFaults(s3test.Faults{})
+	c.awaitReport(health.ValueLost, true)
+
+	const remedy = "kvctl -n runs resolve --rollback"
+	c.inRuns("flush").failed(t, 1, `"step-2/rank-`, remedy)
+	c.inRuns("put", "new", "value").failed(t, 1, remedy)
+	require.False(t, c.uploaded("step-2/done"))
+
+	asked := c.inRuns("resolve", "--rollback")
+	require.Equal(t, 2, asked.code, asked.text())
+	require.Contains(t, asked.stderr, "delete  step-1/done\n")
+	firstLine, _, _ := strings.Cut(asked.stderr, "\n")
+	require.Regexp(t, `^write +step-2/rank-\d+ \(.*, lost\)$`, firstLine)
+	lost := strings.Fields(firstLine)[1]
+	c.inRuns("get", lost).failed(t, 1, lost)
+
+	c.run("-n", "runs", "resolve", "--rollback", "--yes")
+	c.requireSaved("step-1")
+	for _, key := range []string{lost, "step-2/done"} {
+		_, err := c.runs.Stat(t.Context(), []byte(key))
+		require.ErrorIs(t, err, client.ErrNotFound)
+		require.False(t, c.uploaded(key))
+	}
+	require.Empty(t, c.bucket.Uploads())
+
+	c.joinCache(1)
+	c.save("step-3")
+	c.run("-n", "runs", "flush")
+	c.requireSaved("step-3")
+	c.awaitHealth(t, health.Healthy, 4)
+}
