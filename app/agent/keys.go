@@ -157,7 +157,7 @@ func (c *conn) stat(ctx context.Context) error {
 	}
 	info, err := c.client.Stat(ctx, c.req.field(0), opts...)
 	if info.AttributesUnknown {
-		err = fmt.Errorf("get the attributes: %w; kvctl health shows why", client.ErrOrigin)
+		err = fmt.Errorf("get the attributes: %w; kvctl cluster health shows why", client.ErrOrigin)
 	}
 	if err == nil {
 		c.resp.appendInfo(c.req.field(0), info)

@@ -140,7 +140,8 @@ func watchListing(
 			}
 			n := listedByJobs(w.ctx, c, prefix, timeout)
 			if n == 0 || n == listed {
-				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; kvctl health shows whether a node or the origin is failing",
+				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; "+
+					"kvctl cluster health shows whether a node or the origin is failing",
 					prefix, context.DeadlineExceeded, timeout))
 			}
 			listed = n

@@ -13,7 +13,7 @@ import (
 
 var (
 	errStalled = apiError(http.StatusServiceUnavailable, "ServiceUnavailable",
-		"The cluster or the origin did not answer in time. Try again, or see kvctl health.")
+		"The cluster or the origin did not answer in time. Try again, or see kvctl cluster health.")
 	errRequestTimeout = apiError(http.StatusBadRequest, "RequestTimeout", "The client sent nothing for too long.")
 	errIncompleteBody = apiError(http.StatusBadRequest, "IncompleteBody",
 		"The body does not have the length that the request declares.")

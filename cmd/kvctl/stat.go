@@ -48,7 +48,8 @@ has the value.`,
 				j.Metadata = info.Metadata
 				j.Headers = info.Headers
 				if info.AttributesUnknown {
-					fmt.Fprintln(cmd.ErrOrStderr(), "The attributes are unknown because the origin failed; see kvctl health.")
+					fmt.Fprintln(cmd.ErrOrStderr(),
+						"The attributes are unknown because the origin failed; see kvctl cluster health.")
 				}
 				if hasDigest(info) {
 					j.Digest = hex.EncodeToString(info.Digest[:])

@@ -260,7 +260,7 @@ func (s *Store) resolve(c *kvdv1.Catalog, name string) (*Snapshot, error) {
 	r := Find(c, id)
 	if r == nil && s.outage.Load() != nil {
 		return nil, fmt.Errorf("open revision %.80q: %w: the nodes do not know it, and have no quorum to confirm that; "+
-			"check the name, and see kvctl health", name, conn.ErrUnavailable)
+			"check the name, and see kvctl cluster health", name, conn.ErrUnavailable)
 	}
 	if r == nil {
 		return nil, fmt.Errorf("%w %.80q: it does not exist or has been collected; see kvctl revisions",

@@ -117,7 +117,7 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest) error {
 		return nil
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-		"a piece of the value has lost a copy, which has not been replaced yet; run kvctl health")
+		"a piece of the value has lost a copy, which has not been replaced yet; run kvctl cluster health")
 }
 
 // checkSource authorizes and validates a put that takes its value from a source.

@@ -232,5 +232,5 @@ func (r refusals) err(required int) error {
 			"%s; free disk space or add a node", message)
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-		"%s; run kvctl health to see which nodes are down", message)
+		"%s; run kvctl cluster health to see which nodes are down", message)
 }

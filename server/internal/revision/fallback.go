@@ -61,7 +61,7 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 	c, ok := s.cfg.Catalogs.Copies.Get(ns.GetId())
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"the node has no copy of the catalog of namespace %s; see kvctl health", ns.GetName())
+			"the node has no copy of the catalog of namespace %s; see kvctl cluster health", ns.GetName())
 	}
 	s.copyReads.note(ns.GetName())
 	if c.Head.Edition < req.GetMinEdition() {
@@ -117,7 +117,7 @@ func (s *Service) ReadIndex(req *kvdv1.ReadIndexRequest, stream kvdv1.Revisions_
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX, "%v", err)
 	case err != nil: // another node may reach a replica or the bucket
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"read an index: %s; start a server that has a replica, or see kvctl health", rpcerr.Item(err).GetMessage())
+			"read an index: %s; start a server that has a replica, or see kvctl cluster health", rpcerr.Item(err).GetMessage())
 	}
 	return stream.Send(&kvdv1.ReadIndexResponse{Done: true, Size: p.indexSize, Data: p.data[offset:][:req.GetLength()]})
 }
