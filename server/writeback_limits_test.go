@@ -156,12 +156,13 @@ func TestOpenUploadsAreBounded(t *testing.T) {
 
 		// Endless files fail, one after the other.
 		w.refusal.Store(&origin.ErrUnavailable)
+		const buffered = layout.RunChunks * layout.ChunkSize // by a writer, before it asks for room
 		errs := make([]error, 6)
 		var wg sync.WaitGroup
 		for i := range errs {
 			writer := create("endless")
 			wg.Go(func() {
-				for errs[i] == nil && writer.Size() <= quota {
+				for errs[i] == nil && writer.Size() <= quota+buffered {
 					_, errs[i] = writer.Write(chunk)
 					if open := w.queueUsage().OpenBytes; open > quota {
 						t.Errorf("open uploads have %d bytes", open)

@@ -208,7 +208,7 @@ func TestWriteBack(t *testing.T) {
 	w.store("latest", []byte("1"))
 	w.flush()
 	w.requireOrigin(map[string][]byte{"step-1/model": large, "step-1/parts": []byte("part"), "latest": []byte("1")})
-	require.EqualValues(t, 2, w.parts.Load(), "the rename sent no bytes")
+	require.EqualValues(t, 3+1, w.parts.Load(), "the model has three parts, and the rename sent none")
 	require.Equal(t, []string{"empty/", "latest", "step-1/model", "step-1/parts"}, w.names(""))
 
 	// Eviction changes where a value is read from, and nothing else. A refresh changes nothing.
