@@ -16,6 +16,7 @@ import (
 var durationLimits = map[string]struct{ min, max time.Duration }{
 	"replace-after":      {time.Second, year},
 	"bootstrap-timeout":  {time.Millisecond, week},
+	"bootstrap-delay":    {time.Millisecond, time.Hour},
 	"memory-reuse-delay": {100 * time.Millisecond, time.Hour},
 	"lock-ttl":           {time.Second, week},
 	"chunk-grace":        {100 * time.Millisecond, week},

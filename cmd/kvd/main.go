@@ -91,8 +91,8 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvd",
 		Short: "A replicated key-value store with one-sided RDMA reads",
-		Long: `kvd caches datasets for ML training jobs and stores checkpoints in a Raft-replicated
-key-value store. Clients read values directly from a node's memory, bypassing its CPU.
+		Long: `kvd caches datasets for ML training jobs, and stores their checkpoints until a bucket has them.
+Clients read values directly from a node's memory, bypassing its CPU.
 
 Exit codes:
   0  success
