@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -32,6 +33,9 @@ type link struct {
 	entries *lane
 	control *lane
 	retry   chan struct{} // signaled to cut the reconnection backoff short
+
+	used    atomic.Bool // the entries lane has had messages since the last probe
+	stalled atomic.Bool // see Transport.watchEntries
 }
 
 func newLink(to raft.NodeID) *link {
@@ -57,7 +61,12 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 		for n < len(msgs) && l.laneOf(msgs[n]) == lane {
 			n++
 		}
-		dropped += lane.enqueue(msgs[:n], limit)
+		if lane == l.entries {
+			l.used.Store(true)
+		}
+		if lane == l.entries || !l.stalled.Load() {
+			dropped += lane.enqueue(msgs[:n], limit)
+		}
 		msgs = msgs[n:]
 	}
 	return dropped

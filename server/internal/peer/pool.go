@@ -65,7 +65,7 @@ func (t *Transport) Conn(addr string) (*grpc.ClientConn, error) {
 	if c := t.mu.conns[addr]; c != nil {
 		return c, nil
 	}
-	c, err := t.NewConn(addr)
+	c, err := t.NewConn(addr, grpc.WithContextDialer(t.dialShared))
 	if err != nil {
 		return nil, err
 	}
@@ -119,6 +119,7 @@ func (t *Transport) Forget(addr string) {
 	t.mu.Lock()
 	c := t.mu.conns[addr]
 	delete(t.mu.conns, addr)
+	t.sockets.Delete(addr)
 	t.mu.Unlock()
 	if c != nil {
 		_ = c.Close()

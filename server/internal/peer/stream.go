@@ -75,6 +75,9 @@ func (t *Transport) stream(ctx context.Context, l *link) error {
 		return err
 	}
 	control.Go(func() { fail(t.streamControl(ctx, l, shared)) })
+	if conn, ok := shared.(*grpc.ClientConn); ok {
+		control.Go(func() { t.watchEntries(ctx, l, conn) })
+	}
 	fail(t.pump(ctx, l.entries, entries))
 	return context.Cause(ctx)
 }

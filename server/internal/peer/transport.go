@@ -64,6 +64,7 @@ type Transport struct {
 	// linkBytes is the size limit of each peer's send queue, which is its share of
 	// Config.QueueBytes.
 	linkBytes atomic.Int64
+	sockets   sync.Map // the latest net.Conn of each shared connection, by address
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -130,7 +131,7 @@ func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
 
 // SendHeartbeat sends a heartbeat ahead of queued messages, replacing any unsent heartbeat.
 func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
-	if l := t.link(to); l != nil {
+	if l := t.link(to); l != nil && !l.stalled.Load() {
 		l.control.setHeartbeat(hb)
 	}
 }

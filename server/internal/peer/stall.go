@@ -1,0 +1,88 @@
+package peer
+
+import (
+	"context"
+	"net"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/internal/tcpinfo"
+)
+
+// Heartbeats promise that entries can follow. If only small packets reach a peer, as with a wrong MTU,
+// they would keep a leader in office that can commit nothing. So the control lane is silent while the
+// connection for entries is stalled, and Raft sees a partition.
+const (
+	// probeInterval is how often a connection that carries messages is probed.
+	probeInterval = time.Second
+	// stallAfter is how long a probe may wait while its connection moves no data.
+	stallAfter = 3 * time.Second
+	// largeProbeBytes is the size of the probe that ends a stall. It exceeds a jumbo frame, because a
+	// new connection works until its first large packet.
+	largeProbeBytes = 16 << 10
+)
+
+// watchEntries keeps l.stalled current until ctx is done. conn carries l.entries.
+func (t *Transport) watchEntries(ctx context.Context, l *link, conn *grpc.ClientConn) {
+	for {
+		if l.used.Swap(false) || l.stalled.Load() {
+			t.probe(ctx, l, conn)
+		}
+		if !syncutil.Sleep(ctx, probeInterval) {
+			return
+		}
+	}
+}
+
+// probe sends a request behind the entries, and waits for its outcome.
+func (t *Transport) probe(ctx context.Context, l *link, conn *grpc.ClientConn) {
+	req := &healthpb.HealthCheckRequest{}
+	if l.stalled.Load() {
+		req.Service = strings.Repeat("x", largeProbeBytes)
+	}
+	sent := time.Now()
+	outcome := make(chan codes.Code, 1)
+	t.wg.Go(func() {
+		_, err := healthpb.NewHealthClient(conn).Check(ctx, req)
+		outcome <- status.Code(err)
+	})
+	for {
+		select {
+		case code := <-outcome:
+			answered := code != codes.Unavailable && code != codes.Canceled
+			if answered && l.stalled.Swap(false) {
+				t.cfg.Logger.Info("entries reach the peer again", "peer", uint64(l.to))
+			}
+			return
+		case <-time.After(stallAfter / 10):
+		}
+		silent := time.Now().After(t.socketInfo(conn).Deadline(sent, stallAfter))
+		if silent && !l.stalled.Swap(true) {
+			t.cfg.Logger.Warn("entries do not reach the peer; if it is running, check the network's MTU",
+				"peer", uint64(l.to))
+		}
+	}
+}
+
+// dialShared opens the socket of a shared connection, and remembers it for socketInfo.
+func (t *Transport) dialShared(ctx context.Context, addr string) (net.Conn, error) {
+	c, err := t.DialTCP(ctx, addr)
+	if err == nil {
+		t.sockets.Store(addr, c)
+	}
+	return c, err
+}
+
+func (t *Transport) socketInfo(conn *grpc.ClientConn) tcpinfo.Info {
+	socket, ok := t.sockets.Load(strings.TrimPrefix(conn.Target(), targetScheme))
+	if !ok {
+		return tcpinfo.Info{}
+	}
+	return tcpinfo.Of(socket.(net.Conn))
+}

@@ -1,0 +1,70 @@
+package server
+
+import (
+	"context"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// A blackHoleConn is stuck from its first large packet on, for as long as the fault lasts.
+type blackHoleConn struct {
+	net.Conn
+	faulty func() bool
+	closed atomic.Bool
+}
+
+func (c *blackHoleConn) Write(p []byte) (int, error) {
+	for len(p) > 1500 && c.faulty() && !c.closed.Load() {
+		time.Sleep(100 * time.Millisecond)
+	}
+	return c.Conn.Write(p)
+}
+
+func (c *blackHoleConn) Close() error {
+	c.closed.Store(true)
+	return c.Conn.Close()
+}
+
+func TestLeaderThatSendsOnlySmallPacketsIsReplaced(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		var victim atomic.Uint64
+		defer victim.Store(0)
+		c := largeFixture{testCluster: startCluster(t, 3, 1, func(cfg *Config) {
+			id := uint64(founderID(cfg))
+			cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := testDial(ctx, addr)
+				if err != nil {
+					return nil, err
+				}
+				return &blackHoleConn{Conn: conn, faulty: func() bool { return victim.Load() == id }}, nil
+			}
+		})}
+		c.cfg = client.Config{Endpoints: []string{c.nodes[0].Address()}, Dialer: testDial}
+		sdk := c.dial()
+		leader := c.leaderOf(1)
+		victim.Store(uint64(leader + 1))
+		put := func() {
+			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+			defer cancel()
+			_, err := sdk.Put(ctx, []byte("key"), []byte(strings.Repeat("x", 8<<10)))
+			require.NoError(t, err)
+		}
+		for range 4 { // while its connections time out and are replaced
+			put()
+			require.Zero(t, c.nodes[leader].shard(1).ServedTerm())
+			time.Sleep(10 * time.Second)
+		}
+
+		victim.Store(0)
+		time.Sleep(5 * time.Second)
+		c.stopNode((leader + 1) % 3)
+		put() // needs the former leader
+	})
+}
