@@ -29,7 +29,7 @@ type backfill struct {
 
 	mu       sync.Mutex
 	lastMiss time.Time
-	burst    int // bytes
+	burst    int // bytes, or more than eagerBytes once the burst is known to get that large
 	pending  []diskcache.Key
 	timer    *time.Timer // set while chunks are pending or being loaded
 	closed   bool
@@ -49,6 +49,7 @@ func (b *backfill) postpone(key diskcache.Key) bool {
 	if b.burst+int(b.expected.Load()) <= eagerBytes || b.closed {
 		return false
 	}
+	b.burst = max(b.burst, eagerBytes+1)
 	if len(b.pending) < maxBackfill {
 		b.pending = append(b.pending, key)
 	}
@@ -82,6 +83,9 @@ func (b *backfill) next() (diskcache.Key, bool) {
 		b.pending = nil
 		b.timer = nil
 		return diskcache.Key{}, false
+	}
+	if b.burst > eagerBytes && b.expected.Load() > 0 { // a slow origin does not end the burst
+		b.lastMiss = time.Now()
 	}
 	if wait := burstGap - time.Since(b.lastMiss); wait > 0 && b.burst > eagerBytes {
 		b.timer.Reset(wait)

@@ -31,8 +31,10 @@ func TestBackfill(t *testing.T) {
 
 		b.expected.Store(eagerBytes)
 		require.Equal(t, 2, burst(2), "a burst that is known to be large is not eager")
+		time.Sleep(5 * burstGap)
+		require.EqualValues(t, 6, loaded.Load(), "it lasts while misses are awaited")
 		b.expected.Store(0)
-		time.Sleep(burstGap)
+		time.Sleep(2 * burstGap)
 
 		require.Equal(t, 1, burst(5), "each burst starts eagerly")
 		b.close()
