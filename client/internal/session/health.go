@@ -119,7 +119,7 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, heartbeat func(), 
 		return ctx, func() {}, func() error { return nil }
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	timer := time.AfterFunc(lateAfter, func() {
+	timer := time.AfterFunc(n.patience(), func() {
 		for n.healthy() || !slices.ContainsFunc(n.c.members.All(), (*Node).healthy) {
 			n.suspect()
 			if !syncutil.Sleep(ctx, lateAfter) {
@@ -141,6 +141,15 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, heartbeat func(), 
 		}
 		return nil
 	}
+}
+
+// patience returns how long a new request may take before the node is probed. One that must connect
+// first gets longer, or the ranks of a job would add their probes to the load of starting together.
+func (n *Node) patience() time.Duration {
+	if n.untried() {
+		return heartbeatInterval + lateAfter
+	}
+	return lateAfter
 }
 
 // suspect starts comparing n with another node, unless that was done recently or n is
