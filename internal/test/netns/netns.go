@@ -6,8 +6,10 @@
 package netns
 
 import (
+	"crypto/rand"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -80,7 +82,7 @@ func (n *Network) Close() {
 	n.bridge.Close()
 }
 
-// Isolate gives the host its own name and mounts, and an empty file system in memory at dir. Other
+// Isolate gives the host its own name, boot ID and mounts, and an empty file system in memory at dir. Other
 // hosts cannot connect to the Unix sockets in that directory.
 func (h *Host) Isolate(name, dir string) error {
 	return h.Do(func() error {
@@ -92,6 +94,17 @@ func (h *Host) Isolate(name, dir string) error {
 		}
 		if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "mode=0700"); err != nil {
 			return fmt.Errorf("mount %s on %s: %w", dir, name, err)
+		}
+		// Clients and nodes take equal boot IDs for the same host.
+		bootID := filepath.Join(dir, ".boot_id")
+		if err := os.WriteFile(bootID, []byte(rand.Text()+"\n"), 0o600); err != nil {
+			return err
+		}
+		if err := unix.Mount(bootID, "/proc/sys/kernel/random/boot_id", "", unix.MS_BIND, ""); err != nil {
+			return fmt.Errorf("replace the boot ID of %s: %w", name, err)
+		}
+		if err := os.Remove(bootID); err != nil {
+			return err
 		}
 		return unix.Sethostname([]byte(name))
 	})
