@@ -375,6 +375,17 @@ func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
 	})
 }
 
+func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
+	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
+		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
+		c.nodes[0].limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
+		ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
+		defer cancel()
+		require.NoError(t, c.sdk.GetMany(ctx, []client.Item{file}, nil)[0].Err)
+		require.Zero(t, peerChunks(t, c.nodes[0], "tcp"))
+	})
+}
+
 // Two nodes that each take the other for the owner must not wait for each other.
 func TestNodesThatDisagreeAboutTheOwner(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {

@@ -89,10 +89,14 @@ const (
 	// layout.ChunkKey and its size is its own.
 	FetchRequest_MODE_READ_REPLICATED FetchRequest_Mode = 6
 	// Like MODE_READ, but the node gets the chunks that it does not own from their owners, and keeps
-	// them for the other clients on its host. It asks the owners with MODE_READ.
+	// them for the other clients on its host. It asks a relay with MODE_RELAY, and then the owners
+	// with MODE_READ.
 	FetchRequest_MODE_READ_THROUGH FetchRequest_Mode = 7
 	// Return only the chunks that the node has. The others get TIER_ORIGIN and no delivery.
 	FetchRequest_MODE_READ_CACHED FetchRequest_Mode = 8
+	// Like MODE_READ_CACHED, but the node also gets from their owners the chunks that the clients on
+	// its own host are reading through it, or are about to.
+	FetchRequest_MODE_RELAY FetchRequest_Mode = 9
 )
 
 // Enum value maps for FetchRequest_Mode.
@@ -106,6 +110,7 @@ var (
 		6: "MODE_READ_REPLICATED",
 		7: "MODE_READ_THROUGH",
 		8: "MODE_READ_CACHED",
+		9: "MODE_RELAY",
 	}
 	FetchRequest_Mode_value = map[string]int32{
 		"MODE_UNSPECIFIED":     0,
@@ -116,6 +121,7 @@ var (
 		"MODE_READ_REPLICATED": 6,
 		"MODE_READ_THROUGH":    7,
 		"MODE_READ_CACHED":     8,
+		"MODE_RELAY":           9,
 	}
 )
 
@@ -1107,7 +1113,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
-	"\bverified\x18\b \x01(\bR\bverified\"\xb6\x04\n" +
+	"\bverified\x18\b \x01(\bR\bverified\"\xc6\x04\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1122,7 +1128,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
 	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1b\n" +
-	"\tupload_id\x18( \x01(\fR\buploadId\"\xa1\x01\n" +
+	"\tupload_id\x18( \x01(\fR\buploadId\"\xb1\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +
@@ -1131,7 +1137,9 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\tMODE_DROP\x10\x05\x12\x18\n" +
 	"\x14MODE_READ_REPLICATED\x10\x06\x12\x15\n" +
 	"\x11MODE_READ_THROUGH\x10\a\x12\x14\n" +
-	"\x10MODE_READ_CACHED\x10\b\"\xc1\x04\n" +
+	"\x10MODE_READ_CACHED\x10\b\x12\x0e\n" +
+	"\n" +
+	"MODE_RELAY\x10\t\"\xc1\x04\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
 	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x126\n" +

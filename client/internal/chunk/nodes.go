@@ -192,7 +192,7 @@ func (b *batch) send(ctx context.Context, call nodeCall, waiting func()) {
 		}
 	}
 	for _, p := range b.parts {
-		if !p.cached() {
+		if !p.cached() || p.givesUpOnThrough() {
 			p.Err = owner.FromReplica(p.Err)
 		}
 	}

@@ -37,6 +37,10 @@ type Range struct {
 	ReadAhead bool
 	// Scan means that the range is part of a long sequential read.
 	Scan bool
+	// Lazy allows the read to end once the node on this host has the bytes in shared memory; see Left.
+	Lazy bool
+	// Again means that a Lazy read of the range has been counted in the statistics.
+	Again bool
 
 	// Err is the outcome. It matches conn.ErrChanged if a chunk no longer exists. After an error,
 	// the contents of Dst are undefined.
@@ -46,6 +50,8 @@ type Range struct {
 	Resident, Cold bool
 	// Local reports whether the whole range was copied from shared memory, without waiting for a node.
 	Local bool
+	// Left reports whether a Lazy read has left bytes in shared memory, so that Dst is incomplete.
+	Left bool
 }
 
 // Reader reads the chunks of one namespace. It is safe for concurrent use.
@@ -93,6 +99,8 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 				dst:       dst[:span.Length],
 				ahead:     rg.ReadAhead,
 				shareable: rg.shareable(),
+				lazy:      rg.Lazy,
+				again:     rg.Again,
 			})
 			dst = dst[span.Length:]
 		}
@@ -100,6 +108,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		rg.Resident = true
 		rg.Local = true
 		rg.Cold = false
+		rg.Left = false
 	}
 	*pooled = parts
 	maxBytes := batchBytes
@@ -116,6 +125,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 		}
 		rg.Resident = rg.Resident && p.resident
 		rg.Local = rg.Local && p.local
+		rg.Left = rg.Left || p.left
 		rg.Cold = rg.Cold || p.tier == kvdv1.Tier_TIER_ORIGIN
 	}
 }
@@ -177,6 +187,8 @@ type part struct {
 	dst       []byte // nil if the request moves no data
 	ahead     bool   // see Range.ReadAhead
 	shareable bool   // see Range.shareable
+	lazy      bool   // see Range.Lazy
+	again     bool   // see Range.Again
 
 	key       []byte // of the chunk
 	cacheKey  layout.CacheKey
@@ -184,6 +196,7 @@ type part struct {
 	placement layout.KeyHash // ranks the nodes
 	shard     uint32         // whose index holds the key; layout.LocalShard if the chunk is cached
 	through   *session.Node  // the host's node, if that is asked before the owners
+	refusals  int            // how often that node was overloaded
 	// onlyIfHeld keeps the node from looking elsewhere; see readHeld.
 	onlyIfHeld bool
 	lookup
@@ -191,6 +204,7 @@ type part struct {
 	tier     kvdv1.Tier // where the chunk was found; unspecified until the read succeeds
 	resident bool       // one-sided READs found the chunk in memory
 	local    bool       // see Range.Local
+	left     bool       // see Range.Left
 	owner.State
 }
 

@@ -140,10 +140,14 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 	for len(parts) > 0 {
 		a.ResetScratch()
 		n := 0
+		var reads uint64
 		for ; n < len(parts) && (!a.Session.Sync || a.Bytes() < syncReadBytes); n++ {
-			a.addReads(parts[n])
+			if !a.leaves(parts[n]) {
+				a.addReads(parts[n])
+				reads++
+			}
 		}
-		a.reader.count.objectReads.Add(uint64(n))
+		a.reader.count.objectReads.Add(reads)
 		if !a.run(ctx) {
 			return
 		}
@@ -157,9 +161,17 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 	}
 }
 
+// leaves reports whether a part can stay where it is for now. Unlike an object, a slot is soon reused.
+func (a attempt) leaves(p *part) bool {
+	return p.lazy && p.readsThrough() && a.Session.Sync && !p.inSlot()
+}
+
 // verify completes a part if its READs have returned the right bytes.
 func (a attempt) verify(p *part, fresh bool) {
 	switch late := p.late; {
+	case a.leaves(p):
+		p.left = true
+		a.accept(p, p.answer.GetTier())
 	case late != nil && !bytes.Equal(p.head, late.head):
 		p.late = nil
 	case late != nil:
@@ -300,6 +312,8 @@ func (a attempt) accept(p *part, tier kvdv1.Tier) {
 	p.tier = kvdv1.Tier_TIER_MEMORY
 	p.resident = true
 	p.local = a.Session.Sync && p.answer == nil
-	a.reader.count.oneSided.Add(1)
-	a.Session.NoteRead(p.hash.Tag(p.shard), p.Length)
+	if !p.again {
+		a.reader.count.oneSided.Add(1)
+		a.Session.NoteRead(p.hash.Tag(p.shard), p.Length)
+	}
 }

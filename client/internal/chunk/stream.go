@@ -47,6 +47,9 @@ type RangeReader interface {
 //
 // While the data comes from the origin, the window opens faster, and the number of prefetches grows
 // whenever the reader has to wait, until it covers the origin's latency.
+//
+// What the node on this host fetches for a prefetch stays in its shared memory, and is copied a chunk at
+// a time when the reader gets there. The ranks of a host then do not each fill a window of their own.
 type Stream struct {
 	ctx      context.Context
 	reader   RangeReader
@@ -66,7 +69,7 @@ type Stream struct {
 	local      bool        // the latest bytes were in shared memory
 	coldUntil  int64       // the bytes before this offset are expected to come from the origin
 	extra      int         // prefetches allowed in addition to RangeReader.Parallelism while cold
-	ahead      []*prefetch // consecutive; the first may start before next
+	ahead      []*prefetch // consecutive; the first may start before next, or be collected from the second
 	idle       *time.Timer // drops the read-ahead
 }
 
@@ -145,6 +148,9 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 // observeLocked adapts the read-ahead to a range that has been read, and that the reader may have had
 // to wait for.
 func (s *Stream) observeLocked(rg *Range, waited bool) {
+	if rg.Again {
+		return // the prefetch that left it has been observed
+	}
 	s.resident = rg.Resident
 	s.local = rg.Local
 	if waited && s.idle != nil {
@@ -183,13 +189,7 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 			s.mu.Lock()
 			s.observeLocked(&f.request[0], waited)
 			s.mu.Unlock()
-			data := f.request[0].Dst[pos-f.start : min(end, f.end)-f.start]
-			var n int
-			n, err = w.Write(data)
-			pos += int64(n)
-			if err == nil && n < len(data) {
-				err = io.ErrShortWrite
-			}
+			pos, err = s.write(w, f, pos, min(end, f.end))
 		}
 		f.release()
 		if err != nil {
@@ -200,6 +200,38 @@ func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
 		}
 	}
 	return pos - off, nil
+}
+
+// write writes the bytes of a finished prefetch from pos up to end, and returns how far it got.
+func (s *Stream) write(w io.Writer, f *prefetch, pos, end int64) (_ int64, err error) {
+	if f.request[0].Left {
+		for pos < end && err == nil {
+			piece := s.collect(s.ctx, pos, end)
+			if err = piece.request[0].Err; err == nil {
+				pos, err = s.write(w, piece, pos, piece.end)
+			}
+			piece.release()
+		}
+		return pos, err
+	}
+	data := f.request[0].Dst[pos-f.start : end-f.start]
+	n, err := w.Write(data)
+	if err == nil && n < len(data) {
+		err = io.ErrShortWrite
+	}
+	return pos + int64(n), err
+}
+
+// collect reads bytes that a prefetch has left in shared memory, from pos to the end of its chunk or to
+// stop. It does so on the caller's goroutine.
+func (s *Stream) collect(ctx context.Context, pos, stop int64) *prefetch {
+	size := min(int64(s.manifest.SpanAt(pos).Length), stop-pos)
+	f, read := s.newPrefetch(pos, int(size), nil)
+	defer context.AfterFunc(ctx, f.cancel)()
+	f.request[0].Again = true
+	f.request[0].Scan = true
+	read()
+	return f
 }
 
 // await waits for a prefetch that has left the stream. However long that takes, the stream is not idle.
@@ -351,6 +383,7 @@ func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, 
 		Offset:    off,
 		Dst:       *f.buf,
 		ReadAhead: budget != nil,
+		Lazy:      budget != nil,
 		Scan:      s.scanning.Load(),
 	}
 	f.users.Store(2)
@@ -398,7 +431,19 @@ func (s *Stream) awaitLocked(ctx context.Context, pos int64) ([]byte, error) {
 		return nil, rg.Err
 	}
 	s.observeLocked(rg, waited)
-	return rg.Dst[pos-f.start:], nil
+	if !rg.Left {
+		return rg.Dst[pos-f.start:], nil
+	}
+	piece := s.collect(ctx, pos, f.end)
+	s.ahead = slices.Insert(s.ahead, 0, piece)
+	if err := piece.request[0].Err; err != nil {
+		s.resetLocked()
+		if ctx.Err() != nil {
+			return nil, nil
+		}
+		return nil, err
+	}
+	return piece.request[0].Dst, nil
 }
 
 // dropBeforeLocked releases the prefetches that end at or before pos.

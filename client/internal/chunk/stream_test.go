@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -34,6 +35,7 @@ type fakeReader struct {
 	oneSided bool
 	local    bool
 	cold     bool
+	leaves   bool // lazy reads
 	delay    time.Duration
 	err      error
 	requests []Range
@@ -61,13 +63,16 @@ func (f *fakeReader) Read(ctx context.Context, ranges []Range) {
 	rg.Resident = f.oneSided
 	rg.Local = f.local
 	rg.Cold = f.cold
+	rg.Left = rg.Lazy && f.leaves
 	rg.Err = f.err
 	delay := f.delay
 	f.mu.Unlock()
 	assert.LessOrEqual(f.t, f.budget.Used(), f.budget.limit)
 	select {
 	case <-time.After(delay):
-		copy(rg.Dst, streamValue()[rg.Offset:])
+		if !rg.Left {
+			copy(rg.Dst, streamValue()[rg.Offset:])
+		}
 	case <-ctx.Done():
 		rg.Err = ctx.Err()
 	}
@@ -104,6 +109,33 @@ func (f *fakeReader) scan(s *Stream, from, to, step int) {
 		assert.NoError(f.t, err)
 		assert.True(f.t, bytes.Equal(streamValue()[off:][:len(p)], p[:n]), "wrong data at %d", off)
 	}
+}
+
+func TestBytesLeftInSharedMemoryAreCollected(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		src.leaves = true
+		src.manifest.InOrigin = true // for prefetches of several chunks
+		s := src.open()
+		rng := rand.New(rand.NewPCG(1, 2))
+		for pos := 0; pos < 21*mib; {
+			end := pos + 1 + rng.IntN(mib)
+			if rng.IntN(4) == 0 {
+				var got bytes.Buffer
+				end += 2 * mib
+				_, err := s.WriteRange(&got, int64(pos), int64(end))
+				require.NoError(t, err)
+				require.True(t, bytes.Equal(streamValue()[pos:end], got.Bytes()), "wrong data at %d", pos)
+			} else {
+				src.scan(s, pos, end, 1+rng.IntN(200<<10))
+			}
+			pos = end + rng.IntN(2)*rng.IntN(1000)
+		}
+		synctest.Wait()
+		require.True(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.Again }))
+		for _, rg := range src.requests {
+			require.False(t, rg.Again && len(rg.Dst) > layout.ChunkSize)
+		}
+	})
 }
 
 func TestRandomReadsAreExact(t *testing.T) {

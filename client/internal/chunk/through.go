@@ -2,10 +2,12 @@ package chunk
 
 import (
 	"context"
+	"errors"
 	"math"
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/owner"
 	"github.com/kvd-io/kvd/client/internal/session"
 	"github.com/kvd-io/kvd/internal/failover"
@@ -26,6 +28,20 @@ func (rg *Range) shareable() bool {
 
 // readsThrough reports whether the next attempt at a part goes through the host's node.
 func (p *part) readsThrough() bool { return p.through != nil && p.Node == p.through }
+
+// maxRefusals is how often a part waits for the host's node when that is overloaded. Going to the owner
+// costs the host's link another transfer, but the origin nothing.
+const maxRefusals = 3
+
+// givesUpOnThrough takes note of the outcome of an attempt, and reports whether the host's node has been
+// overloaded for too long.
+func (p *part) givesUpOnThrough() bool {
+	if !p.readsThrough() || !errors.Is(p.Err, conn.ErrExhausted) {
+		return false
+	}
+	p.refusals++
+	return p.refusals > maxRefusals
+}
 
 // chooseThrough sets the node through which each shareable part is read, if its owner is on another host
 // and would be read over TCP. Over RDMA, each rank has a NIC of its own. It returns one such node, or nil.

@@ -42,6 +42,14 @@ type chunk struct {
 	release func()  // if set, returns the inline bytes to admission control
 }
 
+// A valueKey identifies what a chunk is a part of: a version of an origin object, or an upload.
+type valueKey struct {
+	object origin.Object
+	upload layout.ValueID
+}
+
+func (c *chunk) value() valueKey { return valueKey{c.object, c.upload} }
+
 func (c *chunk) fail(err error) { c.result.Error = ItemError(err) }
 
 // answered reports whether the chunk has its result.
@@ -90,7 +98,8 @@ func (s *Service) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest,
 		return err
 	}
 	switch req.GetMode() {
-	case kvdv1.FetchRequest_MODE_READ, kvdv1.FetchRequest_MODE_READ_THROUGH, kvdv1.FetchRequest_MODE_READ_CACHED:
+	case kvdv1.FetchRequest_MODE_READ, kvdv1.FetchRequest_MODE_READ_THROUGH,
+		kvdv1.FetchRequest_MODE_RELAY, kvdv1.FetchRequest_MODE_READ_CACHED:
 		return s.fetchCached(stream, st, req, r)
 	case kvdv1.FetchRequest_MODE_LOCATE:
 		resp, err := s.inspect(ctx, st, req)
@@ -129,20 +138,20 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 		}
 		return send(stream, &kvdv1.FetchResponse{Done: done, Table: st.table()}, chunks)
 	}
-	misses := slices.DeleteFunc(slices.Clone(chunks), (*chunk).answered)
-	if len(misses) == 0 || r.cachedOnly {
-		for _, c := range misses {
+	var misses []*chunk
+	missedBytes := 0
+	for _, c := range chunks {
+		switch {
+		case c.answered():
+		case st.mayLoad(req.GetMode(), c):
+			misses = append(misses, c)
+			missedBytes += c.size
+		default:
 			c.result.Tier = kvdv1.Tier_TIER_ORIGIN
 		}
+	}
+	if len(misses) == 0 {
 		return respond(chunks, true)
-	}
-	missedBytes := 0
-	for _, c := range misses {
-		missedBytes += c.size
-	}
-	load := st.load
-	if req.GetMode() == kvdv1.FetchRequest_MODE_READ_THROUGH {
-		load = st.loadThrough
 	}
 	hits := slices.DeleteFunc(chunks, func(c *chunk) bool { return !c.answered() })
 
@@ -158,14 +167,14 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 	go func() {
 		defer close(loaded)
 		panicked = syncutil.Catch(func() error {
-			load(ctx, misses, readDemand{st, r}, func(c *chunk) {
+			st.loadAs(ctx, req.GetMode(), misses, readDemand{st, r}, func(c *chunk) {
 				admitInline(s.cfg.Limiter, account, c)
 				arrivals <- c
 			})
 			return nil
 		})
 	}()
-	if r.mayStage() {
+	if r.mayStage() && req.GetMode() == kvdv1.FetchRequest_MODE_READ { // copies seldom need slots
 		defer st.expectSlots(r.memory, missedBytes)()
 	}
 	return gather(hits, arrivals, loaded, func(chunks []*chunk, done bool) error {
@@ -178,6 +187,28 @@ func (s *Service) fetchCached(stream kvdv1.Cache_FetchServer, st *store, req *kv
 		}
 		return err
 	})
+}
+
+// mayLoad reports whether a request in the given mode waits for a chunk that is not cached.
+func (st *store) mayLoad(mode kvdv1.FetchRequest_Mode, c *chunk) bool {
+	if mode == kvdv1.FetchRequest_MODE_RELAY {
+		return st.reserve.has(c.key) || st.reading.expects(c)
+	}
+	return mode != kvdv1.FetchRequest_MODE_READ_CACHED
+}
+
+// loadAs answers for the misses of a request in the given mode; see store.load.
+func (st *store) loadAs(
+	ctx context.Context, mode kvdv1.FetchRequest_Mode, misses []*chunk, d readDemand, done func(*chunk),
+) {
+	switch mode {
+	case kvdv1.FetchRequest_MODE_READ_THROUGH:
+		st.loadThrough(ctx, misses, d, done)
+	case kvdv1.FetchRequest_MODE_RELAY:
+		st.loadCopies(ctx, misses, true, d, done)
+	default:
+		st.load(ctx, misses, d, done)
+	}
 }
 
 // expectSlots uses the wait for some misses to fault in the memory for their slots and those of other

@@ -139,7 +139,7 @@ func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 }
 
 func (c *chunk) follows(previous *chunk) bool {
-	return c.index == previous.index+1 && c.object == previous.object && c.upload == previous.upload
+	return c.index == previous.index+1 && c.value() == previous.value()
 }
 
 // loadRun reads the chunks that no other caller is reading, and then waits for the rest. It returns

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -18,6 +19,14 @@ type peerRead struct {
 	wanted map[*chunks.Chunk]*chunk
 }
 
+// peerRequest returns a request for the chunk to other nodes.
+func (c *chunk) peerRequest() *chunks.Chunk {
+	if c.written() {
+		return chunks.WrittenChunk(c.upload, c.index, c.size)
+	}
+	return &chunks.Chunk{Object: c.object, Index: c.index}
+}
+
 // newPeerRead returns a read that passes the chunks that arrive to finish.
 func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	r := &peerRead{wanted: make(map[*chunks.Chunk]*chunk, len(wanted))}
@@ -25,10 +34,7 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	r.Revision = wanted[0].revision
 	r.ReadAhead = wanted[0].readAhead
 	for _, c := range wanted {
-		request := &chunks.Chunk{Object: c.object, Index: c.index}
-		if c.written() {
-			request = chunks.WrittenChunk(c.upload, c.index, c.size)
-		}
+		request := c.peerRequest()
 		r.Chunks = append(r.Chunks, request)
 		r.wanted[request] = c
 	}
@@ -47,7 +53,7 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 
 // askPredecessors finishes the chunks that their previous owners have, and returns the others.
 func (st *store) askPredecessors(ctx context.Context, wanted []*chunk, finish finishFunc) (missing []*chunk) {
-	if !st.hasPredecessors || len(wanted) == 0 {
+	if !st.hasPredecessors || len(wanted) == 0 || !st.predecessors.worthAsking() {
 		return wanted
 	}
 	r := st.newPeerRead(wanted, finish)
@@ -57,20 +63,60 @@ func (st *store) askPredecessors(ctx context.Context, wanted []*chunk, finish fi
 			missing = append(missing, r.wanted[request])
 		}
 	}
+	st.predecessors.record(len(missing) < len(wanted))
 	return missing
 }
 
+const (
+	// After maxFutileAsks misses in a row that no predecessor had, only one in sampledAsks asks them.
+	// That soon notices when jobs turn to data that was cached before this node joined.
+	maxFutileAsks = 64
+	sampledAsks   = 16
+)
+
+// A futility counts the misses since a predecessor last had a chunk.
+type futility struct{ asked, skipped atomic.Int64 }
+
+func (f *futility) worthAsking() bool {
+	return f.asked.Load() < maxFutileAsks || f.skipped.Add(1)%sampledAsks == 0
+}
+
+func (f *futility) record(found bool) {
+	if found {
+		f.asked.Store(0)
+	} else {
+		f.asked.Add(1)
+	}
+}
+
 // loadThrough is like load, but gets the chunks that other nodes own from them, and keeps local copies.
+func (st *store) loadThrough(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
+	defer st.reading.add(wanted)()
+	nodes := st.cluster.Nodes()
+	runs := splitRuns(wanted)
+	parallel(runs, len(runs), func(run []*chunk) {
+		asRelay := st.cluster.Relays(nodes, st.namespace, run[0].peerRequest())
+		st.loadCopies(ctx, run, asRelay, d, done)
+	})
+}
+
+// loadCopies gets chunks from other nodes.
 //
-// It has its own flights. If two nodes each took the other for a chunk's owner, they would otherwise
-// wait for each other.
-func (st *store) loadThrough(ctx context.Context, wanted []*chunk, d demand, done func(*chunk)) {
+// Requests of other nodes join only the flights of this node as an owner or a relay, and those of a relay
+// wait only for owners. Nodes that disagree about these roles therefore cannot wait for each other.
+func (st *store) loadCopies(ctx context.Context, wanted []*chunk, asRelay bool, d readDemand, done func(*chunk)) {
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
 		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.reserve.serve(c, finish) })
 		if len(wanted) == 0 {
 			return
 		}
-		r := st.newPeerRead(wanted, finish)
+		r := st.newPeerRead(wanted, func(c *chunk, b blocks, err error) {
+			st.keepCopy(c, b) // first, so that all who wait can be sent to the copy
+			finish(c, b, err)
+		})
+		if !asRelay {
+			st.cluster.FromRelays(ctx, r.Read)
+		}
 		st.cluster.FromOwners(ctx, r.Read)
 		var owned []*chunk
 		for _, request := range r.Chunks {
@@ -84,19 +130,79 @@ func (st *store) loadThrough(ctx context.Context, wanted []*chunk, d demand, don
 		}
 		st.load(ctx, owned, d, done)
 	}
-	loader{&st.copies, fill, st.keepCopy}.load(ctx, st, wanted, d, done)
+	l := loader{flights: &st.copies, fill: fill, keep: func(context.Context, *chunk, blocks) {}}
+	if asRelay {
+		l.flights = &st.relayed
+	}
+	l.load(ctx, st, wanted, copyDemand{d}, done)
 }
 
-// keepCopy keeps a local copy of a whole chunk that has come from another node.
-func (st *store) keepCopy(_ context.Context, c *chunk, b blocks) {
-	st.reserve.add(c.key, b)
-	st.admitCopy(c, b)
+// keepCopy keeps a local copy in the arena, and in the reserve too unless there is memory to spare.
+func (st *store) keepCopy(c *chunk, b blocks) {
+	resident := st.admitCopy(c, b)
+	if !resident || !st.memory.HasSpareMemory() {
+		st.reserve.add(c.key, b)
+	}
 }
 
-func (st *store) admitCopy(c *chunk, b blocks) {
+func (st *store) admitCopy(c *chunk, b blocks) (resident bool) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
-	st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
+	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
+}
+
+// A copyDemand answers with the address of the local copy, which saves a slot for each rank. In a full
+// arena, the next copy might replace it before it is read.
+type copyDemand struct{ readDemand }
+
+func (d copyDemand) deliver(c *chunk, b blocks) {
+	if d.oneSided && d.store.memory.HasSpareMemory() && d.store.readMemory(c, d.reply) {
+		b.buf.release()
+		return
+	}
+	d.reply.deliver(c, b)
+}
+
+// relayReach is how many chunks beyond one that it reads ahead a host is expected to need.
+const relayReach = 16 * layout.RunChunks
+
+// reading holds what the clients on this node's host are waiting for. As a relay, the node fetches only
+// that and what follows it, so that no chunk crosses its link just for others.
+type reading struct {
+	mu     sync.Mutex
+	values map[valueKey][]*chunk
+}
+
+// add records a request until the result is called.
+func (r *reading) add(wanted []*chunk) (remove func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.values == nil {
+		r.values = map[valueKey][]*chunk{}
+	}
+	for _, c := range wanted {
+		r.values[c.value()] = append(r.values[c.value()], c)
+	}
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		for _, c := range wanted {
+			r.values[c.value()] = slices.DeleteFunc(r.values[c.value()], func(other *chunk) bool { return other == c })
+			if len(r.values[c.value()]) == 0 {
+				delete(r.values, c.value())
+			}
+		}
+	}
+}
+
+// expects reports whether the host needs a chunk now or soon.
+func (r *reading) expects(c *chunk) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.ContainsFunc(r.values[c.value()], func(own *chunk) bool {
+		distance := c.index - own.index
+		return distance == 0 || (own.readAhead && distance > 0 && distance <= relayReach)
+	})
 }
 
 // reserveTime is how long the reserve keeps a copy, at most.
@@ -149,6 +255,13 @@ func (r *reserve) serve(c *chunk, finish finishFunc) bool {
 	if ok {
 		finish(c, b, nil)
 	}
+	return ok
+}
+
+func (r *reserve) has(key layout.CacheKey) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	_, ok := r.copies[key]
 	return ok
 }
 

@@ -32,10 +32,13 @@ type store struct {
 
 	info            *kvdv1.NamespaceInfo // only its immutable fields are current
 	hasPredecessors bool                 // see chunks.Reader.HasPredecessors
-	reserve         *reserve             // shared by the node's stores
+	predecessors    futility
+	reserve         *reserve // shared by the node's stores
 
 	loads        flights // as the owner
-	copies       flights // from the owners
+	relayed      flights // as the relay
+	copies       flights // as neither
+	reading      reading
 	unclaimed    unclaimedChunks
 	firstChunks  sizeEstimator
 	awaitedBytes atomic.Int64 // of the misses whose clients can read slots

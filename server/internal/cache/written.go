@@ -105,5 +105,6 @@ func (st *store) loadWritten(ctx context.Context, wanted []*chunk, d demand, don
 			}
 		}
 	}
-	loader{&st.loads, fill, st.keepCopy}.load(ctx, st, wanted, d, done)
+	keep := func(_ context.Context, c *chunk, b blocks) { st.keepCopy(c, b) }
+	loader{&st.loads, fill, keep}.load(ctx, st, wanted, d, done)
 }

@@ -7,8 +7,8 @@
 // # Invariants
 //
 //  1. A chunk's data is passed on only if it matches the checksum in the other node's response.
-//  2. Requests form no cycle. A node that reads through asks an owner, and an owner asks its
-//     predecessors, or the holders, only for what they have.
+//  2. Requests form no cycle. A node that reads through asks a relay or an owner, a relay asks an
+//     owner, and an owner asks its predecessors, or the holders, only for what they have.
 //  3. No READ writes to a buffer after the call that posted it has returned.
 package chunks
 

@@ -38,7 +38,8 @@ type Read struct {
 // FromOwners reads chunks from their owners, which go to the origin if necessary. Afterwards, a chunk
 // has been used, has an Err, or is one for which this node is the best that works.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
-	_ = r.callOwners(ctx, read.Namespace.GetId(), read.Chunks, func(node uint64, owned []*Chunk) {
+	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
+	_ = r.callOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
 		if node != r.cfg.NodeID {
 			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)
 		}
@@ -185,7 +186,8 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread
 // valid reports whether a result has the data or a reason for lacking it.
 func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 	hasData := result.GetDelivery() != kvdv1.FetchResponse_DELIVERY_UNSPECIFIED
-	return hasData || result.GetError() != nil || t.mode == kvdv1.FetchRequest_MODE_READ_CACHED
+	mayLack := t.mode == kvdv1.FetchRequest_MODE_READ_CACHED || t.mode == kvdv1.FetchRequest_MODE_RELAY
+	return hasData || result.GetError() != nil || mayLack
 }
 
 // collect applies the results of one response to their chunks, and returns those that it could not read.

@@ -77,9 +77,19 @@ func (r *Reader) placement(namespace uint32, key string, index int64) layout.Key
 	return layout.CacheScope{Seed: r.cfg.HashSeed, Namespace: namespace}.Placement([]byte(key), index)
 }
 
+func (r *Reader) placementOf(namespace uint32, c *Chunk) layout.KeyHash {
+	if c.Upload.InPieces() {
+		return layout.PiecePlacement(c.Upload, c.Index)
+	}
+	return r.placement(namespace, c.Object.Key, c.Index)
+}
+
 // Owner returns the ID of the node to ask for a chunk, or zero if there are no nodes.
 func (r *Reader) Owner(nodes []Node, namespace uint32, key string, index int64) uint64 {
-	placement := r.placement(namespace, key, index)
+	return ownerOf(nodes, r.placement(namespace, key, index))
+}
+
+func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
 	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
 }
 
@@ -92,11 +102,7 @@ func (r *Reader) callOwners(
 	placements := make(map[*Chunk]layout.KeyHash, len(chunks))
 	for _, c := range chunks {
 		c.State = failover.State[Node]{}
-		if c.Upload.InPieces() {
-			placements[c] = layout.PiecePlacement(c.Upload, c.Index)
-		} else {
-			placements[c] = r.placement(namespace, c.Object.Key, c.Index)
-		}
+		placements[c] = r.placementOf(namespace, c)
 	}
 	delays := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
 	call := failover.Call[Node, *Chunk]{
