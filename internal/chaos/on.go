@@ -50,6 +50,7 @@ var names = [variants]string{
 	LateRequestIgnored:  "late-request-ignored",
 	FileBeforeRow:       "file-before-row",
 	CommitUncovered:     "commit-uncovered",
+	WriterTrusted:       "writer-trusted",
 	ConfirmBeforeSync:   "confirm-before-sync",
 	DirectoryUnsynced:   "directory-unsynced",
 	SealIgnored:         "seal-ignored",

@@ -70,6 +70,8 @@ const (
 	FileBeforeRow
 	// CommitUncovered commits a value whose pieces lack synced copies.
 	CommitUncovered
+	// WriterTrusted marks the copies of a piece as synced when its writer seals it, without asking their holders.
+	WriterTrusted
 	// ConfirmBeforeSync confirms a copy without syncing its file.
 	ConfirmBeforeSync
 	// DirectoryUnsynced confirms a copy without syncing its directory entry.

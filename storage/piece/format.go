@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/zeebo/xxh3"
 
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -220,6 +221,9 @@ func (b *Batch) Verify(checksums []uint64) bool {
 	for i := range found {
 		c := Chunk{Upload: b.Upload, Index: b.First + int64(i), Size: len(b.Data(i))}
 		found[i] = c.encode(b.Buf[b.Offset(i)-headerSize:][:recordSize(c.Size)])
+	}
+	if chaos.Broken(chaos.PeerUnverified) {
+		found = checksums
 	}
 	if !slices.Equal(found, checksums) {
 		return false

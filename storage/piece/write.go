@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/dustin/go-humanize"
 
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/fsutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -156,6 +157,10 @@ func (s *Store) Write(id ID, b *Batch, release func()) error {
 	if err != nil {
 		release()
 		return err
+	}
+	if chaos.Broken(chaos.BusySlotReused) {
+		release()
+		release = func() {}
 	}
 	write := func() {
 		defer w.writes.Done()
@@ -343,10 +348,16 @@ func (s *Store) seal(e *entry, w *writer, c Contents) error {
 	s.mu.Lock()
 	s.publishLocked(e, c)
 	s.mu.Unlock()
+	if chaos.Broken(chaos.DirectoryUnsynced) {
+		return nil
+	}
 	return fsutil.SyncDir(s.cfg.FS, d.dir)
 }
 
 func (s *Store) syncFile(path string, w *writer) error {
+	if chaos.Broken(chaos.ConfirmBeforeSync) {
+		return nil
+	}
 	if w != nil {
 		return w.use(vfs.File.SyncData)
 	}

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -217,7 +218,7 @@ func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error
 
 // applyPieces returns the outcome of each step of op, or none if op is from an earlier term.
 func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOutcome, error) {
-	if op.GetTerm() != s.applyingTerm {
+	if op.GetTerm() != s.applyingTerm && !chaos.Broken(chaos.RowsUnfenced) {
 		return nil, nil
 	}
 	outcomes := make([]kvdv1.WriteOutcome, len(op.GetSteps()))
@@ -255,7 +256,7 @@ func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Pi
 	}
 	// The leader repeats an attempt with other holders if some refuse it.
 	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
-	if err != nil || Sealed(old) || old.GetAttempt() > p.Attempt {
+	if err != nil || (Sealed(old) && !chaos.Broken(chaos.SealIgnored)) || old.GetAttempt() > p.Attempt {
 		return outcomeConflict, err
 	}
 	return outcomeApplied, s.savePiece(b, p)
@@ -310,7 +311,7 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
 	// The leader may have decided without knowing of an earlier entry, on which it had given up.
-	if SyncedCopies(p) < min(before, int(p.RequiredCopies)) {
+	if SyncedCopies(p) < min(before, int(p.RequiredCopies)) && !chaos.Broken(chaos.DropBeforeConfirm) {
 		return outcomeConflict, nil
 	}
 	return outcomeApplied, s.savePiece(b, p)
@@ -332,7 +333,7 @@ const (
 func (s *Shard) Coverage(m layout.Manifest) (Coverage, error) { return coverage(s.Store, m) }
 
 func coverage(r auxScanner, m layout.Manifest) (Coverage, error) {
-	if !m.ID.InPieces() {
+	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return Covered, nil
 	}
 	size := m.OwnBytes()

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/server/internal/replica"
 	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -99,7 +100,7 @@ func (k *Keeper) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*k
 	if err != nil {
 		return nil, err
 	}
-	if len(released) > 0 {
+	if len(released) > 0 && !chaos.Broken(chaos.SweepStale) {
 		if _, err := k.cfg.Barrier(ctx, req.GetShard()); err != nil {
 			return nil, err
 		}

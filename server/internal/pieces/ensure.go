@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 )
 
@@ -195,6 +196,10 @@ func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error
 	errs := make([]error, len(copies))
 	concurrently(copies, func(i int, c *kvdv1.PieceCopy) {
 		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: cmp.Or(t.goal.sightings[c.GetId()], c.GetNodeId())}
+		if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
+			answers[i].Synced = true
+			return
+		}
 		if node := answers[i].NodeId; v.isMember(node) {
 			var synced []bool
 			synced, errs[i] = t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: c.GetId()})
@@ -234,7 +239,11 @@ func (t *task) addCopies(ctx context.Context) error {
 			continue
 		}
 		c := newCopy(m)
-		if err := t.update(ctx, &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}); err != nil || t.piece == nil {
+		begin := &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}
+		if chaos.Broken(chaos.DropBeforeConfirm) && !t.goal.forWriter {
+			begin.Drop = []uint64{t.piece.GetCopies()[0].GetId()}
+		}
+		if err := t.update(ctx, begin); err != nil || t.piece == nil {
 			return err
 		}
 		result := &kvdv1.PieceOp_Update{Set: []*kvdv1.PieceCopy{{Id: c.Id, NodeId: node, Synced: true}}}

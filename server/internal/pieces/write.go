@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -91,6 +92,9 @@ func (k *Keeper) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.
 		p := k.place(req, id, refused)
 		if p == nil {
 			return nil, refused.err(k.view().required)
+		}
+		if chaos.Broken(chaos.FileBeforeRow) {
+			_ = k.holders.prepare(ctx, p, p.Copies[0], owner)
 		}
 		step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
 		outcome, err := l.commit(ctx, step)

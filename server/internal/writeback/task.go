@@ -116,6 +116,9 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if ctx.Err() != nil {
 			return false
 		}
+		if chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.index+1) != nil {
+			return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD}) == nil
+		}
 		impossible := errors.Is(err, errSourceLost) || isInvalidKey(err)
 		f := &failure{err: t.explain(err), began: began, impossible: impossible}
 		reason := f.err.GetDetail().GetReason()
