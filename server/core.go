@@ -131,7 +131,10 @@ func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, er
 
 // Damage returns the corruption or divergence that the node has found while running, if any.
 func (c *Core) Damage() error {
-	err := cmp.Or(c.n.life.Damage(), c.n.host.Group(0).Status().Halted)
+	err := c.n.life.Damage()
+	if meta := c.n.host.Group(0); meta != nil {
+		err = cmp.Or(err, meta.Status().Halted)
+	}
 	for shard := range c.n.members.Spec().GetShards() {
 		if r := c.n.replicas.Get(shard + 1); r != nil {
 			err = cmp.Or(err, r.Raft.Status().Halted)
@@ -196,6 +199,21 @@ func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.host.Group(0), cmd)
 	return err
 }
+
+// Join proposes a new member to the meta group, which this node must lead.
+func (c *Core) Join(ctx context.Context, r *kvdv1.NodeRecord) error {
+	_, err := c.n.metaClient.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: r}})
+	return err
+}
+
+// Metadata returns a server's state of the meta group.
+func (c *Core) Metadata(ctx context.Context) (*kvdv1.Metadata, error) {
+	resp, err := c.n.metaClient.GetMetadata(ctx, &kvdv1.GetMetadataRequest{})
+	return resp.GetMetadata(), err
+}
+
+// InstallMetadata gives a cache node a result of Metadata, unless it has a newer one.
+func (c *Core) InstallMetadata(md *kvdv1.Metadata) { c.n.mirror.Install(md) }
 
 // Configuration returns the local replica's view of a shard, or nil if there is no local replica.
 func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {

@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"fmt"
 	"io"
 	"maps"
@@ -23,12 +24,11 @@ const bucketHost = 98
 // A bucket is the origin of the writable namespace. It records its changes in the history.
 type bucket struct {
 	s       *sim
-	blocked bool // changes stay on the network
+	blocked bool                      // writes stay on the network
+	uploads map[string]map[int][]byte // parts by upload ID and number
 
-	mu       sync.Mutex
-	objects  map[string]*object
-	uploads  map[string]map[int][]byte // parts by upload ID and number
-	sequence int                       // of the latest version or upload ID
+	mu      sync.Mutex
+	objects map[string]*object // the nodes' goroutines read it
 }
 
 type object struct {
@@ -62,13 +62,6 @@ func (b *bucket) valueOf(key string) uint64 {
 	return 0
 }
 
-func (b *bucket) newID() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.sequence++
-	return fmt.Sprint(b.sequence)
-}
-
 // replace stores o at a key that has the given version, or deletes the key if o is nil.
 func (b *bucket) replace(key, version string, o *object) error {
 	b.mu.Lock()
@@ -80,6 +73,9 @@ func (b *bucket) replace(key, version string, o *object) error {
 		delete(b.objects, key)
 	default:
 		b.objects[key] = o
+	}
+	if !strings.HasPrefix(key, origin.UploadDir) && !strings.HasPrefix(key, origin.MarkDir) {
+		b.record(key, o)
 	}
 	return nil
 }
@@ -111,33 +107,24 @@ func (b *bucket) record(key string, o *object) {
 	s.trace("bucket: %s has value %d %s", key, op.Got, op.Corruption)
 }
 
-// A bucketDriver implements origin.Driver. Requests with a visible effect travel as packets, and all
-// others are answered at once.
+// A bucketDriver implements origin.Driver. Writes travel as packets, and reads are answered at once.
 type bucketDriver struct {
 	*bucket
 	from *boot
 }
 
-// change is like bucket.replace, but waits for the network. A request whose sender has given up is
-// not applied; the model test of package writeback covers those.
-func (d *bucketDriver) change(ctx context.Context, key, version string, o *object) error {
-	if strings.HasPrefix(key, origin.UploadDir) || strings.HasPrefix(key, origin.MarkDir) {
-		return d.replace(key, version, o)
-	}
+// request sends a write over the network, and returns the result of apply. A request whose sender has
+// given up is not applied; the model test of package writeback covers those.
+func (d *bucketDriver) request(ctx context.Context, label string, apply func() error) error {
 	result := make(chan error, 1)
 	d.s.outbox.post(&packet{
 		from:  d.from.n.id,
 		to:    bucketHost,
-		label: "change " + key,
+		label: label,
 		arrive: func() {
-			if ctx.Err() != nil || d.from.dead.Load() {
-				return
+			if ctx.Err() == nil && !d.from.dead.Load() {
+				result <- apply()
 			}
-			err := d.replace(key, version, o)
-			if err == nil {
-				d.record(key, o)
-			}
-			result <- err
 		},
 		lose: func() { result <- origin.ErrUnavailable },
 	})
@@ -149,17 +136,17 @@ func (d *bucketDriver) change(ctx context.Context, key, version string, o *objec
 	}
 }
 
-func (d *bucketDriver) write(ctx context.Context, w origin.Write, data []byte) (version string, err error) {
+func (b *bucket) newObject(w origin.Write, data []byte) *object {
 	attributes := layout.Attributes{ContentType: w.ContentType, Metadata: w.Metadata, Headers: w.Headers}
 	o := &object{writeID: w.ID, data: data}
 	o.Object = origin.Object{
 		Key:        w.Key,
 		Size:       int64(len(data)),
-		Version:    d.newID(),
+		Version:    fmt.Sprint(w.ID, "@", time.Now().UnixNano()),
 		ModTime:    time.Now(),
 		Attributes: string(attributes.Encode()),
 	}
-	return o.Version, d.change(ctx, w.Key, w.Replaces, o)
+	return o
 }
 
 func (d *bucketDriver) Close() error { return nil }
@@ -207,72 +194,77 @@ func (d *bucketDriver) Put(ctx context.Context, w origin.Write, payload *origin.
 	if err != nil {
 		return "", err
 	}
-	return d.write(ctx, w, data)
+	o := d.newObject(w, data)
+	return o.Version, d.request(ctx, "put "+w.Key, func() error { return d.replace(w.Key, w.Replaces, o) })
 }
 
 func (d *bucketDriver) Delete(ctx context.Context, key, version string) error {
-	return d.change(ctx, key, version, nil)
+	return d.request(ctx, "delete "+key, func() error { return d.replace(key, version, nil) })
 }
 
-func (d *bucketDriver) CreateUpload(context.Context, origin.Write) (string, error) {
-	id := d.newID()
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.uploads[id] = map[int][]byte{}
-	return id, nil
+func (d *bucketDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
+	id := rand.Text()
+	return id, d.request(ctx, "create upload "+w.Key, func() error {
+		d.uploads[id] = map[int][]byte{}
+		return nil
+	})
 }
 
-func (d *bucketDriver) setPart(u origin.Upload, number int, data []byte) (tag string, err error) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.uploads[u.ID] == nil {
-		return "", origin.ErrNoUpload
-	}
-	d.uploads[u.ID][number] = data
-	return fmt.Sprint("part ", number), nil
+func (d *bucketDriver) putPart(ctx context.Context, u origin.Upload, number int, data []byte) (string, error) {
+	tag := fmt.Sprintf("part %d of %s", number, u.Key)
+	return tag, d.request(ctx, tag, func() error {
+		if d.uploads[u.ID] == nil {
+			return origin.ErrNoUpload
+		}
+		d.uploads[u.ID][number] = data
+		return nil
+	})
 }
 
 func (d *bucketDriver) PutPart(
-	_ context.Context, u origin.Upload, p origin.Part, payload *origin.Payload,
+	ctx context.Context, u origin.Upload, p origin.Part, payload *origin.Payload,
 ) (string, error) {
 	data, err := io.ReadAll(payload.Open())
 	if err != nil {
 		return "", err
 	}
-	return d.setPart(u, p.Number, data)
+	return d.putPart(ctx, u, p.Number, data)
 }
 
 func (d *bucketDriver) CopyParts(
-	_ context.Context, u origin.Upload, source origin.Object, _ func(),
+	ctx context.Context, u origin.Upload, source origin.Object, _ func(),
 ) ([]origin.Part, error) {
 	o := d.get(source.Key)
 	if o == nil || o.Version != source.Version {
 		return nil, origin.ErrChanged
 	}
-	tag, err := d.setPart(u, 1, o.data)
+	tag, err := d.putPart(ctx, u, 1, o.data)
 	return []origin.Part{{Number: 1, Tag: tag}}, err
 }
 
 func (d *bucketDriver) Complete(
 	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
 ) (string, error) {
-	d.mu.Lock()
-	uploaded := d.uploads[u.ID]
-	delete(d.uploads, u.ID)
-	d.mu.Unlock()
-	var data []byte
-	for _, p := range parts {
-		if uploaded[p.Number] == nil {
-			return "", origin.ErrNoUpload
+	o := d.newObject(w, nil)
+	return o.Version, d.request(ctx, "complete "+w.Key, func() error {
+		for _, p := range parts {
+			if d.uploads[u.ID][p.Number] == nil {
+				return origin.ErrNoUpload
+			}
+			o.data = append(o.data, d.uploads[u.ID][p.Number]...)
 		}
-		data = append(data, uploaded[p.Number]...)
-	}
-	return d.write(ctx, w, data)
+		o.Size = int64(len(o.data))
+		err := d.replace(w.Key, w.Replaces, o)
+		if err == nil {
+			delete(d.uploads, u.ID)
+		}
+		return err
+	})
 }
 
-func (d *bucketDriver) Abort(_ context.Context, u origin.Upload) error {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	delete(d.uploads, u.ID)
-	return nil
+func (d *bucketDriver) Abort(ctx context.Context, u origin.Upload) error {
+	return d.request(ctx, "abort "+u.Key, func() error {
+		delete(d.uploads, u.ID)
+		return nil
+	})
 }

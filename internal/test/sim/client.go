@@ -24,6 +24,7 @@ const (
 	// These timeouts are not whole milliseconds, so they never expire at the same instant as
 	// another timer. The runtime fires simultaneous timers in random order.
 	callTimeout    = 80*time.Millisecond + 137*time.Microsecond // per operation
+	writeTimeout   = 3 * callTimeout                            // in a writable namespace, where a write takes more requests
 	connectTimeout = 15*time.Millisecond + 311*time.Microsecond
 )
 
@@ -79,6 +80,9 @@ func (a *actor) run(ctx context.Context) {
 	}
 	if a.s.run.Writable {
 		cfg.Namespace = writableName
+		if i := a.id - clientIDBase; i <= localWriters {
+			cfg.HostID = a.s.nodes[len(a.s.nodes)-i].host() // of a cache node, if there are any
+		}
 	}
 	if a.noCache {
 		tuning.Of(&cfg).MaxLocations = -1
@@ -133,7 +137,14 @@ func (a *actor) jitter(id uint64) float64 {
 
 // do executes op and records its outcome.
 func (a *actor) do(ctx context.Context, op *history.Op) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	timeout := callTimeout
+	if a.s.run.Writable && op.Kind.Stores() {
+		timeout = writeTimeout
+		if op.Size == shardSize {
+			timeout = patientTimeout
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	a.opCtx = ctx
 	if op.Composed() {

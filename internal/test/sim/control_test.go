@@ -30,7 +30,8 @@ const checkTimeout = 5 * time.Second
 // them with jepsen --control.
 var rareVariants = []string{
 	"overwrite-reversed",
-	// The simulator has no writable namespaces.
+	// Unit tests catch these.
+	"rows-unfenced",
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
 }
 
@@ -49,6 +50,18 @@ var focusOf = map[chaos.Variant]string{
 	chaos.SnapshotUnannounced: "catch up",
 	chaos.TermAfterMessage:    "fast election",
 	chaos.Unfenced:            "slow successor",
+
+	chaos.BusySlotReused:    "full buffers",
+	chaos.CommitUncovered:   "unsealed commit",
+	chaos.ConfirmBeforeSync: "blackout",
+	chaos.DirectoryUnsynced: "blackout",
+	chaos.DropBeforeConfirm: "sweep during repair",
+	chaos.FileBeforeRow:     "uncommitted record",
+	chaos.LostChangeSkipped: "holders lost",
+	chaos.PeerUnverified:    "wrong read",
+	chaos.SealIgnored:       "late open",
+	chaos.SweepStale:        "stale sweeper",
+	chaos.WriterTrusted:     "blackout",
 }
 
 // optionsFor returns the kind of run that can expose a deliberate bug.

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"math/rand/v2"
+	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -9,6 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/internal/test/memfs"
+	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // disk is an in-memory file system that can lose power before any operation.
@@ -110,6 +112,9 @@ func (d *disk) OpenDir(name string) (vfs.File, error) { return d.file(d.FS.OpenD
 
 func (d *disk) Remove(name string) error {
 	d.step()
+	if isCopy(name) {
+		d.boot.n.s.copyRemoved.Store(true)
+	}
 	return d.FS.Remove(name)
 }
 
@@ -138,7 +143,41 @@ func (f *file) Write(p []byte) (int, error) {
 	return f.File.Write(p)
 }
 
+// driveLabel starts the labels of the packets that stand for calls to a drive.
+const driveLabel = "drive "
+
+func isCopy(name string) bool {
+	_, ok := piece.ParseName(path.Base(name))
+	return ok
+}
+
+// wait lets other events precede a call for the copy of a piece. Other files are used on the simulator's
+// goroutine, which must not block.
+func (f *file) wait(call string) error {
+	if !isCopy(f.name) {
+		return nil
+	}
+	b := f.d.boot
+	done := make(chan struct{})
+	b.n.s.outbox.post(&packet{
+		from:   b.n.id,
+		to:     b.n.id,
+		label:  driveLabel + call + " " + path.Base(f.name),
+		local:  true,
+		arrive: func() { close(done) },
+	})
+	select {
+	case <-done:
+		return nil
+	case <-b.ctx.Done():
+		return b.ctx.Err()
+	}
+}
+
 func (f *file) WriteAt(p []byte, off int64) (int, error) {
+	if err := f.wait("write"); err != nil {
+		return 0, err
+	}
 	f.d.step()
 	return f.File.WriteAt(p, off)
 }
@@ -154,6 +193,9 @@ func (f *file) SyncTo(length int64) (bool, error) {
 }
 
 func (f *file) SyncData() error {
+	if err := f.wait("sync"); err != nil {
+		return err
+	}
 	f.d.step()
 	if strings.Contains(f.name, "/wal/") {
 		f.d.mu.Lock()

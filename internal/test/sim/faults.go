@@ -105,6 +105,9 @@ func (s *sim) timeStep() time.Duration {
 }
 
 func (s *sim) operation() *history.Op {
+	if s.run.Writable && s.chance(5) { // nothing replaces it, so checkDurable follows it until its upload
+		return &history.Op{Kind: history.Put, Key: s.freshKey()}
+	}
 	if s.run.Compose {
 		return s.composedOperation()
 	}

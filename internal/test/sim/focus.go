@@ -14,31 +14,54 @@ import (
 type focus struct {
 	tune     func(*params) // adjusts the parameters of a plain three-node run; may be nil
 	scenario func(s *sim, leader *node)
+	writable bool // implies Options.Writable
 }
 
-const focusRounds = 12
+const (
+	focusRounds = 12
+	// writableRounds is lower, because those scenarios leave less to chance.
+	writableRounds = 3
+)
 
 var focuses = map[string]focus{
-	"fast election":    {nil, (*sim).fastElection},
-	"hidden election":  {nil, func(s *sim, _ *node) { s.hiddenElection() }},
-	"stale quorum":     {withMoves, (*sim).staleQuorum},
-	"recreate replica": {withMoves, (*sim).recreateReplica},
-	"expiry":           {func(p *params) { p.ttl = true }, (*sim).overwriteDuringExpiry},
-	"hidden restart":   {func(p *params) { p.mapped = true }, func(s *sim, _ *node) { s.hiddenRestart() }},
-	"eviction":         {(*params).shrinkArena, func(s *sim, _ *node) { s.evictDuringRead() }},
-	"isolated write":   {nil, (*sim).isolatedWrite},
-	"slow successor":   {nil, (*sim).slowSuccessor},
-	"growth":           {nil, (*sim).hiddenGrowth},
-	"catch up":         {nil, (*sim).hiddenCatchUp},
+	"fast election":    {scenario: (*sim).fastElection},
+	"hidden election":  {scenario: func(s *sim, _ *node) { s.hiddenElection() }},
+	"stale quorum":     {tune: withMoves, scenario: (*sim).staleQuorum},
+	"recreate replica": {tune: withMoves, scenario: (*sim).recreateReplica},
+	"expiry":           {tune: func(p *params) { p.ttl = true }, scenario: (*sim).overwriteDuringExpiry},
+	"hidden restart":   {tune: func(p *params) { p.mapped = true }, scenario: func(s *sim, _ *node) { s.hiddenRestart() }},
+	"eviction":         {tune: (*params).shrinkArena, scenario: func(s *sim, _ *node) { s.evictDuringRead() }},
+	"isolated write":   {scenario: (*sim).isolatedWrite},
+	"slow successor":   {scenario: (*sim).slowSuccessor},
+	"growth":           {scenario: (*sim).hiddenGrowth},
+	"catch up":         {scenario: (*sim).hiddenCatchUp},
+
+	"blackout":            {scenario: (*sim).blackout, writable: true},
+	"holder dies":         {scenario: (*sim).holderDies, writable: true},
+	"uncommitted record":  {scenario: (*sim).uncommittedRecord, writable: true},
+	"unsealed commit":     {scenario: (*sim).unsealedCommit, writable: true},
+	"late open":           {scenario: (*sim).lateOpen, writable: true},
+	"wrong read":          {scenario: (*sim).wrongRead, writable: true},
+	"full buffers":        {scenario: (*sim).fullBuffers, writable: true},
+	"sweep during repair": {tune: withSpares, scenario: (*sim).sweepDuringRepair, writable: true},
+	"stale sweeper":       {scenario: (*sim).staleSweeper, writable: true},
+	"partners drain":      {tune: withSpares, scenario: (*sim).partnersDrain, writable: true},
+	"holders lost":        {scenario: (*sim).holdersLost, writable: true},
 }
 
 func withMoves(p *params) { p.nodes, p.moves = 4, true }
 
+func withSpares(p *params) { p.nodes = 5 }
+
 func (s *sim) focusRun(f focus) {
+	rounds := focusRounds
+	if f.writable {
+		rounds = writableRounds
+	}
 	ready := func() bool {
 		return s.finishMoves() && s.serving() && !slices.ContainsFunc(s.clients, func(a *actor) bool { return !a.idle() })
 	}
-	for range focusRounds {
+	for range rounds {
 		if len(s.res.Violations) > 0 || !s.tickUntil(healBound, ready) {
 			return
 		}

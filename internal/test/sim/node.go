@@ -29,6 +29,7 @@ const (
 type node struct {
 	s     *sim
 	id    int
+	role  kvdv1.Role
 	mem   *memfs.FS
 	clock *clock.Manual
 	boot  *boot // the current process; nil while the node is down
@@ -67,6 +68,8 @@ type boot struct {
 }
 
 func (n *node) host() string { return fmt.Sprintf("n%d", n.id) }
+
+func (n *node) isCache() bool { return n.role == kvdv1.Role_ROLE_CACHE }
 
 func (s *sim) node(id int) *node { return s.nodes[id-1] }
 
@@ -113,6 +116,7 @@ func (n *node) start() {
 			QuiesceTicks:     s.opt.quiesce,
 			LogRetainEntries: s.opt.logEntries,
 			LogRetainBytes:   1 << 20,
+			Role:             n.role,
 			HostID:           n.host(),
 		},
 		Spec:          cmp.Or(n.foreign, s.spec),
@@ -145,6 +149,9 @@ func (n *node) start() {
 	if err != nil {
 		n.fail(err)
 		return
+	}
+	if n.isCache() {
+		b.core.InstallMetadata(s.metadata)
 	}
 	b.core.Register(b.service)
 	b.steps = b.core.Host().Steps()

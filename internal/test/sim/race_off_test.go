@@ -4,6 +4,7 @@ package sim
 
 import (
 	"fmt"
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -20,15 +21,15 @@ func TestReplay(t *testing.T) {
 	if testing.Short() {
 		n = 1
 	}
-	there := map[string]string{}
-	for _, m := range seedLine.FindAllStringSubmatch(child(t, from, n), -1) {
-		there[m[1]] = m[2]
-	}
-	require.Len(t, there, n)
-	for seed := uint64(from); seed < from+uint64(n); seed++ {
-		for range 2 {
-			r := runSeed(t, seed)
-			require.Equal(t, there[fmt.Sprint(seed)], fmt.Sprintf("%016x", r.Hash), "seed %d", seed)
-		}
+	for _, s := range suites[:1] {
+		t.Run(s.test, func(t *testing.T) {
+			there := s.hashes(t, os.Args[0], from, n)
+			for seed := uint64(from); seed < from+uint64(n); seed++ {
+				for range 2 {
+					r := runWith(t, seed, s.options(seed))
+					require.Equal(t, there[fmt.Sprint(seed)], fmt.Sprintf("%016x", r.Hash), "seed %d", seed)
+				}
+			}
+		})
 	}
 }

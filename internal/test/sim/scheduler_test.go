@@ -25,19 +25,9 @@ var runtimePatches = []struct{ from, to string }{
 // default with a build tag because it patches the source of a specific Go runtime version.
 func TestReplayInAnyOrder(t *testing.T) {
 	const from, n = 80, 16
-	usual := hashes(t, os.Args[0], from, n)
-	require.Len(t, usual, n)
-	require.Equal(t, usual, hashes(t, buildPatched(t), from, n),
+	usual := plainSuite.hashes(t, os.Args[0], from, n)
+	require.Equal(t, usual, plainSuite.hashes(t, buildPatched(t), from, n),
 		"trace hashes differ; internal/test/sim/DESIGN.md explains how to find the divergence")
-}
-
-// hashes runs n seeds in the given test binary and returns their trace hashes by seed.
-func hashes(t *testing.T, program string, from uint64, n int) map[string]string {
-	is := map[string]string{}
-	for _, m := range seedLine.FindAllStringSubmatch(childOf(t, program, from, n), -1) {
-		is[m[1]] = m[2]
-	}
-	return is
 }
 
 // buildPatched builds the test binary with runtimePatches and returns its path.

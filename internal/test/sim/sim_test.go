@@ -112,24 +112,38 @@ func runWith(t *testing.T, seed uint64, opt Options) *Result {
 	return r
 }
 
-// TestSim runs a range of seeds. A run uses one CPU, so the range is split across child processes.
-func TestSim(t *testing.T) {
+// A suite is a test that runs a range of seeds.
+type suite struct {
+	test    string
+	options func(seed uint64) Options
+}
+
+var (
+	plainSuite    = suite{"TestSim", func(uint64) Options { return Options{} }}
+	writableSuite = suite{"TestWritable", func(seed uint64) Options { return Options{Writable: true, Compose: seed%2 == 0} }}
+
+	suites = []suite{plainSuite, writableSuite}
+)
+
+// run runs n seeds and returns how often each event occurred. A run uses one CPU, so the range is split across
+// child processes. If the flags select seeds for this process, it runs those instead and returns nil.
+func (s suite) run(t *testing.T, n int) map[string]int {
 	switch {
 	case *seedFlag != 0:
-		runSeed(t, *seedFlag)
-		return
-	case *childFlag || processors == 1:
+		runWith(t, *seedFlag, s.options(*seedFlag))
+		return nil
+	case *childFlag:
 		for i := range uint64(*seedsFlag) {
-			runSeed(t, *fromFlag+i)
+			runWith(t, *fromFlag+i, s.options(*fromFlag+i))
 		}
-		return
+		return nil
 	}
-	each := (*seedsFlag + processors - 1) / processors
+	each := (n + processors - 1) / processors
 	var wg sync.WaitGroup
 	outputs := make([]string, processors)
 	for i := range processors {
 		wg.Go(func() {
-			outputs[i] = child(t, *fromFlag+uint64(i*each), min(each, *seedsFlag-i*each))
+			outputs[i] = s.child(t, os.Args[0], *fromFlag+uint64(i*each), min(each, n-i*each))
 		})
 	}
 	wg.Wait()
@@ -139,15 +153,20 @@ func TestSim(t *testing.T) {
 		for _, m := range seedLine.FindAllStringSubmatch(out, -1) {
 			seeds++
 			for _, c := range countIn.FindAllStringSubmatch(m[3], -1) {
-				n, err := strconv.Atoi(c[2])
+				count, err := strconv.Atoi(c[2])
 				require.NoError(t, err)
-				total[strings.TrimSpace(c[1])] += n
+				total[strings.TrimSpace(c[1])] += count
 			}
 		}
 	}
 	t.Logf("%d seeds: %v", seeds, total)
-	require.Equal(t, *seedsFlag, seeds)
-	if seeds < 50 {
+	require.Equal(t, n, seeds)
+	return total
+}
+
+func TestSim(t *testing.T) {
+	total := plainSuite.run(t, *seedsFlag)
+	if total == nil || *seedsFlag < 50 {
 		return // too few seeds to cover every kind of event
 	}
 	for _, kind := range []string{"get ok", "put ok", "put unknown", "crash", "power failure",
@@ -166,15 +185,22 @@ var (
 	countIn  = regexp.MustCompile(`([A-Za-z ]+):(\d+)`)
 )
 
-// child runs n seeds in a child process and returns its output.
-func child(t *testing.T, from uint64, n int) string { return childOf(t, os.Args[0], from, n) }
+// hashes runs n seeds in the given test binary and returns their trace hashes by seed.
+func (s suite) hashes(t *testing.T, program string, from uint64, n int) map[string]string {
+	hashes := map[string]string{}
+	for _, m := range seedLine.FindAllStringSubmatch(s.child(t, program, from, n), -1) {
+		hashes[m[1]] = m[2]
+	}
+	require.Len(t, hashes, n)
+	return hashes
+}
 
-// childOf is like child but runs the given test binary.
-func childOf(t *testing.T, program string, from uint64, n int) string {
+// child runs n seeds in the given test binary and returns its output.
+func (s suite) child(t *testing.T, program string, from uint64, n int) string {
 	if n <= 0 {
 		return ""
 	}
-	cmd := exec.Command(program, "-test.run", "^TestSim$", "-test.v", "-child", "-from", fmt.Sprint(from),
+	cmd := exec.Command(program, "-test.run", "^"+s.test+"$", "-test.v", "-child", "-from", fmt.Sprint(from),
 		"-seeds", fmt.Sprint(n), "-steps", fmt.Sprint(*stepsFlag))
 	out, err := cmd.CombinedOutput()
 	if err != nil {

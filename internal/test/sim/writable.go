@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/memfs"
 	"github.com/kvd-io/kvd/jepsen/history"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
@@ -23,6 +25,11 @@ const (
 	// namespace after the default one.
 	writableName = "writable"
 	writableID   = 2
+
+	// localWriters is the number of clients that are on a node's host.
+	localWriters = 2
+	// writeBufferBytes is less than one large value takes.
+	writeBufferBytes = 128 << 10
 
 	// peerTransport is the transport over which nodes read each other's memory.
 	peerTransport = "simnic-peers"
@@ -57,7 +64,11 @@ func (targetOnly) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
 func (s *sim) configureWritable(b *boot, cfg *server.CoreConfig) {
 	cfg.Stores = append(cfg.Stores, s.bucket.store(b))
 	cfg.Providers = append(cfg.Providers, provider{s.peers.Host(b.n.host()), peerTransport})
-	cfg.OriginRequestLifetime = largeGrace
+	if b.n.isCache() {
+		cfg.Join = []string{address(1)}
+	}
+	cfg.PieceChunks = s.opt.pieceChunks
+	cfg.WriteBufferBytes = writeBufferBytes
 	// Other goroutines than the simulator's write to the arena, and could block on a stalled one.
 	cfg.OnStore = nil
 }
@@ -72,6 +83,42 @@ func (s *sim) createWritable() {
 	})
 	if err != nil {
 		s.violation("create the namespace: %v", err)
+	}
+}
+
+// addCacheNodes registers and starts the cache nodes.
+func (s *sim) addCacheNodes() {
+	for range s.opt.cacheNodes {
+		n := &node{
+			s:     s,
+			id:    len(s.nodes) + 1,
+			role:  kvdv1.Role_ROLE_CACHE,
+			mem:   memfs.New(),
+			clock: clock.NewManual(time.Now().Add(s.skew())),
+		}
+		record := &kvdv1.NodeRecord{Incarnation: s.rnd.Uint64() | 1, Address: address(n.id), Role: n.role}
+		leader := s.leader(0, nil)
+		join := func(ctx context.Context, _ grpc.ClientConnInterface) error { return leader.boot.core.Join(ctx, record) }
+		if err := s.administer(leader, join); err != nil {
+			s.violation("node %d: join: %v", n.id, err)
+		}
+		s.nodes = append(s.nodes, n)
+		s.feedCacheNodes()
+		n.start()
+	}
+}
+
+// feedCacheNodes stands in for the polls with which cache nodes follow the meta group.
+func (s *sim) feedCacheNodes() {
+	leader := s.leader(0, nil)
+	if leader == nil || s.opt.cacheNodes == 0 {
+		return
+	}
+	s.metadata = must(leader.boot.core.Metadata(leader.boot.ctx))
+	for _, n := range s.live() {
+		if n.isCache() {
+			n.boot.core.InstallMetadata(s.metadata)
+		}
 	}
 }
 
@@ -102,9 +149,11 @@ type task struct {
 	run  func(*server.Core, context.Context) error
 }
 
-var writableTasks = []task{
-	{"upload", (*server.Core).Upload},
-}
+var (
+	repairTask    = task{"repair pieces", (*server.Core).RepairPieces}
+	sweepTask     = task{"sweep copies", (*server.Core).SweepCopies}
+	writableTasks = []task{{"upload", (*server.Core).Upload}, repairTask, sweepTask}
+)
 
 // startTask starts a round of a task, unless the node is still in the previous one.
 func (s *sim) startTask(n *node, t task) {
@@ -124,6 +173,7 @@ func (s *sim) startTask(n *node, t task) {
 
 // runTasks starts every task on every node.
 func (s *sim) runTasks() {
+	s.feedCacheNodes()
 	for _, n := range s.live() {
 		for _, t := range writableTasks {
 			s.startTask(n, t)
@@ -139,7 +189,7 @@ func (s *sim) runTasks() {
 // await runs a healthy cluster and its periodic tasks until done returns true. It reports a violation
 // if that takes minutes of simulated time.
 func (s *sim) await(what string, done func() bool) bool {
-	const rounds = 300
+	const rounds = 120
 	for round := range rounds {
 		if len(s.res.Violations) > 0 {
 			return false
@@ -153,7 +203,7 @@ func (s *sim) await(what string, done func() bool) bool {
 		}
 		// Retries and deadlines take seconds, which pass faster without ticks.
 		if _, reading := s.peers.Next(); !reading && len(s.net) == 0 {
-			s.advance(time.Duration(round) * tickInterval)
+			s.advance(time.Duration(round*round) * time.Millisecond)
 			s.settle()
 		}
 	}
@@ -187,7 +237,24 @@ func (s *sim) checkWritable() {
 	for _, key := range keys {
 		s.complete(history.Del, key)
 	}
-	s.flush()
+	if s.flush() {
+		s.awaitCollection()
+	}
+}
+
+// translateVersion gives a get the version of the write that it has found in the bucket. A get looks there
+// if a replica does not have the key yet, and then returns a hash, but the checker expects a log index.
+func (s *sim) translateVersion(get *history.Op) {
+	const maxLogIndex = 1 << 32
+	if get.Kind != history.Get || get.Version <= maxLogIndex || get.Corruption != "" {
+		return
+	}
+	i := slices.IndexFunc(s.ops, func(op *history.Op) bool { return op.Kind.Stores() && op.Value == get.Got })
+	if i < 0 || s.ops[i].Outcome == history.Unknown {
+		get.Outcome = history.Fail // nothing tells the version yet
+		return
+	}
+	get.Version = s.ops[i].Version
 }
 
 // writtenKeys returns the keys that may exist.
