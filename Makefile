@@ -46,6 +46,7 @@ JEPSEN_TIME ?= 108s
 # jepsen-smoke injects only faults that take effect within seconds. A test checks that this seed
 # schedules all of them.
 SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
+PIECES_FAULTS ?= wipe,rollback,bit-flip,drain,kill-all,kill-writer
 SMOKE_SEED ?= 134
 
 .PHONY: help
@@ -162,7 +163,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
 	@$(GOTEST) -tags chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
-	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced
+	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
@@ -211,6 +212,7 @@ jepsen: ## check histories of real processes under faults (one hour; run as root
 	$(GO) run ./jepsen --workload all --transport all --nemesis all --rate 2500 --concurrency 24 --time $(JEPSEN_TIME) $(JEPSEN_ARGS)
 	@# The cache workload's few runs above do not reach every drive and origin fault.
 	$(GO) run ./jepsen --workload cache --nemesis drive,origin,network --concurrency 24 --time 30s --until-seen 5m $(JEPSEN_ARGS)
+	$(GO) run ./jepsen --workload large,compose,checkpoint --pieces --nemesis $(PIECES_FAULTS) --time 60s --until-seen 5m $(JEPSEN_ARGS)
 
 jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)

@@ -103,6 +103,18 @@ var controls = []control{
 	{variant: "log-unordered", pkg: "server/internal/writeback", test: "TestModel"},
 	{variant: "delete-before-log", pkg: "server/internal/writeback", test: "TestModel"},
 	{variant: "late-request-ignored", pkg: "server/internal/writeback", test: "TestModel"},
+	{variant: "file-before-row", sim: true},
+	{variant: "commit-uncovered", sim: true},
+	{variant: "writer-trusted", sim: true},
+	{variant: "confirm-before-sync", sim: true},
+	{variant: "directory-unsynced", sim: true},
+	{variant: "seal-ignored", sim: true},
+	{variant: "sweep-stale", sim: true},
+	{variant: "drop-before-confirm", sim: true},
+	{variant: "busy-slot-reused", sim: true},
+	{variant: "peer-unverified", sim: true},
+	{variant: "lost-change-skipped", sim: true},
+	{variant: "rows-unfenced", pkg: "server/internal/fsm", test: "TestPieceChanges"},
 	{variant: "checksum-ignored", workload: "register", nemesis: "none", transport: "tcp", set: hugeValues},
 }
 
