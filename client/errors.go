@@ -76,6 +76,9 @@ var (
 	ErrDirtyLimit = conn.ErrDirtyLimit
 	// ErrDirty means that a namespace was not dropped, because its origin lacks some of its writes.
 	ErrDirty = conn.ErrDirty
+	// ErrNotSaved means that a change of a tag, namespace or token is in effect, but is not in the state
+	// that the cluster keeps with kvd start --state. The cluster keeps trying to save it.
+	ErrNotSaved = conn.ErrNotSaved
 	// ErrPossibleLoss means that writes may have been lost before they reached the origin, as in a
 	// recovery from quorum loss. It lasts until an operator runs kvctl namespace acknowledge-loss.
 	ErrPossibleLoss = conn.ErrPossibleLoss

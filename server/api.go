@@ -77,7 +77,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 			Tokens:        n.tokens,
 			PeerHosts:     n.members.Hosts,
 			Unjoined:      func() bool { return n.members.Identity() == nil },
-			TokensCurrent: n.wouldKnowToken,
+			TokensCurrent: func(id string) bool { return n.state.Restored() && n.wouldKnowToken(id) },
 			Trust:         n.trust,
 			Life:          n.life,
 			Clock:         n.members.Clock(),
@@ -88,6 +88,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 		Gossip:            n.gossip,
 		Disk:              n.disk,
 		Stalls:            &n.stalls,
+		Restored:          func() bool { return n.state.Restored() },
 		Exporter:          n.export,
 		Activity:          &n.metrics.activity,
 		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
@@ -130,6 +131,7 @@ func (n *Node) openServices() {
 		WriteBack:  n.writeBack,
 		Pieces:     n.keeper,
 		Holder:     n.holder,
+		State:      n.state,
 		Sessions:   n.sessions,
 		Topology:   n.topology,
 		Quotas:     n.quotas,
@@ -151,9 +153,14 @@ func (n *Node) openClusterServices() {
 		Dial:   n.peers.ConnTo,
 	}
 	n.metaClient = &meta.Client{
-		Namespaces:  n.namespaces,
-		Tokens:      n.tokens,
-		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error { return n.cache.CheckOrigin(ctx, ns) },
+		Namespaces: n.namespaces,
+		Tokens:     n.tokens,
+		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+			if err := n.state.CheckOrigin(ns); err != nil {
+				return err
+			}
+			return n.cache.CheckOrigin(ctx, ns)
+		},
 		MarkOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 			if err := n.cache.MarkOrigin(ctx, ns); err != nil {
 				return err
@@ -210,6 +217,24 @@ func (n *Node) openDataServices() {
 	})
 	n.members.OnConflict(func() { n.sessions.EvictAll("another process has this node's identity") })
 	n.metrics.registry.MustRegister(n.sessions)
+	n.archive = n.newArchive()
+	// Writes need the state's permits, and the state reads catalogs from the shards.
+	n.catalogs = &catalog.Store{
+		ClusterID: n.members.Spec().GetClusterId(),
+		Router:    n.router,
+		Archive:   n.archive,
+		UploadTTL: n.cfg.ChunkGrace,
+		Copies: catalog.OpenCopies(catalog.CopiesConfig{
+			FS:        n.cfg.FS,
+			Dir:       n.cfg.DataDir,
+			ClusterID: n.ClusterID(),
+			Dropped:   n.namespaces.Dropped,
+			Peers:     func() []uint64 { return n.connectedNodes()[1:] },
+			Dial:      n.peers.ConnTo,
+			Logger:    n.log,
+		}),
+	}
+	n.state = n.newState()
 	n.kv = kv.New(kv.Config{
 		Spec:           n.members.Spec(),
 		BootID:         n.bootID,
@@ -226,6 +251,7 @@ func (n *Node) openDataServices() {
 		MaxNameSize:    maxNameSize,
 		CheckLoss:      func(namespace uint32) error { return n.writeBack.CheckLoss(namespace) },
 		UploadsBlocked: func(namespace uint32) string { return n.writeBack.Obstacle(namespace) },
+		AwaitWritable:  n.state.AwaitWritable,
 		Replicas:       n.replicas,
 		Namespaces:     n.metaClient,
 		Disk:           n.disk,
@@ -287,29 +313,15 @@ func (n *Node) openDataServices() {
 		Logger:      n.log,
 		Metrics:     n.metrics.registry,
 	})
-	catalogs := &catalog.Store{
-		ClusterID: n.members.Spec().GetClusterId(),
-		Local:     n.kv,
-		Router:    n.router,
-		Chunks:    n.chunks,
-		UploadTTL: n.cfg.ChunkGrace,
-		Copies: catalog.OpenCopies(catalog.CopiesConfig{
-			FS:        n.cfg.FS,
-			Dir:       n.cfg.DataDir,
-			ClusterID: n.ClusterID(),
-			Dropped:   n.namespaces.Dropped,
-			Peers:     func() []uint64 { return n.connectedNodes()[1:] },
-			Dial:      n.peers.ConnTo,
-			Logger:    n.log,
-		}),
-	}
+	n.catalogs.Local = n.kv
+	n.catalogs.Chunks = n.chunks
 	n.cache = cache.New(cache.Config{
 		NodeID:         n.members.NodeID(),
 		Cluster:        n.members.Spec(),
 		Stores:         n.cfg.Stores,
 		OriginBytes:    n.cfg.Memory.OriginReads(),
 		Namespaces:     n.metaClient,
-		Catalogs:       catalogs,
+		Catalogs:       n.catalogs,
 		Replicas:       n.kv,
 		Arena:          n.arena,
 		Disk:           n.diskCache,
@@ -328,8 +340,9 @@ func (n *Node) openDataServices() {
 		FollowsOrigins: n.cfg.OriginTTL > 0,
 		Namespaces:     n.namespaces,
 		Directory:      n.metaClient,
-		Catalogs:       catalogs,
+		Catalogs:       n.catalogs,
 		Cache:          n.cache,
+		State:          n.state,
 		Chunks:         n.chunks,
 		Life:           n.life,
 		Clock:          n.members.Clock(),
@@ -347,7 +360,7 @@ func (n *Node) openDataServices() {
 		Directory:       n.metaClient,
 		Shards:          n.kv,
 		Replica:         n.replicas.Get,
-		Catalogs:        catalogs,
+		Catalogs:        n.catalogs,
 		Cache:           n.cache,
 		Nodes:           n.connectedNodes,
 		Dial:            n.peers.ConnTo,
@@ -358,6 +371,7 @@ func (n *Node) openDataServices() {
 		Health:          &n.health,
 		Latest:          n.metaClient.Latest,
 		Sightings:       writeback.OpenSightings(n.cfg.FS, n.cfg.DataDir, n.log),
+		AwaitPermit:     n.state.AwaitUploadable,
 		WriteThrough:    n.cfg.WriteThroughNamespace,
 		Life:            n.life,
 		Clock:           n.members.Clock(),

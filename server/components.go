@@ -89,6 +89,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		HostID:           cfg.HostID,
 		NoZone:           cfg.NoZone,
 		NoRack:           cfg.NoRack,
+		Inherit:          cfg.inherit,
 		BootstrapTimeout: cfg.BootstrapTimeout,
 		BootstrapDelay:   cfg.BootstrapDelay,
 		DuplicateTimeout: cfg.DuplicateTimeout,
@@ -246,6 +247,7 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		Tokens:     n.tokens,
 		Registry:   n.registry,
 		Shards:     n.shardMap,
+		Link:       &n.link,
 	})
 	n.replicas, err = replica.Open(replica.Config{
 		FS:           n.cfg.FS,

@@ -146,6 +146,14 @@ type Config struct {
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
 	// All nodes must have the same names, and the same data under them.
 	Stores []origin.Store
+	// State, if set, is where the cluster keeps its cache namespaces, tokens and tags, as STORE/PREFIX. A new
+	// cluster starts from what is there. A node without the setting follows its cluster.
+	State string
+	// StateFrom, if set, is a state that is only read. A new cluster that has nothing in State starts with a
+	// copy of its read-only namespaces.
+	StateFrom string
+	// StateLease is how long a successor waits for this cluster if it fails. The default is 15 seconds.
+	StateLease time.Duration
 	// DiskCacheDirs hold the disk tier of cache namespaces, one directory per drive. By default it
 	// is inside DataDir.
 	DiskCacheDirs []string
@@ -221,6 +229,7 @@ func (c Config) withDefaults() Config {
 	c.MaxInlineBytes = cmp.Or(c.MaxInlineBytes, 1<<20)
 	c.MinFreeDisk = cmp.Or(c.MinFreeDisk, 256<<20)
 	c.OriginRequestLifetime = cmp.Or(c.OriginRequestLifetime, time.Minute)
+	c.StateLease = cmp.Or(c.StateLease, 15*time.Second)
 	c.LockTTL = cmp.Or(c.LockTTL, 30*time.Second)
 	c.ChunkGrace = cmp.Or(c.ChunkGrace, time.Minute)
 	c.Copies = cmp.Or(c.Copies, 2)
@@ -248,7 +257,7 @@ func (c Config) Validate() error {
 		MaxRegionBytes: c.MaxRegionBytes,
 		ReuseDelay:     c.MemoryReuseDelay,
 	}
-	return configError(cmp.Or(c.validateNode(), c.validateLimits(),
+	return configError(cmp.Or(c.validateNode(), c.validateLimits(), c.stateSettings().Validate(),
 		c.Auth.Validate(c.TLS, max(c.BootstrapExpect, len(c.Join))), arenaConfig.Validate()))
 }
 
@@ -322,6 +331,8 @@ func (c Config) validateLimits() error {
 		return fmt.Errorf("--piece-chunks %d must be between 1 and %d", c.PieceChunks, layout.PieceChunks)
 	case c.OriginRequestLifetime < 0:
 		return fmt.Errorf("origin request lifetime %v must not be negative", c.OriginRequestLifetime)
+	case c.StateLease < time.Second:
+		return fmt.Errorf("--state-lease %v must be at least 1s", c.StateLease)
 	case c.LockTTL != 0 && c.LockTTL < time.Second:
 		return fmt.Errorf("--lock-ttl %v must be at least 1s", c.LockTTL)
 	case c.ChunkGrace != 0 && c.ChunkGrace < time.Millisecond:

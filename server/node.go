@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/chunks"
 	"github.com/kvd-io/kvd/server/internal/controller"
 	"github.com/kvd-io/kvd/server/internal/datadir"
@@ -38,6 +39,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/router"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/server/internal/sweeper"
 	"github.com/kvd-io/kvd/server/internal/writeback"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -91,6 +93,7 @@ type Node struct {
 	namespaces *meta.Namespaces
 	registry   *meta.Registry
 	shardMap   *meta.ShardMap
+	link       meta.Link
 	replicas   *replica.Manager
 	reconciler *replica.Reconciler
 	topology   *session.Topology
@@ -103,6 +106,9 @@ type Node struct {
 	registrar  *membership.Registrar
 	controller *controller.Controller
 	sessions   *session.Manager
+	archive    *state.Archive
+	catalogs   *catalog.Store
+	state      *state.Service
 	kv         *kv.Service
 	keeper     *pieces.Keeper
 	directory  *pieces.Directory
@@ -279,6 +285,9 @@ func (n *Node) serve(ctx context.Context) error {
 	if err := n.registrar.AwaitRegistered(ctx, n.registry); err != nil {
 		return err
 	}
+	if err := n.loadState(ctx); err != nil {
+		return err
+	}
 	n.life.Set(lifecycle.Serving)
 	n.life.Go(n.runMaintenance)
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
@@ -340,6 +349,9 @@ func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
 }
 
 func (n *Node) drain(ctx context.Context) {
+	if !n.cfg.isCache() {
+		n.state.Leave(ctx)
+	}
 	n.life.Drain()
 	n.writeBack.Drain()
 	var leaving sync.WaitGroup
@@ -399,6 +411,7 @@ func (n *Node) release() error {
 	if n.cache != nil {
 		n.writeBack.Close()
 		n.cache.Close()
+		n.archive.Close()
 		errs = append(errs, n.chunks.Close())
 	}
 	if n.diskCache != nil {

@@ -88,6 +88,9 @@ const (
 	ValueLost           Code = "value_lost"
 	LackingCopies       Code = "lacking_copies"
 	PossibleLoss        Code = "possible_loss"
+	StateFailing        Code = "state_failing"
+	AwaitingLease       Code = "awaiting_lease"
+	Replaced            Code = "replaced"
 )
 
 // Reason describes one condition that contributes to the verdict.
@@ -184,6 +187,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 		c.checkOrigins()
 		c.checkListings()
 		c.checkBacklogs()
+		c.checkState()
 	}
 	c.finish()
 	return c.report

@@ -207,7 +207,7 @@ func (a *Client) updateNamespace(
 		return Namespace{}, err
 	}
 	req.NamespaceId = ns.ID
-	err = a.callMeta(ctx, "update namespace", func(ctx context.Context, r *conn.Remote) error {
+	err = a.callChange(ctx, "update namespace", func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.UpdateNamespace(ctx, req)
 		ns = decodeNamespace(resp.GetNamespace())
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
@@ -234,7 +234,7 @@ func (a *Client) dropNamespace(ctx context.Context, name string, force bool) err
 	if err != nil {
 		return err
 	}
-	return a.callMeta(ctx, "drop namespace", func(ctx context.Context, r *conn.Remote) error {
+	return a.callChange(ctx, "drop namespace", func(ctx context.Context, r *conn.Remote) error {
 		_, err := r.Cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{NamespaceId: ns.ID, Force: force})
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})

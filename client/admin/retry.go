@@ -39,6 +39,11 @@ func (a *Client) callMeta(ctx context.Context, op string, f rpcFunc) error {
 	return a.callOnce(ctx, op, 0, a.cfg.ConnectTimeout, f)
 }
 
+// callChange is like callMeta for a change that the node saves in the cluster's state before it answers.
+func (a *Client) callChange(ctx context.Context, op string, f rpcFunc) error {
+	return a.callOnce(ctx, op, 0, 2*a.cfg.ConnectTimeout, f)
+}
+
 // callOnce delivers f to the shard's leader, or to a node that forwards it. It does not retry an
 // ErrOutcomeUnknown. Each attempt is bounded by the time limit.
 func (a *Client) callOnce(ctx context.Context, op string, shard uint32, limit time.Duration, f rpcFunc) error {

@@ -75,7 +75,7 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 			Admin:     g.Admin,
 		})
 	}
-	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *conn.Remote) error {
+	err = a.callChange(ctx, "create token", func(ctx context.Context, r *conn.Remote) error {
 		// The request is idempotent because the client chooses the token ID.
 		resp, err := r.Cluster.CreateToken(ctx, req)
 		if err != nil {
@@ -138,7 +138,7 @@ func (a *Client) RevokeToken(ctx context.Context, id string) error {
 	}
 	existed := slices.ContainsFunc(known, func(t Token) bool { return t.ID == id })
 	var notFound error
-	err = a.callMeta(ctx, "revoke token", func(ctx context.Context, r *conn.Remote) error {
+	err = a.callChange(ctx, "revoke token", func(ctx context.Context, r *conn.Remote) error {
 		_, err := r.Cluster.RevokeToken(ctx, &kvdv1.RevokeTokenRequest{Id: id})
 		err = conn.FromRPC(r.Addr, err)
 		switch {

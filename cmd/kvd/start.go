@@ -78,6 +78,10 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Cache", func() {
 		fs.StringSliceVar(&s.stores, "store", nil, storeUsage+"; must be the same on all nodes")
+		fs.StringVar(&s.State, "state", "",
+			"STORE/PREFIX in which to keep cache namespaces, tokens and tags; a cluster with empty disks starts from it")
+		fs.StringVar(&s.StateFrom, "state-from", "",
+			"STORE/PREFIX of another cluster's state, whose read-only namespaces and tags a new cluster copies")
 		fs.Var(newBytes(&s.DiskCacheBytes, 0), "disk-cache",
 			"maximum size of the on-disk cache in each directory (default: 80% of its volume, or half inside --data-dir)")
 		fs.StringSliceVar(&s.DiskCacheDirs, "disk-cache-dir", nil,
@@ -185,6 +189,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"how long to keep the chunks of a replaced value or an abandoned upload")
 		fs.DurationVar(&s.OriginRequestLifetime, "origin-request-lifetime", time.Minute,
 			"how long an origin may take to apply a write that got no answer; the key's next change waits that long")
+		fs.DurationVar(&s.StateLease, "state-lease", 15*time.Second,
+			"how long a successor waits for this cluster before it uploads, unless this one stops cleanly")
 		fs.DurationVar(&s.TickInterval, "tick", 100*time.Millisecond, "Raft tick interval")
 		fs.IntVar(&s.ElectionTicks, "election-ticks", 10,
 			"election timeout in ticks; heartbeats are sent five times per timeout")

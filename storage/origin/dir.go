@@ -36,7 +36,7 @@ func DirStore(name, dir string) Store { return dirStore(name, dir, false) }
 func StrictDirStore(name, dir string) Store { return dirStore(name, dir, true) }
 
 func dirStore(name, dir string, strict bool) Store {
-	return Store{Name: name, Open: func(path string) (Driver, error) {
+	return Store{Name: name, dir: dir, Open: func(path string) (Driver, error) {
 		abs, err := filepath.Abs(dir)
 		if err != nil {
 			return nil, err

@@ -219,7 +219,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	if err := expired(ctx); err != nil {
 		return "", err
 	}
-	if err := root.Rename(tempName(uploadID), w.Key); err != nil {
+	if err := rename(root, tempName(uploadID), w); err != nil {
 		return "", err
 	}
 	if err := settle(root, w.Key); err != nil {
@@ -227,6 +227,22 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 	}
 	obj, err := d.statFile(int(f.Fd()), w.Key)
 	return obj.Version, err
+}
+
+// rename moves a file to w.Key. An exclusive write makes a hard link instead, which fails if the name
+// exists, even on NFS.
+func rename(root *os.Root, from string, w Write) error {
+	if !w.Exclusive {
+		return root.Rename(from, w.Key)
+	}
+	err := root.Link(from, w.Key)
+	switch {
+	case errors.Is(err, fs.ErrExist):
+		return ErrChanged
+	case errors.Is(err, unix.EPERM), errors.Is(err, errors.ErrUnsupported):
+		return fmt.Errorf("%w: the file system has no hard links", ErrNotAtomic)
+	}
+	return err
 }
 
 func (d *dirDriver) Put(ctx context.Context, w Write, data *Payload) (string, error) {

@@ -71,6 +71,8 @@ type Store struct {
 	Open func(path string) (Driver, error)
 	// Locate is nil unless the store's origins are in buckets. It takes the same path as Open.
 	Locate func(path string) Location
+
+	dir string // set only by DirStore
 }
 
 // A Location is the place of an origin in a bucket. It is zero for a directory.

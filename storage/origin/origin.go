@@ -41,6 +41,7 @@ type Origin struct {
 	writeThrottle *throttle // apart, so that long uploads do not keep reads waiting
 	mayBeEmpty    bool
 	mark          mark
+	awaitPermit   func(context.Context) error // nil if none is required
 
 	listStalls atomic.Int64           // see maxListDoublings
 	order      atomic.Int32           // see orderUnknown

@@ -49,6 +49,9 @@ type Write struct {
 	ID string
 	// Replaces is the version that the origin must have. If it is empty, the key must not exist.
 	Replaces string
+	// Exclusive is set by [Origin.Create]. A driver that cannot check atomically that the key does not
+	// exist then fails with [ErrNotAtomic].
+	Exclusive bool
 	// Approve, if set, takes the place of Replaces. It is called before each request with what the key
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
@@ -351,6 +354,12 @@ func (o *Origin) attemptWrite(ctx context.Context, op operation) error {
 	ticket, err := o.writeThrottle.acquire(ctx)
 	if err != nil {
 		return err
+	}
+	if o.awaitPermit != nil {
+		if err := o.awaitPermit(ctx); err != nil {
+			o.writeThrottle.release(ticket, context.Canceled, 0)
+			return err
+		}
 	}
 	latency, err := op.run(ctx, func() {})
 	o.writeThrottle.release(ticket, err, latency)

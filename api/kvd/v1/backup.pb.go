@@ -28,15 +28,16 @@ type BackupCluster struct {
 	HashSeed  uint64                 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	Shards    uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"`
 	// The meta group's log index at which the namespaces and tokens were read.
-	Index          uint64           `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
-	Term           uint64           `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
-	Namespaces     []*NamespaceInfo `protobuf:"bytes,6,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
-	Tokens         []*TokenRecord   `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
-	Version        string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // Software version of the exporting node.
-	TakenUnixMs    int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
-	MaxInlineBytes uint64           `protobuf:"varint,10,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"` // Inline size limit of the exporting node.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	Index           uint64           `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
+	Term            uint64           `protobuf:"varint,5,opt,name=term,proto3" json:"term,omitempty"`
+	Namespaces      []*NamespaceInfo `protobuf:"bytes,6,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	Tokens          []*TokenRecord   `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	Version         string           `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"` // Software version of the exporting node.
+	TakenUnixMs     int64            `protobuf:"varint,9,opt,name=taken_unix_ms,json=takenUnixMs,proto3" json:"taken_unix_ms,omitempty"`
+	MaxInlineBytes  uint64           `protobuf:"varint,10,opt,name=max_inline_bytes,json=maxInlineBytes,proto3" json:"max_inline_bytes,omitempty"`    // Inline size limit of the exporting node.
+	LastNamespaceId uint32           `protobuf:"varint,11,opt,name=last_namespace_id,json=lastNamespaceId,proto3" json:"last_namespace_id,omitempty"` // The highest ID ever issued.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *BackupCluster) Reset() {
@@ -139,6 +140,75 @@ func (x *BackupCluster) GetMaxInlineBytes() uint64 {
 	return 0
 }
 
+func (x *BackupCluster) GetLastNamespaceId() uint32 {
+	if x != nil {
+		return x.LastNamespaceId
+	}
+	return 0
+}
+
+// StateSnapshot is what a cluster keeps in its state.
+type StateSnapshot struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Has only the tokens, the namespaces with an origin and last_namespace_id.
+	Cluster       *BackupCluster        `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Catalogs      map[uint32]*Catalog   `protobuf:"bytes,2,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // By namespace ID. They have no jobs.
+	Indexes       map[uint64]*StateBlob `protobuf:"bytes,3,rep,name=indexes,proto3" json:"indexes,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // Those that the catalogs name, by ID.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StateSnapshot) Reset() {
+	*x = StateSnapshot{}
+	mi := &file_kvd_v1_backup_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateSnapshot) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateSnapshot) ProtoMessage() {}
+
+func (x *StateSnapshot) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_backup_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateSnapshot.ProtoReflect.Descriptor instead.
+func (*StateSnapshot) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *StateSnapshot) GetCluster() *BackupCluster {
+	if x != nil {
+		return x.Cluster
+	}
+	return nil
+}
+
+func (x *StateSnapshot) GetCatalogs() map[uint32]*Catalog {
+	if x != nil {
+		return x.Catalogs
+	}
+	return nil
+}
+
+func (x *StateSnapshot) GetIndexes() map[uint64]*StateBlob {
+	if x != nil {
+		return x.Indexes
+	}
+	return nil
+}
+
 // BackupShard summarizes a shard's contents at one log index.
 type BackupShard struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -153,7 +223,7 @@ type BackupShard struct {
 
 func (x *BackupShard) Reset() {
 	*x = BackupShard{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[1]
+	mi := &file_kvd_v1_backup_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -165,7 +235,7 @@ func (x *BackupShard) String() string {
 func (*BackupShard) ProtoMessage() {}
 
 func (x *BackupShard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[1]
+	mi := &file_kvd_v1_backup_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -178,7 +248,7 @@ func (x *BackupShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupShard.ProtoReflect.Descriptor instead.
 func (*BackupShard) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *BackupShard) GetShard() uint32 {
@@ -231,7 +301,7 @@ type BackupItem struct {
 
 func (x *BackupItem) Reset() {
 	*x = BackupItem{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[2]
+	mi := &file_kvd_v1_backup_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -243,7 +313,7 @@ func (x *BackupItem) String() string {
 func (*BackupItem) ProtoMessage() {}
 
 func (x *BackupItem) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[2]
+	mi := &file_kvd_v1_backup_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -256,7 +326,7 @@ func (x *BackupItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupItem.ProtoReflect.Descriptor instead.
 func (*BackupItem) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *BackupItem) GetNamespaceId() uint32 {
@@ -317,7 +387,7 @@ type BackupItems struct {
 
 func (x *BackupItems) Reset() {
 	*x = BackupItems{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[3]
+	mi := &file_kvd_v1_backup_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -329,7 +399,7 @@ func (x *BackupItems) String() string {
 func (*BackupItems) ProtoMessage() {}
 
 func (x *BackupItems) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[3]
+	mi := &file_kvd_v1_backup_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -342,7 +412,7 @@ func (x *BackupItems) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupItems.ProtoReflect.Descriptor instead.
 func (*BackupItems) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BackupItems) GetItems() []*BackupItem {
@@ -365,7 +435,7 @@ type BackupEnd struct {
 
 func (x *BackupEnd) Reset() {
 	*x = BackupEnd{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[4]
+	mi := &file_kvd_v1_backup_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -377,7 +447,7 @@ func (x *BackupEnd) String() string {
 func (*BackupEnd) ProtoMessage() {}
 
 func (x *BackupEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[4]
+	mi := &file_kvd_v1_backup_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -390,7 +460,7 @@ func (x *BackupEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupEnd.ProtoReflect.Descriptor instead.
 func (*BackupEnd) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *BackupEnd) GetShards() uint32 {
@@ -430,7 +500,7 @@ type OpenExportRequest struct {
 
 func (x *OpenExportRequest) Reset() {
 	*x = OpenExportRequest{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[5]
+	mi := &file_kvd_v1_backup_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -442,7 +512,7 @@ func (x *OpenExportRequest) String() string {
 func (*OpenExportRequest) ProtoMessage() {}
 
 func (x *OpenExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[5]
+	mi := &file_kvd_v1_backup_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -455,7 +525,7 @@ func (x *OpenExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenExportRequest.ProtoReflect.Descriptor instead.
 func (*OpenExportRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *OpenExportRequest) GetShard() uint32 {
@@ -477,7 +547,7 @@ type OpenExportResponse struct {
 
 func (x *OpenExportResponse) Reset() {
 	*x = OpenExportResponse{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[6]
+	mi := &file_kvd_v1_backup_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -489,7 +559,7 @@ func (x *OpenExportResponse) String() string {
 func (*OpenExportResponse) ProtoMessage() {}
 
 func (x *OpenExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[6]
+	mi := &file_kvd_v1_backup_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -502,7 +572,7 @@ func (x *OpenExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenExportResponse.ProtoReflect.Descriptor instead.
 func (*OpenExportResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *OpenExportResponse) GetExportId() uint64 {
@@ -545,7 +615,7 @@ type ReadExportRequest struct {
 
 func (x *ReadExportRequest) Reset() {
 	*x = ReadExportRequest{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[7]
+	mi := &file_kvd_v1_backup_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +627,7 @@ func (x *ReadExportRequest) String() string {
 func (*ReadExportRequest) ProtoMessage() {}
 
 func (x *ReadExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[7]
+	mi := &file_kvd_v1_backup_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +640,7 @@ func (x *ReadExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadExportRequest.ProtoReflect.Descriptor instead.
 func (*ReadExportRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReadExportRequest) GetExportId() uint64 {
@@ -604,7 +674,7 @@ type ReadExportResponse struct {
 
 func (x *ReadExportResponse) Reset() {
 	*x = ReadExportResponse{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[8]
+	mi := &file_kvd_v1_backup_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -616,7 +686,7 @@ func (x *ReadExportResponse) String() string {
 func (*ReadExportResponse) ProtoMessage() {}
 
 func (x *ReadExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[8]
+	mi := &file_kvd_v1_backup_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -629,7 +699,7 @@ func (x *ReadExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadExportResponse.ProtoReflect.Descriptor instead.
 func (*ReadExportResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReadExportResponse) GetItems() []*BackupItem {
@@ -655,7 +725,7 @@ type CloseExportRequest struct {
 
 func (x *CloseExportRequest) Reset() {
 	*x = CloseExportRequest{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[9]
+	mi := &file_kvd_v1_backup_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -667,7 +737,7 @@ func (x *CloseExportRequest) String() string {
 func (*CloseExportRequest) ProtoMessage() {}
 
 func (x *CloseExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[9]
+	mi := &file_kvd_v1_backup_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -680,7 +750,7 @@ func (x *CloseExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseExportRequest.ProtoReflect.Descriptor instead.
 func (*CloseExportRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CloseExportRequest) GetExportId() uint64 {
@@ -698,7 +768,7 @@ type CloseExportResponse struct {
 
 func (x *CloseExportResponse) Reset() {
 	*x = CloseExportResponse{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[10]
+	mi := &file_kvd_v1_backup_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -710,7 +780,7 @@ func (x *CloseExportResponse) String() string {
 func (*CloseExportResponse) ProtoMessage() {}
 
 func (x *CloseExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[10]
+	mi := &file_kvd_v1_backup_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -723,7 +793,7 @@ func (x *CloseExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseExportResponse.ProtoReflect.Descriptor instead.
 func (*CloseExportResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{11}
 }
 
 type ImportRequest struct {
@@ -736,7 +806,7 @@ type ImportRequest struct {
 
 func (x *ImportRequest) Reset() {
 	*x = ImportRequest{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[11]
+	mi := &file_kvd_v1_backup_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -748,7 +818,7 @@ func (x *ImportRequest) String() string {
 func (*ImportRequest) ProtoMessage() {}
 
 func (x *ImportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[11]
+	mi := &file_kvd_v1_backup_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -761,7 +831,7 @@ func (x *ImportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportRequest.ProtoReflect.Descriptor instead.
 func (*ImportRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ImportRequest) GetItems() []*BackupItem {
@@ -783,7 +853,7 @@ type ImportResponse struct {
 
 func (x *ImportResponse) Reset() {
 	*x = ImportResponse{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[12]
+	mi := &file_kvd_v1_backup_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +865,7 @@ func (x *ImportResponse) String() string {
 func (*ImportResponse) ProtoMessage() {}
 
 func (x *ImportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[12]
+	mi := &file_kvd_v1_backup_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +878,7 @@ func (x *ImportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportResponse.ProtoReflect.Descriptor instead.
 func (*ImportResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ImportResponse) GetApplied() uint64 {
@@ -849,7 +919,7 @@ type ImportClusterRequest struct {
 
 func (x *ImportClusterRequest) Reset() {
 	*x = ImportClusterRequest{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[13]
+	mi := &file_kvd_v1_backup_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -861,7 +931,7 @@ func (x *ImportClusterRequest) String() string {
 func (*ImportClusterRequest) ProtoMessage() {}
 
 func (x *ImportClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[13]
+	mi := &file_kvd_v1_backup_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -874,7 +944,7 @@ func (x *ImportClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportClusterRequest.ProtoReflect.Descriptor instead.
 func (*ImportClusterRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ImportClusterRequest) GetNamespaces() []*NamespaceInfo {
@@ -900,7 +970,7 @@ type ImportClusterResponse struct {
 
 func (x *ImportClusterResponse) Reset() {
 	*x = ImportClusterResponse{}
-	mi := &file_kvd_v1_backup_proto_msgTypes[14]
+	mi := &file_kvd_v1_backup_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +982,7 @@ func (x *ImportClusterResponse) String() string {
 func (*ImportClusterResponse) ProtoMessage() {}
 
 func (x *ImportClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_backup_proto_msgTypes[14]
+	mi := &file_kvd_v1_backup_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,7 +995,7 @@ func (x *ImportClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportClusterResponse.ProtoReflect.Descriptor instead.
 func (*ImportClusterResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_backup_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ImportClusterResponse) GetNamespaces() []*NamespaceInfo {
@@ -939,7 +1009,7 @@ var File_kvd_v1_backup_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x10kvd/v1/log.proto\"\xd9\x02\n" +
+	"\x13kvd/v1/backup.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\"\x85\x03\n" +
 	"\rBackupCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
@@ -954,7 +1024,18 @@ const file_kvd_v1_backup_proto_rawDesc = "" +
 	"\aversion\x18\b \x01(\tR\aversion\x12\"\n" +
 	"\rtaken_unix_ms\x18\t \x01(\x03R\vtakenUnixMs\x12(\n" +
 	"\x10max_inline_bytes\x18\n" +
-	" \x01(\x04R\x0emaxInlineBytes\"w\n" +
+	" \x01(\x04R\x0emaxInlineBytes\x12*\n" +
+	"\x11last_namespace_id\x18\v \x01(\rR\x0flastNamespaceId\"\xdc\x02\n" +
+	"\rStateSnapshot\x12/\n" +
+	"\acluster\x18\x01 \x01(\v2\x15.kvd.v1.BackupClusterR\acluster\x12?\n" +
+	"\bcatalogs\x18\x02 \x03(\v2#.kvd.v1.StateSnapshot.CatalogsEntryR\bcatalogs\x12<\n" +
+	"\aindexes\x18\x03 \x03(\v2\".kvd.v1.StateSnapshot.IndexesEntryR\aindexes\x1aL\n" +
+	"\rCatalogsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12%\n" +
+	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1aM\n" +
+	"\fIndexesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x06R\x03key\x12'\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.StateBlobR\x05value:\x028\x01\"w\n" +
 	"\vBackupShard\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
@@ -1034,52 +1115,62 @@ func file_kvd_v1_backup_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_backup_proto_rawDescData
 }
 
-var file_kvd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_kvd_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_kvd_v1_backup_proto_goTypes = []any{
 	(*BackupCluster)(nil),         // 0: kvd.v1.BackupCluster
-	(*BackupShard)(nil),           // 1: kvd.v1.BackupShard
-	(*BackupItem)(nil),            // 2: kvd.v1.BackupItem
-	(*BackupItems)(nil),           // 3: kvd.v1.BackupItems
-	(*BackupEnd)(nil),             // 4: kvd.v1.BackupEnd
-	(*OpenExportRequest)(nil),     // 5: kvd.v1.OpenExportRequest
-	(*OpenExportResponse)(nil),    // 6: kvd.v1.OpenExportResponse
-	(*ReadExportRequest)(nil),     // 7: kvd.v1.ReadExportRequest
-	(*ReadExportResponse)(nil),    // 8: kvd.v1.ReadExportResponse
-	(*CloseExportRequest)(nil),    // 9: kvd.v1.CloseExportRequest
-	(*CloseExportResponse)(nil),   // 10: kvd.v1.CloseExportResponse
-	(*ImportRequest)(nil),         // 11: kvd.v1.ImportRequest
-	(*ImportResponse)(nil),        // 12: kvd.v1.ImportResponse
-	(*ImportClusterRequest)(nil),  // 13: kvd.v1.ImportClusterRequest
-	(*ImportClusterResponse)(nil), // 14: kvd.v1.ImportClusterResponse
-	(*NamespaceInfo)(nil),         // 15: kvd.v1.NamespaceInfo
-	(*TokenRecord)(nil),           // 16: kvd.v1.TokenRecord
+	(*StateSnapshot)(nil),         // 1: kvd.v1.StateSnapshot
+	(*BackupShard)(nil),           // 2: kvd.v1.BackupShard
+	(*BackupItem)(nil),            // 3: kvd.v1.BackupItem
+	(*BackupItems)(nil),           // 4: kvd.v1.BackupItems
+	(*BackupEnd)(nil),             // 5: kvd.v1.BackupEnd
+	(*OpenExportRequest)(nil),     // 6: kvd.v1.OpenExportRequest
+	(*OpenExportResponse)(nil),    // 7: kvd.v1.OpenExportResponse
+	(*ReadExportRequest)(nil),     // 8: kvd.v1.ReadExportRequest
+	(*ReadExportResponse)(nil),    // 9: kvd.v1.ReadExportResponse
+	(*CloseExportRequest)(nil),    // 10: kvd.v1.CloseExportRequest
+	(*CloseExportResponse)(nil),   // 11: kvd.v1.CloseExportResponse
+	(*ImportRequest)(nil),         // 12: kvd.v1.ImportRequest
+	(*ImportResponse)(nil),        // 13: kvd.v1.ImportResponse
+	(*ImportClusterRequest)(nil),  // 14: kvd.v1.ImportClusterRequest
+	(*ImportClusterResponse)(nil), // 15: kvd.v1.ImportClusterResponse
+	nil,                           // 16: kvd.v1.StateSnapshot.CatalogsEntry
+	nil,                           // 17: kvd.v1.StateSnapshot.IndexesEntry
+	(*NamespaceInfo)(nil),         // 18: kvd.v1.NamespaceInfo
+	(*TokenRecord)(nil),           // 19: kvd.v1.TokenRecord
+	(*Catalog)(nil),               // 20: kvd.v1.Catalog
+	(*StateBlob)(nil),             // 21: kvd.v1.StateBlob
 }
 var file_kvd_v1_backup_proto_depIdxs = []int32{
-	15, // 0: kvd.v1.BackupCluster.namespaces:type_name -> kvd.v1.NamespaceInfo
-	16, // 1: kvd.v1.BackupCluster.tokens:type_name -> kvd.v1.TokenRecord
-	2,  // 2: kvd.v1.BackupItems.items:type_name -> kvd.v1.BackupItem
-	1,  // 3: kvd.v1.OpenExportResponse.shard:type_name -> kvd.v1.BackupShard
-	0,  // 4: kvd.v1.OpenExportResponse.cluster:type_name -> kvd.v1.BackupCluster
-	2,  // 5: kvd.v1.ReadExportResponse.items:type_name -> kvd.v1.BackupItem
-	2,  // 6: kvd.v1.ImportRequest.items:type_name -> kvd.v1.BackupItem
-	15, // 7: kvd.v1.ImportClusterRequest.namespaces:type_name -> kvd.v1.NamespaceInfo
-	16, // 8: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
-	15, // 9: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	5,  // 10: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
-	7,  // 11: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest
-	9,  // 12: kvd.v1.Backup.CloseExport:input_type -> kvd.v1.CloseExportRequest
-	11, // 13: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
-	13, // 14: kvd.v1.Backup.ImportCluster:input_type -> kvd.v1.ImportClusterRequest
-	6,  // 15: kvd.v1.Backup.OpenExport:output_type -> kvd.v1.OpenExportResponse
-	8,  // 16: kvd.v1.Backup.ReadExport:output_type -> kvd.v1.ReadExportResponse
-	10, // 17: kvd.v1.Backup.CloseExport:output_type -> kvd.v1.CloseExportResponse
-	12, // 18: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
-	14, // 19: kvd.v1.Backup.ImportCluster:output_type -> kvd.v1.ImportClusterResponse
-	15, // [15:20] is the sub-list for method output_type
-	10, // [10:15] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	18, // 0: kvd.v1.BackupCluster.namespaces:type_name -> kvd.v1.NamespaceInfo
+	19, // 1: kvd.v1.BackupCluster.tokens:type_name -> kvd.v1.TokenRecord
+	0,  // 2: kvd.v1.StateSnapshot.cluster:type_name -> kvd.v1.BackupCluster
+	16, // 3: kvd.v1.StateSnapshot.catalogs:type_name -> kvd.v1.StateSnapshot.CatalogsEntry
+	17, // 4: kvd.v1.StateSnapshot.indexes:type_name -> kvd.v1.StateSnapshot.IndexesEntry
+	3,  // 5: kvd.v1.BackupItems.items:type_name -> kvd.v1.BackupItem
+	2,  // 6: kvd.v1.OpenExportResponse.shard:type_name -> kvd.v1.BackupShard
+	0,  // 7: kvd.v1.OpenExportResponse.cluster:type_name -> kvd.v1.BackupCluster
+	3,  // 8: kvd.v1.ReadExportResponse.items:type_name -> kvd.v1.BackupItem
+	3,  // 9: kvd.v1.ImportRequest.items:type_name -> kvd.v1.BackupItem
+	18, // 10: kvd.v1.ImportClusterRequest.namespaces:type_name -> kvd.v1.NamespaceInfo
+	19, // 11: kvd.v1.ImportClusterRequest.tokens:type_name -> kvd.v1.TokenRecord
+	18, // 12: kvd.v1.ImportClusterResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	20, // 13: kvd.v1.StateSnapshot.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	21, // 14: kvd.v1.StateSnapshot.IndexesEntry.value:type_name -> kvd.v1.StateBlob
+	6,  // 15: kvd.v1.Backup.OpenExport:input_type -> kvd.v1.OpenExportRequest
+	8,  // 16: kvd.v1.Backup.ReadExport:input_type -> kvd.v1.ReadExportRequest
+	10, // 17: kvd.v1.Backup.CloseExport:input_type -> kvd.v1.CloseExportRequest
+	12, // 18: kvd.v1.Backup.Import:input_type -> kvd.v1.ImportRequest
+	14, // 19: kvd.v1.Backup.ImportCluster:input_type -> kvd.v1.ImportClusterRequest
+	7,  // 20: kvd.v1.Backup.OpenExport:output_type -> kvd.v1.OpenExportResponse
+	9,  // 21: kvd.v1.Backup.ReadExport:output_type -> kvd.v1.ReadExportResponse
+	11, // 22: kvd.v1.Backup.CloseExport:output_type -> kvd.v1.CloseExportResponse
+	13, // 23: kvd.v1.Backup.Import:output_type -> kvd.v1.ImportResponse
+	15, // 24: kvd.v1.Backup.ImportCluster:output_type -> kvd.v1.ImportClusterResponse
+	20, // [20:25] is the sub-list for method output_type
+	15, // [15:20] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_backup_proto_init() }
@@ -1088,14 +1179,16 @@ func file_kvd_v1_backup_proto_init() {
 		return
 	}
 	file_kvd_v1_access_proto_init()
+	file_kvd_v1_catalog_proto_init()
 	file_kvd_v1_log_proto_init()
+	file_kvd_v1_state_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_backup_proto_rawDesc), len(file_kvd_v1_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -92,8 +92,11 @@ type Catalog struct {
 	PeriodicRefreshUnixMs int64                  `protobuf:"varint,8,opt,name=periodic_refresh_unix_ms,json=periodicRefreshUnixMs,proto3" json:"periodic_refresh_unix_ms,omitempty"`          // When the last periodic refresh began.
 	// The cluster whose log the watermarks refer to. After a restore or a recovery it is another one.
 	WatermarkClusterId string `protobuf:"bytes,9,opt,name=watermark_cluster_id,json=watermarkClusterId,proto3" json:"watermark_cluster_id,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Orders the copies that this cluster has loaded from its state. See catalog.Store.Restore.
+	Restored        uint64   `protobuf:"varint,20,opt,name=restored,proto3" json:"restored,omitempty"`
+	IncomingIndexes []uint64 `protobuf:"fixed64,21,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Catalog) Reset() {
@@ -187,6 +190,20 @@ func (x *Catalog) GetWatermarkClusterId() string {
 		return x.WatermarkClusterId
 	}
 	return ""
+}
+
+func (x *Catalog) GetRestored() uint64 {
+	if x != nil {
+		return x.Restored
+	}
+	return 0
+}
+
+func (x *Catalog) GetIncomingIndexes() []uint64 {
+	if x != nil {
+		return x.IncomingIndexes
+	}
+	return nil
 }
 
 // Head is the part of a Catalog that every read needs. A copy is the value of layout.HeadKey.
@@ -900,7 +917,7 @@ var File_kvd_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\x97\x04\n" +
+	"\x14kvd/v1/catalog.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\"\xde\x04\n" +
 	"\aCatalog\x12 \n" +
 	"\x04head\x18\x01 \x01(\v2\f.kvd.v1.HeadR\x04head\x12.\n" +
 	"\trevisions\x18\x02 \x03(\v2\x10.kvd.v1.RevisionR\trevisions\x120\n" +
@@ -910,7 +927,9 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\x04jobs\x18\x06 \x03(\v2\v.kvd.v1.JobR\x04jobs\x12\x1a\n" +
 	"\bsequence\x18\a \x01(\x04R\bsequence\x127\n" +
 	"\x18periodic_refresh_unix_ms\x18\b \x01(\x03R\x15periodicRefreshUnixMs\x120\n" +
-	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x1aK\n" +
+	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x12\x1a\n" +
+	"\brestored\x18\x14 \x01(\x04R\brestored\x12)\n" +
+	"\x10incoming_indexes\x18\x15 \x03(\x06R\x0fincomingIndexes\x1aK\n" +
 	"\n" +
 	"PartsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +

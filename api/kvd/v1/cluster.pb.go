@@ -892,7 +892,8 @@ type StatusResponse struct {
 	ReadWithoutQuorum []string `protobuf:"bytes,70,rep,name=read_without_quorum,json=readWithoutQuorum,proto3" json:"read_without_quorum,omitempty"`
 	// If the node is out of touch with the meta group's quorum: when it stops or has stopped accepting
 	// tokens other than the root token.
-	TokensTrustedUntilUnixMs int64 `protobuf:"varint,71,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
+	TokensTrustedUntilUnixMs int64        `protobuf:"varint,71,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
+	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"` // Unset if the cluster keeps no state.
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -1135,6 +1136,13 @@ func (x *StatusResponse) GetTokensTrustedUntilUnixMs() int64 {
 		return x.TokensTrustedUntilUnixMs
 	}
 	return 0
+}
+
+func (x *StatusResponse) GetState() *StateStatus {
+	if x != nil {
+		return x.State
+	}
+	return nil
 }
 
 // OriginFault describes an origin that a node cannot use at present.
@@ -2895,7 +2903,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -2955,7 +2963,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x93\n" +
+	"\rStatusRequest\"\xbe\n" +
 	"\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
@@ -2992,7 +3000,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
 	"\x13read_without_quorum\x18F \x03(\tR\x11readWithoutQuorum\x12>\n" +
-	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x1aA\n" +
+	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x12)\n" +
+	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
@@ -3221,8 +3230,9 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(Role)(0),                       // 44: kvd.v1.Role
 	(*Member)(nil),                  // 45: kvd.v1.Member
 	(*ShardReplica)(nil),            // 46: kvd.v1.ShardReplica
-	(*NamespaceInfo)(nil),           // 47: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 48: kvd.v1.Backlog
+	(*StateStatus)(nil),             // 47: kvd.v1.StateStatus
+	(*NamespaceInfo)(nil),           // 48: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 49: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
@@ -3238,52 +3248,53 @@ var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	16, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
 	14, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
 	44, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	43, // 13: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	47, // 14: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	47, // 15: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	26, // 16: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	27, // 17: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	48, // 18: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	47, // 19: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	32, // 20: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	32, // 21: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	33, // 22: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 23: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 24: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 25: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 26: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 27: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 28: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 29: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 30: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 31: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 32: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	38, // 33: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	40, // 34: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 35: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 36: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 37: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 38: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 39: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 40: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 41: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 42: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 43: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 44: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 45: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 46: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 47: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	39, // 48: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	41, // 49: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 50: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 51: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 52: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 53: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	39, // [39:54] is the sub-list for method output_type
-	24, // [24:39] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	47, // 13: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	43, // 14: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	48, // 15: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	48, // 16: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	26, // 17: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	27, // 18: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	49, // 19: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	48, // 20: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	32, // 21: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	32, // 22: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	33, // 23: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 24: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 25: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 26: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 27: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 28: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 29: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 30: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 31: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 32: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 33: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	38, // 34: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	40, // 35: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 36: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 37: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 38: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 39: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 40: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 41: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 42: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 43: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 44: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 45: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 46: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 47: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 48: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	39, // 49: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	41, // 50: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 51: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 52: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 53: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 54: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	40, // [40:55] is the sub-list for method output_type
+	25, // [25:40] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3293,6 +3304,7 @@ func file_kvd_v1_cluster_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_operator_proto_init()
+	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
 	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}

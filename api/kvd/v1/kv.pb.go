@@ -181,6 +181,8 @@ const (
 	ErrorDetail_REASON_DIRTY                ErrorDetail_Reason = 73 // The request would lose writes that the origin does not have.
 	ErrorDetail_REASON_POSSIBLE_LOSS        ErrorDetail_Reason = 79 // See NamespaceInfo.possible_loss.
 	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 90 // No node has a piece of a written value any longer.
+	ErrorDetail_REASON_NOT_SAVED            ErrorDetail_Reason = 91 // The cluster has made the change, but its state does not have it.
+	ErrorDetail_REASON_AWAITING_LEASE       ErrorDetail_Reason = 92 // The cluster does not hold its state's lease yet; back off and retry.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -224,6 +226,8 @@ var (
 		73: "REASON_DIRTY",
 		79: "REASON_POSSIBLE_LOSS",
 		90: "REASON_VALUE_LOST",
+		91: "REASON_NOT_SAVED",
+		92: "REASON_AWAITING_LEASE",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -264,6 +268,8 @@ var (
 		"REASON_DIRTY":                73,
 		"REASON_POSSIBLE_LOSS":        79,
 		"REASON_VALUE_LOST":           90,
+		"REASON_NOT_SAVED":            91,
+		"REASON_AWAITING_LEASE":       92,
 	}
 )
 
@@ -2020,12 +2026,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xda\b\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\x8b\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\xcf\a\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x80\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2065,7 +2071,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x12REASON_DIRTY_LIMIT\x10H\x12\x10\n" +
 	"\fREASON_DIRTY\x10I\x12\x18\n" +
 	"\x14REASON_POSSIBLE_LOSS\x10O\x12\x15\n" +
-	"\x11REASON_VALUE_LOST\x10Z*_\n" +
+	"\x11REASON_VALUE_LOST\x10Z\x12\x14\n" +
+	"\x10REASON_NOT_SAVED\x10[\x12\x19\n" +
+	"\x15REASON_AWAITING_LEASE\x10\\*_\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +

@@ -47,6 +47,7 @@ type Command struct {
 	//	*Command_Token
 	//	*Command_Node
 	//	*Command_Shard
+	//	*Command_State
 	Op            isCommand_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -247,6 +248,15 @@ func (x *Command) GetShard() *ShardOp {
 	return nil
 }
 
+func (x *Command) GetState() *StateOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_State); ok {
+			return x.State
+		}
+	}
+	return nil
+}
+
 type isCommand_Op interface {
 	isCommand_Op()
 }
@@ -315,6 +325,10 @@ type Command_Shard struct {
 	Shard *ShardOp `protobuf:"bytes,9,opt,name=shard,proto3,oneof"` // Meta group only.
 }
 
+type Command_State struct {
+	State *StateOp `protobuf:"bytes,20,opt,name=state,proto3,oneof"` // Meta group only.
+}
+
 func (*Command_Put) isCommand_Op() {}
 
 func (*Command_Delete) isCommand_Op() {}
@@ -346,6 +360,8 @@ func (*Command_Token) isCommand_Op() {}
 func (*Command_Node) isCommand_Op() {}
 
 func (*Command_Shard) isCommand_Op() {}
+
+func (*Command_State) isCommand_Op() {}
 
 type PutOp struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -902,6 +918,100 @@ func (x *ShardLoss) GetShardCount() uint32 {
 	return 0
 }
 
+// StateOp replaces the cluster's StateLink, and loads what its state has. It has no effect unless the
+// link is still the one that the proposer saw.
+type StateOp struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Previous        *StateLink             `protobuf:"bytes,1,opt,name=previous,proto3" json:"previous,omitempty"`
+	Link            *StateLink             `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
+	Namespaces      []*NamespaceInfo       `protobuf:"bytes,3,rep,name=namespaces,proto3" json:"namespaces,omitempty"`                                     // To store under their IDs.
+	Dropped         []uint32               `protobuf:"varint,4,rep,packed,name=dropped,proto3" json:"dropped,omitempty"`                                   // Namespace IDs.
+	LastNamespaceId uint32                 `protobuf:"varint,5,opt,name=last_namespace_id,json=lastNamespaceId,proto3" json:"last_namespace_id,omitempty"` // IDs up to this one are never issued.
+	ReplaceTokens   bool                   `protobuf:"varint,6,opt,name=replace_tokens,json=replaceTokens,proto3" json:"replace_tokens,omitempty"`
+	Tokens          []*TokenRecord         `protobuf:"bytes,7,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *StateOp) Reset() {
+	*x = StateOp{}
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StateOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StateOp) ProtoMessage() {}
+
+func (x *StateOp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StateOp.ProtoReflect.Descriptor instead.
+func (*StateOp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *StateOp) GetPrevious() *StateLink {
+	if x != nil {
+		return x.Previous
+	}
+	return nil
+}
+
+func (x *StateOp) GetLink() *StateLink {
+	if x != nil {
+		return x.Link
+	}
+	return nil
+}
+
+func (x *StateOp) GetNamespaces() []*NamespaceInfo {
+	if x != nil {
+		return x.Namespaces
+	}
+	return nil
+}
+
+func (x *StateOp) GetDropped() []uint32 {
+	if x != nil {
+		return x.Dropped
+	}
+	return nil
+}
+
+func (x *StateOp) GetLastNamespaceId() uint32 {
+	if x != nil {
+		return x.LastNamespaceId
+	}
+	return 0
+}
+
+func (x *StateOp) GetReplaceTokens() bool {
+	if x != nil {
+		return x.ReplaceTokens
+	}
+	return false
+}
+
+func (x *StateOp) GetTokens() []*TokenRecord {
+	if x != nil {
+		return x.Tokens
+	}
+	return nil
+}
+
 // TokenOp creates, revokes or expires tokens. Exactly one field is set.
 type TokenOp struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -915,7 +1025,7 @@ type TokenOp struct {
 
 func (x *TokenOp) Reset() {
 	*x = TokenOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -927,7 +1037,7 @@ func (x *TokenOp) String() string {
 func (*TokenOp) ProtoMessage() {}
 
 func (x *TokenOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[8]
+	mi := &file_kvd_v1_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -940,7 +1050,7 @@ func (x *TokenOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenOp.ProtoReflect.Descriptor instead.
 func (*TokenOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TokenOp) GetCreate() *TokenRecord {
@@ -975,7 +1085,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -987,7 +1097,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[9]
+	mi := &file_kvd_v1_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1000,7 +1110,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TokenRecord) GetInfo() *TokenInfo {
@@ -1026,7 +1136,7 @@ type TokenExpiry struct {
 
 func (x *TokenExpiry) Reset() {
 	*x = TokenExpiry{}
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1148,7 @@ func (x *TokenExpiry) String() string {
 func (*TokenExpiry) ProtoMessage() {}
 
 func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[10]
+	mi := &file_kvd_v1_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1161,7 @@ func (x *TokenExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenExpiry.ProtoReflect.Descriptor instead.
 func (*TokenExpiry) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TokenExpiry) GetIds() []string {
@@ -1077,7 +1187,7 @@ type NodeOp struct {
 
 func (x *NodeOp) Reset() {
 	*x = NodeOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1089,7 +1199,7 @@ func (x *NodeOp) String() string {
 func (*NodeOp) ProtoMessage() {}
 
 func (x *NodeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[11]
+	mi := &file_kvd_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1102,7 +1212,7 @@ func (x *NodeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeOp.ProtoReflect.Descriptor instead.
 func (*NodeOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeOp) GetChange() isNodeOp_Change {
@@ -1191,7 +1301,7 @@ type NodeStateChange struct {
 
 func (x *NodeStateChange) Reset() {
 	*x = NodeStateChange{}
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1203,7 +1313,7 @@ func (x *NodeStateChange) String() string {
 func (*NodeStateChange) ProtoMessage() {}
 
 func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[12]
+	mi := &file_kvd_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1216,7 +1326,7 @@ func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
 func (*NodeStateChange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeStateChange) GetNodeId() uint64 {
@@ -1266,7 +1376,7 @@ type ShardOp struct {
 
 func (x *ShardOp) Reset() {
 	*x = ShardOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1278,7 +1388,7 @@ func (x *ShardOp) String() string {
 func (*ShardOp) ProtoMessage() {}
 
 func (x *ShardOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[13]
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1291,7 +1401,7 @@ func (x *ShardOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOp.ProtoReflect.Descriptor instead.
 func (*ShardOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ShardOp) GetPlacements() []*DesiredPlacement {
@@ -1319,7 +1429,7 @@ type DesiredPlacement struct {
 
 func (x *DesiredPlacement) Reset() {
 	*x = DesiredPlacement{}
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1331,7 +1441,7 @@ func (x *DesiredPlacement) String() string {
 func (*DesiredPlacement) ProtoMessage() {}
 
 func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1344,7 +1454,7 @@ func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
 func (*DesiredPlacement) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DesiredPlacement) GetShard() uint32 {
@@ -1375,7 +1485,7 @@ type ShardReport struct {
 
 func (x *ShardReport) Reset() {
 	*x = ShardReport{}
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1497,7 @@ func (x *ShardReport) String() string {
 func (*ShardReport) ProtoMessage() {}
 
 func (x *ShardReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1510,7 @@ func (x *ShardReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReport.ProtoReflect.Descriptor instead.
 func (*ShardReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardReport) GetShard() uint32 {
@@ -1449,7 +1559,7 @@ type ShardRecord struct {
 
 func (x *ShardRecord) Reset() {
 	*x = ShardRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1461,7 +1571,7 @@ func (x *ShardRecord) String() string {
 func (*ShardRecord) ProtoMessage() {}
 
 func (x *ShardRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1474,7 +1584,7 @@ func (x *ShardRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecord.ProtoReflect.Descriptor instead.
 func (*ShardRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ShardRecord) GetDesired() *DesiredPlacement {
@@ -1502,7 +1612,7 @@ type ExpireOp_Key struct {
 
 func (x *ExpireOp_Key) Reset() {
 	*x = ExpireOp_Key{}
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1514,7 +1624,7 @@ func (x *ExpireOp_Key) String() string {
 func (*ExpireOp_Key) ProtoMessage() {}
 
 func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1665,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x12kvd/v1/piece.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xb2\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x0fkvd/v1/kv.proto\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cluster.proto\x1a\x11kvd/v1/lock.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x13kvd/v1/upload.proto\x1a\x16kvd/v1/writeback.proto\"\xdb\x06\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1577,7 +1687,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\tnamespace\x18\x06 \x01(\v2\x13.kvd.v1.NamespaceOpH\x00R\tnamespace\x12'\n" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
-	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shardB\x04\n" +
+	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
+	"\x05state\x18\x14 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
 	"\x02op\"\xa0\x04\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -1632,7 +1743,17 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
 	"\thash_seed\x18\x03 \x01(\x04R\bhashSeed\x12\x1f\n" +
 	"\vshard_count\x18\x04 \x01(\rR\n" +
-	"shardCount\"{\n" +
+	"shardCount\"\xb0\x02\n" +
+	"\aStateOp\x12-\n" +
+	"\bprevious\x18\x01 \x01(\v2\x11.kvd.v1.StateLinkR\bprevious\x12%\n" +
+	"\x04link\x18\x02 \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x125\n" +
+	"\n" +
+	"namespaces\x18\x03 \x03(\v2\x15.kvd.v1.NamespaceInfoR\n" +
+	"namespaces\x12\x18\n" +
+	"\adropped\x18\x04 \x03(\rR\adropped\x12*\n" +
+	"\x11last_namespace_id\x18\x05 \x01(\rR\x0flastNamespaceId\x12%\n" +
+	"\x0ereplace_tokens\x18\x06 \x01(\bR\rreplaceTokens\x12+\n" +
+	"\x06tokens\x18\a \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\"{\n" +
 	"\aTokenOp\x12+\n" +
 	"\x06create\x18\x01 \x01(\v2\x13.kvd.v1.TokenRecordR\x06create\x12\x16\n" +
 	"\x06revoke\x18\x02 \x01(\tR\x06revoke\x12+\n" +
@@ -1685,7 +1806,7 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_log_proto_rawDescData
 }
 
-var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_kvd_v1_log_proto_goTypes = []any{
 	(*Command)(nil),                // 0: kvd.v1.Command
 	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
@@ -1695,32 +1816,34 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*ExpireOp)(nil),               // 5: kvd.v1.ExpireOp
 	(*NamespaceOp)(nil),            // 6: kvd.v1.NamespaceOp
 	(*ShardLoss)(nil),              // 7: kvd.v1.ShardLoss
-	(*TokenOp)(nil),                // 8: kvd.v1.TokenOp
-	(*TokenRecord)(nil),            // 9: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),            // 10: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),                 // 11: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),        // 12: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),                // 13: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil),       // 14: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),            // 15: kvd.v1.ShardReport
-	(*ShardRecord)(nil),            // 16: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),           // 17: kvd.v1.ExpireOp.Key
-	(*CatalogOp)(nil),              // 18: kvd.v1.CatalogOp
-	(*UploadOp)(nil),               // 19: kvd.v1.UploadOp
-	(*SweepOp)(nil),                // 20: kvd.v1.SweepOp
-	(*WriteBackOp)(nil),            // 21: kvd.v1.WriteBackOp
-	(*LockOp)(nil),                 // 22: kvd.v1.LockOp
-	(*ExpireLeasesOp)(nil),         // 23: kvd.v1.ExpireLeasesOp
-	(*PieceOp)(nil),                // 24: kvd.v1.PieceOp
-	(*Precondition)(nil),           // 25: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 26: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 27: kvd.v1.Arrival
-	(*CopySource)(nil),             // 28: kvd.v1.CopySource
-	(*NamespaceInfo)(nil),          // 29: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 30: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 31: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 32: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 33: kvd.v1.NodeState
+	(*StateOp)(nil),                // 8: kvd.v1.StateOp
+	(*TokenOp)(nil),                // 9: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 10: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 11: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 12: kvd.v1.NodeOp
+	(*NodeStateChange)(nil),        // 13: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 14: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 15: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 16: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 17: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 18: kvd.v1.ExpireOp.Key
+	(*CatalogOp)(nil),              // 19: kvd.v1.CatalogOp
+	(*UploadOp)(nil),               // 20: kvd.v1.UploadOp
+	(*SweepOp)(nil),                // 21: kvd.v1.SweepOp
+	(*WriteBackOp)(nil),            // 22: kvd.v1.WriteBackOp
+	(*LockOp)(nil),                 // 23: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),         // 24: kvd.v1.ExpireLeasesOp
+	(*PieceOp)(nil),                // 25: kvd.v1.PieceOp
+	(*Precondition)(nil),           // 26: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 27: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 28: kvd.v1.Arrival
+	(*CopySource)(nil),             // 29: kvd.v1.CopySource
+	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
+	(*StateLink)(nil),              // 32: kvd.v1.StateLink
+	(*TokenInfo)(nil),              // 33: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 34: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 35: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1728,44 +1851,49 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	4,  // 2: kvd.v1.Command.open_writer:type_name -> kvd.v1.OpenWriterOp
 	5,  // 3: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
 	3,  // 4: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
-	18, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
-	19, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
-	20, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	21, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
-	22, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
-	23, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
-	24, // 11: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
+	19, // 5: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
+	20, // 6: kvd.v1.Command.upload:type_name -> kvd.v1.UploadOp
+	21, // 7: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	22, // 8: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
+	23, // 9: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
+	24, // 10: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
+	25, // 11: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
 	6,  // 12: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	8,  // 13: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	11, // 14: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	13, // 15: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	25, // 16: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	26, // 17: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	27, // 18: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	28, // 19: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
-	25, // 20: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	26, // 21: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	27, // 22: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	17, // 23: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	29, // 24: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	30, // 25: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	7,  // 26: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	9,  // 27: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	10, // 28: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	31, // 29: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	32, // 30: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	32, // 31: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	12, // 32: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	33, // 33: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	14, // 34: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	15, // 35: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	14, // 36: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	15, // 37: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	9,  // 13: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	12, // 14: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	14, // 15: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	8,  // 16: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
+	26, // 17: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	27, // 18: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	28, // 19: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	29, // 20: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
+	26, // 21: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	27, // 22: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	28, // 23: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	18, // 24: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	30, // 25: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	31, // 26: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	7,  // 27: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	32, // 28: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLink
+	32, // 29: kvd.v1.StateOp.link:type_name -> kvd.v1.StateLink
+	30, // 30: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
+	10, // 31: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
+	10, // 32: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	11, // 33: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	33, // 34: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	34, // 35: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	34, // 36: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	13, // 37: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	35, // 38: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	15, // 39: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	16, // 40: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	15, // 41: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	16, // 42: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -1779,6 +1907,7 @@ func file_kvd_v1_log_proto_init() {
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_lock_proto_init()
 	file_kvd_v1_piece_proto_init()
+	file_kvd_v1_state_proto_init()
 	file_kvd_v1_upload_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_log_proto_msgTypes[0].OneofWrappers = []any{
@@ -1798,8 +1927,9 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Token)(nil),
 		(*Command_Node)(nil),
 		(*Command_Shard)(nil),
+		(*Command_State)(nil),
 	}
-	file_kvd_v1_log_proto_msgTypes[11].OneofWrappers = []any{
+	file_kvd_v1_log_proto_msgTypes[12].OneofWrappers = []any{
 		(*NodeOp_Join)(nil),
 		(*NodeOp_Update)(nil),
 		(*NodeOp_StateChange)(nil),
@@ -1811,7 +1941,7 @@ func file_kvd_v1_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_log_proto_rawDesc), len(file_kvd_v1_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

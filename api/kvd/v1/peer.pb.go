@@ -517,8 +517,15 @@ type ClusterSpec struct {
 	TargetReplication uint32 `protobuf:"varint,8,opt,name=target_replication,json=targetReplication,proto3" json:"target_replication,omitempty"`
 	GossipSecret      string `protobuf:"bytes,9,opt,name=gossip_secret,json=gossipSecret,proto3" json:"gossip_secret,omitempty"`     // Random input to the gossip key. It is never sent to clients.
 	RecoveredFrom     string `protobuf:"bytes,10,opt,name=recovered_from,json=recoveredFrom,proto3" json:"recovered_from,omitempty"` // The cluster from whose directories "kvd recover" built this one.
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The values of --state and --state-from with which the cluster was created. If either is set, it
+	// serves no client until it has loaded them.
+	State     string `protobuf:"bytes,20,opt,name=state,proto3" json:"state,omitempty"`
+	StateFrom string `protobuf:"bytes,21,opt,name=state_from,json=stateFrom,proto3" json:"state_from,omitempty"`
+	// Greater than that of every cluster that had held the state by then. A successor has the hash_seed
+	// and shards of its predecessor.
+	Generation    uint64 `protobuf:"varint,22,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterSpec) Reset() {
@@ -619,6 +626,27 @@ func (x *ClusterSpec) GetRecoveredFrom() string {
 		return x.RecoveredFrom
 	}
 	return ""
+}
+
+func (x *ClusterSpec) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *ClusterSpec) GetStateFrom() string {
+	if x != nil {
+		return x.StateFrom
+	}
+	return ""
+}
+
+func (x *ClusterSpec) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
 }
 
 type RaftBatch struct {
@@ -1824,6 +1852,7 @@ type Metadata struct {
 	Tokens          []*TokenRecord          `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	Nodes           []*NodeRecord           `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"` // Sorted by ID.
 	Shards          map[uint32]*ShardRecord `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Link            *StateLink              `protobuf:"bytes,20,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1896,6 +1925,13 @@ func (x *Metadata) GetNodes() []*NodeRecord {
 func (x *Metadata) GetShards() map[uint32]*ShardRecord {
 	if x != nil {
 		return x.Shards
+	}
+	return nil
+}
+
+func (x *Metadata) GetLink() *StateLink {
+	if x != nil {
+		return x.Link
 	}
 	return nil
 }
@@ -2518,7 +2554,7 @@ var File_kvd_v1_peer_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x10kvd/v1/log.proto\"U\n" +
+	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\"U\n" +
 	"\x12WriteRecordRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12)\n" +
 	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand\"\x89\x02\n" +
@@ -2560,7 +2596,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
 	"nodesIndex\x12*\n" +
-	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xe8\x02\n" +
+	"\x06record\x18\t \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\"\xbd\x03\n" +
 	"\vClusterSpec\x12\x16\n" +
 	"\x06format\x18\x01 \x01(\rR\x06format\x12\x1d\n" +
 	"\n" +
@@ -2573,7 +2609,13 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x12target_replication\x18\b \x01(\rR\x11targetReplication\x12#\n" +
 	"\rgossip_secret\x18\t \x01(\tR\fgossipSecret\x12%\n" +
 	"\x0erecovered_from\x18\n" +
-	" \x01(\tR\rrecoveredFrom\"\xe4\x01\n" +
+	" \x01(\tR\rrecoveredFrom\x12\x14\n" +
+	"\x05state\x18\x14 \x01(\tR\x05state\x12\x1d\n" +
+	"\n" +
+	"state_from\x18\x15 \x01(\tR\tstateFrom\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x16 \x01(\x04R\n" +
+	"generation\"\xe4\x01\n" +
 	"\tRaftBatch\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
 	"\x0eto_incarnation\x18\x02 \x01(\x04R\rtoIncarnation\x120\n" +
@@ -2656,7 +2698,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x13GetMetadataResponse\x12,\n" +
 	"\bmetadata\x18\x01 \x01(\v2\x10.kvd.v1.MetadataR\bmetadata\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\"\xe0\x02\n" +
+	"leaderNode\"\x87\x03\n" +
 	"\bMetadata\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x125\n" +
 	"\n" +
@@ -2665,7 +2707,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x11last_namespace_id\x18\x03 \x01(\rR\x0flastNamespaceId\x12+\n" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x124\n" +
-	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x1aN\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x12%\n" +
+	"\x04link\x18\x14 \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x1aN\n" +
 	"\vShardsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.ShardRecordR\x05value:\x028\x01\"\xbc\x01\n" +
@@ -2808,11 +2851,12 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*NodeRecord)(nil),               // 48: kvd.v1.NodeRecord
 	(*NamespaceInfo)(nil),            // 49: kvd.v1.NamespaceInfo
 	(*TokenRecord)(nil),              // 50: kvd.v1.TokenRecord
-	(*ShardReport)(nil),              // 51: kvd.v1.ShardReport
-	(*ShardRecord)(nil),              // 52: kvd.v1.ShardRecord
-	(*GetRequest)(nil),               // 53: kvd.v1.GetRequest
-	(*GetResponse)(nil),              // 54: kvd.v1.GetResponse
-	(*WriteResponse)(nil),            // 55: kvd.v1.WriteResponse
+	(*StateLink)(nil),                // 51: kvd.v1.StateLink
+	(*ShardReport)(nil),              // 52: kvd.v1.ShardReport
+	(*ShardRecord)(nil),              // 53: kvd.v1.ShardRecord
+	(*GetRequest)(nil),               // 54: kvd.v1.GetRequest
+	(*GetResponse)(nil),              // 55: kvd.v1.GetResponse
+	(*WriteResponse)(nil),            // 56: kvd.v1.WriteResponse
 }
 var file_kvd_v1_peer_proto_depIdxs = []int32{
 	46, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
@@ -2849,54 +2893,55 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	50, // 31: kvd.v1.Metadata.tokens:type_name -> kvd.v1.TokenRecord
 	48, // 32: kvd.v1.Metadata.nodes:type_name -> kvd.v1.NodeRecord
 	40, // 33: kvd.v1.Metadata.shards:type_name -> kvd.v1.Metadata.ShardsEntry
-	1,  // 34: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
-	1,  // 35: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
-	35, // 36: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
-	1,  // 37: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
-	1,  // 38: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
-	1,  // 39: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
-	51, // 40: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
-	51, // 41: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
-	41, // 42: kvd.v1.ReplicaStats.copies:type_name -> kvd.v1.ReplicaStats.CopiesEntry
-	42, // 43: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
-	38, // 44: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
-	43, // 45: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
-	44, // 46: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
-	45, // 47: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	3,  // 48: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
-	52, // 49: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
-	38, // 50: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
-	5,  // 51: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
-	8,  // 52: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
-	13, // 53: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
-	19, // 54: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
-	21, // 55: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
-	24, // 56: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
-	26, // 57: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
-	29, // 58: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
-	31, // 59: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
-	33, // 60: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
-	36, // 61: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
-	53, // 62: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
-	0,  // 63: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
-	6,  // 64: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
-	12, // 65: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
-	18, // 66: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
-	20, // 67: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
-	22, // 68: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
-	25, // 69: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
-	27, // 70: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
-	30, // 71: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
-	32, // 72: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
-	34, // 73: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
-	37, // 74: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
-	54, // 75: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
-	55, // 76: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
-	64, // [64:77] is the sub-list for method output_type
-	51, // [51:64] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	51, // 34: kvd.v1.Metadata.link:type_name -> kvd.v1.StateLink
+	1,  // 35: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
+	1,  // 36: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
+	35, // 37: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats
+	1,  // 38: kvd.v1.GetReplicaStatsResponse.self:type_name -> kvd.v1.Identity
+	1,  // 39: kvd.v1.ConfigurationRequest.from:type_name -> kvd.v1.Identity
+	1,  // 40: kvd.v1.ConfigurationResponse.self:type_name -> kvd.v1.Identity
+	52, // 41: kvd.v1.ConfigurationResponse.report:type_name -> kvd.v1.ShardReport
+	52, // 42: kvd.v1.ReplicaStats.report:type_name -> kvd.v1.ShardReport
+	41, // 43: kvd.v1.ReplicaStats.copies:type_name -> kvd.v1.ReplicaStats.CopiesEntry
+	42, // 44: kvd.v1.ExchangeUsageRequest.leading:type_name -> kvd.v1.ExchangeUsageRequest.LeadingEntry
+	38, // 45: kvd.v1.ExchangeUsageResponse.others:type_name -> kvd.v1.StoredBytes
+	43, // 46: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
+	44, // 47: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
+	45, // 48: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
+	3,  // 49: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	53, // 50: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
+	38, // 51: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
+	5,  // 52: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest
+	8,  // 53: kvd.v1.Peer.Raft:input_type -> kvd.v1.RaftBatch
+	13, // 54: kvd.v1.Peer.Snapshot:input_type -> kvd.v1.SnapshotChunk
+	19, // 55: kvd.v1.Peer.SnapshotProgress:input_type -> kvd.v1.SnapshotProgressRequest
+	21, // 56: kvd.v1.Peer.Join:input_type -> kvd.v1.JoinRequest
+	24, // 57: kvd.v1.Peer.Announce:input_type -> kvd.v1.AnnounceRequest
+	26, // 58: kvd.v1.Peer.GetMetadata:input_type -> kvd.v1.GetMetadataRequest
+	29, // 59: kvd.v1.Peer.Replica:input_type -> kvd.v1.ReplicaRequest
+	31, // 60: kvd.v1.Peer.GetReplicaStats:input_type -> kvd.v1.GetReplicaStatsRequest
+	33, // 61: kvd.v1.Peer.Configuration:input_type -> kvd.v1.ConfigurationRequest
+	36, // 62: kvd.v1.Peer.ExchangeUsage:input_type -> kvd.v1.ExchangeUsageRequest
+	54, // 63: kvd.v1.Peer.ReadRecord:input_type -> kvd.v1.GetRequest
+	0,  // 64: kvd.v1.Peer.WriteRecord:input_type -> kvd.v1.WriteRecordRequest
+	6,  // 65: kvd.v1.Peer.Hello:output_type -> kvd.v1.HelloResponse
+	12, // 66: kvd.v1.Peer.Raft:output_type -> kvd.v1.RaftAck
+	18, // 67: kvd.v1.Peer.Snapshot:output_type -> kvd.v1.SnapshotAck
+	20, // 68: kvd.v1.Peer.SnapshotProgress:output_type -> kvd.v1.SnapshotProgressResponse
+	22, // 69: kvd.v1.Peer.Join:output_type -> kvd.v1.JoinResponse
+	25, // 70: kvd.v1.Peer.Announce:output_type -> kvd.v1.AnnounceResponse
+	27, // 71: kvd.v1.Peer.GetMetadata:output_type -> kvd.v1.GetMetadataResponse
+	30, // 72: kvd.v1.Peer.Replica:output_type -> kvd.v1.ReplicaResponse
+	32, // 73: kvd.v1.Peer.GetReplicaStats:output_type -> kvd.v1.GetReplicaStatsResponse
+	34, // 74: kvd.v1.Peer.Configuration:output_type -> kvd.v1.ConfigurationResponse
+	37, // 75: kvd.v1.Peer.ExchangeUsage:output_type -> kvd.v1.ExchangeUsageResponse
+	55, // 76: kvd.v1.Peer.ReadRecord:output_type -> kvd.v1.GetResponse
+	56, // 77: kvd.v1.Peer.WriteRecord:output_type -> kvd.v1.WriteResponse
+	65, // [65:78] is the sub-list for method output_type
+	52, // [52:65] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_peer_proto_init() }
@@ -2908,6 +2953,7 @@ func file_kvd_v1_peer_proto_init() {
 	file_kvd_v1_cluster_proto_init()
 	file_kvd_v1_kv_proto_init()
 	file_kvd_v1_log_proto_init()
+	file_kvd_v1_state_proto_init()
 	file_kvd_v1_peer_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -40,6 +40,7 @@ var (
 	ErrOriginFull        = fmt.Errorf("%w: full", ErrOrigin)
 	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
 	ErrDirty             = errors.New("the origin lacks some writes")
+	ErrNotSaved          = errors.New("not saved")
 	ErrPossibleLoss      = errors.New("writes may have been lost")
 	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
 	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
@@ -133,7 +134,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded, ErrDirty, ErrReplaced,
+		ErrQuotaExceeded, ErrDirty, ErrReplaced, ErrNotSaved,
 	} {
 		if errors.Is(err, class) {
 			return true

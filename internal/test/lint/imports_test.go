@@ -25,7 +25,7 @@ var layers = map[string][]string{
 		"rpcerr", "router", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
 		"repair", "salvage",
 		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "pieces", "chunks", "holder",
-		"catalog", "cache", "revision", "writeback",
+		"catalog", "cache", "revision", "writeback", "state",
 		"sweeper", "quota", "controller", "grpcapi",
 	},
 	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",

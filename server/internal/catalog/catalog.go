@@ -300,12 +300,13 @@ func (c Catalog) dropForeignWatermarks(cluster string) {
 	}
 }
 
-// uses reports whether a revision or a running job names an index.
+// uses reports whether a revision, a restore or a running job names an index.
 func (c Catalog) uses(index uint64) bool {
 	for _, p := range c.Parts {
 		if p.Index == index {
 			return true
 		}
 	}
-	return slices.ContainsFunc(c.Running(), func(j *kvdv1.Job) bool { return j.Attempt == index })
+	return slices.Contains(c.IncomingIndexes, index) ||
+		slices.ContainsFunc(c.Running(), func(j *kvdv1.Job) bool { return j.Attempt == index })
 }

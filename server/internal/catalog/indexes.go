@@ -27,7 +27,7 @@ const (
 	recentChunks = 4
 )
 
-// PutIndex stores an index as a chunked value. A running job must name its ID.
+// PutIndex stores an index as a chunked value. A running job or a restore must name its ID.
 func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data *io.SectionReader) error {
 	key := layout.IndexKey(namespace, id)
 	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
@@ -91,10 +91,14 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 	return err
 }
 
-// OpenIndex returns a stored index. If the index or one of its chunks is missing or
-// corrupt, the file's errors wrap index.ErrDamaged.
+// OpenIndex returns a stored index, which it reads from the archive if the replicas fail. If the index
+// or one of its chunks is missing or corrupt, the file's errors wrap index.ErrDamaged.
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
-	return &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
+	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
+	if archived := s.Archive.OpenIndex(id); archived != nil {
+		return &archivedFile{replicas: replicas, archive: archived}
+	}
+	return replicas
 }
 
 // indexFile reads whole chunks, since a node mostly scans indexes.
@@ -126,6 +130,12 @@ func (s *indexFile) Size(ctx context.Context) (int64, error) {
 	defer s.mu.Unlock()
 	s.manifest = m
 	return m.Size, nil
+}
+
+func (s *indexFile) hasManifest() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.manifest.Size > 0
 }
 
 func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {

@@ -39,6 +39,7 @@ type Store struct {
 	Local     Records
 	Router    *router.Router
 	Chunks    *chunks.Reader
+	Archive   Archive
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
 	Copies    *Copies

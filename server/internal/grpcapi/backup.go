@@ -279,5 +279,10 @@ func (b *backupService) Import(ctx context.Context, req *kvdv1.ImportRequest) (*
 func (b *backupService) ImportCluster(
 	ctx context.Context, req *kvdv1.ImportClusterRequest,
 ) (*kvdv1.ImportClusterResponse, error) {
-	return b.backend().Meta.Import(ctx, req)
+	for _, ns := range req.GetNamespaces() {
+		if err := b.backend().State.CheckOrigin(ns); err != nil {
+			return nil, err
+		}
+	}
+	return change(ctx, b.Server, true, req, b.backend().Meta.Import)
 }

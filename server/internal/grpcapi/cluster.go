@@ -68,6 +68,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	if a := s.cfg.Auth; a.Config.Mode == auth.ModeTokens {
 		resp.TokensTrustedUntilUnixMs = a.Trust.Deadline()
 	}
+	resp.State = s.backend().State.Status()
 	resp.ShardCount = spec.GetShards()
 	resp.Replication = uint32(s.backend().Controller.Replication())
 	resp.TargetReplication = max(spec.GetReplication(), spec.GetTargetReplication())
@@ -130,19 +131,50 @@ func (s clusterService) RevokeToken(
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"the token is revoked, but this node is still closing its sessions")
 	}
-	return &kvdv1.RevokeTokenResponse{}, nil
+	// A token is revoked even in a cluster that does not hold its state.
+	return &kvdv1.RevokeTokenResponse{}, s.awaitSaved(ctx)
+}
+
+// awaitSaved waits until the cluster's state has the namespaces and tokens, unless the node that has
+// forwarded the request does.
+func (s *Server) awaitSaved(ctx context.Context) error {
+	if meta.IsForwarded(ctx) && auth.ClaimsPeer(ctx) {
+		return nil
+	}
+	return s.backend().State.AwaitSaved(ctx, 0)
+}
+
+// change handles a request that changes namespaces or tokens. It waits for the state if that keeps what
+// the request is about.
+func change[Req, Resp any](
+	ctx context.Context, s *Server, kept bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
+) (*Resp, error) {
+	if err := s.backend().State.CheckChange(); err != nil {
+		return nil, err
+	}
+	resp, err := handler(ctx, req)
+	if err == nil && kept {
+		err = s.awaitSaved(ctx)
+	}
+	return resp, err
+}
+
+// isKept reports whether the cluster's state would have a namespace. It errs toward true.
+func (s *Server) isKept(namespace uint32) bool {
+	ns := s.backend().Meta.Namespaces.ByID(namespace)
+	return ns == nil || ns.GetOrigin() != ""
 }
 
 func (s clusterService) CreateNamespace(
 	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
 ) (*kvdv1.CreateNamespaceResponse, error) {
-	return s.backend().Meta.CreateNamespace(ctx, req)
+	return change(ctx, s.Server, req.GetOrigin() != "", req, s.backend().Meta.CreateNamespace)
 }
 
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {
-	return s.backend().Meta.UpdateNamespace(ctx, req)
+	return change(ctx, s.Server, s.isKept(req.GetNamespaceId()), req, s.backend().Meta.UpdateNamespace)
 }
 
 func (s clusterService) DropNamespace(
@@ -153,13 +185,13 @@ func (s clusterService) DropNamespace(
 			return nil, err
 		}
 	}
-	return s.backend().Meta.DropNamespace(ctx, req)
+	return change(ctx, s.Server, s.isKept(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
 }
 
 func (s clusterService) CreateToken(
 	ctx context.Context, req *kvdv1.CreateTokenRequest,
 ) (*kvdv1.CreateTokenResponse, error) {
-	return s.backend().Meta.CreateToken(ctx, req)
+	return change(ctx, s.Server, true, req, s.backend().Meta.CreateToken)
 }
 
 func (s clusterService) ListTokens(

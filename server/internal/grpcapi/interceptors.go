@@ -189,6 +189,9 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 	if !r.duringStartup && !s.cfg.Life.Ready() {
 		return p, rpcerr.ErrStarting
 	}
+	if forClients := r.audience == clients || r.audience == operators; forClients && !r.duringStartup && !s.cfg.Restored() {
+		return p, rpcerr.ErrStarting
+	}
 	return p, nil
 }
 

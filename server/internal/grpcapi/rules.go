@@ -102,6 +102,11 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_Probe_FullMethodName:      {audience: peers},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {audience: peers},
 
+	kvdv1.State_Permit_FullMethodName: {audience: peers},
+	kvdv1.State_Save_FullMethodName:   {audience: peers},
+	kvdv1.State_Stop_FullMethodName:   {audience: peers},
+	kvdv1.State_Probe_FullMethodName:  {audience: peers},
+
 	kvdv1.Access_OpenSession_FullMethodName: {audience: clients},
 	kvdv1.Access_Connect_FullMethodName:     {audience: clients},
 	kvdv1.Access_Regions_FullMethodName:     {audience: clients},

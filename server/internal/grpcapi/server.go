@@ -51,6 +51,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/session"
 	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/server/internal/writeback"
 	"github.com/kvd-io/kvd/storage/arena"
 )
@@ -83,6 +84,8 @@ type Config struct {
 	Exporter *session.Exporter
 	Disk     *datadir.DiskMonitor
 	Stalls   *lifecycle.Stalls
+	// Restored reports whether the cluster has loaded its state. It is called only once Life is ready.
+	Restored func() bool
 
 	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
 	// it. The default is peer.WindowBytes.
@@ -109,6 +112,7 @@ type Backend struct {
 	WriteBack  *writeback.Service
 	Pieces     kvdv1.PiecesServer
 	Holder     *holder.Service
+	State      *state.Service
 	Sessions   *session.Manager
 	Topology   *session.Topology
 	Quotas     *quota.Manager
@@ -219,6 +223,7 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	s.registerBackend(r, &kvdv1.Cache_ServiceDesc, func(b *Backend) any { return b.Cache })
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })
+	s.registerBackend(r, &kvdv1.State_ServiceDesc, func(b *Backend) any { return b.State })
 	s.registerBackend(r, &kvdv1.Access_ServiceDesc, func(b *Backend) any { return b.Sessions })
 	kvdv1.RegisterClusterServer(r, clusterService{Server: s})
 	kvdv1.RegisterOperatorServer(r, operatorService{Server: s})

@@ -217,9 +217,10 @@ func (w *writeStream) start(
 		w.complete(sw, resp, err)
 		life.Requests.Leave()
 	}
-	// Deletes, and the puts for which StartPut may block, get their own goroutine.
+	// Deletes, and the puts that may have to wait, get their own goroutine.
 	put := frame.GetPut()
-	if ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId()); ns == nil || ns.GetStorageQuotaBytes() != 0 {
+	ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId())
+	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetWritable() {
 		life.Go(func(context.Context) {
 			var resp *kvdv1.WriteResponse
 			err := w.srv.contain(kvdv1.KV_Write_FullMethodName, func() (err error) {

@@ -78,6 +78,8 @@ type Config struct {
 	UploadsBlocked func(namespace uint32) string
 	// CheckLoss returns a status error while such a queue has a change that has lost its data.
 	CheckLoss func(namespace uint32) error
+	// AwaitWritable returns a status error unless the cluster may take writes for a namespace's origin.
+	AwaitWritable func(ctx context.Context, namespace uint32) error
 
 	Replicas   Replicas
 	Namespaces auth.Namespaces
@@ -147,7 +149,10 @@ func (s *Service) checkKey(
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
 	}
 	if want == meta.RightWrite && layout.IsWrittenKey(req.GetKey()) {
-		return ns, checkWrittenKey(ns, req.GetKey())
+		if err := checkWrittenKey(ns, req.GetKey()); err != nil {
+			return nil, err
+		}
+		return ns, s.cfg.AwaitWritable(ctx, ns.GetId())
 	}
 	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()

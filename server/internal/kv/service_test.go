@@ -94,6 +94,7 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f := &fixture{t: t, clock: &hookClock{clock.NewManual(time.Unix(1, 0)), func() {}}}
 	f.Service = New(Config{
+		AwaitWritable:  func(context.Context, uint32) error { return nil },
 		Spec:           spec,
 		MaxInlineBytes: 1 << 20,
 		Replicas:       replicas,

@@ -36,7 +36,8 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 
 // StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
 // StartPut returns an error, the done callback receives the outcome; see raft.Batch.Add. StartPut
-// blocks only if the namespace is unknown to this node or has a storage quota.
+// blocks only if the namespace is unknown to this node or has a storage quota. It must not be used for a
+// namespace that writes to an origin, whose acknowledgments can have to wait.
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {
@@ -65,7 +66,6 @@ func (s *Service) StartPut(
 		release()
 		resp, err := s.writeResponse(shard, result, index, err)
 		s.countPut(ns, size, resp)
-		s.noteObstacle(ns, resp)
 		done(resp, err)
 	})
 }
@@ -143,8 +143,7 @@ func (s *Service) put(
 	size := len(op.GetValue())
 	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
 	s.countPut(ns, size, resp)
-	s.noteObstacle(ns, resp)
-	return resp, err
+	return s.acknowledge(ctx, ns, resp, err)
 }
 
 func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
@@ -191,8 +190,7 @@ func (s *Service) Delete(
 		cmd.Format = fsm.WriteBackFormat
 	}
 	resp, err := s.write(ctx, req.GetKey(), cmd)
-	s.noteObstacle(ns, resp)
-	return resp, err
+	return s.acknowledge(ctx, ns, resp, err)
 }
 
 // OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal

@@ -23,6 +23,22 @@ const (
 	maxSourceVersionBytes = 1 << 10
 )
 
+// acknowledge returns the outcome of a write. The permit that admitted it may have ended before the commit,
+// and a successor would then not know that the write can be lost.
+func (s *Service) acknowledge(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse, err error,
+) (*kvdv1.WriteResponse, error) {
+	if err != nil || !ns.GetWritable() {
+		return resp, err
+	}
+	if err := s.cfg.AwaitWritable(ctx, ns.GetId()); err != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
+	}
+	s.noteObstacle(ns, resp)
+	return resp, nil
+}
+
 // checkWrittenKey validates a layout.WrittenKey that a client wants to change.
 func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WrittenKey(ns.GetId(), nil)) {

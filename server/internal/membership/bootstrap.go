@@ -66,7 +66,7 @@ func (m *Manager) checkNoSurvivor() error {
 // bootstrap creates the cluster if all seeds (the nodes in --join) have chosen this node as the
 // coordinator. Otherwise it updates this node's own choice and returns an error that says what it
 // is waiting for. The argument must hold a response from every seed.
-func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
+func (m *Manager) bootstrap(ctx context.Context, seeds []*kvdv1.Candidate) error {
 	self := m.candidate.Load()
 	founders, err := selectFounders(self, seeds, m.cfg.BootstrapExpect)
 	if err := cmp.Or(m.checkNoSurvivor(), err); err != nil {
@@ -89,7 +89,7 @@ func (m *Manager) bootstrap(seeds []*kvdv1.Candidate) error {
 		}
 		nodes = append(nodes, proto.CloneOf(c.GetNode()))
 	}
-	return m.createCluster(nodes, coordinator.GetIncarnation())
+	return m.createCluster(ctx, nodes, coordinator.GetIncarnation())
 }
 
 // selectFounders returns the nodes that will form the new cluster: the seeds, in order and without
@@ -121,8 +121,15 @@ func selectFounders(self *kvdv1.Candidate, seeds []*kvdv1.Candidate, expect int)
 
 // createCluster stores the spec of a new cluster. It takes ownership of the nodes slice, which
 // must include this node, identified by the given incarnation.
-func (m *Manager) createCluster(nodes []*kvdv1.NodeRecord, incarnation uint64) error {
+func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, incarnation uint64) error {
 	spec := NewSpec(m.cfg, nodes)
+	if m.cfg.Inherit != nil {
+		ctx, cancel := m.withStartupTimeout(ctx)
+		defer cancel()
+		if err := retry(ctx, m.log, "waiting for the state", func() error { return m.cfg.Inherit(ctx, spec) }); err != nil {
+			return err
+		}
+	}
 	if err := m.saveIdentity(&datadir.Identity{Spec: spec, NodeID: founderID(spec, incarnation)}); err != nil {
 		return err
 	}

@@ -45,7 +45,7 @@ func (m *Manager) Join(ctx context.Context, g *Gossip, previous *datadir.Quarant
 		req.Damage = shorten(previous.Reason)
 		err = m.joinThrough(ctx, slices.Concat(m.cfg.Join, previous.Peers), req)
 	case len(m.cfg.Join) == 0:
-		err = m.createCluster([]*kvdv1.NodeRecord{req.GetNode()}, incarnation)
+		err = m.createCluster(ctx, []*kvdv1.NodeRecord{req.GetNode()}, incarnation)
 	default:
 		if m.cfg.BootstrapExpect > 0 {
 			m.nominate(req.GetNode(), 0)
@@ -105,7 +105,7 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 	case m.cfg.BootstrapExpect == 0:
 		return errors.New("no node in --join belongs to a cluster; set --bootstrap-expect on every node to create one")
 	}
-	return m.bootstrap(candidates)
+	return m.bootstrap(ctx, candidates)
 }
 
 // joinIncarnation returns the incarnation (random data directory ID) to send in join requests. It

@@ -57,6 +57,9 @@ type Config struct {
 
 	// CacheID is the share of chunks that a cache node asks for when it joins. See meta.CacheShare.
 	CacheID uint64
+	// Inherit, if set, completes the spec of a cluster that this node is about to create. It is called
+	// until it returns nil or ErrRefused.
+	Inherit func(context.Context, *kvdv1.ClusterSpec) error
 	// BootID identifies this process. See RandomID.
 	BootID uint64
 	// Transport configures the connections to other nodes. The Manager supplies Self, Record,

@@ -21,25 +21,18 @@ func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error)
 		return nil, rpcerr.FromEngine(err)
 	}
 	defer func() { err = errors.Join(err, snap.Close()) }()
-	out := &kvdv1.BackupCluster{
-		Index: snap.Meta().Applied, Term: snap.Meta().AppliedTerm, TakenUnixMs: c.Clock.Now().UnixMilli(),
-	}
-	err = snap.Aux(auxNamespace, func(_, value []byte) (bool, error) {
-		ns := &kvdv1.NamespaceInfo{}
-		out.Namespaces = append(out.Namespaces, ns)
-		return true, proto.Unmarshal(value, ns)
-	})
-	if err == nil {
-		err = snap.Aux(auxToken, func(key, value []byte) (bool, error) {
-			rec, err := decodeToken(key, value)
-			out.Tokens = append(out.Tokens, rec)
-			return true, err
-		})
-	}
+	md, err := readMetadata(snap.Meta().Applied, snap.Aux)
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	return out, nil
+	return &kvdv1.BackupCluster{
+		Index:           snap.Meta().Applied,
+		Term:            snap.Meta().AppliedTerm,
+		TakenUnixMs:     c.Clock.Now().UnixMilli(),
+		Namespaces:      md.GetNamespaces(),
+		Tokens:          md.GetTokens(),
+		LastNamespaceId: max(md.GetLastNamespaceId(), highestID(md.GetNamespaces())),
+	}, nil
 }
 
 // Import restores namespaces and tokens. It validates all of them before creating any, and is

@@ -26,6 +26,7 @@ const (
 	auxNode      = 'm' // node ID -> NodeRecord
 	auxLastNode  = 'l' // empty key -> the highest node ID issued before a cache node was last forgotten
 	auxShard     = 's' // shard number -> ShardRecord
+	auxLink      = 'k' // empty key -> StateLink
 )
 
 // State is the state of the meta group. It implements fsm.Applier.
@@ -34,6 +35,7 @@ type State struct {
 	Tokens     *Tokens
 	Registry   *Registry
 	Shards     *ShardMap
+	Link       *Link
 	Store      *engine.Group
 }
 
@@ -84,6 +86,8 @@ func (State) Validate(it engine.Item) (err error) {
 		_, err = decodeLastNode(it.Value)
 	case auxNode:
 		_, err = decodeNode(it.Key, it.Value)
+	case auxLink:
+		_, err = decodeLink(it.Key, it.Value)
 	case auxShard:
 		_, err = decodeShardRecord(it.Key, it.Value)
 	}
@@ -91,7 +95,8 @@ func (State) Validate(it engine.Item) (err error) {
 }
 
 // ApplyCommand applies cmd to the caches and to b. The result is a NamespaceResult, TokenResult or
-// NodeResult, or nil for a ShardOp. It depends only on the log, never on the local clock.
+// NodeResult, a bool for a StateOp, or nil for a ShardOp. It depends only on the log, never on the
+// local clock.
 func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	switch op := cmd.GetOp().(type) {
 	case *kvdv1.Command_Namespace:
@@ -102,6 +107,8 @@ func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (
 		return s.Registry.apply(b, index, cmd.GetLeaderUnixMs(), op.Node)
 	case *kvdv1.Command_Shard:
 		return nil, s.Shards.apply(b, op.Shard)
+	case *kvdv1.Command_State:
+		return s.applyState(b, op.State)
 	}
 	return nil, errUnsupported(cmd.GetOp())
 }

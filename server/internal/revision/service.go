@@ -45,11 +45,19 @@ const (
 	maxListings = 4
 	// reportInterval is how often RunJob reports to its client, which takes silence for a failure.
 	reportInterval = 250 * time.Millisecond
+	// tagTimeout is how long a client waits for a node that is silent.
+	tagTimeout = 4 * time.Second
 )
 
 // Cache gives access to origins. cache.Service implements it.
 type Cache interface {
 	Origin(ns *kvdv1.NamespaceInfo) (cache.Origin, error)
+}
+
+// State is where the cluster saves its catalogs, if anywhere. state.Service implements it.
+type State interface {
+	CheckChange() error
+	AwaitSaved(ctx context.Context, namespace uint32) error
 }
 
 // Config configures a Service. All fields except Metrics are required.
@@ -64,6 +72,7 @@ type Config struct {
 	Directory  auth.Namespaces
 	Catalogs   *catalog.Store
 	Cache      Cache
+	State      State
 	Chunks     *chunks.Reader
 	Life       *lifecycle.State
 	Clock      clock.Clock
@@ -131,6 +140,22 @@ func (s *Service) update(
 	return err
 }
 
+// updateTags is like update for a change that must outlive the cluster.
+func (s *Service) updateTags(ctx context.Context, namespace uint32, change func(catalog.Catalog) error) error {
+	saving, cancel := context.WithTimeout(ctx, tagTimeout)
+	defer cancel()
+	if _, err := s.authorize(ctx, meta.RightWrite, namespace); err != nil {
+		return err
+	}
+	if err := s.cfg.State.CheckChange(); err != nil {
+		return err
+	}
+	if _, err := s.cfg.Catalogs.Update(ctx, namespace, change); err != nil {
+		return err
+	}
+	return s.cfg.State.AwaitSaved(saving, namespace)
+}
+
 // RunJob implements kvdv1.RevisionsServer.
 func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJobServer) error {
 	ctx := stream.Context()
@@ -156,6 +181,11 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 			defer mu.Unlock()
 			latest = j
 		})
+		// The new index is then there for a tag. A failure is left to health checks, since the refresh has
+		// happened. Other jobs are part of reading, which never waits for the state.
+		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
+			_ = s.cfg.State.AwaitSaved(ctx, ns.GetId())
+		}
 	})
 	if err != nil {
 		return err
@@ -203,7 +233,7 @@ func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*
 // Tag implements kvdv1.RevisionsServer.
 func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
 	resp := &kvdv1.TagResponse{}
-	return resp, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
 		resp.Revision, err = c.Tag(req.GetName(), req.GetRevision())
 		return err
 	})
@@ -212,7 +242,7 @@ func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagRes
 // DeleteTag implements kvdv1.RevisionsServer.
 func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
 	resp := &kvdv1.TagResponse{}
-	return resp, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
 		if resp.Revision != "" && c.Tags[req.GetName()] != resp.Revision {
 			return nil // an earlier attempt has deleted it
 		}

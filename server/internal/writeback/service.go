@@ -25,6 +25,7 @@
 //     recreated it in a bucket where it saw it before (marks.go).
 //  8. While a change is known to lack data, no change with a higher index sends such a request, even if
 //     the two were concurrent. That knowledge is not stored, so it ends when a holder returns.
+//  9. A node sends a request that changes an origin only under the lease of the cluster's state, if it has one.
 package writeback
 
 import (
@@ -124,6 +125,8 @@ type Config struct {
 	// DiskAvailable returns how many more bytes this node can store.
 	DiskAvailable func() uint64
 	Sightings     origin.Sightings
+	// AwaitPermit returns nil once this node may send a request that changes a namespace's origin.
+	AwaitPermit func(ctx context.Context, namespace uint32) error
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
@@ -312,6 +315,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 		return nil, err
 	}
 	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.Sightings)
+	o.RequirePermit(func(ctx context.Context) error { return s.cfg.AwaitPermit(ctx, ns.GetId()) })
 	s.mu.origins[ns.GetId()] = o
 	return o, nil
 }

@@ -3,6 +3,7 @@ package cloud
 import (
 	"context"
 	"errors"
+	"fmt"
 	"hash/crc32"
 	"net/http"
 
@@ -43,7 +44,7 @@ const (
 func (b *s3Bucket) conditionally(
 	kind writeKind, w origin.Write, request func(ifMatch, ifNoneMatch *string) error,
 ) error {
-	if !b.unconditional[kind].Load() {
+	if !b.unconditional[kind].Load() || w.Exclusive {
 		var err error
 		if w.Replaces == "" {
 			err = request(nil, new("*"))
@@ -53,6 +54,9 @@ func (b *s3Bucket) conditionally(
 		if !errors.Is(err, errNotImplemented) {
 			return err
 		}
+	}
+	if w.Exclusive {
+		return fmt.Errorf("%w: it rejects If-None-Match", origin.ErrNotAtomic)
 	}
 	if err := request(nil, nil); err != nil {
 		return err // the store may have rejected something else

@@ -1,0 +1,52 @@
+package health
+
+import (
+	"cmp"
+	"fmt"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// checkState reports a cluster that does not hold its state, or cannot keep it current.
+func (c *checker) checkState() {
+	var link *kvdv1.StateLink
+	contested := false
+	for _, n := range c.cluster.Nodes {
+		state := n.Status.GetState()
+		if state == nil {
+			continue
+		}
+		// A standing only ever rises, so the highest is the latest.
+		if link == nil || state.GetLink().GetStanding() > link.GetStanding() {
+			link = state.GetLink()
+		}
+		contested = contested || state.GetContested()
+		if cause := cmp.Or(state.GetFault(), state.GetSaveFault()); cause != "" {
+			c.add(Degraded, StateFailing, []uint64{n.NodeID}, describeStateFault(state, cause))
+		}
+	}
+	switch {
+	case link == nil, link.GetStanding() == kvdv1.StateLink_STANDING_HOLDER:
+	case link.GetStanding() == kvdv1.StateLink_STANDING_REPLACED:
+		c.add(Unavailable, Replaced, nil, fmt.Sprintf(
+			"this cluster was replaced by %s, which now holds state %s; it refuses writes to origins and uploads "+
+				"nothing, so copy out any writes that an origin lacks, and stop it", link.GetOther(), link.GetName()))
+	case contested:
+		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
+			"this cluster only serves reads, because %s is running and holds state %s; stop one of them, "+
+				"or start this one with empty disks and --state-from instead of --state", link.GetOther(), link.GetName()))
+	default:
+		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
+			"this cluster only serves reads until it has taken the lease on state %s from %s",
+			link.GetName(), cmp.Or(link.GetOther(), "whichever cluster has it")))
+	}
+}
+
+func describeStateFault(state *kvdv1.StateStatus, cause string) string {
+	name := state.GetLink().GetName()
+	if state.GetFault() == "" {
+		return fmt.Sprintf("state %s lacks recent changes, which a successor would not have: %s", name, cause)
+	}
+	return fmt.Sprintf("the lease on state %s cannot be renewed, so uploads wait, and a successor would lack "+
+		"recent changes and might not report lost writes: %s", name, cause)
+}

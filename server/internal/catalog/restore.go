@@ -1,0 +1,107 @@
+package catalog
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// restoredInvalidations is added to the count of invalidations by each restore. Nodes that outlive a
+// cluster have descriptions from counts that it has not saved.
+const restoredInvalidations = 1 << 20
+
+// Lasting returns a copy of the catalog without what concerns only this cluster.
+func (c Catalog) Lasting() *kvdv1.Catalog {
+	lasting := proto.CloneOf(c.Catalog)
+	lasting.Jobs = nil
+	lasting.Restored = 0
+	lasting.IncomingIndexes = nil
+	lasting.WatermarkClusterId = ""
+	for _, l := range lasting.Listings {
+		l.Watermark = 0
+	}
+	return lasting
+}
+
+// Restore gives a namespace the head and tags of a catalog that another cluster has saved, which may be
+// nil. It adds that catalog's revisions to those that readers may be using. It does nothing if a restore
+// with the same or a higher order has happened. It calls putIndex to store each index that is missing.
+func (s *Store) Restore(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, saved *kvdv1.Catalog, order uint64, putIndex func(id uint64) error,
+) error {
+	from := New()
+	if saved != nil {
+		proto.Merge(from.Catalog, saved)
+	}
+	var indexes []uint64
+	for _, p := range from.Parts {
+		indexes = append(indexes, p.Index)
+	}
+	slices.Sort(indexes)
+	indexes = slices.Compact(indexes)
+	c, err := s.Update(ctx, ns.GetId(), func(c Catalog) error {
+		if c.Restored < order {
+			c.IncomingIndexes = indexes
+		}
+		return nil
+	})
+	if err != nil || c.Restored >= order {
+		return err
+	}
+	for _, id := range indexes {
+		stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: layout.IndexKey(ns.GetId(), id)})
+		if err == nil && !stored.GetFound() {
+			err = putIndex(id)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	_, err = s.Update(ctx, ns.GetId(), func(c Catalog) error {
+		if c.Restored < order {
+			c.Restored = order
+			c.IncomingIndexes = nil
+			c.restore(from, ns.GetWritable(), time.Now())
+		}
+		return nil
+	})
+	return err
+}
+
+// restore merges a saved catalog into c.
+//
+// A writable namespace is left with nothing listed. Its listings lack what was uploaded after them, and the
+// records that made up for that are gone, so a job would resume from an old checkpoint.
+func (c Catalog) restore(saved Catalog, writable bool, now time.Time) {
+	c.Sequence = max(c.Sequence, saved.Sequence)
+	c.PeriodicRefreshUnixMs = saved.PeriodicRefreshUnixMs
+	c.Head.Invalidations = max(c.Head.Invalidations, saved.Head.Invalidations) + restoredInvalidations
+	c.Publish(&kvdv1.Revision{}, nil, now)
+	for _, r := range saved.Revisions {
+		if have := c.Revision(r.Id); have != nil {
+			have.LeasedUntilUnixMs = max(have.LeasedUntilUnixMs, r.LeasedUntilUnixMs)
+			continue
+		}
+		added := proto.CloneOf(r)
+		added.Parts = nil
+		for _, p := range saved.PartsOf(r) {
+			added.Parts = append(added.Parts, c.partNumber(proto.CloneOf(p)))
+		}
+		if added.RetiredUnixMs == 0 {
+			added.RetiredUnixMs = now.UnixMilli()
+		}
+		c.Revisions = append(c.Revisions, added)
+	}
+	c.Tags = maps.Clone(saved.Tags)
+	c.Listings = nil
+	if head := saved.Current(); head != nil && !writable {
+		c.Publish(head, saved.PartsOf(head), now)
+		c.Listings = proto.CloneOf(saved.Catalog).Listings
+	}
+}

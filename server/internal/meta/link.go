@@ -1,0 +1,98 @@
+package meta
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Link holds the cluster's relation to the state that it keeps in a bucket. The zero value has none.
+type Link struct {
+	known atomic.Pointer[kvdv1.StateLink]
+}
+
+// Get returns the link, or nil.
+func (l *Link) Get() *kvdv1.StateLink { return l.known.Load() }
+
+func decodeLink(_, value []byte) (*kvdv1.StateLink, error) {
+	link := &kvdv1.StateLink{}
+	if err := proto.Unmarshal(value, link); err != nil {
+		return nil, fmt.Errorf("%w: decode the link to the state: %w", engine.ErrCorrupt, err)
+	}
+	return link, nil
+}
+
+// applyState reports whether op had any effect. The link changes last, because it lets clients in.
+func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err error) {
+	if !proto.Equal(op.GetPrevious(), s.Link.Get()) {
+		return false, nil
+	}
+	if err := s.Namespaces.load(b, op); err != nil {
+		return false, err
+	}
+	if op.GetReplaceTokens() {
+		if err := s.Tokens.replace(b, op.GetTokens()); err != nil {
+			return false, err
+		}
+	}
+	s.Link.known.Store(op.GetLink())
+	return true, putRecord(b, auxLink, nil, op.GetLink())
+}
+
+// load applies the namespaces of op. Readers see them all at once, so that none seems to have been dropped
+// because one with a higher ID exists.
+func (n *Namespaces) load(b *engine.Batch, op *kvdv1.StateOp) error {
+	byID := map[uint32]*kvdv1.NamespaceInfo{}
+	for _, ns := range n.List() {
+		byID[ns.GetId()] = ns
+	}
+	for _, id := range op.GetDropped() {
+		delete(byID, id)
+		if err := b.DeleteAux(auxNamespace, uint32Key(id)); err != nil {
+			return err
+		}
+	}
+	for _, ns := range op.GetNamespaces() {
+		byID[ns.GetId()] = ns
+		if err := putRecord(b, auxNamespace, uint32Key(ns.GetId()), ns); err != nil {
+			return err
+		}
+	}
+	all := slices.SortedFunc(maps.Values(byID), func(a, b *kvdv1.NamespaceInfo) int {
+		return cmp.Compare(a.GetId(), b.GetId())
+	})
+	n.set(all, max(n.LastID(), op.GetLastNamespaceId()))
+	return putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: n.LastID()})
+}
+
+// LastID returns the highest ID that has been issued.
+func (n *Namespaces) LastID() uint32 { return n.known.Load().lastID }
+
+func (t *Tokens) replace(b *engine.Batch, recs []*kvdv1.TokenRecord) error {
+	for _, rec := range t.Records() {
+		if err := b.DeleteAux(auxToken, []byte(rec.GetInfo().GetId())); err != nil {
+			return err
+		}
+	}
+	for _, rec := range recs {
+		if err := putRecord(b, auxToken, []byte(rec.GetInfo().GetId()), rec); err != nil {
+			return err
+		}
+	}
+	t.set(recs)
+	return nil
+}
+
+// ProposeState commits op, and reports whether it had any effect. This node must be the leader.
+func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied bool, err error) {
+	return Propose[bool](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_State{State: op}},
+		"the state may or may not have been loaded")
+}

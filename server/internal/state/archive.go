@@ -1,0 +1,117 @@
+package state
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Archive reads indexes from a state. It needs neither a quorum nor the lease, and is safe for
+// concurrent use.
+type Archive struct {
+	stores []origin.Store
+	name   func() string
+
+	// indexes is from the snapshot that was read last.
+	indexes atomic.Pointer[map[uint64]*kvdv1.StateBlob]
+
+	mu       sync.Mutex
+	segments *segmentCache // nil until it is needed
+}
+
+// NewArchive returns the Archive of the state whose name the function returns, which is "" for as long
+// as there is none. The caller must call Close.
+func NewArchive(stores []origin.Store, name func() string) *Archive {
+	a := &Archive{stores: stores, name: name}
+	a.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
+	return a
+}
+
+// Close releases the Archive's connections.
+func (a *Archive) Close() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.segments != nil {
+		a.segments.store.close()
+	}
+}
+
+// OpenIndex returns an index, or nil if the cluster has no state. It performs no I/O. If the state lacks
+// the index or has it damaged, the file's errors wrap index.ErrDamaged.
+func (a *Archive) OpenIndex(id uint64) index.File {
+	segments := a.open()
+	if segments == nil {
+		return nil
+	}
+	return archivedIndex{archive: a, segments: segments, id: id}
+}
+
+func (a *Archive) open() *segmentCache {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if name := a.name(); a.segments == nil && name != "" {
+		if s, err := openStore(a.stores, name); err == nil { // health reports nodes that lack a store
+			a.segments = &segmentCache{store: s}
+		}
+	}
+	return a.segments
+}
+
+// find returns the blob of an index.
+func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBlob, error) {
+	for {
+		if blob := (*a.indexes.Load())[id]; blob != nil {
+			return blob, nil
+		}
+		r, err := s.newest(ctx)
+		if err != nil {
+			return nil, err
+		}
+		snapshot, err := s.snapshot(ctx, r)
+		err = s.unlessCollected(ctx, r, err)
+		switch {
+		case errors.Is(err, errSuperseded):
+		case err != nil:
+			return nil, err
+		case snapshot.GetIndexes()[id] == nil:
+			return nil, fmt.Errorf("%w: state %s does not have it", index.ErrDamaged, s.name)
+		default:
+			a.indexes.Store(&snapshot.Indexes)
+		}
+	}
+}
+
+// archivedIndex implements index.File.
+type archivedIndex struct {
+	archive  *Archive
+	segments *segmentCache
+	id       uint64
+}
+
+func (x archivedIndex) Size(ctx context.Context) (int64, error) {
+	blob, err := x.archive.find(ctx, x.segments.store, x.id)
+	return blob.GetSize(), x.classify(err)
+}
+
+func (x archivedIndex) Read(ctx context.Context, reads []index.Read) error {
+	blob, err := x.archive.find(ctx, x.segments.store, x.id)
+	for i := 0; i < len(reads) && err == nil; i++ {
+		err = x.segments.readAt(ctx, blob, reads[i].Dst, reads[i].Offset)
+	}
+	return x.classify(err)
+}
+
+func (x archivedIndex) classify(err error) error {
+	if !errors.Is(err, ErrInvalid) {
+		return err
+	}
+	// The keeper may store the index again, under another name.
+	x.archive.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
+	return fmt.Errorf("%w: %v", index.ErrDamaged, err)
+}

@@ -1,0 +1,192 @@
+package state
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// segmentSize is the size of the objects that hold a blob. They are read and verified as a whole.
+	segmentSize = 4 << 20
+	// writeWindow is the number of a blob's segments that are written at once.
+	writeWindow = 4
+	// writeAttempts is how often a segment is sent if it gets no answer.
+	writeAttempts = 3
+	// cachedSegments is the capacity of a segmentCache.
+	cachedSegments = 4
+)
+
+func newBlobName() string { return strings.ToLower(rand.Text()) }
+
+func segmentKey(b *kvdv1.StateBlob, i int) string {
+	return fmt.Sprintf("%s%s.%d", blobDir, b.GetName(), i)
+}
+
+// blobNameOf returns the name of the blob that an object belongs to.
+func blobNameOf(key string) (name string, ok bool) {
+	rest, inDir := strings.CutPrefix(key, blobDir)
+	name, _, isSegment := strings.Cut(rest, ".")
+	return name, inDir && isSegment
+}
+
+func segmentLength(b *kvdv1.StateBlob, i int) int64 {
+	return min(segmentSize, b.GetSize()-int64(i)*segmentSize)
+}
+
+// writeBlob stores the contents of a file under a new name.
+func (s *store) writeBlob(ctx context.Context, name string, file index.File) (*kvdv1.StateBlob, error) {
+	size, err := file.Size(ctx)
+	if err != nil {
+		return nil, err
+	}
+	blob := &kvdv1.StateBlob{Name: name, Size: size, Checksums: make([]uint64, (size+segmentSize-1)/segmentSize)}
+	window, ctx := errgroup.WithContext(ctx)
+	window.SetLimit(writeWindow)
+	for i := range blob.Checksums {
+		data := make([]byte, segmentLength(blob, i))
+		err := file.Read(ctx, []index.Read{{Offset: int64(i) * segmentSize, Dst: data}})
+		if err = cmp.Or(err, ctx.Err()); err != nil {
+			return nil, cmp.Or(window.Wait(), err)
+		}
+		blob.Checksums[i] = xxh3.Hash(data)
+		window.Go(func() error { return s.writeSegment(ctx, segmentKey(blob, i), data) })
+	}
+	return blob, window.Wait()
+}
+
+func (s *store) writeSegment(ctx context.Context, key string, data []byte) (err error) {
+	for range writeAttempts {
+		err = s.objects.Create(ctx, key, data)
+		if !errors.Is(err, origin.ErrUncertain) {
+			break
+		}
+	}
+	if errors.Is(err, origin.ErrConflict) { // only an earlier attempt knows the name
+		return nil
+	}
+	return err
+}
+
+func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]byte, error) {
+	key := segmentKey(b, i)
+	data, err := s.read(ctx, key, segmentSize)
+	switch {
+	case errors.Is(err, origin.ErrNotFound):
+		return nil, s.damaged(key, "is missing")
+	case err != nil:
+		return nil, err
+	case int64(len(data)) != segmentLength(b, i) || xxh3.Hash(data) != b.GetChecksums()[i]:
+		return nil, s.damaged(key, "is damaged")
+	}
+	return data, nil
+}
+
+// An inventory has the sizes of listed objects, by key.
+type inventory map[string]int64
+
+func newInventory(objects []origin.Object) inventory {
+	sizes := inventory{}
+	for _, obj := range objects {
+		sizes[obj.Key] = obj.Size
+	}
+	return sizes
+}
+
+// missing returns the key of a segment that is absent or has the wrong size, or "".
+func (sizes inventory) missing(b *kvdv1.StateBlob) string {
+	for i := range b.GetChecksums() {
+		if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
+			return key
+		}
+	}
+	return ""
+}
+
+// segmentCache reads blobs, and keeps the segments that it has read last. It is safe for concurrent use.
+type segmentCache struct {
+	store *store
+
+	mu     sync.Mutex
+	recent []cachedSegment // oldest first
+}
+
+type cachedSegment struct {
+	key  string
+	data []byte
+}
+
+// readAt fills dst with the bytes of a blob at an offset.
+func (c *segmentCache) readAt(ctx context.Context, b *kvdv1.StateBlob, dst []byte, offset int64) error {
+	if offset < 0 || offset+int64(len(dst)) > b.GetSize() {
+		return io.ErrUnexpectedEOF
+	}
+	for len(dst) > 0 {
+		data, err := c.segment(ctx, b, int(offset/segmentSize))
+		if err != nil {
+			return err
+		}
+		n := copy(dst, data[offset%segmentSize:])
+		dst = dst[n:]
+		offset += int64(n)
+	}
+	return nil
+}
+
+func (c *segmentCache) segment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]byte, error) {
+	key := segmentKey(b, i)
+	if data := c.find(key); data != nil {
+		return data, nil
+	}
+	data, err := c.store.readSegment(ctx, b, i)
+	if err != nil {
+		return nil, err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.recent) == cachedSegments {
+		c.recent = slices.Delete(c.recent, 0, 1)
+	}
+	c.recent = append(c.recent, cachedSegment{key, data})
+	return data, nil
+}
+
+func (c *segmentCache) find(key string) []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, segment := range c.recent {
+		if segment.key == key {
+			return segment.data
+		}
+	}
+	return nil
+}
+
+// open returns a reader of a blob that works until ctx is done.
+func (c *segmentCache) open(ctx context.Context, b *kvdv1.StateBlob) *io.SectionReader {
+	read := func(dst []byte, offset int64) error { return c.readAt(ctx, b, dst, offset) }
+	return io.NewSectionReader(readerAt(read), 0, b.GetSize())
+}
+
+// readerAt makes an io.ReaderAt of a function that fills its buffer or fails.
+type readerAt func(dst []byte, offset int64) error
+
+func (read readerAt) ReadAt(dst []byte, offset int64) (int, error) {
+	if err := read(dst, offset); err != nil {
+		return 0, err
+	}
+	return len(dst), nil
+}

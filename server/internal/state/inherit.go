@@ -1,0 +1,130 @@
+package state
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Settings name the states of a cluster, each as STORE/PREFIX or "".
+type Settings struct {
+	Stores []origin.Store
+	// Name is the cluster's own state.
+	Name string
+	// From is a state that is only read. A new cluster copies its read-only namespaces, unless its own
+	// state has a snapshot.
+	From string
+}
+
+// Validate checks the names. It performs no I/O.
+func (s Settings) Validate() error {
+	for _, name := range []string{s.Name, s.From} {
+		if name == "" {
+			continue
+		}
+		st, err := openStore(s.Stores, name)
+		if err != nil {
+			return err
+		}
+		st.close()
+	}
+	if s.Name != "" && s.From != "" && origin.Overlap(s.Stores, s.Name, s.From) {
+		return fmt.Errorf("--state %s and --state-from %s overlap; give each its own prefix", s.Name, s.From)
+	}
+	return nil
+}
+
+// checkApart returns a status error if clients could read or write a state through the namespace.
+func (s Settings) checkApart(ns *kvdv1.NamespaceInfo) error {
+	for _, name := range []string{s.Name, s.From} {
+		if name != "" && ns.GetOrigin() != "" && origin.Overlap(s.Stores, name, ns.GetOrigin()) {
+			return rpcerr.Invalid("origin %s of namespace %s overlaps state %s, which its clients must not reach; "+
+				"give each its own prefix", ns.GetOrigin(), ns.GetName(), name)
+		}
+	}
+	return nil
+}
+
+// Inherit makes the spec of a cluster that is about to be created that of a successor, and creates the
+// state if there is none. An error wraps ErrInvalid if retrying cannot help.
+func (s Settings) Inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
+	err := errSuperseded
+	for errors.Is(err, errSuperseded) && ctx.Err() == nil {
+		err = s.inherit(ctx, spec)
+	}
+	if errors.Is(err, origin.ErrDenied) || errors.Is(err, origin.ErrMisconfigured) {
+		return fmt.Errorf("the state %w: %w", ErrInvalid, err)
+	}
+	return err
+}
+
+func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
+	spec.State = s.Name
+	if s.Name == "" {
+		return s.inheritShared(ctx, spec)
+	}
+	own, err := openStore(s.Stores, s.Name)
+	if err != nil {
+		return err
+	}
+	defer own.close()
+	r, err := own.newestOrPrepare(ctx)
+	if err != nil {
+		return err
+	}
+	if _, err := own.verify(ctx, r); err != nil {
+		return err
+	}
+	if r.GetSnapshot() == nil {
+		if err := s.inheritShared(ctx, spec); err != nil {
+			return err
+		}
+	}
+	if r == nil { // clusters that are created at the same time then have the same seed
+		r = firstRecord(spec)
+		if err := own.append(ctx, r); err != nil {
+			return err
+		}
+	}
+	spec.HashSeed = r.GetHashSeed()
+	spec.Shards = r.GetShards()
+	spec.Generation = r.GetGeneration() + 1
+	return nil
+}
+
+func firstRecord(spec *kvdv1.ClusterSpec) *kvdv1.StateRecord {
+	return &kvdv1.StateRecord{Number: 1, HashSeed: spec.GetHashSeed(), Shards: spec.GetShards(), Released: true}
+}
+
+// inheritShared checks the state to copy. The cluster does not take its seed, because clusters that copy
+// one state give the same IDs to different namespaces, whose chunks must have different keys.
+func (s Settings) inheritShared(ctx context.Context, spec *kvdv1.ClusterSpec) error {
+	if s.From == "" {
+		return nil
+	}
+	shared, err := openStore(s.Stores, s.From)
+	if err != nil {
+		return err
+	}
+	defer shared.close()
+	r, err := shared.newestToCopy(ctx)
+	if err != nil {
+		return err
+	}
+	spec.StateFrom = s.From
+	_, err = shared.verify(ctx, r)
+	return err
+}
+
+func (s *store) newestToCopy(ctx context.Context) (*kvdv1.StateRecord, error) {
+	r, err := s.newest(ctx)
+	if r == nil && err == nil {
+		return nil, s.invalid("the prefix has no state; check its spelling, or create one with kvd start --state %s",
+			s.name)
+	}
+	return r, err
+}

@@ -1,0 +1,552 @@
+package state
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+const (
+	// electInterval is how often a node checks whether it leads the meta group.
+	electInterval = 50 * time.Millisecond
+	// minStoreTimeout is the least time that a keeper gives its store for a record.
+	minStoreTimeout = 3 * time.Second
+)
+
+// keeper runs a tenure whenever this node leads the meta group.
+type keeper struct {
+	cfg *Config
+
+	mu      sync.Mutex
+	current *tenure // nil between tenures
+}
+
+func newKeeper(cfg *Config) *keeper { return &keeper{cfg: cfg} }
+
+func (k *keeper) run(ctx context.Context) {
+	for syncutil.Sleep(ctx, electInterval) {
+		status := k.cfg.Meta.Group.Status()
+		if !status.Leading || (k.cfg.name() == "" && k.cfg.restored()) {
+			continue
+		}
+		t := newTenure(k.cfg, status.Term)
+		k.set(t)
+		t.run(ctx)
+		k.set(nil)
+	}
+}
+
+func (k *keeper) set(t *tenure) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.current = t
+}
+
+func (k *keeper) get() *tenure {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.current
+}
+
+// during calls f with the current tenure and a context that ends with it. It redirects the caller if there
+// is none, or if it ends before f succeeds.
+func (k *keeper) during(ctx context.Context, f func(context.Context, *tenure) error) error {
+	t := k.get()
+	if t == nil {
+		return rpcerr.NotLeader(0, k.cfg.Meta.Group)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(t.ctx, cancel)()
+	err := f(ctx, t)
+	if err != nil && t.ctx.Err() != nil {
+		return rpcerr.NotLeader(0, k.cfg.Meta.Group)
+	}
+	return err
+}
+
+func (k *keeper) permit(ctx context.Context, namespace uint32) (resp *kvdv1.PermitResponse, err error) {
+	err = k.during(ctx, func(ctx context.Context, t *tenure) error {
+		resp, err = t.permit(ctx, namespace)
+		return err
+	})
+	return resp, err
+}
+
+func (k *keeper) awaitSaved(ctx context.Context, namespace uint32) error {
+	return k.during(ctx, func(ctx context.Context, t *tenure) error { return t.awaitSaved(ctx, namespace) })
+}
+
+func (k *keeper) stop(ctx context.Context, node uint64) error {
+	return k.during(ctx, func(ctx context.Context, t *tenure) error { return t.stop(ctx, node) })
+}
+
+func (k *keeper) status() *kvdv1.StateStatus {
+	t := k.get()
+	if t == nil {
+		return &kvdv1.StateStatus{}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if k.cfg.standing() == replaced {
+		return &kvdv1.StateStatus{}
+	}
+	return &kvdv1.StateStatus{
+		Fault:     rpcerr.Item(t.mu.fault).GetMessage(),
+		SaveFault: rpcerr.Item(t.mu.saveFault).GetMessage(),
+		Contested: t.mu.contested,
+	}
+}
+
+// A tenure is a keeper's work for as long as it leads the meta group, and nobody else appends a record.
+type tenure struct {
+	cfg   *Config
+	id    string
+	term  uint64
+	began time.Time // all permits of earlier tenures were requested before
+	store *store    // nil if it cannot be opened, or if the cluster only copies a state
+
+	ctx context.Context // done once the tenure is over
+	end context.CancelFunc
+
+	renewals *rounds[error]
+	saves    *rounds[saveResult]
+	// appending serializes the appends, and guards closedAt.
+	appending *semaphore.Weighted
+	// closedAt is when the cluster was last known to be stopping.
+	closedAt time.Time
+
+	successor successor // used only by renewals
+	saver     saver     // used only by saves
+
+	mu struct {
+		sync.Mutex
+		record *kvdv1.StateRecord // the latest that this tenure has appended, or nil
+		lease  deadline
+		// listed has the namespaces that the newest record lists as dirty, whichever record that is.
+		listed []uint32
+		// requested has when a permit was last requested for each namespace that is to be listed.
+		requested map[uint32]time.Time
+		stopping  map[uint64]int // the Stop requests in flight, by node ID
+		fault     error          // of the latest renewal
+		faultEnd  deadline       // until when that fault answers requests for permits
+		saveFault error
+		contested bool
+	}
+}
+
+func newTenure(cfg *Config, term uint64) *tenure {
+	t := &tenure{
+		cfg:       cfg,
+		id:        rand.Text(),
+		term:      term,
+		began:     time.Now(),
+		closedAt:  time.Now(),
+		renewals:  newRounds[error](),
+		saves:     newRounds[saveResult](),
+		appending: semaphore.NewWeighted(1),
+	}
+	t.ctx, t.end = context.WithCancel(cfg.Life.Context())
+	t.mu.requested = map[uint32]time.Time{}
+	t.mu.stopping = map[uint64]int{}
+	return t
+}
+
+// run returns when the tenure is over.
+func (t *tenure) run(ctx context.Context) {
+	var openErr error
+	if name := t.cfg.name(); name != "" {
+		t.store, openErr = openStore(t.cfg.Settings.Stores, name)
+	}
+	if t.store != nil {
+		defer t.store.close()
+	}
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer t.end()
+	t.renewals.wake.Notify()
+	wg.Go(func() {
+		t.renewals.run(t.ctx, t.cfg.renewInterval(), func(bool) error {
+			began := time.Now()
+			err := openErr
+			if err == nil {
+				err = t.renew(t.ctx)
+			}
+			t.noteRenewal(began, err)
+			return err
+		})
+	})
+	wg.Go(func() {
+		t.saves.run(t.ctx, t.cfg.renewInterval(), func(demanded bool) saveResult { return t.save(t.ctx, demanded) })
+		t.saver.uploading.Wait()
+	})
+	wg.Go(func() {
+		for syncutil.Sleep(t.ctx, t.cfg.renewInterval()) {
+			t.handOver(t.ctx)
+		}
+	})
+	for syncutil.Sleep(ctx, electInterval) && t.ctx.Err() == nil {
+		if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
+			return
+		}
+	}
+}
+
+// confirm returns nil if this node has led the meta group throughout the tenure, and has applied every
+// change that was acknowledged before the call.
+func (t *tenure) confirm(ctx context.Context) error {
+	err := t.cfg.Meta.Barrier(ctx)
+	if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
+		t.end()
+	}
+	if t.ctx.Err() != nil {
+		return rpcerr.NotLeader(0, t.cfg.Meta.Group)
+	}
+	return err
+}
+
+// renew takes the next step toward holding the lease, or extends it.
+func (t *tenure) renew(ctx context.Context) error {
+	if err := t.confirm(ctx); err != nil {
+		return err
+	}
+	switch {
+	case t.store == nil:
+		defer t.endIfRestored()
+		return t.copyShared(ctx)
+	case t.cfg.standing() == replaced:
+		return nil
+	case t.cfg.standing() == holder:
+		return t.append(ctx, nil)
+	}
+	return t.succeed(ctx)
+}
+
+func (t *tenure) endIfRestored() {
+	if t.cfg.restored() {
+		t.end()
+	}
+}
+
+func (t *tenure) noteRenewal(began time.Time, err error) {
+	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
+		return
+	}
+	if isRefusal(err) {
+		err = nil // the link says so
+	}
+	t.mu.Lock()
+	t.mu.fault = err
+	t.mu.faultEnd = deadline{began.Add(t.cfg.storeTimeout() + t.cfg.renewInterval())}
+	t.mu.Unlock()
+	switch {
+	case errors.Is(err, ErrInvalid) && !t.cfg.restored():
+		t.cfg.Life.Fail(err)
+	case err != nil:
+		t.cfg.Logger.Warn("failed to reach the state; will retry", "err", rpcerr.Item(err).GetMessage())
+	}
+}
+
+func (c *Config) storeTimeout() time.Duration { return max(c.Lease/2, minStoreTimeout) }
+
+// newest returns the newest record if it belongs to this cluster's state. It returns nil if the cluster
+// has never had the state, and can create it.
+func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, error) {
+	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
+	defer cancel()
+	var known uint64 // the number of a record that the state has had
+	if link := cfg.Link.Get(); link.GetName() == s.name {
+		known = link.GetNumber()
+	} else if cfg.Spec.GetState() == s.name {
+		known = 1
+	}
+	read := s.newest
+	if known == 0 {
+		read = s.newestOrPrepare
+	}
+	r, err := read(ctx)
+	switch {
+	case err != nil:
+		return nil, explainTimeout(s, err)
+	case r != nil && r.GetHashSeed() != cfg.Spec.GetHashSeed():
+		return nil, s.invalid("it belongs to %s, which is not related to this cluster; "+
+			"start the servers with an empty prefix, or with empty disks to load it", describeHolder(r))
+	case r.GetNumber() < known:
+		return nil, s.invalid("node %d does not see the records that it has had; give every node the same "+
+			"directory or bucket, or, if they were deleted, start the servers with another prefix", cfg.NodeID)
+	}
+	return r, nil
+}
+
+func explainTimeout(s *store, err error) error {
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("state %s does not answer; check the network or mount: %w", s.name, err)
+	}
+	return err
+}
+
+func describeHolder(r *kvdv1.StateRecord) string {
+	if r.GetClusterId() == "" {
+		return "a cluster that has not started"
+	}
+	return fmt.Sprintf("cluster %s at %s", r.GetClusterId(), r.GetAddress())
+}
+
+// append extends the lease with a record that edit, unless it is nil, has changed. edit runs under t.mu.
+func (t *tenure) append(ctx context.Context, edit func(*kvdv1.StateRecord)) error {
+	if err := t.appending.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer t.appending.Release(1)
+	last, err := newest(ctx, t.cfg, t.store)
+	if err != nil {
+		return err
+	}
+	// After reading, so that a deposed keeper cannot append to a record of the next one.
+	if err := t.confirm(ctx); err != nil {
+		return err
+	}
+	if last.GetClusterId() != t.cfg.Spec.GetClusterId() {
+		return t.noteReplaced(ctx, last)
+	}
+	if own := t.appended(); own != nil && (last.GetTenure() != t.id || last.GetNumber() < own.GetNumber()) {
+		t.end() // the state was rolled back, so what this tenure knows about it is wrong
+		return errSuperseded
+	}
+	next := t.nextRecord(last, edit)
+	if err := t.write(ctx, next); err != nil {
+		return err
+	}
+	if last.GetTenure() != t.id {
+		t.saves.wake.Notify()
+	}
+	return nil
+}
+
+func (t *tenure) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
+	next := t.following(last)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if edit != nil {
+		edit(next)
+	}
+	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
+	slices.Sort(next.Dirty)
+	next.Dirty = slices.Compact(next.Dirty)
+	// The record may be appended even if the attempt fails.
+	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
+
+	closing := t.closingLocked()
+	if closing {
+		t.closedAt = time.Now()
+	}
+	// The nodes do not all stop at once, and the last ones must not take the lease back.
+	stillReleased := last.GetReleased() && time.Since(t.closedAt) < t.cfg.renewInterval()
+	next.Released = len(next.Dirty) == 0 && (closing || stillReleased)
+	return next
+}
+
+// following returns the record with which this tenure would follow last.
+func (t *tenure) following(last *kvdv1.StateRecord) *kvdv1.StateRecord {
+	next := proto.CloneOf(last)
+	next.Number++
+	next.ClusterId = t.cfg.Spec.GetClusterId()
+	next.Tenure = t.id
+	next.Address = t.cfg.Address()
+	next.LeaseMs = t.cfg.Lease.Milliseconds()
+	next.Released = false
+	return next
+}
+
+func (t *tenure) write(ctx context.Context, r *kvdv1.StateRecord) error {
+	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
+	defer cancel()
+	sent := time.Now()
+	if err := t.store.append(ctx, r); err != nil {
+		return explainTimeout(t.store, err)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.record = r
+	t.mu.listed = slices.Clone(r.GetDirty())
+	// The margin is for clocks that run at different rates, and for requests on their way to an origin.
+	t.mu.lease = deadline{sent.Add(t.cfg.Lease * 4 / 5)}
+	return nil
+}
+
+// appended returns the latest record that this tenure is known to have appended, or nil.
+func (t *tenure) appended() *kvdv1.StateRecord {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mu.record
+}
+
+// closingLocked reports whether the meta group is about to lose its quorum to nodes that stop.
+func (t *tenure) closingLocked() bool {
+	voters := t.cfg.Meta.Group.Status().Conf.GetVoters()
+	remaining := 0
+	for _, id := range voters {
+		if t.mu.stopping[id] == 0 && (id == t.cfg.NodeID || t.cfg.Connected(id)) {
+			remaining++
+		}
+	}
+	return len(t.mu.stopping) > 0 && remaining <= len(voters)/2
+}
+
+func (t *tenure) noteReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
+	if err := t.setLink(ctx, t.cfg.Link.Get(), &kvdv1.StateOp{Link: t.link(replaced, r)}); err != nil {
+		return err
+	}
+	t.cfg.Logger.Error("this cluster was replaced; it refuses writes and uploads nothing",
+		"state", t.store.name, "by", describeHolder(r))
+	return t.cfg.checkHolder()
+}
+
+func (t *tenure) link(standing kvdv1.StateLink_Standing, r *kvdv1.StateRecord) *kvdv1.StateLink {
+	link := &kvdv1.StateLink{
+		Name:      t.cfg.name(),
+		ClusterId: t.cfg.Spec.GetClusterId(),
+		Standing:  standing,
+		Number:    r.GetNumber(),
+	}
+	if standing != holder {
+		link.Other = describeHolder(r)
+	}
+	return link
+}
+
+func (t *tenure) setLink(ctx context.Context, previous *kvdv1.StateLink, op *kvdv1.StateOp) error {
+	op.Previous = previous
+	applied, err := t.cfg.Meta.ProposeState(ctx, op)
+	if err == nil && !applied {
+		return errSuperseded
+	}
+	return err
+}
+
+// permit grants a permit for a namespace, or says why it cannot.
+func (t *tenure) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
+	var renewErr error
+	for renewed := false; ; renewed = true {
+		if err := t.confirm(ctx); err != nil {
+			return nil, err
+		}
+		if err := t.cfg.checkHolder(); err != nil {
+			return nil, err
+		}
+		duration, recentFault := t.grant(namespace)
+		if duration > 0 {
+			return &kvdv1.PermitResponse{DurationMs: duration.Milliseconds()}, nil
+		}
+		if renewed && renewErr == nil {
+			renewErr = fmt.Errorf("state %s takes longer to renew than its lease lasts", t.cfg.name())
+		}
+		if obstacle := cmp.Or(renewErr, recentFault); obstacle != nil && !errors.Is(obstacle, errSuperseded) {
+			t.renewals.wake.Notify()
+			return &kvdv1.PermitResponse{Obstacle: rpcerr.Item(obstacle).GetMessage()}, nil
+		}
+		var ok bool
+		if renewErr, ok = t.renewals.await(ctx); !ok {
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "state %s does not answer", t.cfg.name())
+		}
+	}
+}
+
+// grant returns the duration of a permit, or zero if that needs another record. It also returns the
+// latest renewal's error, if that is recent.
+func (t *tenure) grant(namespace uint32) (duration time.Duration, recentFault error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.requested[namespace] = time.Now()
+	if t.mu.faultEnd.remaining() > 0 {
+		recentFault = t.mu.fault
+	}
+	if !slices.Contains(t.mu.listed, namespace) {
+		return 0, recentFault
+	}
+	return min(t.cfg.permitDuration(), t.mu.lease.remaining()).Truncate(time.Millisecond), recentFault
+}
+
+// stop makes the last save of a node that stops.
+func (t *tenure) stop(ctx context.Context, node uint64) error {
+	t.mu.Lock()
+	t.mu.stopping[node]++
+	t.mu.Unlock()
+	defer func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.mu.stopping[node]--
+		if t.mu.stopping[node] == 0 {
+			delete(t.mu.stopping, node)
+		}
+	}()
+	// The permits end meanwhile, and the other nodes that were told to stop say so.
+	syncutil.Sleep(ctx, t.cfg.permitsEndAfter())
+	return t.awaitSaved(ctx, 0)
+}
+
+// permitsEndAfter is how long after its request a permit has ended, even by a slow clock.
+func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
+
+// handOver moves the leadership of the meta group if the state works on another voter but not on this node.
+func (t *tenure) handOver(ctx context.Context) {
+	t.mu.Lock()
+	fault := t.mu.fault
+	t.mu.Unlock()
+	if fault == nil {
+		return
+	}
+	for _, voter := range t.cfg.Meta.Group.Status().Conf.GetVoters() {
+		if voter == t.cfg.NodeID || t.probeAt(ctx, voter) != nil {
+			continue
+		}
+		if probe(ctx, t.cfg) == nil {
+			return // no node would do better
+		}
+		if err := t.cfg.TransferLeader(ctx, raft.NodeID(voter)); err == nil {
+			t.cfg.Logger.Warn("handed the meta group to another node, because this one cannot keep the state",
+				"node", voter, "err", rpcerr.Item(fault).GetMessage())
+			return
+		}
+	}
+}
+
+func (t *tenure) probeAt(ctx context.Context, node uint64) error {
+	conn, err := t.cfg.Dial(raft.NodeID(node))
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
+	defer cancel()
+	_, err = kvdv1.NewStateClient(conn).Probe(ctx, &kvdv1.ProbeStateRequest{})
+	return err
+}
+
+// probe returns nil if this node can read and write the cluster's state.
+func probe(ctx context.Context, cfg *Config) error {
+	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
+	defer cancel()
+	s, err := openStore(cfg.Settings.Stores, cfg.name())
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	if _, err := newest(ctx, cfg, s); err != nil {
+		return err
+	}
+	return s.checkAtomic(ctx)
+}

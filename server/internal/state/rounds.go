@@ -1,0 +1,75 @@
+package state
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/syncutil"
+)
+
+// rounds repeats a task periodically, and on demand. Callers share rounds, and one that gives up does
+// not interrupt the work.
+type rounds[R any] struct {
+	wake syncutil.Signal
+
+	mu   sync.Mutex
+	next *round[R] // nil unless somebody waits for it
+}
+
+type round[R any] struct {
+	done   chan struct{}
+	result R
+}
+
+func newRounds[R any]() *rounds[R] { return &rounds[R]{wake: syncutil.NewSignal()} }
+
+// run calls task until ctx is done. Its argument says whether somebody waits for the result.
+func (r *rounds[R]) run(ctx context.Context, interval time.Duration, task func(demanded bool) R) {
+	ticker := time.NewTicker(interval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C:
+		case <-r.wake:
+		case <-ctx.Done():
+			return
+		}
+		r.mu.Lock()
+		current := r.next
+		r.next = nil
+		r.mu.Unlock()
+		result := task(current != nil)
+		if current != nil {
+			current.result = result
+			close(current.done)
+		}
+	}
+}
+
+// await returns the result of a round that begins after the call, or false if ctx is done first.
+func (r *rounds[R]) await(ctx context.Context) (result R, ok bool) {
+	r.mu.Lock()
+	if r.next == nil {
+		r.next = &round[R]{done: make(chan struct{})}
+	}
+	next := r.next
+	r.mu.Unlock()
+	r.wake.Notify()
+	select {
+	case <-next.done:
+		return next.result, true
+	case <-ctx.Done():
+		return result, false
+	}
+}
+
+// A deadline is the end of a lease or permit. The zero value has passed.
+type deadline struct{ at time.Time }
+
+// remaining believes whichever clock has advanced more. The monotonic one stops while a host is
+// suspended, and the wall clock can be set back.
+func (d deadline) remaining() time.Duration {
+	now := time.Now()
+	return max(0, min(d.at.Sub(now), d.at.Round(0).Sub(now.Round(0))))
+}

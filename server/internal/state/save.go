@@ -1,0 +1,430 @@
+package state
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// shardTimeout is how long a shard without a leader delays the saving of everything else.
+	shardTimeout = 2 * time.Second
+	// parallelRequests limits the catalogs that are read, and the objects that are deleted, at once.
+	parallelRequests = 16
+	// parallelUploads limits the indexes that are uploaded at once.
+	parallelUploads = 2
+)
+
+// saver is what a tenure knows about the state's contents.
+type saver struct {
+	saved *kvdv1.StateSnapshot // nil until it has been read
+	// blob holds saved. It is nil if the state has lost it, or has none.
+	blob *kvdv1.StateBlob
+	// uploads has the indexes that the state has or is getting, by ID.
+	uploads   map[uint64]*upload
+	uploading sync.WaitGroup
+	collected time.Time
+}
+
+// An upload copies an index to the state in the background, so that a large one delays no other change.
+type upload struct {
+	name string
+	done chan struct{}
+	// These are set before done is closed.
+	blob *kvdv1.StateBlob
+	err  error
+}
+
+func (u *upload) finished() bool {
+	select {
+	case <-u.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// saveResult says what a round has left unsaved.
+type saveResult struct {
+	err error // everything
+	// failed has the catalogs that could not be saved, and pending an upload that each of the other
+	// unsaved ones waits for. Both are by namespace ID. In pending, zero stands for everything.
+	failed  map[uint32]error
+	pending map[uint32]*upload
+}
+
+func (t *tenure) awaitSaved(ctx context.Context, namespace uint32) error {
+	for {
+		result, ok := t.saves.await(ctx)
+		if !ok {
+			return ctx.Err()
+		}
+		u := cmp.Or(result.pending[namespace], result.pending[0])
+		if u == nil {
+			return cmp.Or(result.err, result.failed[namespace])
+		}
+		select {
+		case <-u.done:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		if u.err != nil {
+			return u.err
+		}
+	}
+}
+
+// save makes one round, and records its outcome for health checks.
+func (t *tenure) save(ctx context.Context, demanded bool) saveResult {
+	if t.store == nil {
+		return saveResult{err: errors.New("this node does not have the state's store")}
+	}
+	if err := t.cfg.checkHolder(); err != nil {
+		return saveResult{err: err}
+	}
+	result := saveResult{failed: map[uint32]error{}, pending: map[uint32]*upload{}}
+	result.err = t.saveChanges(ctx, demanded, result)
+	fault := result.err
+	for _, id := range slices.Sorted(maps.Keys(result.failed)) {
+		fault = cmp.Or(fault, result.failed[id])
+	}
+	if ctx.Err() != nil || errors.Is(fault, errSuperseded) {
+		return result
+	}
+	if fault != nil {
+		t.cfg.Logger.Warn("failed to save the state; will retry", "err", rpcerr.Item(fault).GetMessage())
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.saveFault = fault
+	return result
+}
+
+// saveChanges appends a record if there is anything new to say. It adds the unsaved catalogs to result.
+func (t *tenure) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
+	s := &t.saver
+	if err := t.readSaved(ctx); err != nil {
+		return err
+	}
+	var listed []origin.Object
+	collecting := time.Since(s.collected) > 2*t.cfg.Lease
+	if collecting {
+		var err error
+		if listed, err = t.takeInventory(ctx); err != nil {
+			return err
+		}
+	}
+	// Before the snapshot, which thus has any possible loss that the list stood for.
+	clean := t.findClean(ctx)
+	snapshot, err := t.takeSnapshot(ctx, demanded, result)
+	if err != nil {
+		return err
+	}
+	// The first snapshot must be whole, because a successor then no longer copies the shared state.
+	if s.saved.GetCluster() == nil && t.cfg.Spec.GetStateFrom() != "" && len(result.pending)+len(result.failed) > 0 {
+		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
+		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
+	}
+	blob := s.blob
+	if blob == nil || !proto.Equal(snapshot, s.saved) {
+		if blob, err = t.writeSnapshot(ctx, snapshot); err != nil {
+			return err
+		}
+	}
+	// A caller must also learn whether the state is still this cluster's.
+	if blob == s.blob && len(clean) == 0 && !collecting && !demanded {
+		return nil
+	}
+	err = t.append(ctx, func(r *kvdv1.StateRecord) {
+		if r.GetSnapshot().GetName() != blob.GetName() {
+			r.Snapshot = blob
+			r.SnapshotNumber = r.Number
+		}
+		t.unlistLocked(r, clean)
+	})
+	if err != nil {
+		s.blob = nil // the state may have either snapshot
+		return err
+	}
+	s.saved = snapshot
+	s.blob = blob
+	if collecting {
+		s.collected = time.Now()
+		t.collect(listed)
+	}
+	return nil
+}
+
+// readSaved reads the snapshot that the tenure has found.
+func (t *tenure) readSaved(ctx context.Context) error {
+	s := &t.saver
+	if s.saved != nil {
+		return nil
+	}
+	if err := t.append(ctx, nil); err != nil {
+		return err
+	}
+	r := t.appended()
+	saved, err := t.store.snapshot(ctx, r)
+	if err != nil {
+		return err
+	}
+	s.saved = saved
+	s.blob = r.GetSnapshot()
+	s.uploads = map[uint64]*upload{}
+	for id, blob := range saved.GetIndexes() {
+		s.uploads[id] = &upload{name: blob.GetName(), done: make(chan struct{}), blob: blob}
+		close(s.uploads[id].done)
+	}
+	return nil
+}
+
+// takeInventory lists the state, and forgets the blobs that it has lost, such as to a lifecycle rule. They
+// are then written again.
+func (t *tenure) takeInventory(ctx context.Context) ([]origin.Object, error) {
+	s := &t.saver
+	complete := maps.Clone(s.uploads)
+	maps.DeleteFunc(complete, func(_ uint64, u *upload) bool { return !u.finished() || u.err != nil })
+	listed, err := t.store.list(ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	present := newInventory(listed)
+	for id, u := range complete {
+		if present.missing(u.blob) != "" {
+			delete(s.uploads, id)
+		}
+	}
+	if present.missing(s.blob) != "" {
+		s.blob = nil
+	}
+	return listed, nil
+}
+
+// collect deletes the listed objects that neither the newest record nor an upload needs.
+func (t *tenure) collect(listed []origin.Object) {
+	s := &t.saver
+	used := map[string]bool{s.blob.GetName(): true}
+	for _, blob := range s.saved.GetIndexes() {
+		used[blob.GetName()] = true
+	}
+	for _, u := range s.uploads {
+		used[u.name] = true
+	}
+	newest := t.appended().GetNumber()
+	garbage := slices.DeleteFunc(listed, func(obj origin.Object) bool {
+		number, isRecord := parseRecordKey(obj.Key)
+		name, isSegment := blobNameOf(obj.Key)
+		unused := (isRecord && number+keptRecords < newest) || (isSegment && !used[name])
+		return !unused
+	})
+	s.uploading.Go(func() {
+		ctx, cancel := context.WithTimeout(t.ctx, 2*t.cfg.Lease)
+		defer cancel()
+		var deletes errgroup.Group
+		deletes.SetLimit(parallelRequests)
+		for _, obj := range garbage {
+			deletes.Go(func() error {
+				return t.store.objects.Delete(ctx, origin.Write{Key: obj.Key, Replaces: obj.Version})
+			})
+		}
+		if err := deletes.Wait(); err != nil && ctx.Err() == nil {
+			t.cfg.Logger.Warn("failed to delete unused objects of the state; will retry", "err", err)
+		}
+	})
+}
+
+// findClean returns the listed namespaces whose queues were empty after their permits had ended, each with
+// the time of its latest request for one. It waits for a pause in the writes, unless a node is stopping.
+func (t *tenure) findClean(ctx context.Context) map[uint32]time.Time {
+	t.mu.Lock()
+	pause := t.cfg.Lease
+	if len(t.mu.stopping) > 0 {
+		pause = t.cfg.permitsEndAfter()
+	}
+	idle := map[uint32]time.Time{}
+	for _, id := range t.mu.record.GetDirty() {
+		if requested := t.mu.requested[id]; time.Since(requested) >= pause && time.Since(t.began) >= pause {
+			idle[id] = requested
+		}
+	}
+	t.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
+	defer cancel()
+	ids := slices.Sorted(maps.Keys(idle))
+	errs := make([]error, len(ids))
+	var wg sync.WaitGroup
+	for i, id := range ids {
+		wg.Go(func() { errs[i] = t.cfg.CheckClean(ctx, id) })
+	}
+	wg.Wait()
+	for i, id := range ids {
+		if errs[i] != nil {
+			delete(idle, id)
+		}
+	}
+	return idle
+}
+
+// unlistLocked removes the result of findClean from r, except where a permit has been requested since.
+func (t *tenure) unlistLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) {
+	for id, requested := range clean {
+		if t.mu.requested[id].Equal(requested) {
+			delete(t.mu.requested, id)
+			r.Dirty = slices.DeleteFunc(r.Dirty, func(other uint32) bool { return other == id })
+		}
+	}
+}
+
+// takeSnapshot returns what the state should have. Where a catalog cannot be saved yet, it keeps the saved
+// one and says why in result.
+func (t *tenure) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
+	s := &t.saver
+	all, err := t.cfg.Meta.Export(ctx)
+	if err != nil {
+		return nil, err
+	}
+	namespaces := slices.DeleteFunc(all.Namespaces, func(ns *kvdv1.NamespaceInfo) bool { return ns.GetOrigin() == "" })
+	snapshot := &kvdv1.StateSnapshot{
+		Cluster:  &kvdv1.BackupCluster{Namespaces: namespaces, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
+		Catalogs: map[uint32]*kvdv1.Catalog{},
+		Indexes:  map[uint64]*kvdv1.StateBlob{},
+	}
+	catalogs := make([]*kvdv1.Catalog, len(namespaces))
+	errs := make([]error, len(namespaces))
+	var reads errgroup.Group
+	reads.SetLimit(parallelRequests)
+	for i, ns := range namespaces {
+		reads.Go(func() error {
+			catalogs[i], errs[i] = t.readCatalog(ctx, ns.GetId(), demanded)
+			return nil
+		})
+	}
+	_ = reads.Wait() // errs has the errors
+
+	wanted := map[uint64]bool{}
+	for i, ns := range namespaces {
+		c := catalogs[i]
+		var pending *upload
+		if errs[i] == nil {
+			pending, errs[i] = t.uploadIndexes(ns.GetId(), c)
+		}
+		for _, p := range c.GetParts() {
+			wanted[p.GetIndex()] = true
+		}
+		switch {
+		case errs[i] != nil:
+			cause := rpcerr.Item(errs[i]).GetMessage()
+			result.failed[ns.GetId()] = fmt.Errorf("save namespace %s: %s", ns.GetName(), cause)
+			s.keepSaved(snapshot, ns.GetId())
+		case pending != nil:
+			result.pending[ns.GetId()] = pending
+			s.keepSaved(snapshot, ns.GetId())
+		default:
+			snapshot.Catalogs[ns.GetId()] = c
+			for _, p := range c.GetParts() {
+				snapshot.Indexes[p.GetIndex()] = s.uploads[p.GetIndex()].blob
+			}
+		}
+	}
+	maps.DeleteFunc(s.uploads, func(id uint64, u *upload) bool {
+		return u.finished() && (u.err != nil || (!wanted[id] && snapshot.Indexes[id] == nil))
+	})
+	return snapshot, nil
+}
+
+// keepSaved copies the saved catalog of a namespace, if there is one, to a snapshot.
+func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
+	c := s.saved.GetCatalogs()[namespace]
+	if c == nil {
+		return
+	}
+	snapshot.Catalogs[namespace] = c
+	for _, p := range c.GetParts() {
+		snapshot.Indexes[p.GetIndex()] = s.saved.GetIndexes()[p.GetIndex()]
+	}
+}
+
+// readCatalog returns what is to be saved of a catalog. Unless somebody waits for the result, it does not
+// wake an idle shard to confirm that nothing has changed.
+func (t *tenure) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
+	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
+	defer cancel()
+	if saved := t.saver.saved.GetCatalogs()[namespace]; !demanded {
+		if c, err := t.cfg.Catalogs.Peek(ctx, namespace); err == nil && proto.Equal(c.Lasting(), saved) {
+			return saved, nil
+		}
+	}
+	c, err := t.cfg.Catalogs.Read(ctx, namespace)
+	if err != nil {
+		return nil, err
+	}
+	return c.Lasting(), nil
+}
+
+// uploadIndexes starts to upload the indexes of a catalog that the state lacks. It returns one that is not
+// finished, or nil if the state has them all.
+func (t *tenure) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
+	s := &t.saver
+	for _, p := range c.GetParts() {
+		u := s.uploads[p.GetIndex()]
+		if u == nil {
+			if running := s.running(); len(running) >= parallelUploads {
+				pending = cmp.Or(pending, running[0])
+				continue
+			}
+			u = t.startUpload(namespace, p.GetIndex())
+		}
+		if !u.finished() {
+			pending = u
+		} else if u.err != nil {
+			err = u.err
+		}
+	}
+	return pending, err
+}
+
+func (s *saver) running() []*upload {
+	return slices.DeleteFunc(slices.Collect(maps.Values(s.uploads)), (*upload).finished)
+}
+
+func (t *tenure) startUpload(namespace uint32, id uint64) *upload {
+	u := &upload{name: newBlobName(), done: make(chan struct{})}
+	t.saver.uploads[id] = u
+	t.saver.uploading.Go(func() {
+		u.blob, u.err = t.store.writeBlob(t.ctx, u.name, t.cfg.Catalogs.OpenIndex(namespace, id))
+		close(u.done)
+		if u.err == nil {
+			t.saves.wake.Notify()
+		}
+	})
+	return u
+}
+
+func (t *tenure) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSnapshot) (*kvdv1.StateBlob, error) {
+	encoded, err := proto.Marshal(snapshot)
+	if err != nil {
+		return nil, err
+	}
+	// A node that sees another place than the rest must not write there.
+	if _, err := newest(ctx, t.cfg, t.store); err != nil {
+		return nil, err
+	}
+	file := index.Section(io.NewSectionReader(bytes.NewReader(encoded), 0, int64(len(encoded))))
+	return t.store.writeBlob(ctx, newBlobName(), file)
+}

@@ -1,0 +1,247 @@
+package state
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/catalog"
+	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/router"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+const (
+	waiting  = kvdv1.StateLink_STANDING_WAITING
+	holder   = kvdv1.StateLink_STANDING_HOLDER
+	replaced = kvdv1.StateLink_STANDING_REPLACED
+
+	// saveTimeout is how long a change waits to be saved if its caller has no earlier deadline.
+	saveTimeout = 30 * time.Second
+	// stopTimeout is how long a node that stops waits for the keeper, besides the time for permits to end.
+	stopTimeout = 3 * time.Second
+)
+
+// Config configures a Service. All fields are required.
+type Config struct {
+	// Settings are those of this node. If they name no state, the cluster's applies.
+	Settings Settings
+	// Lease is how long a successor waits for this cluster.
+	Lease time.Duration
+
+	NodeID  uint64
+	Address func() string
+	Spec    *kvdv1.ClusterSpec
+
+	Meta     *meta.Client
+	Link     *meta.Link
+	Catalogs *catalog.Store
+	// CheckClean returns nil if the origin has every write to a namespace that was committed before.
+	CheckClean func(ctx context.Context, namespace uint32) error
+	// TransferLeader hands the meta group to another voter.
+	TransferLeader func(context.Context, raft.NodeID) error
+	Connected      func(node uint64) bool
+	Dial           func(raft.NodeID) (grpc.ClientConnInterface, error)
+
+	Life   *lifecycle.State
+	Logger *slog.Logger
+}
+
+// Name returns the name of the cluster's state, or "", given this node's setting.
+func Name(setting string, spec *kvdv1.ClusterSpec, link *meta.Link) string {
+	return cmp.Or(setting, link.Get().GetName(), spec.GetState())
+}
+
+func (c *Config) name() string { return Name(c.Settings.Name, c.Spec, c.Link) }
+
+// standing returns the cluster's standing with its state as far as this node knows, or zero.
+func (c *Config) standing() kvdv1.StateLink_Standing {
+	link := c.Link.Get()
+	if link.GetName() != c.name() || link.GetClusterId() != c.Spec.GetClusterId() {
+		return kvdv1.StateLink_STANDING_UNSPECIFIED
+	}
+	return link.GetStanding()
+}
+
+// restored reports whether the cluster has loaded the states that it was created with.
+func (c *Config) restored() bool {
+	return c.Link.Get() != nil || (c.Spec.GetState() == "" && c.Spec.GetStateFrom() == "")
+}
+
+func (c *Config) renewInterval() time.Duration { return c.Lease / 4 }
+
+func (c *Config) permitDuration() time.Duration { return c.Lease / 8 }
+
+// checkHolder returns a status error unless the cluster has taken the lease and not lost it to another.
+func (c *Config) checkHolder() error {
+	switch c.standing() {
+	case holder:
+		return nil
+	case replaced:
+		return errReplaced(c.name(), c.Link.Get().GetOther())
+	case waiting:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_AWAITING_LEASE, c.permitDuration()/8,
+			"this cluster only serves reads until the lease on state %s has run out, which %s had last; "+
+				"see kvctl cluster health",
+			c.name(), c.Link.Get().GetOther())
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_AWAITING_LEASE, c.permitDuration()/8,
+		"this cluster only serves reads until it has taken the lease on state %s; see kvctl cluster health", c.name())
+}
+
+func errReplaced(name, other string) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
+		"this cluster was replaced by %s, which now holds state %s; use that cluster, and stop this one", other, name)
+}
+
+// Service is a node's access to the cluster's state. It implements kvdv1.StateServer. In a cluster without
+// a state, it permits everything. Its errors are status errors, unless a method says otherwise.
+type Service struct {
+	kvdv1.UnimplementedStateServer
+	cfg    Config
+	keeper *keeper
+
+	mu      sync.Mutex
+	permits map[uint32]*permit // by namespace ID
+}
+
+// New returns a Service. On a node that can lead the meta group, the caller must call Run.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	s := &Service{cfg: cfg, permits: map[uint32]*permit{}}
+	s.keeper = newKeeper(&s.cfg)
+	return s
+}
+
+// Run keeps the state whenever this node leads the meta group, until ctx is done.
+func (s *Service) Run(ctx context.Context) { s.keeper.run(ctx) }
+
+// Restored reports whether the cluster has loaded its state. Until then, it must not tell a client that a
+// token, namespace or revision does not exist.
+func (s *Service) Restored() bool { return s.cfg.restored() }
+
+// AwaitRestored waits until Restored is true. It returns the node's fatal error if the state is invalid.
+func (s *Service) AwaitRestored(ctx context.Context) error {
+	done := func() bool { return s.Restored() || s.cfg.Life.Err() != nil }
+	for !s.Restored() {
+		attempt, cancel := context.WithTimeout(ctx, time.Second)
+		_ = s.cfg.Meta.Await(attempt, done) // the loop checks why it has returned
+		cancel()
+		if err := cmp.Or(s.cfg.Life.Err(), ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// CheckOrigin returns an error if a new namespace would expose a state.
+func (s *Service) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
+	settings := s.cfg.Settings
+	settings.Name = s.cfg.name()
+	return settings.checkApart(ns)
+}
+
+// CheckChange returns an error unless the cluster may change namespaces, tokens and tags.
+func (s *Service) CheckChange() error {
+	if s.cfg.name() == "" {
+		return nil
+	}
+	return s.cfg.checkHolder()
+}
+
+// AwaitSaved waits until the state has the namespaces and tokens and, unless its ID is zero, the catalog of
+// a namespace. It gives up early enough for its error, which has REASON_NOT_SAVED, to reach the client.
+func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
+	if s.cfg.name() == "" {
+		return nil
+	}
+	limit := saveTimeout
+	if end, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(end)*3/4)
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	req := &kvdv1.SaveStateRequest{NamespaceId: namespace}
+	_, err := askKeeper(ctx, &s.cfg, limit, kvdv1.State_Save_FullMethodName, req, s.Save)
+	if err == nil {
+		return nil
+	}
+	cause := rpcerr.Item(err).GetMessage()
+	if ctx.Err() != nil {
+		cause = "saving it takes longer than " + limit.Round(100*time.Millisecond).String()
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
+		"the change is in effect, but state %s does not have it, so a successor would lack it: %s; "+
+			"kvctl cluster health reports the state until it has caught up", s.cfg.name(), cause)
+}
+
+// Leave tells the keeper that this server is about to stop, and waits briefly for its last save.
+func (s *Service) Leave(ctx context.Context) {
+	if s.cfg.name() == "" || s.cfg.standing() != holder || s.cfg.Meta.Group.Status().Leader == 0 {
+		return
+	}
+	req := &kvdv1.StopRequest{NodeId: s.cfg.NodeID}
+	limit := stopTimeout + s.cfg.permitDuration()
+	if _, err := askKeeper(ctx, &s.cfg, limit, kvdv1.State_Stop_FullMethodName, req, s.Stop); err != nil {
+		s.cfg.Logger.Warn("failed to save the state before stopping; a successor will wait for the lease",
+			"err", rpcerr.Item(err).GetMessage())
+	}
+}
+
+// askKeeper calls a method on the meta group's leader.
+func askKeeper[Req, Resp any](
+	ctx context.Context, cfg *Config, limit time.Duration,
+	method string, req *Req, handler func(context.Context, *Req) (*Resp, error),
+) (*Resp, error) {
+	return router.Call(ctx, cfg.Meta.Router, router.Route{Timeout: limit, Unrepeatable: true}, method, req, handler)
+}
+
+// Status describes the state for health checks. It returns nil if there is none.
+func (s *Service) Status() *kvdv1.StateStatus {
+	if s.cfg.name() == "" {
+		return nil
+	}
+	status := s.keeper.status()
+	status.Link = &kvdv1.StateLink{Name: s.cfg.name(), Standing: s.cfg.standing(), Other: s.cfg.Link.Get().GetOther()}
+	return status
+}
+
+// Permit implements kvdv1.StateServer.
+func (s *Service) Permit(ctx context.Context, req *kvdv1.PermitRequest) (*kvdv1.PermitResponse, error) {
+	return s.keeper.permit(ctx, req.GetNamespaceId())
+}
+
+// Save implements kvdv1.StateServer.
+func (s *Service) Save(ctx context.Context, req *kvdv1.SaveStateRequest) (*kvdv1.SaveStateResponse, error) {
+	return &kvdv1.SaveStateResponse{}, toStatus(s.keeper.awaitSaved(ctx, req.GetNamespaceId()))
+}
+
+// Stop implements kvdv1.StateServer.
+func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.StopResponse, error) {
+	return &kvdv1.StopResponse{}, toStatus(s.keeper.stop(ctx, req.GetNodeId()))
+}
+
+// Probe implements kvdv1.StateServer.
+func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
+	return &kvdv1.ProbeStateResponse{}, toStatus(probe(ctx, &s.cfg))
+}
+
+// toStatus keeps the errors after which another keeper should be asked, and makes all others final.
+func toStatus(err error) error {
+	switch {
+	case err == nil, rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_LEADER:
+		return err
+	case errors.Is(err, errSuperseded):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%v", err)
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED, "%s", rpcerr.Item(err).GetMessage())
+}

@@ -1,0 +1,288 @@
+package state
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+)
+
+// skippedIDs is the number of namespace IDs that a successor leaves out. Its predecessor may have issued
+// them without saving that, and the drives of cache nodes may still have their chunks.
+const skippedIDs = 100
+
+// lossCause becomes NamespaceInfo.possible_loss.
+const lossCause = "the loss of the previous cluster"
+
+// successor is what a tenure knows while its cluster does not hold the lease.
+type successor struct {
+	watched uint64    // the number of the newest record
+	since   time.Time // when that record had first been read
+	loaded  *kvdv1.StateRecord
+}
+
+// succeed loads the state, and takes the lease over if its holder has released it or fallen silent.
+func (t *tenure) succeed(ctx context.Context) error {
+	asked := time.Now()
+	r, err := newest(ctx, t.cfg, t.store)
+	if err != nil {
+		return err
+	}
+	if err := t.confirm(ctx); err != nil {
+		return err
+	}
+	link := t.cfg.Link.Get()
+	ownLink := link.GetClusterId() == t.cfg.Spec.GetClusterId()
+	switch {
+	case r == nil:
+		return t.adopt(ctx, link)
+	case r.GetClusterId() == t.cfg.Spec.GetClusterId(): // an earlier attempt has taken it
+		return t.becomeHolder(ctx, link, r)
+	case ownLink && t.cfg.standing() != waiting:
+		return t.store.invalid("this cluster has been running without it, and it belongs to %s; "+
+			"start the servers with an empty prefix, or with empty disks to load it", describeHolder(r))
+	}
+	t.watch(r)
+	left := time.Duration(r.GetLeaseMs())*time.Millisecond - asked.Sub(t.successor.since)
+	if !r.GetReleased() && left > 0 {
+		// A timer that outlives the tenure wakes nobody.
+		time.AfterFunc(left, t.renewals.wake.Notify)
+		return t.load(ctx, link, r, false)
+	}
+	if err := t.load(ctx, link, r, true); err != nil {
+		return err
+	}
+	return t.takeOver(ctx, r)
+}
+
+func (t *tenure) watch(r *kvdv1.StateRecord) {
+	s := &t.successor
+	if r.GetNumber() == s.watched {
+		return
+	}
+	t.mu.Lock()
+	t.mu.contested = s.watched != 0
+	t.mu.Unlock()
+	s.watched = r.GetNumber()
+	s.since = time.Now()
+}
+
+// adopt creates the state of a cluster that has been running without it.
+func (t *tenure) adopt(ctx context.Context, link *kvdv1.StateLink) error {
+	if err := t.checkApart(t.cfg.Meta.Namespaces.List()); err != nil {
+		return err
+	}
+	r := t.following(firstRecord(t.cfg.Spec))
+	r.Number = 1
+	r.Generation = max(t.cfg.Spec.GetGeneration(), 1)
+	r.Dirty = t.writableNamespaces()
+	if err := t.write(ctx, r); err != nil {
+		return err
+	}
+	return t.becomeHolder(ctx, link, r)
+}
+
+// writableNamespaces returns the namespaces that may have queued writes from before the cluster had the lease.
+func (t *tenure) writableNamespaces() (ids []uint32) {
+	for _, ns := range t.cfg.Meta.Namespaces.List() {
+		if ns.GetWritable() {
+			ids = append(ids, ns.GetId())
+		}
+	}
+	return ids
+}
+
+func (t *tenure) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
+
+// takeOver appends the cluster's first record. The dirty namespaces stay listed until a snapshot has their
+// possible loss.
+func (t *tenure) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
+	r := t.following(last)
+	r.Generation++
+	if t.recovered() {
+		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
+	}
+	if err := t.write(ctx, r); err != nil {
+		return err
+	}
+	return t.becomeHolder(ctx, t.cfg.Link.Get(), r)
+}
+
+func (t *tenure) becomeHolder(ctx context.Context, previous *kvdv1.StateLink, r *kvdv1.StateRecord) error {
+	op := &kvdv1.StateOp{Link: t.link(holder, r)}
+	if r.GetGeneration() > 1 {
+		op.LastNamespaceId = t.cfg.Meta.Namespaces.LastID() + skippedIDs
+	}
+	if err := t.setLink(ctx, previous, op); err != nil {
+		return err
+	}
+	t.cfg.Logger.Info("this cluster holds the state", "state", t.store.name, "generation", r.GetGeneration())
+	t.saves.wake.Notify()
+	return nil
+}
+
+// load makes the cluster's namespaces, tokens and catalogs those of a record. It is final if the record's
+// cluster can upload nothing more.
+func (t *tenure) load(ctx context.Context, link *kvdv1.StateLink, r *kvdv1.StateRecord, final bool) error {
+	loaded := t.successor.loaded
+	unchanged := loaded.GetSnapshotNumber() == r.GetSnapshotNumber() && slices.Equal(loaded.GetDirty(), r.GetDirty())
+	if loaded != nil && unchanged && !final {
+		return nil
+	}
+	op := &kvdv1.StateOp{Link: t.link(waiting, r)}
+	var err error
+	switch {
+	case r.GetSnapshot() != nil:
+		err = t.store.unlessCollected(ctx, r, t.loadSnapshot(ctx, r, final, op))
+	case !t.cfg.restored():
+		err = t.loadShared(ctx, op)
+	}
+	if err != nil {
+		return err
+	}
+	if err := t.setLink(ctx, link, op); err != nil {
+		return err
+	}
+	if loaded == nil && !final {
+		t.cfg.Logger.Info("loaded the state; serving reads until its lease has run out",
+			"state", t.store.name, "holder", describeHolder(r), "lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
+	}
+	t.successor.loaded = r
+	return nil
+}
+
+// loadSnapshot restores the catalogs of a record's snapshot, and adds the rest to op.
+func (t *tenure) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
+	snapshot, err := t.store.snapshot(ctx, r)
+	if err != nil {
+		return err
+	}
+	namespaces := snapshot.GetCluster().GetNamespaces()
+	if err := t.checkApart(namespaces); err != nil {
+		return err
+	}
+	if err := t.mergeNamespaces(r, namespaces, op); err != nil {
+		return err
+	}
+	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
+	op.ReplaceTokens = true
+	op.Tokens = snapshot.GetCluster().GetTokens()
+	for _, ns := range namespaces {
+		// The holder's uploads change what a writable namespace has, whether or not they change the snapshot.
+		order := 2 * r.GetSnapshotNumber()
+		if final && ns.GetWritable() {
+			order = 2*r.GetNumber() + 1
+		}
+		if err := t.restoreCatalog(ctx, t.store, snapshot, ns, order); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// mergeNamespaces adds to op what gives the cluster the saved namespaces. A cluster that "kvd recover" has
+// built keeps those that it has, because their queues may hold writes.
+func (t *tenure) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceInfo, op *kvdv1.StateOp) error {
+	local := t.cfg.Meta.Namespaces
+	for _, ns := range saved {
+		have := local.ByID(ns.GetId())
+		if t.recovered() && have == nil && local.Dropped(ns.GetId()) {
+			continue
+		}
+		conflicts := have != local.ByName(ns.GetName()) || (have != nil && have.GetOrigin() != ns.GetOrigin())
+		if t.recovered() && conflicts {
+			return t.store.invalid("its namespace %s is not the one that was recovered; "+
+				"start the servers with an empty prefix", ns.GetName())
+		}
+		ns = proto.CloneOf(ns)
+		if t.recovered() && have != nil {
+			ns.PossibleLoss = have.GetPossibleLoss()
+		}
+		queueSurvives := have != nil && r.GetClusterId() == t.cfg.Spec.GetRecoveredFrom()
+		if slices.Contains(r.GetDirty(), ns.GetId()) && !queueSurvives {
+			ns.PossibleLoss = lossCause
+		}
+		op.Namespaces = append(op.Namespaces, ns)
+	}
+	for _, have := range local.List() {
+		isSaved := slices.ContainsFunc(saved, func(ns *kvdv1.NamespaceInfo) bool { return ns.GetId() == have.GetId() })
+		if have.GetOrigin() != "" && !isSaved && !t.recovered() {
+			op.Dropped = append(op.Dropped, have.GetId())
+		}
+	}
+	return nil
+}
+
+func (t *tenure) checkApart(namespaces []*kvdv1.NamespaceInfo) error {
+	own := Settings{Stores: t.cfg.Settings.Stores, Name: t.cfg.name()}
+	for _, ns := range namespaces {
+		if err := own.checkApart(ns); err != nil {
+			return t.store.invalid("%s", rpcerr.Item(err).GetMessage())
+		}
+	}
+	return nil
+}
+
+func (t *tenure) restoreCatalog(
+	ctx context.Context, from *store, snapshot *kvdv1.StateSnapshot, ns *kvdv1.NamespaceInfo, order uint64,
+) error {
+	saved := snapshot.GetCatalogs()[ns.GetId()]
+	segments := &segmentCache{store: from}
+	putIndex := func(id uint64) error {
+		return t.cfg.Catalogs.PutIndex(ctx, ns.GetId(), id, segments.open(ctx, snapshot.GetIndexes()[id]))
+	}
+	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, putIndex); err != nil {
+		return fmt.Errorf("load namespace %s: %w", ns.GetName(), err)
+	}
+	return nil
+}
+
+// copyShared starts a cluster that has no state of its own.
+func (t *tenure) copyShared(ctx context.Context) error {
+	if t.cfg.restored() {
+		return nil
+	}
+	op := &kvdv1.StateOp{Link: &kvdv1.StateLink{ClusterId: t.cfg.Spec.GetClusterId()}}
+	if err := t.loadShared(ctx, op); err != nil {
+		return err
+	}
+	return t.setLink(ctx, nil, op)
+}
+
+// loadShared restores the catalogs of the read-only namespaces in the state to copy, if there is one, and
+// adds those namespaces to op. Tokens stay behind, because their revocation would never arrive.
+func (t *tenure) loadShared(ctx context.Context, op *kvdv1.StateOp) error {
+	if t.cfg.Spec.GetStateFrom() == "" {
+		return nil
+	}
+	shared, err := openStore(t.cfg.Settings.Stores, t.cfg.Spec.GetStateFrom())
+	if err != nil {
+		return err
+	}
+	defer shared.close()
+	r, err := shared.newestToCopy(ctx)
+	if err != nil {
+		return err
+	}
+	snapshot, err := shared.snapshot(ctx, r)
+	if err != nil {
+		return shared.unlessCollected(ctx, r, err)
+	}
+	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
+	op.Namespaces = slices.DeleteFunc(snapshot.GetCluster().GetNamespaces(), (*kvdv1.NamespaceInfo).GetWritable)
+	if err := t.checkApart(op.Namespaces); err != nil {
+		return err
+	}
+	for _, ns := range op.Namespaces {
+		// Any snapshot of the cluster's own state has a higher order.
+		if err := t.restoreCatalog(ctx, shared, snapshot, ns, 1); err != nil {
+			return shared.unlessCollected(ctx, r, err)
+		}
+	}
+	return nil
+}

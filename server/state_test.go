@@ -1,0 +1,916 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// testLease is the default lease.
+const testLease = 15 * time.Second
+
+// A requestHook runs before a request to a store, and can delay it or make it fail.
+type requestHook func(ctx context.Context, op string) error
+
+func neverAnswer(ctx context.Context, _ string) error {
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+func failWith(err error) requestHook {
+	return func(context.Context, string) error { return origin.Answered(err) }
+}
+
+// A hookedStore is one node's way to a directory.
+type hookedStore struct {
+	dir  atomic.Pointer[string]
+	hook atomic.Pointer[requestHook]
+	// ignoresConditions makes exclusive writes replace what they find.
+	ignoresConditions atomic.Bool
+}
+
+func (s *hookedStore) define(name, dir string) origin.Store {
+	s.dir.Store(&dir)
+	return origin.Store{Name: name, Open: func(path string) (origin.Driver, error) {
+		return hookedDriver{store: s, path: path}, nil
+	}}
+}
+
+// hookedDriver implements what states and small uploads need.
+type hookedDriver struct {
+	origin.ReadOnly
+	store *hookedStore
+	path  string
+}
+
+func (d hookedDriver) begin(ctx context.Context, op string) (origin.Driver, error) {
+	if hook := d.store.hook.Load(); hook != nil && *hook != nil {
+		if err := (*hook)(ctx, op); err != nil {
+			return nil, err
+		}
+	}
+	return origin.DirStore("", *d.store.dir.Load()).Open(d.path)
+}
+
+func (hookedDriver) Close() error { return nil }
+
+func (d hookedDriver) Prepare(ctx context.Context) error {
+	dir, err := d.begin(ctx, "prepare")
+	if err != nil {
+		return err
+	}
+	return dir.Prepare(ctx)
+}
+
+func (d hookedDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	obj, _, err := d.Inspect(ctx, key)
+	return obj, err
+}
+
+func (d hookedDriver) Inspect(ctx context.Context, key string) (origin.Object, string, error) {
+	dir, err := d.begin(ctx, "stat "+key)
+	if err != nil {
+		return origin.Object{}, "", err
+	}
+	return dir.Inspect(ctx, key)
+}
+
+func (d hookedDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	dir, err := d.begin(ctx, "read "+r.Key)
+	if err != nil {
+		return origin.Object{}, nil, err
+	}
+	return dir.Read(ctx, r)
+}
+
+func (d hookedDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	dir, err := d.begin(ctx, "list "+d.path)
+	if err != nil {
+		return origin.Page{}, err
+	}
+	return dir.List(ctx, q)
+}
+
+func (d hookedDriver) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	dir, err := d.begin(ctx, "put "+w.Key)
+	if err != nil {
+		return "", err
+	}
+	if d.store.ignoresConditions.Load() {
+		current, _ := dir.Stat(ctx, w.Key)
+		w.Exclusive = false
+		w.Replaces = current.Version
+	}
+	// A request that has been sent arrives, however late.
+	return dir.Put(context.WithoutCancel(ctx), w, data)
+}
+
+func (d hookedDriver) Delete(ctx context.Context, key, version string) error {
+	dir, err := d.begin(ctx, "delete "+key)
+	if err != nil {
+		return err
+	}
+	return dir.Delete(ctx, key, version)
+}
+
+// A site has the directories that outlive clusters: the store "files" with the origins "data" and "runs",
+// and the store "states".
+type site struct {
+	t             *testing.T
+	files, states string
+}
+
+func withSite(t *testing.T, f func(*testing.T, *site)) {
+	virtual(t, func(t *testing.T) {
+		s := &site{t: t, files: t.TempDir(), states: t.TempDir()}
+		for i := range 20 {
+			s.write(fmt.Sprint("data/train/", i), "sample")
+		}
+		f(t, s)
+	})
+}
+
+func (s *site) write(name, contents string) {
+	path := filepath.Join(s.files, name)
+	require.NoError(s.t, os.MkdirAll(filepath.Dir(path), 0o700))
+	require.NoError(s.t, os.WriteFile(path, []byte(contents), 0o600))
+}
+
+func (s *site) has(name string) bool {
+	_, err := os.Stat(filepath.Join(s.files, name))
+	return err == nil
+}
+
+// objects returns the paths of the files in a directory of the state "main", sorted.
+func (s *site) objects(dir string) []string {
+	paths, err := filepath.Glob(filepath.Join(s.states, "main", dir, "*"))
+	require.NoError(s.t, err)
+	return paths
+}
+
+// contents returns the visible files of all states.
+func (s *site) contents() map[string]string {
+	files := map[string]string{}
+	require.NoError(s.t, filepath.WalkDir(s.states, func(path string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() || strings.Contains(path, origin.UploadDir) {
+			return err
+		}
+		data, err := os.ReadFile(path)
+		files[path] = string(data)
+		return err
+	}))
+	return files
+}
+
+// stateCluster is a cluster of a site that requires tokens. By default it keeps the state "main".
+type stateCluster struct {
+	*testCluster
+	ctx           context.Context
+	files, states []hookedStore // by node
+	cfg           client.Config
+	admin         *admin.Client
+}
+
+// configure returns a cluster that has not been started.
+func (s *site) configure(nodes int, change ...func(*Config)) *stateCluster {
+	c := &stateCluster{
+		testCluster: newTestCluster(s.t, testConfigs(s.t, nodes, 2)),
+		ctx:         s.t.Context(),
+		files:       make([]hookedStore, nodes),
+		states:      make([]hookedStore, nodes),
+	}
+	auth := AuthConfig{
+		Mode:           AuthTokens,
+		RootTokenFile:  secretFile(s.t, writableRoot),
+		PeerSecretFile: secretFile(s.t, peerSecret),
+		AllowPlaintext: true,
+	}
+	c.cfg = client.Config{
+		Dialer:              testDial,
+		Transport:           client.TransportGRPC,
+		TokenFile:           auth.RootTokenFile,
+		AllowPlaintextToken: true,
+	}
+	for i := range c.cfgs {
+		cfg := &c.cfgs[i]
+		cfg.Auth = auth
+		cfg.DisableBalancing = true
+		cfg.State = "states/main"
+		cfg.Stores = []origin.Store{c.files[i].define("files", s.files), c.states[i].define("states", s.states)}
+		for _, f := range change {
+			f(cfg)
+		}
+		c.cfg.Endpoints = append(c.cfg.Endpoints, cfg.ListenAddr)
+	}
+	return c
+}
+
+func (s *site) start(nodes int, change ...func(*Config)) *stateCluster {
+	c := s.configure(nodes, change...)
+	c.run()
+	return c
+}
+
+// startFirst starts a cluster with the namespaces "data", whose head is tagged "v1", and "runs".
+func (s *site) startFirst(nodes int, change ...func(*Config)) *stateCluster {
+	c := s.start(nodes, change...)
+	c.create(admin.NamespaceSpec{Name: "data", Origin: "files/data"})
+	c.create(admin.NamespaceSpec{Name: "runs", Origin: "files/runs", Writable: true})
+	c.refreshAndTag("v1")
+	return c
+}
+
+func (c *stateCluster) run() {
+	c.t.Helper()
+	var all []int
+	for i := range c.states {
+		all = append(all, i)
+	}
+	c.mustStart(all...)
+	a, err := admin.Dial(c.cfg)
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { require.NoError(c.t, a.Close()) })
+	c.admin = a
+}
+
+func (c *stateCluster) create(spec admin.NamespaceSpec) {
+	c.t.Helper()
+	_, err := c.admin.CreateNamespace(c.ctx, spec)
+	require.NoError(c.t, err)
+}
+
+func (c *stateCluster) dialAs(namespace, token string) (*client.Client, error) {
+	cfg := c.cfg
+	cfg.Namespace = namespace
+	cfg.TokenFile = secretFile(c.t, token)
+	cl, err := client.Dial(c.ctx, cfg)
+	if err == nil {
+		c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
+	}
+	return cl, err
+}
+
+func (c *stateCluster) dial(namespace string) *client.Client {
+	c.t.Helper()
+	cl, err := c.dialAs(namespace, writableRoot)
+	require.NoError(c.t, err)
+	return cl
+}
+
+func (c *stateCluster) refreshAndTag(tag string) (revision string) {
+	c.t.Helper()
+	data := c.dial("data")
+	_, err := data.Refresh(c.ctx, nil, client.RefreshOptions{})
+	require.NoError(c.t, err)
+	revision, err = data.Tag(c.ctx, tag, "")
+	require.NoError(c.t, err)
+	return revision
+}
+
+// requireSamples reads all of a revision of "data", and returns its ID.
+func (c *stateCluster) requireSamples(name string, count int) (revision string) {
+	c.t.Helper()
+	at, err := c.dial("data").At(c.ctx, name)
+	require.NoError(c.t, err)
+	for item, err := range at.List(c.ctx, nil) {
+		require.NoError(c.t, err)
+		require.Equal(c.t, "sample", string(item.Value))
+		count--
+	}
+	require.Zero(c.t, count)
+	return at.Revision()
+}
+
+func (c *stateCluster) save(runs *client.Client, key string) error {
+	_, err := runs.Put(c.ctx, []byte(key), []byte("checkpoint"))
+	return err
+}
+
+func (c *stateCluster) flush(runs *client.Client, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(c.ctx, limit)
+	defer cancel()
+	return runs.Flush(ctx, nil, nil)
+}
+
+// kill stops all nodes without any of the steps of a shutdown.
+func (c *stateCluster) kill() {
+	for i, n := range c.nodes {
+		if n != nil {
+			n.stopOnce.Do(func() {
+				n.life.StopStreams()
+				require.NoError(c.t, n.release())
+			})
+		}
+		c.stopNode(i)
+	}
+}
+
+// terminate stops all nodes at once, as a signal to a job does.
+func (c *stateCluster) terminate() {
+	var wg sync.WaitGroup
+	for i, n := range c.nodes {
+		wg.Go(func() {
+			assert.Empty(c.t, n.Flush(c.ctx, func(*kvdv1.Backlog) {}))
+			c.stopNode(i)
+		})
+	}
+	wg.Wait()
+}
+
+func setHook(stores []hookedStore, hook requestHook) {
+	for i := range stores {
+		stores[i].hook.Store(&hook)
+	}
+}
+
+func (c *stateCluster) reasons() (codes []health.Code, text string) {
+	report, err := c.admin.Report(c.ctx)
+	require.NoError(c.t, err)
+	for _, r := range health.Check(report, health.Limits{}).Reasons {
+		switch r.Code {
+		case health.StateFailing, health.AwaitingLease, health.Replaced, health.PossibleLoss:
+			codes = append(codes, r.Code)
+			text += r.Text + "\n"
+		}
+	}
+	slices.Sort(codes)
+	return codes, text
+}
+
+// awaitReasons waits until health reports exactly the given reasons about the state, in alphabetical order.
+func (c *stateCluster) awaitReasons(want ...health.Code) (text string) {
+	c.t.Helper()
+	var codes []health.Code
+	for range 100 {
+		if codes, text = c.reasons(); slices.Equal(codes, want) {
+			return text
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+	require.Equal(c.t, want, codes, text)
+	return text
+}
+
+func (c *stateCluster) holds() bool {
+	return c.nodes[0].link.Get().GetStanding() == kvdv1.StateLink_STANDING_HOLDER
+}
+
+func TestSuccessorHasTheState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(3)
+		old.create(admin.NamespaceSpec{Name: "replicated"})
+		old.create(admin.NamespaceSpec{Name: "dropped", Origin: "files/data"})
+		require.NoError(t, old.admin.DropNamespace(old.ctx, "dropped"))
+		grants := []admin.Grant{{Namespace: "data", Read: true}}
+		reader, _, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "reader", Grants: grants})
+		require.NoError(t, err)
+		revoked, info, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "revoked", Grants: grants})
+		require.NoError(t, err)
+		require.NoError(t, old.admin.RevokeToken(old.ctx, info.ID))
+		first := old.requireSamples("v1", 20)
+		s.write("data/train/new", "sample")
+		second := old.refreshAndTag("v2")
+		spec := old.nodes[0].members.Spec()
+		id := old.nodes[0].namespaces.ByName("data").GetId()
+		lastID := old.nodes[0].namespaces.LastID()
+		old.kill()
+
+		s.write("data/train/unlisted", "sample")
+		next := s.configure(3, func(cfg *Config) { cfg.Shards = 0 })
+		setHook(next.files, func(_ context.Context, op string) error {
+			assert.NotEqual(t, "list data", op)
+			return nil
+		})
+		next.run()
+		require.Equal(t, first, next.requireSamples("v1", 20))
+		require.Equal(t, second, next.requireSamples("", 21))
+		_, err = next.dialAs("data", reader)
+		require.NoError(t, err)
+		require.False(t, next.holds(), "reads do not wait for the lease")
+		next.awaitReasons(health.AwaitingLease)
+		_, err = next.dialAs("data", revoked)
+		require.ErrorIs(t, err, client.ErrDenied)
+
+		n := next.nodes[0]
+		require.Equal(t, spec.GetHashSeed(), n.members.Spec().GetHashSeed())
+		require.Equal(t, spec.GetGeneration()+1, n.members.Spec().GetGeneration())
+		require.Equal(t, id, n.namespaces.ByName("data").GetId())
+		require.Nil(t, n.namespaces.ByName("replicated"))
+		require.Nil(t, n.namespaces.ByName("dropped"))
+
+		next.awaitReasons()
+		next.create(admin.NamespaceSpec{Name: "replicated"})
+		require.Greater(t, next.metaLeader().namespaces.ByName("replicated").GetId(), lastID+1)
+	})
+}
+
+func TestSuccessorReportsPossibleLoss(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		runs := old.dial("runs")
+		setHook(old.files, failWith(origin.ErrUnavailable))
+		require.NoError(t, old.save(runs, "lost"))
+		time.Sleep(3 * testLease)
+		old.kill()
+
+		// The report survives a successor that fails too.
+		for range 2 {
+			next := s.start(1)
+			next.awaitReasons(health.PossibleLoss)
+			time.Sleep(2 * testLease)
+			next.kill()
+		}
+		next := s.start(1)
+		next.awaitReasons(health.PossibleLoss)
+		runs = next.dial("runs")
+		require.ErrorIs(t, next.flush(runs, time.Minute), client.ErrPossibleLoss)
+		require.NoError(t, next.admin.AcknowledgeLoss(next.ctx, "runs"))
+
+		// Writes that have long been uploaded are no loss.
+		require.NoError(t, next.save(runs, "uploaded"))
+		time.Sleep(2 * testLease)
+		next.kill()
+		s.start(1).awaitReasons()
+	})
+}
+
+func TestCleanStopReleasesTheLease(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(3)
+		runs := old.dial("runs")
+		s.write("runs/step-1", "checkpoint")
+		_, err := runs.Refresh(old.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.NoError(t, old.save(runs, "step-2"))
+		old.terminate()
+
+		next := s.start(3)
+		time.Sleep(time.Second)
+		require.True(t, next.holds())
+		next.awaitReasons()
+		_, err = next.dial("runs").Get(next.ctx, []byte("step-2"))
+		require.NoError(t, err, "the listing from before the upload must not hide it")
+
+		// Nodes that stop one after the other release it too, but a rolling restart does not.
+		rival := s.start(1)
+		for i := range 3 {
+			next.stopNode(i)
+			next.mustStart(i)
+		}
+		require.False(t, rival.holds())
+		next.stopNode(0)
+		next.stopNode(1)
+		time.Sleep(testLease / 3)
+		require.True(t, rival.holds())
+	})
+}
+
+func TestSecondClusterOnlyReads(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		// Wall clocks decide nothing.
+		skewed := func(offset time.Duration) func(*Config) {
+			c := &wrongClock{Clock: clock.System}
+			c.offset.Store(int64(offset))
+			return func(cfg *Config) { cfg.Clock = c }
+		}
+		first := s.startFirst(1, skewed(-time.Hour))
+		second := s.start(1, skewed(time.Hour))
+		time.Sleep(3 * testLease)
+		require.Contains(t, second.awaitReasons(health.AwaitingLease), "is running")
+		require.ErrorContains(t, second.save(second.dial("runs"), "refused"), "only serves reads")
+		_, err := second.admin.CreateNamespace(second.ctx, admin.NamespaceSpec{Name: "refused"})
+		require.ErrorContains(t, err, "only serves reads")
+
+		s.write("data/train/new", "sample")
+		first.refreshAndTag("v2")
+		require.NoError(t, first.dial("data").DeleteTag(first.ctx, "v1"))
+		require.NoError(t, first.admin.DropNamespace(first.ctx, "runs"))
+		first.terminate()
+		second.awaitReasons()
+		second.requireSamples("v2", 21)
+		_, err = second.dial("data").At(second.ctx, "v1")
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.Nil(t, second.nodes[0].namespaces.ByName("runs"))
+	})
+}
+
+// A paused cluster is one whose requests all stand still, and then go on as if no time had passed.
+func TestReplacedClusterUploadsNothing(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(3)
+		runs := old.dial("runs")
+		setHook(old.files, failWith(origin.ErrUnavailable))
+		require.NoError(t, old.save(runs, "stranded"))
+		resume := make(chan struct{})
+		setHook(old.states, func(_ context.Context, op string) error {
+			if strings.HasPrefix(op, "put log/") {
+				<-resume
+			}
+			return nil
+		})
+
+		next := s.start(1)
+		next.awaitReasons(health.PossibleLoss)
+		time.Sleep(6 * testLease) // the number that the old cluster is about to create has been deleted
+		setHook(old.files, func(_ context.Context, op string) error {
+			assert.NotContains(t, op, "put ")
+			return nil
+		})
+		time.Sleep(testLease)
+		close(resume)
+		require.Contains(t, old.awaitReasons(health.Replaced), next.nodes[0].ClusterID())
+		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReadOnly)
+		require.ErrorContains(t, old.flush(runs, time.Minute), "was replaced")
+		_, err := old.dial("data").Tag(old.ctx, "refused", "")
+		require.ErrorContains(t, err, "was replaced")
+		old.requireSamples("v1", 20)
+		require.NoError(t, next.save(next.dial("runs"), "accepted"))
+
+		// That lasts, even without the setting and once the successor is gone.
+		next.stop()
+		old.kill()
+		for i := range old.cfgs {
+			old.cfgs[i].State = ""
+		}
+		old.run()
+		time.Sleep(2 * testLease)
+		old.awaitReasons(health.Replaced)
+		require.False(t, s.has("runs/stranded"))
+	})
+}
+
+func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		old.kill()
+		s.start(1).awaitReasons()
+		old.run()
+		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReadOnly)
+	})
+}
+
+func TestUnreachableState(t *testing.T) {
+	hooks := map[string]requestHook{
+		"hung":   neverAnswer,
+		"down":   failWith(origin.ErrUnavailable),
+		"denied": failWith(origin.ErrDenied),
+	}
+	for name, hook := range hooks {
+		t.Run(name, func(t *testing.T) {
+			withSite(t, func(t *testing.T, s *site) {
+				c := s.startFirst(1)
+				_, info, err := c.admin.CreateToken(c.ctx,
+					admin.TokenSpec{Name: "reader", Grants: []admin.Grant{{Namespace: "*", Read: true}}})
+				require.NoError(t, err)
+				setHook(c.states, hook)
+				runs := c.dial("runs")
+				require.NoError(t, c.save(runs, "waits"))
+				_, err = c.dial("data").Tag(c.ctx, "late", "")
+				require.ErrorIs(t, err, client.ErrNotSaved)
+				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved)
+				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "files/data"})
+				require.ErrorIs(t, err, client.ErrNotSaved)
+				c.awaitReasons(health.StateFailing)
+
+				c.kill()
+				c.run()
+				c.requireSamples("late", 20)
+				require.False(t, s.has("runs/waits"))
+
+				setHook(c.states, nil)
+				require.NoError(t, c.flush(c.dial("runs"), time.Minute))
+				time.Sleep(testLease)
+				c.awaitReasons()
+				c.kill()
+				next := s.start(1)
+				next.requireSamples("late", 20)
+				require.NotNil(t, next.nodes[0].namespaces.ByName("late"))
+				require.Nil(t, next.nodes[0].tokens.Find(info.ID))
+			})
+		})
+	}
+}
+
+func TestSlowState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		setHook(c.states, func(context.Context, string) error {
+			time.Sleep(time.Second)
+			return nil
+		})
+		rival := s.start(1)
+		runs := c.dial("runs")
+		require.NoError(t, c.save(runs, "slow"))
+		require.NoError(t, c.flush(runs, time.Minute))
+		time.Sleep(3 * testLease)
+		require.False(t, rival.holds())
+		c.awaitReasons()
+	})
+}
+
+func TestKeeperThatCannotUseTheStateHandsOver(t *testing.T) {
+	faults := map[string]func(*testing.T, *hookedStore){
+		"hung":      func(_ *testing.T, s *hookedStore) { s.hook.Store(new(requestHook(neverAnswer))) },
+		"denied":    func(_ *testing.T, s *hookedStore) { s.hook.Store(new(failWith(origin.ErrDenied))) },
+		"unmounted": func(t *testing.T, s *hookedStore) { s.dir.Store(new(t.TempDir())) },
+	}
+	for name, inject := range faults {
+		t.Run(name, func(t *testing.T) {
+			testutil.Slow(t)
+			withSite(t, func(t *testing.T, s *site) {
+				c := s.startFirst(3)
+				c.leadMeta(0)
+				inject(t, &c.states[0])
+				runs := c.dial("runs")
+				require.NoError(t, c.save(runs, "step-1"))
+				require.NoError(t, c.flush(runs, time.Minute))
+				require.NotSame(t, c.nodes[0], c.metaLeader())
+				c.awaitReasons()
+				c.refreshAndTag("v2")
+				if dir := *c.states[0].dir.Load(); dir != s.states {
+					require.NoDirExists(t, filepath.Join(dir, "main"))
+				}
+			})
+		})
+	}
+}
+
+func TestInvalidStateIsRefused(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		first := s.startFirst(1)
+		time.Sleep(3 * testLease) // only the blobs in use remain
+		first.terminate()
+		intact := s.states
+		requireRefused := func(want string, damage func(), change ...func(*stateCluster)) {
+			t.Helper()
+			s.states = t.TempDir()
+			require.NoError(t, os.CopyFS(s.states, os.DirFS(intact)))
+			damage()
+			before := s.contents()
+			c := s.configure(1)
+			for _, f := range change {
+				f(c)
+			}
+			err := c.start(0)
+			require.ErrorIs(t, err, ErrRefused)
+			require.ErrorContains(t, err, want)
+			require.Equal(t, before, s.contents())
+		}
+		flip := func(path string) {
+			data, err := os.ReadFile(path)
+			require.NoError(t, err)
+			data[len(data)-1] ^= 1
+			require.NoError(t, os.WriteFile(path, data, 0o600))
+		}
+		removeAll := func(dir string) { require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main", dir))) }
+		newestRecord := func() string { return slices.Max(s.objects("log")) }
+
+		require.Len(t, s.objects("blobs"), 2, "a snapshot and an index")
+		for i := range 2 {
+			requireRefused("is damaged", func() { flip(s.objects("blobs")[i]) })
+			requireRefused("is missing", func() { require.NoError(t, os.Remove(s.objects("blobs")[i])) })
+		}
+		requireRefused("is damaged", func() { flip(newestRecord()) })
+		requireRefused("not a record", func() { require.NoError(t, os.Truncate(newestRecord(), 0)) })
+		requireRefused("has lost its records", func() { removeAll("log") })
+		requireRefused("has other objects", func() {
+			removeAll("")
+			require.NoError(t, os.CopyFS(filepath.Join(s.states, "main"), os.DirFS(s.files)))
+		})
+		requireRefused("cannot create an object atomically", func() { removeAll("") },
+			func(c *stateCluster) { c.states[0].ignoresConditions.Store(true) })
+		requireRefused("has no state", func() {}, func(c *stateCluster) {
+			c.cfgs[0].State = ""
+			c.cfgs[0].StateFrom = "states/main/blobs"
+		})
+	})
+}
+
+func TestRunningClusterGetsAState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		s.startFirst(1).terminate()
+		before := s.contents()
+		c := s.startFirst(1, func(cfg *Config) { cfg.State = "" })
+		s.write("data/train/new", "sample")
+		c.refreshAndTag("own")
+		restartWith := func(state string) {
+			c.stop()
+			c.cfgs[0].State = state
+			c.run()
+		}
+		restartWith("states/main")
+		require.Contains(t, c.awaitReasons(health.AwaitingLease, health.StateFailing), "not related to this cluster")
+		c.requireSamples("own", 21)
+		require.Equal(t, before, s.contents())
+
+		restartWith("files/data/state")
+		require.Contains(t, c.awaitReasons(health.AwaitingLease, health.StateFailing), "overlaps")
+
+		restartWith("states/other")
+		c.awaitReasons()
+		for _, covering := range []string{"states", "states/other", "states/other/blobs"} {
+			_, err := c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "leak", Origin: covering})
+			require.ErrorContains(t, err, "overlaps")
+		}
+		c.terminate()
+		s.start(1, func(cfg *Config) { cfg.State = "states/other" }).requireSamples("own", 21)
+	})
+}
+
+func TestJobsCopyASharedState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		shared := s.startFirst(1)
+		_, _, err := shared.admin.CreateToken(shared.ctx,
+			admin.TokenSpec{Name: "reader", Grants: []admin.Grant{{Namespace: "*", Read: true}}})
+		require.NoError(t, err)
+		revision := shared.requireSamples("v1", 20)
+		start := func(state string) *stateCluster {
+			c := s.start(1, func(cfg *Config) {
+				cfg.State = state
+				cfg.StateFrom = "states/main"
+			})
+			require.Equal(t, revision, c.requireSamples("v1", 20))
+			require.Empty(t, c.nodes[0].tokens.Records())
+			require.NotEqual(t, shared.nodes[0].members.Spec().GetHashSeed(), c.nodes[0].members.Spec().GetHashSeed())
+			return c
+		}
+		for _, c := range []*stateCluster{start(""), start("states/job")} {
+			c.create(admin.NamespaceSpec{Name: "runs", Origin: "files/job", Writable: true})
+			c.refreshAndTag("private")
+			c.awaitReasons()
+			c.terminate()
+		}
+		shared.awaitReasons()
+		_, err = shared.dial("data").At(shared.ctx, "private")
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+
+		// The job's own state is complete.
+		setHook(shared.states, neverAnswer)
+		require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main")))
+		start("states/job").requireSamples("private", 20)
+	})
+}
+
+func TestStateIsCollectedAndRepaired(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		c.create(admin.NamespaceSpec{Name: "other", Origin: "files/data"})
+		_, err := c.dial("other").Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		time.Sleep(3 * testLease)
+		require.Len(t, s.objects("blobs"), 3)
+		require.NoError(t, c.admin.DropNamespace(c.ctx, "other"))
+		time.Sleep(3 * testLease)
+		require.Len(t, s.objects("blobs"), 2)
+		require.Less(t, len(s.objects("log")), 25)
+
+		// As a lifecycle rule would.
+		require.NoError(t, os.RemoveAll(filepath.Join(s.states, "main", "blobs")))
+		time.Sleep(3 * testLease)
+		c.kill()
+		s.start(1).requireSamples("v1", 20)
+	})
+}
+
+func TestIndexesAreReadFromTheState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		cache := c.nodes[c.addCacheNodes(1)[0]]
+		id := c.nodes[0].namespaces.ByName("data").GetId()
+		catalog, err := cache.catalogs.Read(c.ctx, id)
+		require.NoError(t, err)
+		indexID := catalog.Head.Parts[0].Index
+		requireIndex := func(n *Node) {
+			reader := index.NewReader(n.catalogs.OpenIndex(id, indexID), index.NewCache(1<<20))
+			entries, err := index.NewView(index.Part{Reader: reader}).Find(c.ctx, []string{"train/7"})
+			require.NoError(t, err)
+			require.EqualValues(t, len("sample"), entries[0].Size)
+		}
+		op := &kvdv1.DeleteOp{NamespaceId: id, Key: layout.IndexKey(id, indexID)}
+		_, err = c.nodes[0].kv.WriteRecord(c.ctx, &kvdv1.WriteRecordRequest{
+			Shard:   c.shardOf(op.Key),
+			Command: &kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}},
+		})
+		require.NoError(t, err)
+		requireIndex(c.nodes[0])
+		_, err = c.nodes[0].catalogs.OpenIndex(id, indexID+1).Size(c.ctx)
+		require.ErrorIs(t, err, index.ErrDamaged)
+		c.stopNode(0)
+		requireIndex(cache)
+	})
+}
+
+func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		setHook(old.files, failWith(origin.ErrUnavailable))
+		require.NoError(t, old.save(old.dial("runs"), "salvaged"))
+		old.kill()
+
+		c := s.configure(1)
+		_, err := Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
+		require.NoError(t, err)
+		c.run()
+		c.requireSamples("v1", 20)
+		c.awaitReasons(health.AwaitingLease)
+		require.False(t, s.has("runs/salvaged"))
+		c.awaitReasons()
+		require.NoError(t, c.flush(c.dial("runs"), time.Minute))
+		require.True(t, s.has("runs/salvaged"))
+	})
+}
+
+// Clusters come, go and lose the state at random, while each tries to write.
+func TestOneClusterUploadsAtATime(t *testing.T) {
+	testutil.Slow(t)
+	withSite(t, func(t *testing.T, s *site) {
+		rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+		var mu sync.Mutex
+		var uploaders []*stateCluster // in the order of their first uploads
+		var writers sync.WaitGroup
+		done := make(chan struct{})
+		join := func(c *stateCluster) *stateCluster {
+			setHook(c.files, func(_ context.Context, op string) error {
+				mu.Lock()
+				defer mu.Unlock()
+				if strings.HasPrefix(op, "put step") && !slices.Contains(uploaders, c) {
+					uploaders = append(uploaders, c)
+				} else if strings.HasPrefix(op, "put step") {
+					assert.Same(t, uploaders[len(uploaders)-1], c, "a cluster uploads after its successor")
+				}
+				return nil
+			})
+			runs := c.dial("runs")
+			name := c.nodes[0].ClusterID()
+			writers.Go(func() {
+				for i := 0; ; i++ {
+					select {
+					case <-done:
+						return
+					case <-time.After(700 * time.Millisecond):
+					}
+					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), client.ErrReadOnly) {
+						return
+					}
+				}
+			})
+			return c
+		}
+		delayed := func(seed uint64) requestHook {
+			var requests atomic.Uint64
+			return func(context.Context, string) error {
+				delay := rand.New(rand.NewPCG(seed, requests.Add(1))).ExpFloat64()
+				time.Sleep(time.Duration(delay * delay * float64(time.Second)))
+				return nil
+			}
+		}
+		clusters := []*stateCluster{join(s.startFirst(1))}
+		for range 4 {
+			clusters = append(clusters, join(s.start(1)))
+			for range 4 {
+				for _, c := range clusters {
+					setHook(c.states, oneOf(rng, nil, nil, neverAnswer, failWith(origin.ErrUnavailable), delayed(rng.Uint64())))
+				}
+				time.Sleep(time.Duration(rng.Int64N(int64(2 * testLease))))
+			}
+			// Whoever holds the lease loses it.
+			for _, c := range clusters {
+				setHook(c.states, nil)
+				if c.holds() {
+					setHook(c.states, neverAnswer)
+				}
+			}
+			time.Sleep(2 * testLease)
+		}
+		close(done)
+		writers.Wait()
+		for _, c := range clusters {
+			c.kill()
+		}
+		require.Greater(t, len(uploaders), 2)
+	})
+}
