@@ -169,7 +169,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 replay: ## check that simulator seeds replay under a randomized Go scheduler
 	@$(GOTEST) -tags disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
 
-model-check: ## check the read protocol and its broken variants with Spin
+model-check: ## check the read and takeover protocols and their broken variants with Spin
 	@$(GOTEST) -tags spin -count=1 $(TEST_FLAGS) ./model
 
 model: ## run model-check with larger bounds (30 minutes)

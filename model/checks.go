@@ -1,9 +1,13 @@
 package main
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
-// check is one Spin search of the model.
+// check is one Spin search of a model.
 type check struct {
+	file string // the Promela source
 	name string
 	// description summarizes the bounds or the injected bug.
 	description string
@@ -26,7 +30,34 @@ func variant(name, description string, more ...string) check {
 	return check{name: name, description: description, defs: append([]string{name}, more...), broken: true}
 }
 
-var checks = []check{
+var checks = slices.Concat(inFile("confirmedread.pml", readChecks), inFile("takeover.pml", takeoverChecks))
+
+func inFile(file string, checks []check) []check {
+	for i := range checks {
+		checks[i].file = file
+	}
+	return checks
+}
+
+var takeoverChecks = []check{
+	{name: "takeover", description: "2 keepers, a successor, 4 records", defs: bounds("RECORDS=4")},
+
+	variant("NOT_EXCLUSIVE", "the store lets a record be created twice"),
+	variant("NOT_LISTED_AGAIN", "a keeper does not check that the record it created is the newest"),
+	variant("DEPOSED_APPENDS", "a deposed keeper appends to a record of the next one"),
+	variant("WAIT_NOT_RESTARTED", "a renewal does not restart the successor's wait"),
+	variant("LEASE_FROM_REPLY", "the lease counts from the store's reply"),
+	variant("PERMIT_FROM_REPLY", "a permit counts from the keeper's reply"),
+	variant("PERMIT_OUTLASTS_LEASE", "a permit may end after the lease"),
+	variant("ONLY_ADMITTED", "a write needs a permit only before its commit"),
+	variant("CLEANED_EARLY", "an empty queue counts while permits are running"),
+	variant("EARLIER_PERMITS_IGNORED", "a new keeper does not wait for the permits of the previous one"),
+	variant("REQUEST_OVERLOOKED", "an empty queue counts although a permit was requested since"),
+	variant("UNLISTED_LATE", "permits are granted while a record that unlists the namespace is in flight"),
+	variant("RELEASED_DIRTY", "the lease is released while a namespace is listed"),
+}
+
+var readChecks = []check{
 	{name: "as-is", description: "2 terms, 1 write, 1 crash", defs: bounds("TERMS=2 WRITES=1 CRASHES=1")},
 	{
 		name:        "requests-early",

@@ -1,5 +1,6 @@
-// Command model verifies the confirmed read protocol (confirmedread.pml) with Spin. The protocol
-// must have no counterexample, and each deliberately broken variant must have one.
+// Command model verifies the confirmed read (confirmedread.pml) and the takeover of a state
+// (takeover.pml) with Spin. The protocols must have no counterexample, and each deliberately broken
+// variant must have one.
 //
 //	go run ./model                    # small bounds
 //	go run ./model -full              # also larger bounds

@@ -74,9 +74,9 @@ func runAll(ctx context.Context, parallel int, chosen []check, report func(check
 	return first
 }
 
-// sourceDir locates the model from either the package directory or the module root.
-func sourceDir() string {
-	if _, err := os.Stat(modelFile); err == nil {
+// sourceDir locates a model from either the package directory or the module root.
+func sourceDir(file string) string {
+	if _, err := os.Stat(file); err == nil {
 		return "."
 	}
 	return filepath.FromSlash("model")

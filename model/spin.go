@@ -13,8 +13,6 @@ import (
 	"time"
 )
 
-const modelFile = "confirmedread.pml"
-
 // sampleMinutes limits the duration of a non-exhaustive search.
 const sampleMinutes = 5
 
@@ -74,18 +72,18 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 		return result{}, err
 	}
 	defer os.RemoveAll(work)
-	text, err := os.ReadFile(filepath.Join(sourceDir(), modelFile))
+	text, err := os.ReadFile(filepath.Join(sourceDir(c.file), c.file))
 	if err != nil {
 		return result{}, fmt.Errorf("model: read the Promela source: %w (run from the module root)", err)
 	}
-	if err := os.WriteFile(filepath.Join(work, modelFile), text, 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(work, c.file), text, 0o644); err != nil {
 		return result{}, err
 	}
 	var defs []string
 	for _, d := range c.defs {
 		defs = append(defs, "-D"+d)
 	}
-	if _, err := command(ctx, work, "spin", append(defs, "-a", modelFile)...); err != nil {
+	if _, err := command(ctx, work, "spin", append(defs, "-a", c.file)...); err != nil {
 		return result{}, err
 	}
 	// -DSAFETY skips liveness checks, because the model allows replicas to stall forever.
@@ -110,7 +108,7 @@ func run(ctx context.Context, dir string, c check) (result, error) {
 	}
 	if r.violation != "" {
 		// The replay ends in the failed assertion, so a nonzero exit status is expected.
-		r.trace, _ = command(ctx, work, "spin", append(defs, "-t", "-T", "-B", "-k", modelFile+".trail", modelFile)...)
+		r.trace, _ = command(ctx, work, "spin", append(defs, "-t", "-T", "-B", "-k", c.file+".trail", c.file)...)
 	}
 	return r, nil
 }

@@ -65,9 +65,15 @@ func TestVerify(t *testing.T) {
 	require.Error(t, found.verify(sampled))
 }
 
-// TestVariants checks that the Promela model and checks.go use the same names for injected bugs.
+// TestVariants checks that the Promela models and checks.go use the same names for injected bugs.
 // With a misspelled name, Spin would silently check the protocol without the bug.
 func TestVariants(t *testing.T) {
+	checkVariants(t, readChecks)
+	checkVariants(t, takeoverChecks)
+}
+
+func checkVariants(t *testing.T, checks []check) {
+	modelFile := checks[0].file
 	text, err := os.ReadFile(modelFile)
 	require.NoError(t, err)
 	inModel := map[string]bool{}

@@ -1,0 +1,201 @@
+/*
+ * The lease on a cluster's state, for one writable namespace. An old cluster has two keepers,
+ * one after the other, and a node that acknowledges and uploads writes. A successor watches the
+ * state and takes it over. Time can pass between any two steps, so everybody can be paused, and
+ * every request delayed, for any time. README.md maps the model to the implementation.
+ *
+ * RECORDS bounds the log. checks.go lists the definitions that select deliberately broken variants.
+ */
+
+#ifndef RECORDS
+#define RECORDS 4
+#endif
+
+/* In ticks. Timers count down to zero. */
+#define LEASE 2
+#define PERMIT 2
+#define COUNT_DOWN(t) t = (t > 0 -> t - 1 : 0)
+#define MIN(a, b) (a < b -> a : b)
+
+mtype = { IDLE, READ, CONFIRMED, SENT, CREATED, ASKED, GRANTED, ADMITTED, COMMITTED };
+
+/* The newest record. Any older one may have been deleted. */
+byte number = 0;
+bool takenOver, dirty, released;
+
+typedef Keeper {
+	mtype step = IDLE;
+	byte next;		/* the record that it is appending */
+	bool nextDirty, nextReleased;
+	byte nextLease;
+	byte lease;
+	bool listed, requested;
+	byte quiet;		/* until all permits have ended */
+	bool clean		/* the queue was empty after that, and no permit was requested since */
+};
+Keeper keeper[2];
+bit leader = 0;
+
+/* The node. */
+mtype request = IDLE, write = IDLE;
+bit askedKeeper;
+byte waited, granted, permit;
+bool queued;
+bool unsaved;			/* the origin lacks an acknowledged write */
+
+/* The successor. */
+mtype successor = IDLE;
+byte watched, wait = LEASE;
+bool sawDirty, reported;
+
+#define K keeper[k]
+
+inline check() {
+	assert(!unsaved || (takenOver && reported) || (!takenOver && dirty))
+}
+
+inline endAppend() {
+	K.step = IDLE; K.next = 0; K.nextDirty = false; K.nextReleased = false; K.nextLease = 0
+}
+
+active [2] proctype keep() {
+	bit k = _pid;
+end:	do
+	/* The keeper reads the newest record, and then confirms that it still leads. */
+	:: atomic { K.step == IDLE && k <= leader && !takenOver && number < RECORDS ->
+		K.step = READ; K.next = number + 1; K.nextDirty = dirty }
+#ifdef DEPOSED_APPENDS
+	:: atomic { K.step == READ -> K.step = CONFIRMED }
+#else
+	:: atomic { K.step == READ && k == leader -> K.step = CONFIRMED }
+#endif
+	:: atomic { K.step == CONFIRMED ->
+		K.requested = K.requested && !K.clean;
+		K.nextDirty = (K.nextDirty && !K.clean) || K.requested;
+		K.clean = false;
+#ifndef UNLISTED_LATE
+		K.listed = K.listed && K.nextDirty;
+#endif
+		if
+		:: skip
+#ifdef RELEASED_DIRTY
+		:: K.nextReleased = true
+#else
+		:: K.nextReleased = !K.nextDirty
+#endif
+		fi;
+		K.nextLease = LEASE;
+		K.step = SENT }
+#ifdef NOT_EXCLUSIVE
+	:: atomic { K.step == SENT && K.next >= number ->
+#else
+	:: atomic { K.step == SENT && K.next > number ->
+#endif
+		printf("keeper %d creates record %d: dirty %d, released %d\n", k, K.next, K.nextDirty, K.nextReleased);
+		number = K.next; dirty = K.nextDirty; released = K.nextReleased;
+		K.step = CREATED;
+		check() }
+	:: atomic { K.step == SENT && K.next < number ->
+		printf("keeper %d creates record %d, which had been deleted\n", k, K.next);
+		K.step = CREATED }
+#ifdef NOT_LISTED_AGAIN
+	:: atomic { K.step == CREATED ->
+#else
+	:: atomic { K.step == CREATED && K.next == number ->
+#endif
+#ifdef LEASE_FROM_REPLY
+		K.nextLease = LEASE;
+#endif
+		K.lease = K.nextLease; K.listed = K.nextDirty;
+		endAppend() }
+	/* A conflict, a newer record or a lost reply. */
+	:: atomic { K.step == SENT || K.step == CREATED -> endAppend() }
+
+#ifdef CLEANED_EARLY
+	:: atomic { k <= leader && K.listed && !queued ->
+#else
+	:: atomic { k <= leader && K.listed && !queued && K.quiet == 0 ->
+#endif
+		printf("keeper %d finds the queue empty\n", k);
+		K.clean = true }
+
+	:: atomic { request == ASKED && k == leader -> request = CONFIRMED; askedKeeper = k }
+	:: atomic { request == CONFIRMED && k == askedKeeper ->
+		K.requested = true; K.quiet = PERMIT;
+#ifndef REQUEST_OVERLOOKED
+		K.clean = false;
+#endif
+#ifdef PERMIT_OUTLASTS_LEASE
+		granted = (K.listed && K.lease > 0 -> PERMIT : 0);
+#else
+		granted = (K.listed -> MIN(PERMIT, K.lease) : 0);
+#endif
+		printf("keeper %d grants %d ticks\n", k, granted);
+		request = GRANTED; askedKeeper = 0 }
+
+	:: atomic { k == 1 && leader == 0 ->
+		printf("keeper 1 is elected\n");
+#ifndef EARLIER_PERMITS_IGNORED
+		K.quiet = PERMIT;
+#endif
+		leader = 1 }
+	od
+}
+
+active proctype node() {
+end:	do
+	:: atomic { request == IDLE -> request = ASKED }
+	:: atomic { request == GRANTED ->
+#ifdef PERMIT_FROM_REPLY
+		waited = 0;
+#endif
+		permit = (granted > waited -> granted - waited : 0);
+		request = IDLE; granted = 0; waited = 0 }
+
+	:: atomic { write == IDLE && permit > 0 -> write = ADMITTED }
+	:: atomic { write == ADMITTED -> queued = true; write = COMMITTED }
+#ifdef ONLY_ADMITTED
+	:: atomic { write == COMMITTED ->
+#else
+	:: atomic { write == COMMITTED && permit > 0 ->
+#endif
+		printf("the node acknowledges a write\n");
+		unsaved = queued; write = IDLE;
+		check() }
+	:: atomic { queued && permit > 0 ->
+		printf("the node uploads\n");
+		assert(!takenOver);
+		queued = false; unsaved = false }
+	od
+}
+
+active proctype succeed() {
+end:	do
+	:: atomic { successor == IDLE && !takenOver ->
+#ifndef WAIT_NOT_RESTARTED
+		wait = (number == watched -> wait : LEASE);
+#endif
+		watched = number; sawDirty = dirty;
+		successor = (released || wait == 0 -> SENT : IDLE) }
+	:: atomic { successor == SENT && number == watched ->
+		printf("the successor creates record %d\n", number + 1);
+		number++; takenOver = true; reported = sawDirty;
+		successor = CREATED;
+		check() }
+	:: atomic { successor == SENT && number > watched -> successor = IDLE }
+	/* One renewal lets its first record be deleted. */
+	:: atomic { successor == CREATED -> number++; successor = IDLE }
+	od
+}
+
+active proctype clock() {
+end:	do
+	:: d_step {
+		printf("tick\n");
+		COUNT_DOWN(keeper[0].lease); COUNT_DOWN(keeper[0].nextLease); COUNT_DOWN(keeper[0].quiet);
+		COUNT_DOWN(keeper[1].lease); COUNT_DOWN(keeper[1].nextLease); COUNT_DOWN(keeper[1].quiet);
+		COUNT_DOWN(permit); COUNT_DOWN(wait);
+		waited = (request != IDLE && waited < PERMIT -> waited + 1 : waited)
+	}
+	od
+}
