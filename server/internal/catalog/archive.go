@@ -13,6 +13,8 @@ const (
 	// archivePatience how long that may take before they get the rest of the time.
 	replicaPatience = 2 * time.Second
 	archivePatience = 10 * time.Second
+	// detourTime is how long the archive is asked first after it has stood in for the replicas.
+	detourTime = 30 * time.Second
 )
 
 // Archive has copies of indexes outside the cluster. state.Archive implements it.
@@ -21,14 +23,25 @@ type Archive interface {
 	OpenIndex(id uint64) index.File
 }
 
-// archivedFile reads an index from its replicas, and from the archive once they have failed.
-type archivedFile struct {
-	replicas   *indexFile
-	archive    index.File
-	useArchive atomic.Bool
+// A detour is a time during which a node reads indexes from the archive. All its files share it, because
+// each page that a client asks for opens another one.
+type detour struct {
+	began atomic.Pointer[time.Time] // nil if there is none
 }
 
-func (f *archivedFile) Size(ctx context.Context) (size int64, err error) {
+func (d *detour) active() bool {
+	began := d.began.Load()
+	return began != nil && time.Since(*began) < detourTime
+}
+
+// archivedFile reads an index from its replicas, and from the archive once they have failed.
+type archivedFile struct {
+	replicas index.File
+	archive  index.File
+	detour   *detour
+}
+
+func (f archivedFile) Size(ctx context.Context) (size int64, err error) {
 	err = f.try(ctx, func(ctx context.Context, file index.File) (err error) {
 		size, err = file.Size(ctx)
 		return err
@@ -36,31 +49,27 @@ func (f *archivedFile) Size(ctx context.Context) (size int64, err error) {
 	return size, err
 }
 
-func (f *archivedFile) Read(ctx context.Context, reads []index.Read) error {
-	return f.try(ctx, func(ctx context.Context, file index.File) error {
-		if file == index.File(f.replicas) && !f.replicas.hasManifest() {
-			if _, err := file.Size(ctx); err != nil {
-				return err
-			}
-		}
-		return file.Read(ctx, reads)
-	})
+func (f archivedFile) Read(ctx context.Context, reads []index.Read) error {
+	return f.try(ctx, func(ctx context.Context, file index.File) error { return file.Read(ctx, reads) })
 }
 
 // try returns the error of the replicas if both fail.
-func (f *archivedFile) try(ctx context.Context, read func(context.Context, index.File) error) error {
+func (f archivedFile) try(ctx context.Context, read func(context.Context, index.File) error) error {
 	succeeds := func(file index.File, limit time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
 		return read(ctx, file) == nil
 	}
-	if !f.useArchive.Load() && succeeds(f.replicas, replicaPatience) {
+	detouring := f.detour.active()
+	if !detouring && succeeds(f.replicas, replicaPatience) {
 		return nil
 	}
-	archived := succeeds(f.archive, archivePatience)
-	f.useArchive.Store(archived)
-	if archived {
-		return nil
+	if !succeeds(f.archive, archivePatience) {
+		f.detour.began.Store(nil)
+		return read(ctx, f.replicas)
 	}
-	return read(ctx, f.replicas)
+	if !detouring {
+		f.detour.began.Store(new(time.Now()))
+	}
+	return nil
 }

@@ -96,7 +96,7 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
 	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
 	if archived := s.Archive.OpenIndex(id); archived != nil {
-		return &archivedFile{replicas: replicas, archive: archived}
+		return archivedFile{replicas: replicas, archive: archived, detour: &s.detour}
 	}
 	return replicas
 }
@@ -108,7 +108,7 @@ type indexFile struct {
 	id        uint64
 
 	mu       sync.Mutex
-	manifest layout.Manifest // set by Size
+	manifest layout.Manifest // zero until it has been read
 	recent   []storedChunk   // least recently used first
 }
 
@@ -118,29 +118,34 @@ type storedChunk struct {
 }
 
 func (s *indexFile) Size(ctx context.Context) (int64, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := s.loadManifestLocked(ctx)
+	return s.manifest.Size, err
+}
+
+func (s *indexFile) loadManifestLocked(ctx context.Context) error {
+	if s.manifest.Size > 0 {
+		return nil
+	}
 	resp, err := s.get(ctx, layout.IndexKey(s.namespace, s.id))
 	if err != nil {
-		return 0, err
+		return err
 	}
 	m, err := layout.DecodeManifest(resp.GetManifest())
 	if err != nil {
-		return 0, fmt.Errorf("%w: %w", index.ErrDamaged, err)
+		return fmt.Errorf("%w: %w", index.ErrDamaged, err)
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.manifest = m
-	return m.Size, nil
-}
-
-func (s *indexFile) hasManifest() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.manifest.Size > 0
+	return nil
 }
 
 func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if err := s.loadManifestLocked(ctx); err != nil {
+		return err
+	}
 	for _, read := range reads {
 		dst := read.Dst
 		for span := range s.manifest.Spans(read.Offset, int64(len(dst))) {

@@ -43,6 +43,8 @@ type Store struct {
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
 	Copies    *Copies
+
+	detour detour
 }
 
 // Leads reports whether this node leads the shard of a namespace's catalog.

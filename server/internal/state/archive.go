@@ -57,7 +57,7 @@ func (a *Archive) open() *segmentCache {
 	defer a.mu.Unlock()
 	if name := a.name(); a.segments == nil && name != "" {
 		if s, err := openStore(a.stores, name); err == nil { // health reports nodes that lack a store
-			a.segments = &segmentCache{store: s}
+			a.segments = newSegmentCache(s)
 		}
 	}
 	return a.segments

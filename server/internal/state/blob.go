@@ -13,6 +13,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/storage/index"
@@ -119,9 +120,15 @@ func (sizes inventory) missing(b *kvdv1.StateBlob) string {
 // segmentCache reads blobs, and keeps the segments that it has read last. It is safe for concurrent use.
 type segmentCache struct {
 	store *store
+	// loading is held while a segment is read, so that concurrent readers of one segment share a request.
+	loading *semaphore.Weighted
 
 	mu     sync.Mutex
 	recent []cachedSegment // oldest first
+}
+
+func newSegmentCache(s *store) *segmentCache {
+	return &segmentCache{store: s, loading: semaphore.NewWeighted(1)}
 }
 
 type cachedSegment struct {
@@ -148,6 +155,13 @@ func (c *segmentCache) readAt(ctx context.Context, b *kvdv1.StateBlob, dst []byt
 
 func (c *segmentCache) segment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]byte, error) {
 	key := segmentKey(b, i)
+	if data := c.find(key); data != nil {
+		return data, nil
+	}
+	if err := c.loading.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer c.loading.Release(1)
 	if data := c.find(key); data != nil {
 		return data, nil
 	}
