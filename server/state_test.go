@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -60,7 +61,7 @@ func (s *hookedStore) define(name, dir string) origin.Store {
 	}}
 }
 
-// hookedDriver implements what states and small uploads need.
+// hookedDriver implements what states and small uploads need, and the start of large ones.
 type hookedDriver struct {
 	origin.ReadOnly
 	store *hookedStore
@@ -135,6 +136,24 @@ func (d hookedDriver) Delete(ctx context.Context, key, version string) error {
 		return err
 	}
 	return dir.Delete(ctx, key, version)
+}
+
+func (d hookedDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
+	dir, err := d.begin(ctx, "create "+w.Key)
+	if err != nil {
+		return "", err
+	}
+	return dir.CreateUpload(ctx, w)
+}
+
+func (d hookedDriver) PutPart(
+	ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload,
+) (string, error) {
+	dir, err := d.begin(ctx, "part "+u.Key)
+	if err != nil {
+		return "", err
+	}
+	return dir.PutPart(ctx, u, p, data)
 }
 
 // A site has the directories that outlive clusters: the store "files" with the origins "data" and "runs",
@@ -296,13 +315,18 @@ func (c *stateCluster) requireSamples(name string, count int) (revision string) 
 	c.t.Helper()
 	at, err := c.dial("data").At(c.ctx, name)
 	require.NoError(c.t, err)
+	c.requireEpoch(at, count)
+	return at.Revision()
+}
+
+func (c *stateCluster) requireEpoch(at *client.Client, count int) {
+	c.t.Helper()
 	for item, err := range at.List(c.ctx, nil) {
 		require.NoError(c.t, err)
 		require.Equal(c.t, "sample", string(item.Value))
 		count--
 	}
 	require.Zero(c.t, count)
-	return at.Revision()
 }
 
 func (c *stateCluster) save(runs *client.Client, key string) error {
@@ -821,6 +845,106 @@ func TestIndexesAreReadFromTheState(t *testing.T) {
 		require.ErrorIs(t, err, index.ErrDamaged)
 		c.stopNode(0)
 		requireIndex(cache)
+		began := time.Now()
+		requireIndex(cache)
+		require.Less(t, time.Since(began), time.Second, "a node waits for the replicas only once, in virtual time")
+	})
+}
+
+func TestJobsOutliveTheirCluster(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		caches := c.addCacheNodes(2)
+		running, err := c.dial("data").At(c.ctx, "v1")
+		require.NoError(t, err)
+		s.write("data/train/new", "sample")
+		c.refreshAndTag("v2")
+		setHook(c.files, func(_ context.Context, op string) error {
+			assert.NotEqual(t, "list data", op)
+			return nil
+		})
+
+		// Nobody has read an index yet.
+		c.stopNode(0)
+		c.requireEpoch(running, 20)
+		c.stopNode(caches[0])
+		c.mustStart(caches[0])
+		c.cfg.Endpoints = append(c.cfg.Endpoints, c.nodes[caches[0]].Address())
+		c.requireSamples("v1", 20)
+		c.requireSamples("", 21)
+
+		// The successor is the later cluster, whatever its clock says.
+		behind := &wrongClock{Clock: clock.System}
+		behind.offset.Store(int64(-2 * time.Minute))
+		c.cfgs[0].Clock = behind
+		c.cfgs[0].DataDir = t.TempDir()
+		c.mustStart(0)
+		for _, i := range caches {
+			require.ErrorIs(t, <-c.nodes[i].Fatal(), membership.ErrReplaced)
+			require.ErrorIs(t, c.nodes[i].Stop(c.ctx), ErrRestart)
+			c.stopNode(i)
+			c.mustStart(i)
+		}
+		c.requireEpoch(running, 20)
+		require.Equal(t, c.nodes[0].ClusterID(), running.ClusterID())
+		c.requireSamples("", 21)
+	})
+}
+
+func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		old := s.startFirst(1)
+		holders := make([]hookedStore, 1)
+		old.addCacheNodes(2, func(cfg *Config) {
+			cfg.Stores = []origin.Store{holders[0].define("files", s.files), cfg.Stores[1]}
+		})
+		failParts := func(count *atomic.Int64) requestHook {
+			return func(ctx context.Context, op string) error {
+				if !strings.HasPrefix(op, "part ") {
+					return nil
+				}
+				count.Add(1)
+				return failWith(origin.ErrUnavailable)(ctx, op)
+			}
+		}
+		var fromServer, fromHolders atomic.Int64
+		setHook(old.files, failParts(&fromServer))
+		setHook(holders, failParts(&fromHolders))
+		runs := old.dial("runs")
+		large := make([]byte, origin.PartSize(0)+1)
+		_, err := runs.Put(old.ctx, []byte("stranded"), large)
+		require.NoError(t, err)
+		time.Sleep(2 * testLease)
+		require.NotZero(t, fromHolders.Load())
+
+		// The old cluster has not learned that it is replaced.
+		setHook(old.states, neverAnswer)
+		next := s.start(1)
+		next.awaitReasons(health.PossibleLoss)
+		sent := fromServer.Load() + fromHolders.Load()
+		time.Sleep(2 * testLease)
+		setHook(old.states, nil)
+		old.awaitReasons(health.Replaced)
+		_, err = runs.Put(old.ctx, []byte("refused"), large)
+		require.ErrorIs(t, err, client.ErrReadOnly)
+		time.Sleep(testLease)
+		require.Equal(t, sent, fromServer.Load()+fromHolders.Load())
+	})
+}
+
+// In a large cluster, a shard can keep its quorum when the meta group has none.
+func TestWritesWaitForAKeeperUnlessTheStateIsUnreachable(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(3)
+		n := c.nodes[0]
+		runs := n.namespaces.ByName("runs").GetId()
+		c.stopNode(1)
+		c.stopNode(2)
+		time.Sleep(testLease)
+		require.ErrorContains(t, n.state.AwaitWritable(c.ctx, runs), "no server has recorded")
+		setHook(c.states, neverAnswer)
+		require.NoError(t, n.state.AwaitWritable(c.ctx, runs))
+		require.ErrorIs(t, n.state.AwaitUploadable(c.ctx, runs), origin.ErrUnavailable)
 	})
 }
 

@@ -79,7 +79,9 @@ func (m *Manager) isJoinSeed(s seed) bool {
 
 // precedes reports whether cluster b descends from a, through their state or kvd recover.
 func precedes(a, b *kvdv1.ClusterSpec) bool {
-	order := cmp.Compare(a.GetCreatedUnixMs(), b.GetCreatedUnixMs())
+	order := cmp.Or(
+		cmp.Compare(a.GetGeneration(), b.GetGeneration()),
+		cmp.Compare(a.GetCreatedUnixMs(), b.GetCreatedUnixMs()))
 	return a.GetHashSeed() == b.GetHashSeed() && order < 0
 }
 

@@ -157,6 +157,7 @@ func successor(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 	// The node registers its real address when it starts.
 	m := membership.NewSpec(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
 	m.HashSeed = old.GetHashSeed()
+	m.Generation = old.GetGeneration() + 1
 	m.RecoveredFrom = old.GetClusterId()
 	return m
 }

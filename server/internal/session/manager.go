@@ -177,6 +177,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		Members:        members,
 		MembersVersion: version,
 	}
+	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
 	if ns.GetWritable() {
 		opened.MaxNameBytes = uint32(m.cfg.MaxNameSize(ns))

@@ -14,7 +14,8 @@
 //  2. A keeper appends only to a record of its own cluster, or takes over from one that is released
 //     or that it has itself seen as the newest for a whole lease. No wall clocks are compared.
 //  3. A permit ends before the lease, and only while the newest record lists its namespace as dirty.
-//  4. A write is acknowledged only if its node has a permit after the commit, or cannot reach the state.
+//  4. A write is acknowledged only if its node has a permit after the commit, or if that node or
+//     the keeper cannot reach the state.
 //  5. A namespace leaves the list only if its queue was found empty after all its permits had ended.
 //     Only a record with an empty list is released.
 //  6. A successor has loaded the record that it takes over from, and has marked that record's dirty

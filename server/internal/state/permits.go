@@ -55,7 +55,7 @@ func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return err
 		}
-		if isRefusal(a.err) {
+		if a.err != nil && a.outage == (deadline{}) {
 			return a.err
 		}
 	}
@@ -167,10 +167,19 @@ func (s *Service) ask(ctx context.Context, namespace uint32) answer {
 		return answer{err: rpcerr.ErrShuttingDown}
 	}
 	// A cluster that has been replaced may also have lost its quorum, or be electing a leader after a pause.
-	if r := s.look(ctx); r.GetHashSeed() == s.cfg.Spec.GetHashSeed() && r.GetClusterId() != s.cfg.Spec.GetClusterId() {
+	r := s.look(ctx)
+	switch {
+	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():
+		return answer{outage: outage, err: err}
+	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
 		return answer{err: errReplaced(s.cfg.name(), describeHolder(r))}
+	case s.cfg.Meta.Group.Status().Leader != 0: // it cannot reach the state, and will hand over
+		return answer{outage: outage, err: err}
 	}
-	return answer{outage: outage, err: err}
+	// The lack of a keeper can last, and a successor would then trust a list that is outdated.
+	return answer{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+		"no server has recorded in state %s that the namespace has writes: %s; see kvctl cluster health",
+		s.cfg.name(), rpcerr.Item(err).GetMessage())}
 }
 
 // look returns the newest record, or nil if this node cannot read it promptly.

@@ -103,7 +103,7 @@ func (t *tenure) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
 // possible loss.
 func (t *tenure) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	r := t.following(last)
-	r.Generation++
+	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
 	if t.recovered() {
 		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
 	}
@@ -232,7 +232,7 @@ func (t *tenure) restoreCatalog(
 	ctx context.Context, from *store, snapshot *kvdv1.StateSnapshot, ns *kvdv1.NamespaceInfo, order uint64,
 ) error {
 	saved := snapshot.GetCatalogs()[ns.GetId()]
-	segments := &segmentCache{store: from}
+	segments := newSegmentCache(from)
 	putIndex := func(id uint64) error {
 		return t.cfg.Catalogs.PutIndex(ctx, ns.GetId(), id, segments.open(ctx, snapshot.GetIndexes()[id]))
 	}
