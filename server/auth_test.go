@@ -218,6 +218,11 @@ var allowedCallers = map[string][]string{
 	kvdv1.WriteBack_Probe_FullMethodName:      {whoNode},
 	kvdv1.WriteBack_SendPart_FullMethodName:   {whoNode},
 
+	kvdv1.State_Permit_FullMethodName: {whoNode},
+	kvdv1.State_Save_FullMethodName:   {whoNode},
+	kvdv1.State_Stop_FullMethodName:   {whoNode},
+	kvdv1.State_Probe_FullMethodName:  {whoNode},
+
 	kvdv1.Access_OpenSession_FullMethodName: append([]string{whoWrites}, readers...),
 	// These methods use a session opened by whoReads.
 	kvdv1.Access_Connect_FullMethodName:     {whoReads},
@@ -453,6 +458,9 @@ func callMethod(
 	case kvdv1.Pieces_Report_FullMethodName, kvdv1.Copies_Prepare_FullMethodName, kvdv1.Copies_Confirm_FullMethodName,
 		kvdv1.Copies_Pull_FullMethodName:
 		err = conn.Invoke(ctx, method, &kvdv1.ConfirmCopiesRequest{}, &kvdv1.PullCopyResponse{})
+	case kvdv1.State_Permit_FullMethodName, kvdv1.State_Save_FullMethodName, kvdv1.State_Stop_FullMethodName,
+		kvdv1.State_Probe_FullMethodName:
+		err = conn.Invoke(ctx, method, &kvdv1.ProbeStateRequest{}, &kvdv1.ProbeStateResponse{})
 	case kvdv1.Peer_WriteRecord_FullMethodName:
 		_, err = nodes.WriteRecord(ctx, &kvdv1.WriteRecordRequest{})
 	case kvdv1.KV_Get_FullMethodName:

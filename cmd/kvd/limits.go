@@ -19,6 +19,7 @@ var durationLimits = map[string]struct{ min, max time.Duration }{
 	"bootstrap-delay":    {time.Millisecond, time.Hour},
 	"memory-reuse-delay": {100 * time.Millisecond, time.Hour},
 	"lock-ttl":           {time.Second, week},
+	"state-lease":        {time.Second, time.Hour},
 	"chunk-grace":        {100 * time.Millisecond, week},
 	"tick":               {time.Millisecond, 10 * time.Second},
 	"stop-timeout":       {time.Nanosecond, week},
