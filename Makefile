@@ -213,6 +213,7 @@ jepsen: ## check histories of real processes under faults (one hour; run as root
 	@# The cache workload's few runs above do not reach every drive and origin fault.
 	$(GO) run ./jepsen --workload cache --nemesis drive,origin,network --concurrency 24 --time 30s --until-seen 5m $(JEPSEN_ARGS)
 	$(GO) run ./jepsen --workload large,compose,checkpoint --pieces --nemesis $(PIECES_FAULTS) --time 60s --until-seen 5m $(JEPSEN_ARGS)
+	$(GO) run ./jepsen --workload cache --nemesis loss,kill,network --time 2m $(JEPSEN_ARGS)
 
 jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)

@@ -140,7 +140,7 @@ func newCommand() *cobra.Command {
 	fs.StringVar(&f.workload, "workload",
 		"register", "workloads to run in sequence: a subset of "+strings.Join(workload.Names(), ",")+", or all")
 	fs.StringVar(&f.nemesis, "nemesis", "all", "faults to inject: all, none, process, disk, drive, "+
-		"origin, upload, network, membership, damage, or a subset of "+strings.Join(nemesis.Kinds(), ","))
+		"origin, upload, network, membership, damage, loss, or a subset of "+strings.Join(nemesis.Kinds(), ","))
 	fs.DurationVar(&f.length, "time", 60*time.Second, "duration of the run for each workload and transport")
 	fs.DurationVar(&f.untilSeen, "until-seen", 0,
 		"extend the run up to this total duration until every kind of fault has had an observable effect")

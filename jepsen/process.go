@@ -73,6 +73,7 @@ func (p *process) do(op *history.Op, learn bool) *history.Op {
 		}
 		done = op
 	}
+	p.r.succeeded.record(done)
 	p.r.rec.Op(done)
 	if learn {
 		p.r.load.Done(&p.state, done)

@@ -66,6 +66,8 @@ type run struct {
 	rec      *history.Recorder
 	ids      counter
 	deleting atomic.Bool // the history no longer has all changes; see countLeaks
+
+	succeeded successes
 }
 
 // clientRef identifies an SDK client within a worker.
@@ -177,6 +179,9 @@ func (r *run) prepare(ctx context.Context) error {
 		// confirm the leader over another.
 		cfg.NodeArgs[uint64(f.nodes)] = []string{"--transports", "tcp"}
 	}
+	if err := r.prepareForLoss(&cfg); err != nil {
+		return err
+	}
 	var err error
 	if r.env, err = env.New(cfg); err != nil {
 		return err
@@ -252,6 +257,9 @@ func (r *run) skipByFlags() {
 		}
 		return why != ""
 	})
+	if r.losesNodes() {
+		r.skip(func(k string) bool { return !nemesis.AllowsLoss(k) })
+	}
 }
 
 // skipReason returns why the flags rule out a fault kind, or "" if they allow it.
@@ -265,7 +273,9 @@ func (f *flags) skipReason(kind string) string {
 		return "requires more than one replica"
 	case nemesis.NeedsSpare(kind) && len(f.addresses) > 0:
 		return "--addresses has no address for a spare node"
-	case nemesis.NeedsCache(kind) && f.workload != "cache":
+	case nemesis.IsLoss(kind) && len(f.addresses) > 0:
+		return "--addresses has no addresses for cache nodes"
+	case (nemesis.NeedsCache(kind) || nemesis.IsLoss(kind)) && f.workload != "cache":
 		return "requires the cache workload"
 	case nemesis.NeedsWriteBack(kind) && !f.writesBack():
 		return "requires the checkpoint workload or --pieces"
@@ -586,6 +596,8 @@ func (r *run) execute(ctx context.Context) *history.End {
 		Gets:       r.gets,
 		Origins:    r.origins,
 		KillWriter: r.killWriter,
+		Succeeded:  r.succeeded.after,
+		Reconnect:  r.ctl.Reconnect,
 	}
 	if r.f.testsChunks() {
 		n.InlineLimit = largeInlineLimit
@@ -613,8 +625,8 @@ func (r *run) execute(ctx context.Context) *history.End {
 	}
 	heal, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	err := errors.Join(herr, r.env.VerifyCuts(), n.Settle(heal), r.awaitProgress(heal), r.awaitNodes(heal),
-		r.flush(heal, procs[0]))
+	err := errors.Join(herr, r.env.VerifyCuts(), n.Settle(heal), r.reconnect(), r.awaitProgress(heal),
+		r.awaitNodes(heal), r.flush(heal, procs[0]))
 	if err != nil {
 		end.Progress = err.Error()
 	} else {

@@ -31,6 +31,7 @@ type Config struct {
 	LogDir     string
 	Nodes      int
 	Spare      bool // add a node that joins later, last in Env.Nodes
+	CacheNodes int  // nodes with --role cache, last in Env.Nodes; excludes Spare
 	Shards     int
 	Clients    []string // client host names
 	Namespaces bool     // use network namespaces; requires root
@@ -149,12 +150,12 @@ func New(cfg Config) (e *Env, err error) {
 	return e, e.makeNodes(prefix)
 }
 
-// slots returns the number of nodes, including the spare.
+// slots returns the number of nodes, including the spare and the cache nodes.
 func (c *Config) slots() int {
 	if c.Spare {
 		return c.Nodes + 1
 	}
-	return c.Nodes
+	return c.Nodes + c.CacheNodes
 }
 
 func (e *Env) makeNodes(prefix string) error {
@@ -197,6 +198,9 @@ func (e *Env) makeNodes(prefix string) error {
 		n.args = append(n.args, e.cfg.NodeArgs[id]...)
 		if i < e.cfg.Nodes {
 			n.mu.member, n.mu.inUse = id, true
+		} else if !e.cfg.Spare {
+			n.mu.inUse = true
+			n.join = append(n.join, "--role", "cache")
 		}
 		if e.cfg.Chaos {
 			n.Socket = filepath.Join(e.cfg.DataDir, h.Name+".chaos")
@@ -233,8 +237,11 @@ func (e *Env) ByMember(member uint64) *Node {
 	return e.Nodes[i]
 }
 
-// InitialNodes returns all nodes except the spare.
+// InitialNodes returns the servers, except the spare.
 func (e *Env) InitialNodes() []*Node { return e.Nodes[:e.cfg.Nodes] }
+
+// CacheNodes returns the nodes that hold no replicas. Their node IDs are unknown.
+func (e *Env) CacheNodes() []*Node { return e.Nodes[len(e.Nodes)-e.cfg.CacheNodes:] }
 
 // Endpoints returns the gRPC addresses of the initial nodes.
 func (e *Env) Endpoints() []string {

@@ -37,6 +37,10 @@ type Runner struct {
 	// KillWriter starts a client process, lets it write for some time and kills it. It returns the number
 	// of writes that were in flight.
 	KillWriter func(ctx context.Context, seed uint64, after time.Duration) (interrupted int, err error)
+	// Succeeded reports whether an operation of a kind that began after the given time has succeeded, and
+	// Reconnect turns Ctl to the cluster that now runs. Only the faults of the group "loss" need them.
+	Succeeded func(kind history.Kind, after int64) bool
+	Reconnect func() error
 
 	fills uint64 // makes filler keys unique; only process faults use it, one at a time
 	// quiet, while set, keeps new process and network faults from starting. See await.
@@ -192,6 +196,9 @@ func (r *Runner) inject(ctx context.Context, e Event, f *history.Fault) error {
 		r.exclusive.RLock()
 		defer r.exclusive.RUnlock()
 		f.Start = worker.Now() // exclude the time spent waiting for r.exclusive
+	}
+	if IsLoss(e.Kind) {
+		return r.lose(ctx, e, f)
 	}
 	id := e.Node
 	if !r.Env.Node(id).InUse() { // the spare node has not joined the cluster yet

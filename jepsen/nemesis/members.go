@@ -352,7 +352,7 @@ func (r *Runner) countNewVoters(voters map[uint32][]uint64) (n int) {
 
 // Settle completes pending membership changes and waits for all replica moves to finish.
 func (r *Runner) Settle(ctx context.Context) error {
-	if len(r.Env.InUse()) == len(r.Env.InitialNodes()) && r.damaged.Load() == nil {
+	if len(r.Env.InUse()) == len(r.Env.InitialNodes())+len(r.Env.CacheNodes()) && r.damaged.Load() == nil {
 		return nil // no membership fault has run
 	}
 	f := &history.Fault{}

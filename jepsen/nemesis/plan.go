@@ -63,6 +63,9 @@ const (
 	Rollback     = "rollback"      // restore an older copy of a node's directory
 	Wipe         = "wipe"          // delete a node's directory
 	AddressReuse = "address-reuse" // run another cluster at a node's address
+
+	LoseMost = "lose-most" // SIGKILL most or all servers, and all cache nodes but one
+	LoseAll  = "lose-all"  // SIGKILL all servers and delete their directories
 )
 
 // Fault kinds by requirement: chaosKinds need the chaos build tag, driveKinds need that and a cache
@@ -77,9 +80,19 @@ var (
 	networkKinds = []string{Halves, Ring, Bridge, OneWay, IsolateLeader, ClientLeader, Flap}
 	memberKinds  = []string{Churn, Moves, Drain, Replace}
 	damageKinds  = []string{BitFlip, Truncate, Rollback, Wipe, AddressReuse}
+	lossKinds    = []string{LoseMost, LoseAll}
 )
 
-// Kinds returns all fault kinds.
+// IsLoss reports whether a fault needs a cluster with cache nodes and a state.
+func IsLoss(kind string) bool { return slices.Contains(lossKinds, kind) }
+
+// AllowsLoss reports whether a fault can share a run with those for which IsLoss is true. The others
+// assume that all nodes are servers of one lasting cluster.
+func AllowsLoss(kind string) bool {
+	return IsLoss(kind) || NeedsNetwork(kind) || kind == Kill || kind == KillAll
+}
+
+// Kinds returns the fault kinds of the group "all", which leaves out the group "loss".
 func Kinds() []string {
 	return slices.Concat(processKinds, chaosKinds, driveKinds, originKinds, uploadKinds, networkKinds,
 		memberKinds, damageKinds)
@@ -119,7 +132,8 @@ func NeedsReplicas(kind string) bool {
 }
 
 // ParseKinds parses a comma-separated list of fault kinds and groups. The groups are all, none,
-// process, disk (which includes clock faults), drive, origin, upload, network, membership and damage.
+// process, disk (which includes clock faults), drive, origin, upload, network, membership, damage
+// and loss.
 func ParseKinds(s string) ([]string, error) {
 	var out []string
 	for _, name := range strings.Split(s, ",") {
@@ -143,12 +157,14 @@ func ParseKinds(s string) ([]string, error) {
 			out = append(out, memberKinds...)
 		case name == "damage":
 			out = append(out, damageKinds...)
+		case name == "loss":
+			out = append(out, lossKinds...)
 		case name == "none" || name == "":
-		case slices.Contains(Kinds(), name):
+		case slices.Contains(Kinds(), name) || IsLoss(name):
 			out = append(out, name)
 		default:
 			return nil, fmt.Errorf("unknown fault %q: want all, none, process, disk, drive, origin, "+
-				"upload, network, membership, damage or a subset of %s", name, strings.Join(Kinds(), ","))
+				"upload, network, membership, damage, loss or a subset of %s", name, strings.Join(Kinds(), ","))
 		}
 	}
 	slices.Sort(out)
@@ -201,6 +217,8 @@ var span = map[string][2]time.Duration{
 	Churn:         {time.Second, 4 * time.Second},
 	Moves:         {4 * time.Second, 8 * time.Second},
 	Compaction:    {2 * time.Second, 4 * time.Second},
+	LoseMost:      {2 * time.Second, 5 * time.Second},
+	LoseAll:       {200 * time.Millisecond, 2 * time.Second},
 	// For drive and origin faults, the duration starts when health reports them.
 	DriveHang:    lagSpan,
 	DriveSlow:    lagSpan,
@@ -253,7 +271,7 @@ type Lanes [3][]Event
 var LaneNames = [3]string{"process", "network", "members"}
 
 var laneKinds = [3][]string{slices.Concat(processKinds, chaosKinds, driveKinds, originKinds,
-	uploadKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
+	uploadKinds, lossKinds), networkKinds, slices.Concat(memberKinds, damageKinds)}
 
 // Plan returns the fault schedule for a seed. Faults overlap across lanes but not within one, and a
 // lane uses each of its kinds before repeating any. The node count excludes the spare node. All

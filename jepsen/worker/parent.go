@@ -158,6 +158,13 @@ func (w *Worker) DeleteAll() error {
 	return err
 }
 
+// Reconnect replaces the worker's clients, except those of the cache namespace, which follow a
+// successor by themselves.
+func (w *Worker) Reconnect() error {
+	_, err := w.call(request{Reconnect: true})
+	return err
+}
+
 // Members returns the cluster's members, including removed ones.
 func (w *Worker) Members() ([]Member, error) {
 	r, err := w.call(request{Members: true})

@@ -48,6 +48,7 @@ type request struct {
 	Drain     *Drain
 	Moving    bool
 	Health    bool
+	Reconnect bool
 	Read      []uint32
 }
 

@@ -67,13 +67,16 @@ func Serve(ctx context.Context, in io.Reader, out io.Writer, log *slog.Logger) e
 }
 
 type server struct {
-	cfg     Config
-	clients []*client.Client
-	caches  []*client.Client // one for each of the clients, if there is an origin
-	admin   *admin.Client
-	tls     *tls.Config
-	token   string // of the clients
-	log     *slog.Logger
+	cfg Config
+
+	// connections is held for reading by each request, and for writing to replace clients and admin.
+	connections sync.RWMutex
+	clients     []*client.Client
+	caches      []*client.Client // one for each of the clients, if there is an origin
+	admin       *admin.Client
+	tls         *tls.Config
+	token       string // of the clients
+	log         *slog.Logger
 
 	rmu    sync.Mutex     // guards reader
 	reader *client.Client // created by the first call to server.read
@@ -92,13 +95,7 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 	if s.tls, err = client.LoadTLS(client.TLSFiles{CA: s.cfg.CAFile}); err != nil {
 		return err
 	}
-	operator := client.Config{
-		Endpoints:   s.cfg.Endpoints,
-		TLS:         s.tls,
-		Token:       s.cfg.RootToken,
-		CallTimeout: s.cfg.CallTimeout,
-	}
-	if s.admin, err = admin.Dial(operator); err != nil {
+	if s.admin, err = s.dialAdmin(); err != nil {
 		return err
 	}
 	if s.token, err = s.createToken(ctx); err != nil {
@@ -124,6 +121,36 @@ func (s *server) dial(ctx context.Context, log *slog.Logger) (err error) {
 		}
 		s.caches = append(s.caches, cl)
 	}
+	return nil
+}
+
+func (s *server) dialAdmin() (*admin.Client, error) {
+	return admin.Dial(client.Config{
+		Endpoints:   s.cfg.Endpoints,
+		TLS:         s.tls,
+		Token:       s.cfg.RootToken,
+		CallTimeout: s.cfg.CallTimeout,
+	})
+}
+
+// reconnect implements Worker.Reconnect. The clients keep their token.
+func (s *server) reconnect(ctx context.Context) error {
+	s.connections.Lock()
+	defer s.connections.Unlock()
+	for i, c := range s.cfg.Clients {
+		fresh, err := s.dialOne(ctx, c, "", s.log)
+		if err != nil {
+			return fmt.Errorf("reconnect client %s: %w", c.Name, err)
+		}
+		_ = s.clients[i].Close()
+		s.clients[i] = fresh
+	}
+	fresh, err := s.dialAdmin()
+	if err != nil {
+		return err
+	}
+	_ = s.admin.Close()
+	s.admin = fresh
 	return nil
 }
 
@@ -202,6 +229,14 @@ const (
 )
 
 func (s *server) handle(ctx context.Context, req *request) response {
+	if req.Reconnect {
+		if err := s.reconnect(ctx); err != nil {
+			return response{Err: err.Error()}
+		}
+		return response{}
+	}
+	s.connections.RLock()
+	defer s.connections.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.CallTimeout)
 	defer cancel()
 	var err error
