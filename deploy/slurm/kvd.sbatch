@@ -12,6 +12,9 @@
 #   MOUNT         1 to mount the namespaces on $DATASET_DIR and $CHECKPOINT_DIR, which needs FUSE
 #   CACHE_MEMORY  kvd's memory on each host (16GiB)
 #   CACHE_DIR     a directory on each host's own disk (/tmp)
+#   SERVERS       how many hosts run servers, 3 or 5; the others run cache nodes (5 from 32 hosts on)
+#   STATE         a URL at which the dataset's listing and tags outlive the job, for one job at a time
+#   TAGS_FROM     such a URL, from which any number of jobs copy the listing and tags
 #   RESUME_JOB    the ID of a job that ended before its uploads, to take over its cluster
 #
 #SBATCH --job-name=kvd
@@ -36,10 +39,11 @@ owner=${RESUME_JOB:-$SLURM_JOB_ID}
 # Each host keeps its node's data and its mount points here.
 scratch=${CACHE_DIR:-/tmp}/kvd-$owner
 # Other users can reach the nodes, so each cluster has its own CA and token, which are kept here.
+# So are the namespaces and tags, from which the cluster of a requeued job starts.
 state=$PWD/.kvd-$owner
 # This file exists while a cluster may have checkpoints that their origin lacks. It lists the
-# cluster's name, and then its hosts. A cluster that it does not name is never started again, so
-# old data cannot be uploaded over the checkpoints of a later run.
+# cluster's name, its number of servers, and then its hosts, servers first. A cluster that it does not
+# name is never started again, so old data cannot be uploaded over the checkpoints of a later run.
 record=$state/cluster
 
 say() { echo "kvd.sbatch: $*" >&2; }
@@ -67,7 +71,11 @@ serve() {
 }
 
 run_node() {
-	serve start --advertise "$SLURMD_NODENAME" "$@"
+	local role=cache
+	if [[ ,$KVD_ENDPOINTS, == *,$SLURMD_NODENAME:7400,* ]]; then
+		role=server
+	fi
+	serve start --advertise "$SLURMD_NODENAME" --role "$role" "$@"
 	local status=$?
 	if [ -n "$order" ]; then
 		remove_mount_points
@@ -77,6 +85,12 @@ run_node() {
 		rmdir "$scratch"
 	fi
 	return "$status"
+}
+
+# near runs a client that knows its host's node, so that it can start even if no server answers.
+near() {
+	export KVD_ENDPOINTS=$SLURMD_NODENAME:7400,$KVD_ENDPOINTS
+	"$@"
 }
 
 prepare_host() {
@@ -96,7 +110,7 @@ remove_mount_points() {
 	done 2>/dev/null
 }
 
-remote="$(declare -p scratch && declare -f serve run_node prepare_host remove_mount_points)"$'\n"$@"'
+remote="$(declare -p scratch && declare -f serve run_node near prepare_host remove_mount_points)"$'\n"$@"'
 
 # on_members [SRUN_OPTION...] -- COMMAND... runs a program, or one of the functions above, on the hosts
 # of the cluster. --overlap shares the CPUs with the job's command. --propagate=NONE keeps the login
@@ -186,14 +200,41 @@ despite_signals() {
 
 # start_nodes [KVD_OPTION...] starts a node on each member.
 start_nodes() {
-	local seeds=("${members[@]:0:3}")
-	KVD_ENDPOINTS=$(commas "${seeds[@]/%/:7400}")
+	KVD_ENDPOINTS=$(commas "${servers[@]/%/:7400}")
 	export KVD_ENDPOINTS KVD_CA=$state/$cluster/ca.crt KVD_TOKEN_FILE=$state/$cluster/root.token
 	# Without a memory budget, kvd would size itself to the memory limit of the whole job.
 	start_step node -- run_node --listen :7400 --join "$KVD_ENDPOINTS" --credentials "$state/$cluster/node" \
 		--data-dir "$scratch/data-$cluster" --shm-dir "$scratch/shm" --memory "${CACHE_MEMORY:-16GiB}" \
 		"${stores[@]}" "$@"
 	await_step node kvctl namespace ls
+	# A node that joins later takes over chunks that are already cached, but the job can do without it.
+	local deadline=$((SECONDS + 30))
+	until (($(kvctl -o json members 2>/dev/null | grep -c '"live": true') >= ${#members[@]} || SECONDS > deadline)); do
+		exit_if_signaled
+		sleep 0.5
+	done
+}
+
+# start_cluster NAME [KVD_OPTION...] creates a cluster on the members. It need not listen for an earlier
+# one, which would have other certificates.
+start_cluster() {
+	cluster=$1
+	shift
+	kvctl cert node --dir "$state/$cluster" "${members[@]}" >/dev/null
+	servers=("${members[@]:0:server_count}")
+	start_nodes --bootstrap-expect "${#servers[@]}" --bootstrap-delay 1ms --replication "$server_count" "$@"
+}
+
+# ensure_namespace NAME [KVCTL_OPTION...] creates a namespace, unless the cluster has inherited it.
+ensure_namespace() {
+	if ! kvctl -o json namespace ls | grep "\"name\": \"$1\"" >/dev/null; then
+		kvctl --timeout 2m namespace create "$1" --origin "$@"
+	fi
+}
+
+list_checkpoints() {
+	local output
+	output=$(kvctl --timeout 2m -n checkpoints refresh 2>&1) || die "$output"
 }
 
 # flush waits for the uploads. Once they are done, the cluster is no longer needed.
@@ -203,22 +244,31 @@ flush() {
 }
 
 create_cluster() {
+	[ -d "$state" ] || mkdir -m 700 "$state" "$state/store"
 	members=("${hosts[@]}")
-	cluster=$SLURM_JOB_ID.$restarts
-	[ -d "$state" ] || mkdir -m 700 "$state"
-	kvctl cert node --dir "$state/$cluster" "${members[@]}" >/dev/null
 	on_members -- prepare_host
-	start_nodes --bootstrap-expect $((${#members[@]} < 3 ? ${#members[@]} : 3))
-	kvctl namespace create dataset --origin dataset
+	if [ -e "$record" ]; then
+		# A successor keeps the earlier cluster from ever uploading again, so first make sure that the
+		# job can go on from the origin.
+		members=("${hosts[0]}")
+		start_cluster "probe.$SLURM_JOB_ID.$restarts"
+		ensure_namespace checkpoints
+		list_checkpoints
+		stop_step node keep
+		rm "$record"
+		members=("${hosts[@]}")
+	fi
+	start_cluster "$SLURM_JOB_ID.$restarts" "${state_options[@]}"
+	ensure_namespace dataset
 	if [ -n "${CHECKPOINTS:-}" ]; then
-		kvctl namespace create checkpoints --origin checkpoints --writable
+		ensure_namespace checkpoints --writable
+		# The earlier cluster has uploaded everything, or take_over has warned that it may not have.
+		kvctl --timeout 2m namespace acknowledge-loss checkpoints >/dev/null
 		# With a listing of the origin, the job can create and delete files while the origin is down.
-		local output
-		output=$(kvctl -n checkpoints refresh 2>&1) || die "$output"
-		printf '%s\n' "$cluster" "${members[@]}" >"$record.new"
+		list_checkpoints
+		printf '%s\n' "$cluster" "${#servers[@]}" "${members[@]}" >"$record.new"
 		mv "$record.new" "$record"
 	fi
-	# An earlier cluster is given up only now that the job can go on without it.
 	on_members -- find "$scratch" -mindepth 1 -maxdepth 1 -name 'data-*' ! -name "data-$cluster" -exec rm -rf {} +
 }
 
@@ -229,14 +279,15 @@ take_over() {
 	mapfile -t lines <"$record"
 	cluster=${lines[0]}
 	local data=$scratch/data-$cluster
-	local earlier=("${lines[@]:1}")
+	local earlier=("${lines[@]:2}")
+	servers=("${earlier[@]:0:lines[1]}")
 	members=("${hosts[@]}")
 	# shellcheck disable=SC2016 # expanded on each host
 	kept=$(on_members -- sh -c '[ ! -d "$0" ] || echo "$SLURMD_NODENAME"' "$data" | sort)
 	mapfile -t members < <(printf %s "$kept")
 	local missing=$((${#earlier[@]} - ${#members[@]}))
 
-	# Each value has three replicas, so the cluster is sure of a quorum only if it lacks at most one.
+	# The cluster is sure of a quorum and of a copy of each file only if it lacks at most one host.
 	if ((missing > 1 || (missing == 1 && ${#members[@]} < 2))); then
 		local problem="the earlier run's data is in $data on ${earlier[*]}, but this job has ${#members[@]} of them"
 		if [ -n "${RESUME_JOB:-}" ] && ((restarts == 0)); then
@@ -246,7 +297,7 @@ take_over() {
 		return
 	fi
 	on_members -- prepare_host
-	start_nodes
+	start_nodes "${state_options[@]}"
 	if ((missing == 0 && ${#members[@]} == ${#hosts[@]})); then
 		say "resuming with the earlier run's data"
 		return
@@ -259,7 +310,7 @@ take_over() {
 # mount_namespace NAME [KVD_OPTION...] mounts a namespace on all hosts.
 mount_namespace() {
 	on_members -- mkdir "$scratch/$1"
-	start_step "$1" --kill-on-bad-exit=1 -- serve mount "$1" "$scratch/$1" "${@:2}"
+	start_step "$1" --kill-on-bad-exit=1 -- near serve mount "$1" "$scratch/$1" "${@:2}"
 	await_step "$1" on_members -- mountpoint -q "$scratch/$1"
 }
 
@@ -280,7 +331,7 @@ finish() {
 	local lines
 	mapfile -t lines <"$record"
 	say "some checkpoints may not have reached their origin, so the data is kept in $scratch; to upload them," \
-		"submit this script again with RESUME_JOB=$owner and --nodelist=$(commas "${lines[@]:1}")"
+		"submit this script again with RESUME_JOB=$owner and --nodelist=$(commas "${lines[@]:2}")"
 	stop_step node keep
 	exit $((status == 0 ? 1 : status))
 }
@@ -292,6 +343,19 @@ elif ((restarts == 0)) && [ ! -e "$record" ]; then
 fi
 if [ -e "$record" ] && [ -z "${CHECKPOINTS:-}" ]; then
 	die "set CHECKPOINTS as it was for job $owner"
+fi
+server_count=${SERVERS:-$((${#hosts[@]} < 32 ? 3 : 5))}
+if [[ $server_count != [35] ]]; then
+	die "SERVERS must be 3 or 5"
+fi
+if [ -n "${STATE:-}" ] && [ -n "${CHECKPOINTS:-}" ]; then
+	die "STATE is for jobs that prepare tags; set TAGS_FROM instead for a job with CHECKPOINTS"
+fi
+stores+=(--store "state=${STATE:-file://$state/store}")
+state_options=(--state state/kvd)
+if [ -n "${TAGS_FROM:-}" ]; then
+	stores+=(--store "tags=$TAGS_FROM")
+	state_options+=(--state-from tags/kvd)
 fi
 trap finish EXIT
 trap 'forward TERM' TERM
@@ -317,5 +381,5 @@ if [ "${MOUNT:-0}" = 1 ]; then
 fi
 
 exit_if_signaled
-srun --overlap --propagate=NONE "$@" &
+srun --overlap --propagate=NONE bash -c "$remote" bash near exec "$@" &
 despite_signals wait $!

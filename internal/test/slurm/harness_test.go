@@ -57,6 +57,7 @@ type user struct {
 
 	checkpoints *s3test.Memory
 	origin      *s3test.Server // serves the checkpoints
+	dataset     *s3test.Memory
 	datasetURL  string
 }
 
@@ -65,9 +66,9 @@ func newUser(t *testing.T, uid uint32) *user {
 	require.NoError(t, err)
 	require.NoError(t, os.Chown(dir, int(uid), int(uid)))
 	u := &user{t: t, uid: uid, dir: dir, checkpoints: &s3test.Memory{}}
-	dataset := &s3test.Memory{}
-	dataset.Put("sample", []byte(sample))
-	u.datasetURL = serve(t, dataset).BucketURL("bucket")
+	u.dataset = &s3test.Memory{}
+	u.dataset.Put("sample", []byte(sample))
+	u.datasetURL = serve(t, u.dataset).BucketURL("bucket")
 	u.origin = serve(t, u.checkpoints)
 	u.env = []string{
 		"HOME=" + dir,
@@ -75,6 +76,7 @@ func newUser(t *testing.T, uid uint32) *user {
 		"CACHE_MEMORY=512MiB",
 		"CHECKPOINTS=" + u.origin.BucketURL("bucket"),
 		"KVD_SHARDS=8",
+		"KVD_STATE_LEASE=3s",
 	}
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -139,11 +141,12 @@ type job struct {
 	id string
 }
 
-// submit runs kvd.sbatch on three hosts.
+// submit runs kvd.sbatch on the given hosts.
 func (u *user) submit(hosts string, command ...string) job {
 	u.t.Helper()
 	u.await("idle hosts", func() bool { return u.run("sinfo", "-h", "-r", "-t", "idle", "-o", "%D") == "5" })
-	args := []string{"sbatch", "--parsable", "--nodes=3", "--nodelist=" + hosts, "/run/bin/kvd.sbatch", u.datasetURL}
+	nodes := fmt.Sprint("--nodes=", len(strings.Fields(u.run("scontrol", "show", "hostnames", hosts))))
+	args := []string{"sbatch", "--parsable", nodes, "--nodelist=" + hosts, "/run/bin/kvd.sbatch", u.datasetURL}
 	return job{u, u.run(append(args, command...)...)}
 }
 

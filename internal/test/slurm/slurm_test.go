@@ -44,6 +44,30 @@ func TestJob(t *testing.T) {
 	require.Empty(t, j.leftovers())
 }
 
+// One job tags the dataset. A larger one, with cache nodes, reads that tag after the bucket has changed.
+func TestSharedTags(t *testing.T) {
+	u := newUser(t, nobody)
+	env := slices.Clip(u.env)
+	shared := serve(t, &s3test.Memory{}).BucketURL("bucket")
+	u.env = append(env, "CHECKPOINTS=", "STATE="+shared)
+	tagger := u.submit("gpu1", "sh", "-ec", "kvctl -n dataset refresh && kvctl -n dataset tag v1")
+	require.Equal(t, "COMPLETED 0:0", tagger.awaitEnd())
+
+	u.dataset.Put("later", []byte(sample))
+	u.env = append(env, "TAGS_FROM="+shared)
+	j := u.submit("gpu[1-5]", "sh", "-ec", `
+		kvctl -n dataset ls --revision v1 >"listed.$SLURM_PROCID"
+		kvctl -n checkpoints put "rank-$SLURM_PROCID" saved
+		kvctl -o json members >"members.$SLURM_PROCID"`)
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	require.Contains(t, j.read("listed.4"), "sample")
+	require.NotContains(t, j.read("listed.4"), "later")
+	require.Equal(t, 3, strings.Count(j.read("members.0"), `"role": "server"`))
+	require.Equal(t, 2, strings.Count(j.read("members.0"), `"role": "cache"`))
+	require.Equal(t, "saved", j.uploaded("rank-4"))
+	require.Empty(t, j.leftovers())
+}
+
 func TestEndOfJob(t *testing.T) {
 	for name, test := range map[string]struct{ command, want string }{
 		"warning":    {"scancel --batch --signal=USR1 %s", "FAILED 7:0"},
@@ -69,10 +93,10 @@ func (j job) preemptDuringOutage() {
 }
 
 func TestRequeueOnTheSameHosts(t *testing.T) {
-	j := newUser(t, nobody).submit("gpu[1-3]", "/run/job.sh")
+	j := newUser(t, nobody).submit("gpu[1-4]", "/run/job.sh") // the last runs a cache node
 	j.awaitRun(0, "")
 	j.preemptDuringOutage()
-	j.release("gpu[1-3]")
+	j.release("gpu[1-4]")
 	j.awaitRun(1, "run 0")
 	j.requireUploaded("")
 
