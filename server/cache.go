@@ -46,11 +46,11 @@ func (n *Node) diskCacheDirs() []string {
 		return []string{filepath.Join(n.cfg.DataDir, "cache")}
 	}
 	// The directories are not locked and may be shared by several nodes, so each node uses its own
-	// subdirectory. A rebuilt node inherits its predecessor's, along with the chunks in it. A cache node
-	// also finds the one that it had in another cluster.
+	// subdirectory. A rebuilt node inherits its predecessor's, along with the chunks in it. So does a
+	// server of a successor, which has the same hash seed, and a cache node of any cluster.
 	nodes, _ := n.members.Nodes()
 	id := cmp.Or(meta.CacheShares(nodes)[n.members.NodeID()].ID, n.members.NodeID())
-	name := fmt.Sprintf("%s-%d", n.ClusterID(), id)
+	name := fmt.Sprintf("%016x-%d", n.members.Spec().GetHashSeed(), id)
 	if n.cfg.isCache() && (id == n.cfg.cacheID() || n.members.Node(n.members.NodeID()) == nil) {
 		name = fmt.Sprintf("cache-%016x", n.cfg.cacheID())
 	}
