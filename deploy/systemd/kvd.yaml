@@ -8,6 +8,8 @@ shm-dir: /run/kvd
 #advertise: kvd1
 #join: [kvd1, kvd2, kvd3]
 #bootstrap-expect: 3
+# Set this on every host that is not in join.
+#role: cache
 
 # A directory from `kvctl cert node`, owned by the user kvd. It enables TLS and tokens.
 #credentials: /etc/kvd/credentials
