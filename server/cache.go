@@ -51,8 +51,11 @@ func (n *Node) diskCacheDirs() []string {
 	nodes, _ := n.members.Nodes()
 	id := cmp.Or(meta.CacheShares(nodes)[n.members.NodeID()].ID, n.members.NodeID())
 	name := fmt.Sprintf("%016x-%d", n.members.Spec().GetHashSeed(), id)
-	if n.cfg.isCache() && (id == n.cfg.cacheID() || n.members.Node(n.members.NodeID()) == nil) {
-		name = fmt.Sprintf("cache-%016x", n.cfg.cacheID())
+	if n.cfg.isCache() && n.members.Node(n.members.NodeID()) == nil {
+		id = n.cfg.cacheID() // the node was forgotten, and is about to ask for this share
+	}
+	if id >= minCacheID {
+		name = fmt.Sprintf("cache-%016x", id)
 	}
 	var dirs []string
 	for _, dir := range n.cfg.DiskCacheDirs {

@@ -10,6 +10,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
+// minCacheID is above all node IDs, which name the shares of servers.
+const minCacheID = 1 << 62
+
 func (c Config) isCache() bool { return c.Role == kvdv1.Role_ROLE_CACHE }
 
 // cacheID returns the share of chunks that a cache node asks for, or zero for a server. It depends on
@@ -19,8 +22,7 @@ func (c Config) cacheID() uint64 {
 	if !c.isCache() {
 		return 0
 	}
-	const aboveNodeIDs = 1 << 62
-	return xxh3.HashString(c.Host+" "+c.ListenAddr)>>2 | aboveNodeIDs
+	return xxh3.HashString(c.Host+" "+c.ListenAddr)>>2 | minCacheID
 }
 
 // openMeta creates what fills the caches in state: the meta group's state machine on a server, and a

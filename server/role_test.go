@@ -149,6 +149,7 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
 		require.NotZero(t, c.nodes[i].diskCache.Stats().Entries)
+		c.epoch(c.sdk, keys...)
 		restart := func(wantID uint64) {
 			c.mustStart(i)
 			c.awaitListed(i)
@@ -157,6 +158,8 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 			stats := c.epoch(c.dial("data"), keys...)
 			require.Zero(t, stats.Origin)
 			require.NotZero(t, stats.Disk)
+			time.Sleep(5 * time.Second)
+			require.Zero(t, c.epoch(c.sdk, keys...).Origin, "a client that has seen the node go uses it again")
 		}
 
 		c.stopNode(i)

@@ -51,7 +51,7 @@ type Config struct {
 	// uses it to bypass gRPC's transport.
 	DialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
 
-	// QueueBytes is divided equally among the send queues of all peers. The default is 128 MiB.
+	// QueueBytes is divided equally among the send queues of all servers. The default is 128 MiB.
 	QueueBytes int
 
 	Logger *slog.Logger
@@ -95,10 +95,21 @@ func (t *Transport) link(id raft.NodeID) *link {
 	if t.mu.links[id] == nil && !t.mu.closed {
 		l := newLink(id)
 		t.mu.links[id] = l
-		t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/len(t.mu.links), minLinkBytes)))
+		t.divideQueueLocked()
 		t.wg.Go(func() { t.run(t.ctx, l) })
 	}
 	return t.mu.links[id]
+}
+
+// divideQueueLocked divides Config.QueueBytes among the links to servers. The others carry no entries.
+func (t *Transport) divideQueueLocked() {
+	servers := 0
+	for id := range t.mu.links {
+		if t.cfg.Record(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
+			servers++
+		}
+	}
+	t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minLinkBytes)))
 }
 
 // dropIfGone discards the link to a node that is not a member, and reports whether it did. If the node
