@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/health"
@@ -109,6 +110,22 @@ func TestCacheNodeChecksTokens(t *testing.T) {
 		c.revoke(token)
 		time.Sleep(time.Second)
 		require.Error(t, status(token))
+	})
+}
+
+// The services of a cache node are those of a server, so each must cope with the lack of replicas.
+func TestCacheNodeAnswersEveryMethod(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		i := c.addCacheNodes(1)[0]
+		for method := range allowedCallers {
+			ctx, cancel := context.WithTimeout(c.ctx, time.Second)
+			err := c.conns[i].Invoke(ctx, method, &emptypb.Empty{}, &emptypb.Empty{})
+			cancel()
+			require.NotContains(t, fmt.Sprint(err), "panic", method)
+		}
+		_, err := c.nodes[i].metrics.registry.Gather()
+		require.NoError(t, err)
+		require.NoError(t, c.nodes[i].life.Err())
 	})
 }
 
