@@ -3,6 +3,7 @@
 package mount
 
 import (
+	"bufio"
 	"cmp"
 	"context"
 	"errors"
@@ -38,6 +39,8 @@ var (
 	workDir  = os.Getenv(isolatedEnv)
 	kvdBin   = filepath.Join(workDir, "kvd")
 	kvctlBin = filepath.Join(workDir, "kvctl")
+	// python has the packages of make test-mount.
+	python = cmp.Or(os.Getenv("KVD_PYTHON"), "../../../python/.venv/bin/python")
 	// creds secures every cluster.
 	creds *testcreds.Set
 )
@@ -226,6 +229,44 @@ func (ns *namespace) keys() (keys []string) {
 
 func (ns *namespace) endpoints() string {
 	return "--endpoints=" + strings.Join(ns.cluster.Endpoints(), ",")
+}
+
+// run runs kvctl as the operator.
+func (ns *namespace) run(args ...string) (string, error) {
+	out, err := exec.Command(kvctlBin, append([]string{ns.endpoints(), "-n", ns.name}, args...)...).CombinedOutput()
+	return string(out), err
+}
+
+func (ns *namespace) mustRun(t *testing.T, args ...string) string {
+	out, err := ns.run(args...)
+	require.NoError(t, err, out)
+	return out
+}
+
+// job returns a command that has the cluster and a job's token in its environment.
+func (ns *namespace) job(t *testing.T, name string, args ...string) *exec.Cmd {
+	cmd := exec.Command(name, args...)
+	cmd.Stderr = t.Output()
+	cmd.Env = append(os.Environ(),
+		"KVD_ENDPOINTS="+strings.Join(ns.cluster.Endpoints(), ","),
+		"KVD_TOKEN="+readFile(t, ns.tokenFile),
+	)
+	return cmd
+}
+
+// startEndpoint runs kvd-s3 with a job's token, and returns the variables that it prints.
+func (ns *namespace) startEndpoint(t *testing.T, args ...string) []string {
+	cmd := ns.job(t, "../../../bin/kvd-s3", append(args, "--listen=127.0.0.1:0")...)
+	stdout, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, cmd.Start())
+	t.Cleanup(func() {
+		_ = cmd.Process.Signal(syscall.SIGTERM)
+		_ = cmd.Wait()
+	})
+	line, err := bufio.NewReader(stdout).ReadString('\n')
+	require.NoError(t, err)
+	return strings.Fields(line)[1:]
 }
 
 // mount mounts the namespace with a job's token, unless args names another.

@@ -3,7 +3,6 @@
 package mount
 
 import (
-	"cmp"
 	"fmt"
 	"net/http"
 	"os"
@@ -166,7 +165,6 @@ func TestPretrainedModel(t *testing.T) {
 	const model = "sentence-transformers/all-MiniLM-L6-v2"
 	t.Setenv("HF_HOME", tempDir(t))
 	m := start(t, tempDir(t), nil, "hf://"+model, "--memory=512MiB", "--cache-dir", tempDir(t))
-	python := cmp.Or(os.Getenv("KVD_PYTHON"), "../../../python/.venv/bin/python")
 	out, err := exec.Command(python, "testdata/pretrained.py", model, m.dir).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	t.Logf("%s", out)

@@ -370,7 +370,6 @@ func TestOutageExpiresNoLock(t *testing.T) {
 func runOnTwoHosts(t *testing.T, program string) {
 	testutil.Slow(t)
 	ns := ownCluster(t, 1).namespace(t, kindsOfNamespace["cache"])
-	python := cmp.Or(os.Getenv("KVD_PYTHON"), "../../../python/.venv/bin/python")
 	cmd := exec.Command(python, "testdata/hosts.py", program, tempDir(t), ns.mount().dir, ns.mount().dir)
 	out, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s", out)

@@ -3,14 +3,11 @@
 package mount
 
 import (
-	"bufio"
 	"encoding/json"
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/aws/aws-sdk-go-v2/config"
@@ -79,9 +76,9 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 
 	t.Run("Python", func(t *testing.T) {
 		ns := namespaces["Python"]
-		python := ns.job(t, "python3", "-c", readWithPython, ns.name)
-		python.Env = append(python.Env, "PYTHONPATH=../../../python/src")
-		out, err := python.Output()
+		cmd := ns.job(t, "python3", "-c", readWithPython, ns.name)
+		cmd.Env = append(cmd.Env, "PYTHONPATH=../../../python/src")
+		out, err := cmd.Output()
 		require.NoError(t, err)
 		var decoded map[string]string
 		require.NoError(t, json.Unmarshal(out, &decoded))
@@ -110,7 +107,7 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 
 	t.Run("kvd-s3", func(t *testing.T) {
 		ns := namespaces["kvd-s3"]
-		endpoint := ns.startEndpoint(t)
+		endpoint := ns.s3Client(t)
 		name := ns.name + "--at-v1"
 		listing, err := endpoint.ListObjectsV2(ctx, &s3.ListObjectsV2Input{Bucket: &name, Prefix: new("train/")})
 		require.NoError(t, err)
@@ -139,42 +136,9 @@ func TestServerTagKeepsItsBytes(t *testing.T) {
 	})
 }
 
-// run runs kvctl as the operator.
-func (ns *namespace) run(args ...string) (string, error) {
-	out, err := exec.Command(kvctlBin, append([]string{ns.endpoints(), "-n", ns.name}, args...)...).CombinedOutput()
-	return string(out), err
-}
-
-func (ns *namespace) mustRun(t *testing.T, args ...string) string {
-	out, err := ns.run(args...)
-	require.NoError(t, err, out)
-	return out
-}
-
-// job returns a command that has the cluster and a job's token in its environment.
-func (ns *namespace) job(t *testing.T, name string, args ...string) *exec.Cmd {
-	cmd := exec.Command(name, args...)
-	cmd.Stderr = t.Output()
-	cmd.Env = append(os.Environ(),
-		"KVD_ENDPOINTS="+strings.Join(ns.cluster.Endpoints(), ","),
-		"KVD_TOKEN="+readFile(t, ns.tokenFile),
-	)
-	return cmd
-}
-
-// startEndpoint runs kvd-s3, and returns a client that has only the variables that it prints.
-func (ns *namespace) startEndpoint(t *testing.T) *s3.Client {
-	cmd := ns.job(t, "../../../bin/kvd-s3", "--listen=127.0.0.1:0")
-	stdout, err := cmd.StdoutPipe()
-	require.NoError(t, err)
-	require.NoError(t, cmd.Start())
-	t.Cleanup(func() {
-		_ = cmd.Process.Signal(syscall.SIGTERM)
-		_ = cmd.Wait()
-	})
-	line, err := bufio.NewReader(stdout).ReadString('\n')
-	require.NoError(t, err)
-	for _, variable := range strings.Fields(line)[1:] {
+// s3Client returns a client of a new kvd-s3 that has only the variables that it prints.
+func (ns *namespace) s3Client(t *testing.T) *s3.Client {
+	for _, variable := range ns.startEndpoint(t) {
 		name, value, _ := strings.Cut(variable, "=")
 		t.Setenv(name, value)
 	}

@@ -3,7 +3,6 @@
 package mount
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"os"
@@ -115,7 +114,6 @@ func TestArchivers(t *testing.T) {
 func TestPythonPrograms(t *testing.T) {
 	testutil.Slow(t)
 	ns := newNamespace(t)
-	python := cmp.Or(os.Getenv("KVD_PYTHON"), "../../../python/.venv/bin/python")
 	out, err := exec.Command(python, "testdata/programs.py", tempDir(t), ns.mount().dir, ns.mount().dir).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	t.Logf("%s", out)
