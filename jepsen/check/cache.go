@@ -12,7 +12,8 @@ import (
 //
 //  1. All readers of a revision see the same listing.
 //  2. A listing describes each file as it was at some time. For a refresh, that time is after its
-//     call. For a reader of the current revision, it is after the call of every completed refresh.
+//     call. For a reader of the current revision, it is after the call of every completed refresh,
+//     or at the default consistency, of every refresh that the same client has completed.
 //  3. A read returns the listed value, or finds no key if none is listed.
 //  4. A read reports ErrChanged only if the listed value was replaced or deleted in the origin.
 
@@ -92,7 +93,8 @@ func notBefore(op *history.Op, refreshes []*history.Op) int64 {
 	}
 	earliest := int64(math.MinInt64)
 	for _, r := range refreshes {
-		if op.Revision == "" && r.Return < op.Call {
+		mustSee := op.Consistency != history.DefaultLevel || r.Client == op.Client
+		if op.Revision == "" && mustSee && r.Return < op.Call {
 			earliest = max(earliest, r.Call)
 		}
 	}

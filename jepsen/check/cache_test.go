@@ -29,6 +29,11 @@ func TestRevisions(t *testing.T) {
 		op.Call = 1
 		return op
 	}
+	byDefault := func(client string, op history.Op) history.Op {
+		op.Client = client
+		op.Consistency = history.DefaultLevel
+		return op
+	}
 	got := func(key string, value uint64) history.Item { return history.Item{Key: key, Got: value} }
 	changed := history.Item{Key: "a", Changed: true}
 	old := listing{"a": 1, "b": 2}
@@ -51,6 +56,9 @@ func TestRevisions(t *testing.T) {
 		"deletion": {
 			ops: []history.Op{rewrite("a", 0), refresh("new", listing{"b": 2}), at("old", old, changed)},
 		},
+		"another client lags by default": {
+			ops: []history.Op{replace, refresh("new", fresh), byDefault("other", current("old", old))},
+		},
 		"origin error": {ops: []history.Op{at("old", old, history.Item{Key: "a", Failed: true})}},
 
 		"revision changes":     {[]history.Op{replace, at("old", fresh)}, "different listings"},
@@ -66,6 +74,9 @@ func TestRevisions(t *testing.T) {
 		"phantom":              {[]history.Op{refresh("new", listing{"a": 1, "b": 2, "c": 9})}, "never written"},
 		"mixed chunks": {[]history.Op{at("old", old, history.Item{Key: "a", Got: 1, Corruption: "differs"})},
 			"corrupted"},
+		"a client misses its own refresh": {
+			[]history.Op{replace, refresh("new", fresh), byDefault("", current("old", old))}, "did not have",
+		},
 		"damaged index": {[]history.Op{{Kind: history.Epoch, Corruption: "damaged"}}, "corruption"},
 		"another revision": {[]history.Op{{Kind: history.Epoch, Revision: "new", Opened: "old", Listing: old}},
 			"instead"},

@@ -98,6 +98,9 @@ type Item struct {
 	Corruption string `json:"corruption,omitempty"`
 }
 
+// DefaultLevel is the Op.Consistency of an Epoch that, like a job, needs no quorum.
+const DefaultLevel = "default"
+
 // Op is one operation. Times are nanoseconds of the host's monotonic clock, which all
 // processes of a run share.
 type Op struct {
@@ -324,7 +327,7 @@ var (
 		Save, Move, Erase, Flush, Load, Survey, Relist, Arrive,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
-	levels   = []string{"", "stale"} // empty means linearizable
+	levels   = []string{"", "stale", DefaultLevel} // empty means linearizable
 )
 
 // validate checks that op is well formed. Whether its result is correct is left to package check.
@@ -339,8 +342,8 @@ func (op *Op) validate() error {
 		return fmt.Errorf("invalid consistency %q: want one of %q", op.Consistency, levels)
 	case !op.Kind.Writes() && (op.Outcome == Conflict || op.Outcome == Unknown):
 		return fmt.Errorf("%s with outcome %q: only writes can have this outcome", op.Kind, op.Outcome)
-	case op.Consistency != "" && op.Kind != Get:
-		return fmt.Errorf("%s with consistency %q: only gets may specify a consistency level", op.Kind, op.Consistency)
+	case op.Consistency == "stale" && op.Kind != Get, op.Consistency == DefaultLevel && op.Kind != Epoch:
+		return fmt.Errorf("%s with consistency %q: that level is for another kind of operation", op.Kind, op.Consistency)
 	case op.Return < op.Call:
 		return fmt.Errorf("return time %d is before call time %d", op.Return, op.Call)
 	case op.Kind.Cached():

@@ -140,7 +140,11 @@ func refresh(ctx context.Context, c *client.Client, op *history.Op) error {
 
 // epoch lists a revision and reads op.Keys from it.
 func epoch(ctx context.Context, c *client.Client, revision string, op *history.Op) error {
-	view, err := c.At(ctx, revision)
+	level := client.Linearizable
+	if op.Consistency == history.DefaultLevel {
+		level = client.DefaultConsistency
+	}
+	view, err := c.At(ctx, revision, client.WithConsistency(level))
 	if err != nil {
 		return err
 	}

@@ -63,6 +63,9 @@ func (w *Workload) cache(p *Process) *history.Op {
 // epoch reads some keys of the current revision or of a recent one.
 func (w *Workload) epoch(p *Process) *history.Op {
 	op := &history.Op{Kind: history.Epoch}
+	if p.Rng.IntN(2) == 0 {
+		op.Consistency = history.DefaultLevel
+	}
 	for range epochKeys {
 		op.Keys = append(op.Keys, file(p.Rng.IntN(w.pool.set.Keys)))
 	}
