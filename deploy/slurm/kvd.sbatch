@@ -314,6 +314,13 @@ mount_namespace() {
 	await_step "$1" on_members -- mountpoint -q "$scratch/$1"
 }
 
+# may_run_again succeeds if Slurm has requeued or preempted the job, or does not say.
+may_run_again() {
+	local job
+	job=$(scontrol show job "$SLURM_JOB_ID")
+	[[ $job != *" Restarts=$restarts "* || $job == *PreemptTime=[0-9]* ]]
+}
+
 # finish also runs if the command has failed or the job is ending, when its last checkpoint matters
 # most. Slurm kills everything after KillWait, so each step must leave what the next run needs.
 finish() {
@@ -325,7 +332,7 @@ finish() {
 	stop_step dataset keep
 	if [ ! -e "$record" ]; then
 		stop_step node delete
-		rm -rf "$state"
+		may_run_again || rm -rf "$state"
 		exit "$status"
 	fi
 	local lines

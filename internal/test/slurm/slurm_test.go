@@ -68,6 +68,27 @@ func TestSharedTags(t *testing.T) {
 	require.Empty(t, j.leftovers())
 }
 
+func TestRequeueKeepsTheRevision(t *testing.T) {
+	u := newUser(t, nobody)
+	u.env = append(u.env, "CHECKPOINTS=")
+	j := u.submit("gpu1", "sh", "-ec", `
+		if [ "${SLURM_RESTART_COUNT:-0}" = 0 ]; then
+			kvctl -n dataset refresh
+			kvctl -n dataset tag v1
+			touch tagged
+			exec sleep 600
+		fi
+		kvctl -n dataset ls --revision v1 >listed`)
+	j.awaitFile("tagged")
+	j.requeue()
+	u.dataset.Put("later", []byte(sample))
+	j.release("gpu2")
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+	require.Contains(t, j.read("listed"), "sample")
+	require.NotContains(t, j.read("listed"), "later")
+	require.Empty(t, j.leftovers())
+}
+
 func TestEndOfJob(t *testing.T) {
 	for name, test := range map[string]struct{ command, want string }{
 		"warning":    {"scancel --batch --signal=USR1 %s", "FAILED 7:0"},
