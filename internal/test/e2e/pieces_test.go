@@ -4,11 +4,15 @@ package e2e
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -90,11 +94,18 @@ func (c savingCluster) requireSaved(step string) {
 	}
 }
 
+// copiesOn returns the files of a node's copies of pieces.
+func (c savingCluster) copiesOn(node uint64) []string {
+	paths, err := filepath.Glob(filepath.Join(c.Node(node).DataDir, "pieces/*/*"))
+	require.NoError(c.t, err)
+	return paths
+}
+
 func (c savingCluster) awaitNoCopies(nodes ...uint64) {
 	c.t.Helper()
 	await(c.t, "the copies to be deleted", func() error {
 		for _, id := range nodes {
-			if left, _ := filepath.Glob(filepath.Join(c.Node(id).DataDir, "pieces/*/*")); len(left) > 0 {
+			if left := c.copiesOn(id); len(left) > 0 {
 				return fmt.Errorf("node %d has %q", id, left)
 			}
 		}
@@ -236,4 +247,34 @@ func TestRollbackAfterHoldersAreLost(t *testing.T) {
 	c.run("-n", "runs", "flush")
 	c.requireSaved("step-3")
 	c.awaitHealth(t, health.Healthy, 4)
+}
+
+func TestSaveGoesAroundAPausedHolder(t *testing.T) {
+	testutil.Slow(t)
+	c := newSavingCluster(t, devcluster.Config{Nodes: 1}, 3)
+	c.save("step-1")
+	require.NoError(t, c.Node(3).Signal(syscall.SIGSTOP))
+	c.save("step-2")
+	c.run("-n", "runs", "flush")
+	c.requireSaved("step-1")
+	c.requireSaved("step-2")
+}
+
+func TestKilledWriterLeavesNoCopies(t *testing.T) {
+	testutil.Slow(t)
+	c := newSavingCluster(t, devcluster.Config{Nodes: 1}, 1)
+	writer := exec.Command(kvctlBin, "-n", "runs", "put", "model.pt", "-")
+	writer.Env = append(os.Environ(), c.env()...)
+	stdin, err := writer.StdinPipe()
+	require.NoError(t, err)
+	require.NoError(t, writer.Start())
+	_, err = stdin.Write(contentsOf("model.pt", 80<<20)) // a sealed piece, and an open one
+	require.NoError(t, errors.Join(err, writer.Process.Kill()))
+	require.Error(t, writer.Wait())
+	require.NotEmpty(t, c.copiesOn(1))
+	require.NotEmpty(t, c.copiesOn(2))
+
+	c.awaitNoCopies(1, 2)
+	_, err = c.runs.Stat(t.Context(), []byte("model.pt"))
+	require.ErrorIs(t, err, client.ErrNotFound)
 }
