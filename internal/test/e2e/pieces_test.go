@@ -211,7 +211,7 @@ func TestRollbackAfterHoldersAreLost(t *testing.T) {
 	c.run("-n", "runs", "flush")
 	require.Contains(t, c.inRuns("resolve", "--rollback").stdout, "nothing to roll back")
 
-	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+	c.origin.SetFaults(s3test.Faults{ReadOnly: true})
 	c.save("step-2")
 	c.run("-n", "runs", "del", "--prefix", "step-1/")
 	for _, n := range c.Nodes()[1:] {
