@@ -365,6 +365,7 @@ func (n *Node) openDataServices() {
 		Nodes:           n.connectedNodes,
 		Dial:            n.peers.ConnTo,
 		DiskAvailable:   n.roomForWrites,
+		PieceBytes:      func() uint64 { return uint64(n.pieces.Bytes()) },
 		FollowsOrigins:  n.cfg.OriginTTL > 0,
 		Chunks:          n.chunks,
 		Router:          n.router,

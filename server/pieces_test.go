@@ -144,6 +144,33 @@ func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
 	})
 }
 
+func TestFullNodeEvictsOnlyWhatItHolds(t *testing.T) {
+	withPlaced(t, 4, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		w.refusal.Store(nil)
+		w.writeFrom(1, "elsewhere", value)
+		w.writeFrom(0, "older", value)
+		w.writeFrom(0, "newer", value)
+		w.flush()
+		w.awaitNoGarbage()
+		require.Len(t, w.copyFiles(0), 2)
+
+		const reserve = testMinFree * 3 / 2
+		w.cfgs[0].FS.(*fakeDisk).free.Store(reserve + smallPiece*3/2)
+		within(t, time.Minute, "room on the first node", func() bool { return len(w.copyFiles(0)) == 1 })
+		time.Sleep(15 * time.Second)
+		require.NotZero(t, w.readFrom(1, "elsewhere", value).Disk)
+		require.NotZero(t, w.readFrom(0, "newer", value).Disk)
+		require.Len(t, w.records(), 2)
+		w.requireValue("older", value)
+	}, func(cfg *Config) {
+		cfg.MinFreeDisk = testMinFree
+		disk := &fakeDisk{FS: cfg.FS}
+		disk.free.Store(1 << 40)
+		cfg.FS = disk
+	})
+}
+
 func TestDroppedNamespaceLeavesNoPieces(t *testing.T) {
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
 		w.store("a", randomValue(smallPiece))

@@ -298,6 +298,14 @@ func (s *Store) Drives() []Drive {
 	return drives
 }
 
+// Bytes returns the size of the sealed copies.
+func (s *Store) Bytes() (total int64) {
+	for _, d := range s.Drives() {
+		total += d.Bytes
+	}
+	return total
+}
+
 func (s *Store) room(d *drive) int64 { return d.free.Load() - d.reserved.Load() - s.cfg.MinFree }
 
 // Reserved returns the space in bytes that open copies have reserved and not yet used.

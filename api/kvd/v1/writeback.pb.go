@@ -946,7 +946,9 @@ func (x *ReconcileResponse) GetRemoved() []bool {
 type EvictRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	KeepBytes     int64                  `protobuf:"varint,2,opt,name=keep_bytes,json=keepBytes,proto3" json:"keep_bytes,omitempty"` // The size of the clean values that may remain.
+	KeepBytes     int64                  `protobuf:"varint,2,opt,name=keep_bytes,json=keepBytes,proto3" json:"keep_bytes,omitempty"` // How much of the node's disks the clean values may take.
+	NodeId        uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	HasReplica    bool                   `protobuf:"varint,4,opt,name=has_replica,json=hasReplica,proto3" json:"has_replica,omitempty"` // The node stores the inline values, besides its copies of pieces.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -993,6 +995,20 @@ func (x *EvictRequest) GetKeepBytes() int64 {
 		return x.KeepBytes
 	}
 	return 0
+}
+
+func (x *EvictRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *EvictRequest) GetHasReplica() bool {
+	if x != nil {
+		return x.HasReplica
+	}
+	return false
 }
 
 type EvictResponse struct {
@@ -2181,11 +2197,14 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12%\n" +
 	"\x0eorigin_version\x18\x03 \x01(\fR\roriginVersion\"-\n" +
 	"\x11ReconcileResponse\x12\x18\n" +
-	"\aremoved\x18\x01 \x03(\bR\aremoved\"P\n" +
+	"\aremoved\x18\x01 \x03(\bR\aremoved\"\x8a\x01\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +
-	"keep_bytes\x18\x02 \x01(\x03R\tkeepBytes\"\x0f\n" +
+	"keep_bytes\x18\x02 \x01(\x03R\tkeepBytes\x12\x17\n" +
+	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x1f\n" +
+	"\vhas_replica\x18\x04 \x01(\bR\n" +
+	"hasReplica\"\x0f\n" +
 	"\rEvictResponse\"\xaf\x01\n" +
 	"\x0fSendPartRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +

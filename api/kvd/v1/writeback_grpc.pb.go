@@ -49,7 +49,7 @@ type WriteBackClient interface {
 	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
 	// origins accept it.
 	Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error)
-	// Evict replaces the oldest clean values by stubs. Only nodes may call it.
+	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(ctx context.Context, in *EvictRequest, opts ...grpc.CallOption) (*EvictResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(ctx context.Context, in *SendPartRequest, opts ...grpc.CallOption) (*SendPartResponse, error)
@@ -165,7 +165,7 @@ type WriteBackServer interface {
 	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
 	// origins accept it.
 	Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error)
-	// Evict replaces the oldest clean values by stubs. Only nodes may call it.
+	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
 	Evict(context.Context, *EvictRequest) (*EvictResponse, error)
 	// SendPart reads a range of a value and uploads it to the origin. Only nodes may call it.
 	SendPart(context.Context, *SendPartRequest) (*SendPartResponse, error)

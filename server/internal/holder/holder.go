@@ -91,12 +91,7 @@ func New(cfg Config) *Service {
 	metrics.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_piece_bytes",
 		Help: "Bytes of large written values on this node's drives.",
-	}, func() (total float64) {
-		for _, d := range cfg.Store.Drives() {
-			total += float64(d.Bytes)
-		}
-		return total
-	})
+	}, func() float64 { return float64(cfg.Store.Bytes()) })
 	return s
 }
 

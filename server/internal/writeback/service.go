@@ -124,7 +124,9 @@ type Config struct {
 	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
 	// DiskAvailable returns how many more bytes this node can store.
 	DiskAvailable func() uint64
-	Sightings     origin.Sightings
+	// PieceBytes returns the size of this node's copies of pieces.
+	PieceBytes func() uint64
+	Sightings  origin.Sightings
 	// AwaitPermit returns nil once this node may send a request that changes a namespace's origin.
 	AwaitPermit func(ctx context.Context, namespace uint32) error
 
@@ -332,15 +334,25 @@ func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
 	return s.cfg.Replica(s.shardOf(ns))
 }
 
-// makeRoom keeps each namespace's clean values from taking more space than this node has left.
+// makeRoom keeps each namespace's clean values from taking more of this node's disks than it has left.
 func (s *Service) makeRoom(ctx context.Context) {
 	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
 	for _, ns := range writable {
 		available := s.cfg.DiskAvailable()
-		if available >= uint64(meta.DirtyLimit(ns)) {
+		hasReplica := s.localReplica(ns) != nil
+		most := uint64(meta.DirtyLimit(ns)) // that the clean values can take here
+		if !hasReplica {
+			most = min(most, s.cfg.PieceBytes())
+		}
+		if available >= most {
 			continue
 		}
-		req := &kvdv1.EvictRequest{NamespaceId: ns.GetId(), KeepBytes: int64(available)}
+		req := &kvdv1.EvictRequest{
+			NamespaceId: ns.GetId(),
+			KeepBytes:   int64(available),
+			NodeId:      s.cfg.NodeID,
+			HasReplica:  hasReplica,
+		}
 		route := router.Route{Shard: s.shardOf(ns)}
 		_, err := router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_Evict_FullMethodName, req, s.Evict)
 		if err != nil && ctx.Err() == nil {
@@ -449,6 +461,6 @@ func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.Ev
 		return nil, err
 	}
 	return &kvdv1.EvictResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
-		return l.evict(ctx, req.GetKeepBytes())
+		return l.evictFromNode(ctx, req)
 	})
 }

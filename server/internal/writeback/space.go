@@ -74,6 +74,69 @@ func (l *leader) evict(ctx context.Context, keep int64) error {
 	}
 }
 
+// evictFromNode is like evict, but counts and evicts only what takes space on one node.
+func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) error {
+	if l.replica.Usage(l.ns.GetId()).CleanBytes <= req.GetKeepBytes() {
+		return nil
+	}
+	type value struct {
+		version uint64
+		bytes   int64 // on the node
+	}
+	var values []value
+	var total int64
+	var failure error
+	err := l.uploader.queue.ScanClean(func(c *kvdv1.Change) bool {
+		var pieces []*kvdv1.Piece
+		pieces, failure = l.uploader.queue.CleanPieces(c)
+		bytes := bytesOn(req.GetNodeId(), pieces)
+		if len(pieces) == 0 && req.GetHasReplica() {
+			bytes = c.Size
+		}
+		if bytes > 0 {
+			values = append(values, value{c.Index, bytes})
+			total += bytes
+		}
+		return failure == nil
+	})
+	if err := errors.Join(err, failure); err != nil {
+		return rpcerr.FromEngine(err)
+	}
+	var evicted []uint64
+	for _, v := range values {
+		if total <= req.GetKeepBytes() {
+			break
+		}
+		evicted = append(evicted, v.version)
+		total -= v.bytes
+	}
+	return l.uploader.evictVersions(ctx, evicted)
+}
+
+// bytesOn returns the size of the pieces of which a node has a copy.
+func bytesOn(node uint64, pieces []*kvdv1.Piece) (total int64) {
+	for _, p := range pieces {
+		if slices.Contains(syncedHolders(p), node) {
+			total += p.GetSize()
+		}
+	}
+	return total
+}
+
+// evictVersions replaces the clean values with the given versions by stubs.
+func (u *uploader) evictVersions(ctx context.Context, versions []uint64) error {
+	for batch := range slices.Chunk(versions, maxSteps) {
+		var steps []*kvdv1.WriteBackOp_Step
+		for _, version := range batch {
+			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_EVICT, Index: version})
+		}
+		if err := u.cluster.Commit(ctx, steps...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // pruneInputs changes whenever pruning may have new work.
 type pruneInputs struct {
 	watermark, sequence uint64

@@ -119,20 +119,10 @@ func (u *uploader) evictUnserved(ctx context.Context, forReader bool) error {
 	if s == nil {
 		return nil
 	}
-	evictable := s.clean.lost
 	if forReader {
-		evictable = s.clean.waiting
+		return u.evictVersions(ctx, s.clean.waiting)
 	}
-	for versions := range slices.Chunk(evictable, maxSteps) {
-		var steps []*kvdv1.WriteBackOp_Step
-		for _, version := range versions {
-			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_EVICT, Index: version})
-		}
-		if err := u.cluster.Commit(ctx, steps...); err != nil {
-			return err
-		}
-	}
-	return nil
+	return u.evictVersions(ctx, s.clean.lost)
 }
 
 // survey publishes a new survey. After a failure, the previous one stays.
