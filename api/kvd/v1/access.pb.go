@@ -268,8 +268,8 @@ type SessionOpened struct {
 	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`              // See FetchResponse.table.
 	// Clusters with the same hash_seed descend from one another, in the order of these two fields of
 	// their ClusterSpec.
-	Generation           uint64 `protobuf:"varint,60,opt,name=generation,proto3" json:"generation,omitempty"`
-	ClusterCreatedUnixMs int64  `protobuf:"varint,61,opt,name=cluster_created_unix_ms,json=clusterCreatedUnixMs,proto3" json:"cluster_created_unix_ms,omitempty"`
+	Generation           uint64 `protobuf:"varint,51,opt,name=generation,proto3" json:"generation,omitempty"`
+	ClusterCreatedUnixMs int64  `protobuf:"varint,52,opt,name=cluster_created_unix_ms,json=clusterCreatedUnixMs,proto3" json:"cluster_created_unix_ms,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -546,7 +546,7 @@ type Member struct {
 	CacheId       uint64 `protobuf:"varint,3,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"`
 	CacheWeight   uint64 `protobuf:"varint,4,opt,name=cache_weight,json=cacheWeight,proto3" json:"cache_weight,omitempty"`
 	Role          Role   `protobuf:"varint,5,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
-	HostId        string `protobuf:"bytes,15,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"` // See NodeRecord.host_id.
+	HostId        string `protobuf:"bytes,6,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"` // See NodeRecord.host_id.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1795,9 +1795,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\vchunk_table\x18) \x01(\v2\x12.kvd.v1.IndexTableR\n" +
 	"chunkTable\x12\x1e\n" +
 	"\n" +
-	"generation\x18< \x01(\x04R\n" +
+	"generation\x183 \x01(\x04R\n" +
 	"generation\x125\n" +
-	"\x17cluster_created_unix_ms\x18= \x01(\x03R\x14clusterCreatedUnixMs\"\x84\x01\n" +
+	"\x17cluster_created_unix_ms\x184 \x01(\x03R\x14clusterCreatedUnixMs\"\x84\x01\n" +
 	"\bTopology\x12(\n" +
 	"\amembers\x18\x01 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
 	"\x0fmembers_version\x18\x02 \x01(\x04R\x0emembersVersion\x12%\n" +
@@ -1808,7 +1808,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\bcache_id\x18\x03 \x01(\x04R\acacheId\x12!\n" +
 	"\fcache_weight\x18\x04 \x01(\x04R\vcacheWeight\x12 \n" +
 	"\x04role\x18\x05 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x17\n" +
-	"\ahost_id\x18\x0f \x01(\tR\x06hostId\"(\n" +
+	"\ahost_id\x18\x06 \x01(\tR\x06hostId\"(\n" +
 	"\x0eSessionClosing\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"c\n" +
 	"\x0eConnectRequest\x12\x1d\n" +

@@ -889,7 +889,7 @@ type FetchRequest_Chunk struct {
 	Range   *ByteRange             `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"` // The part to return, in the modes that return data. Unset means all.
 	// Set instead of key and version for a chunk that is in a piece. Its size is then its own. The piece's
 	// holders take the place of the origin. A request has either only such chunks or none.
-	UploadId      []byte `protobuf:"bytes,40,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
+	UploadId      []byte `protobuf:"bytes,6,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1128,7 +1128,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x03R\x05index\x12'\n" +
 	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x1b\n" +
-	"\tupload_id\x18( \x01(\fR\buploadId\"\xb1\x01\n" +
+	"\tupload_id\x18\x06 \x01(\fR\buploadId\"\xb1\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +

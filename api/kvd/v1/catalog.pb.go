@@ -93,8 +93,8 @@ type Catalog struct {
 	// The cluster whose log the watermarks refer to. After a restore or a recovery it is another one.
 	WatermarkClusterId string `protobuf:"bytes,9,opt,name=watermark_cluster_id,json=watermarkClusterId,proto3" json:"watermark_cluster_id,omitempty"`
 	// Orders the copies that this cluster has loaded from its state. See catalog.Store.Restore.
-	Restored        uint64   `protobuf:"varint,20,opt,name=restored,proto3" json:"restored,omitempty"`
-	IncomingIndexes []uint64 `protobuf:"fixed64,21,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
+	Restored        uint64   `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
+	IncomingIndexes []uint64 `protobuf:"fixed64,11,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -928,8 +928,9 @@ const file_kvd_v1_catalog_proto_rawDesc = "" +
 	"\bsequence\x18\a \x01(\x04R\bsequence\x127\n" +
 	"\x18periodic_refresh_unix_ms\x18\b \x01(\x03R\x15periodicRefreshUnixMs\x120\n" +
 	"\x14watermark_cluster_id\x18\t \x01(\tR\x12watermarkClusterId\x12\x1a\n" +
-	"\brestored\x18\x14 \x01(\x04R\brestored\x12)\n" +
-	"\x10incoming_indexes\x18\x15 \x03(\x06R\x0fincomingIndexes\x1aK\n" +
+	"\brestored\x18\n" +
+	" \x01(\x04R\brestored\x12)\n" +
+	"\x10incoming_indexes\x18\v \x03(\x06R\x0fincomingIndexes\x1aK\n" +
 	"\n" +
 	"PartsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12'\n" +

@@ -102,7 +102,7 @@ type NodeRecord struct {
 	Role        Role   `protobuf:"varint,21,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	CacheId     uint64 `protobuf:"fixed64,22,opt,name=cache_id,json=cacheId,proto3" json:"cache_id,omitempty"` // The Member.cache_id that a cache node asks for.
 	// See SessionOpened.host_id. With it, a client finds the node on its host without asking each one.
-	HostId        string `protobuf:"bytes,35,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"`
+	HostId        string `protobuf:"bytes,23,opt,name=host_id,json=hostId,proto3" json:"host_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -358,7 +358,7 @@ type MemberStatus struct {
 	// received none. This reveals a hung node sooner than live does, because a dead connection takes
 	// about 20 s to time out.
 	LastSeenAgoMs *uint64 `protobuf:"varint,8,opt,name=last_seen_ago_ms,json=lastSeenAgoMs,proto3,oneof" json:"last_seen_ago_ms,omitempty"`
-	Copies        uint64  `protobuf:"varint,40,opt,name=copies,proto3" json:"copies,omitempty"` // Of pieces.
+	Copies        uint64  `protobuf:"varint,9,opt,name=copies,proto3" json:"copies,omitempty"` // Of pieces.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -889,10 +889,10 @@ type StatusResponse struct {
 	OriginFaults []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	Role         Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
 	// The cache namespaces whose clients have lately asked for the node's copy of the catalog.
-	ReadWithoutQuorum []string `protobuf:"bytes,70,rep,name=read_without_quorum,json=readWithoutQuorum,proto3" json:"read_without_quorum,omitempty"`
+	ReadWithoutQuorum []string `protobuf:"bytes,42,rep,name=read_without_quorum,json=readWithoutQuorum,proto3" json:"read_without_quorum,omitempty"`
 	// If the node is out of touch with the meta group's quorum: when it stops or has stopped accepting
 	// tokens other than the root token.
-	TokensTrustedUntilUnixMs int64        `protobuf:"varint,71,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
+	TokensTrustedUntilUnixMs int64        `protobuf:"varint,43,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
 	State                    *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"` // Unset if the cluster keeps no state.
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
@@ -2925,7 +2925,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"cacheBytes\x12 \n" +
 	"\x04role\x18\x15 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12\x19\n" +
 	"\bcache_id\x18\x16 \x01(\x06R\acacheId\x12\x17\n" +
-	"\ahost_id\x18# \x01(\tR\x06hostId\"\x10\n" +
+	"\ahost_id\x18\x17 \x01(\tR\x06hostId\"\x10\n" +
 	"\x0eMembersRequest\"b\n" +
 	"\x0fMembersResponse\x12.\n" +
 	"\amembers\x18\x01 \x03(\v2\x14.kvd.v1.MemberStatusR\amembers\x12\x1f\n" +
@@ -2940,7 +2940,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x1f\n" +
 	"\bprotocol\x18\a \x01(\rH\x00R\bprotocol\x88\x01\x01\x12,\n" +
 	"\x10last_seen_ago_ms\x18\b \x01(\x04H\x01R\rlastSeenAgoMs\x88\x01\x01\x12\x16\n" +
-	"\x06copies\x18( \x01(\x04R\x06copiesB\v\n" +
+	"\x06copies\x18\t \x01(\x04R\x06copiesB\v\n" +
 	"\t_protocolB\x13\n" +
 	"\x11_last_seen_ago_ms\"^\n" +
 	"\fDrainRequest\x12\x17\n" +
@@ -2999,8 +2999,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\fwrite_drives\x18) \x03(\v2\x12.kvd.v1.WriteDriveR\vwriteDrives\x128\n" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
-	"\x13read_without_quorum\x18F \x03(\tR\x11readWithoutQuorum\x12>\n" +
-	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x12)\n" +
+	"\x13read_without_quorum\x18* \x03(\tR\x11readWithoutQuorum\x12>\n" +
+	"\x1ctokens_trusted_until_unix_ms\x18+ \x01(\x03R\x18tokensTrustedUntilUnixMs\x12)\n" +
 	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

@@ -180,9 +180,9 @@ const (
 	ErrorDetail_REASON_DIRTY_LIMIT          ErrorDetail_Reason = 72 // Too much is waiting for the origin; back off and retry.
 	ErrorDetail_REASON_DIRTY                ErrorDetail_Reason = 73 // The request would lose writes that the origin does not have.
 	ErrorDetail_REASON_POSSIBLE_LOSS        ErrorDetail_Reason = 79 // See NamespaceInfo.possible_loss.
-	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 90 // No node has a piece of a written value any longer.
-	ErrorDetail_REASON_NOT_SAVED            ErrorDetail_Reason = 91 // The cluster has made the change, but its state does not have it.
-	ErrorDetail_REASON_AWAITING_LEASE       ErrorDetail_Reason = 92 // The cluster does not hold its state's lease yet; back off and retry.
+	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 80 // No node has a piece of a written value any longer.
+	ErrorDetail_REASON_NOT_SAVED            ErrorDetail_Reason = 81 // The cluster has made the change, but its state does not have it.
+	ErrorDetail_REASON_AWAITING_LEASE       ErrorDetail_Reason = 82 // The cluster does not hold its state's lease yet; back off and retry.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -225,9 +225,9 @@ var (
 		72: "REASON_DIRTY_LIMIT",
 		73: "REASON_DIRTY",
 		79: "REASON_POSSIBLE_LOSS",
-		90: "REASON_VALUE_LOST",
-		91: "REASON_NOT_SAVED",
-		92: "REASON_AWAITING_LEASE",
+		80: "REASON_VALUE_LOST",
+		81: "REASON_NOT_SAVED",
+		82: "REASON_AWAITING_LEASE",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -267,9 +267,9 @@ var (
 		"REASON_DIRTY_LIMIT":          72,
 		"REASON_DIRTY":                73,
 		"REASON_POSSIBLE_LOSS":        79,
-		"REASON_VALUE_LOST":           90,
-		"REASON_NOT_SAVED":            91,
-		"REASON_AWAITING_LEASE":       92,
+		"REASON_VALUE_LOST":           80,
+		"REASON_NOT_SAVED":            81,
+		"REASON_AWAITING_LEASE":       82,
 	}
 )
 
@@ -2071,9 +2071,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x12REASON_DIRTY_LIMIT\x10H\x12\x10\n" +
 	"\fREASON_DIRTY\x10I\x12\x18\n" +
 	"\x14REASON_POSSIBLE_LOSS\x10O\x12\x15\n" +
-	"\x11REASON_VALUE_LOST\x10Z\x12\x14\n" +
-	"\x10REASON_NOT_SAVED\x10[\x12\x19\n" +
-	"\x15REASON_AWAITING_LEASE\x10\\*_\n" +
+	"\x11REASON_VALUE_LOST\x10P\x12\x14\n" +
+	"\x10REASON_NOT_SAVED\x10Q\x12\x19\n" +
+	"\x15REASON_AWAITING_LEASE\x10R*_\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +

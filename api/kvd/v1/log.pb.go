@@ -326,7 +326,7 @@ type Command_Shard struct {
 }
 
 type Command_State struct {
-	State *StateOp `protobuf:"bytes,20,opt,name=state,proto3,oneof"` // Meta group only.
+	State *StateOp `protobuf:"bytes,17,opt,name=state,proto3,oneof"` // Meta group only.
 }
 
 func (*Command_Put) isCommand_Op() {}
@@ -1688,7 +1688,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
-	"\x05state\x18\x14 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
+	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
 	"\x02op\"\xa0\x04\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +

@@ -519,11 +519,11 @@ type ClusterSpec struct {
 	RecoveredFrom     string `protobuf:"bytes,10,opt,name=recovered_from,json=recoveredFrom,proto3" json:"recovered_from,omitempty"` // The cluster from whose directories "kvd recover" built this one.
 	// The values of --state and --state-from with which the cluster was created. If either is set, it
 	// serves no client until it has loaded them.
-	State     string `protobuf:"bytes,20,opt,name=state,proto3" json:"state,omitempty"`
-	StateFrom string `protobuf:"bytes,21,opt,name=state_from,json=stateFrom,proto3" json:"state_from,omitempty"`
+	State     string `protobuf:"bytes,11,opt,name=state,proto3" json:"state,omitempty"`
+	StateFrom string `protobuf:"bytes,12,opt,name=state_from,json=stateFrom,proto3" json:"state_from,omitempty"`
 	// Greater than that of every cluster that had held the state by then. A successor has the hash_seed
 	// and shards of its predecessor.
-	Generation    uint64 `protobuf:"varint,22,opt,name=generation,proto3" json:"generation,omitempty"`
+	Generation    uint64 `protobuf:"varint,13,opt,name=generation,proto3" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1852,7 +1852,7 @@ type Metadata struct {
 	Tokens          []*TokenRecord          `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	Nodes           []*NodeRecord           `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"` // Sorted by ID.
 	Shards          map[uint32]*ShardRecord `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Link            *StateLink              `protobuf:"bytes,20,opt,name=link,proto3" json:"link,omitempty"`
+	Link            *StateLink              `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2327,10 +2327,10 @@ func (x *ConfigurationResponse) GetReport() *ShardReport {
 
 type ReplicaStats struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`                                                                              // The configuration that the replica has applied.
-	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`                                                         // Whether the replica is serving as leader.
-	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                                               // Total size of keys and values.
-	Copies        map[uint64]uint64      `protobuf:"bytes,40,rep,name=copies,proto3" json:"copies,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The number of copies that the shard's pieces have, by node.
+	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`                                                                             // The configuration that the replica has applied.
+	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`                                                        // Whether the replica is serving as leader.
+	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                                              // Total size of keys and values.
+	Copies        map[uint64]uint64      `protobuf:"bytes,4,rep,name=copies,proto3" json:"copies,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The number of copies that the shard's pieces have, by node.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2610,11 +2610,11 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\rgossip_secret\x18\t \x01(\tR\fgossipSecret\x12%\n" +
 	"\x0erecovered_from\x18\n" +
 	" \x01(\tR\rrecoveredFrom\x12\x14\n" +
-	"\x05state\x18\x14 \x01(\tR\x05state\x12\x1d\n" +
+	"\x05state\x18\v \x01(\tR\x05state\x12\x1d\n" +
 	"\n" +
-	"state_from\x18\x15 \x01(\tR\tstateFrom\x12\x1e\n" +
+	"state_from\x18\f \x01(\tR\tstateFrom\x12\x1e\n" +
 	"\n" +
-	"generation\x18\x16 \x01(\x04R\n" +
+	"generation\x18\r \x01(\x04R\n" +
 	"generation\"\xe4\x01\n" +
 	"\tRaftBatch\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12%\n" +
@@ -2708,7 +2708,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x124\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x12%\n" +
-	"\x04link\x18\x14 \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x1aN\n" +
+	"\x04link\x18\a \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x1aN\n" +
 	"\vShardsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.ShardRecordR\x05value:\x028\x01\"\xbc\x01\n" +
@@ -2745,7 +2745,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x128\n" +
-	"\x06copies\x18( \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x1a9\n" +
+	"\x06copies\x18\x04 \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x1a9\n" +
 	"\vCopiesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +

@@ -137,7 +137,7 @@ const (
 	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_SEAL          WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
-	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 40 // Discard all queued changes, if none is older than the index.
+	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 11 // Discard all queued changes, if none is older than the index.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -154,7 +154,7 @@ var (
 		8:  "ACTION_EVICT",
 		9:  "ACTION_FORGET",
 		10: "ACTION_SEAL",
-		40: "ACTION_ROLLBACK",
+		11: "ACTION_ROLLBACK",
 	}
 	WriteBackOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED":   0,
@@ -168,7 +168,7 @@ var (
 		"ACTION_EVICT":         8,
 		"ACTION_FORGET":        9,
 		"ACTION_SEAL":          10,
-		"ACTION_ROLLBACK":      40,
+		"ACTION_ROLLBACK":      11,
 	}
 )
 
@@ -292,9 +292,9 @@ type Backlog struct {
 	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by uploads that have not been committed.
 	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
 	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
-	LostChanges int64 `protobuf:"varint,40,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
+	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
 	// The pieces that the changes need, grouped by their holders. It is unset until the leader has looked.
-	Pieces        *DirtyPieces `protobuf:"bytes,41,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	Pieces        *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2147,8 +2147,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
 	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
 	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
-	"\flost_changes\x18( \x01(\x03R\vlostChanges\x12+\n" +
-	"\x06pieces\x18) \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xa2\x01\n" +
+	"\flost_changes\x18\x18 \x01(\x03R\vlostChanges\x12+\n" +
+	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xa2\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
 	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x1a9\n" +
@@ -2293,7 +2293,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x0f\n" +
 	"\vACTION_SEAL\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10(\"5\n" +
+	"\x0fACTION_ROLLBACK\x10\v\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xe8\x03\n" +
