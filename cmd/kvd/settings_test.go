@@ -188,6 +188,18 @@ func TestNoSnapshotLimit(t *testing.T) {
 	}
 }
 
+func TestStateIsInAStore(t *testing.T) {
+	for state, valid := range map[string]bool{"data/state": true, "other/state": false} {
+		args := []string{
+			"--data-dir", t.TempDir(), "--shm-dir", t.TempDir(), "--store", "data=file://" + t.TempDir(), "--state", state,
+		}
+		s, _, err := load(t, args, nil, "")
+		require.NoError(t, err)
+		_, err = s.config(slog.New(slog.DiscardHandler))
+		require.Equal(t, valid, err == nil, "%s: %v", state, err)
+	}
+}
+
 // traced is an error that prints a stack trace for %+v, as Pebble's errors do.
 type traced struct{}
 

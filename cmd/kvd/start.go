@@ -253,11 +253,6 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	if err != nil {
 		return err
 	}
-	// Parse the stores before logging the configuration, so that a URL with credentials is rejected
-	// instead of logged.
-	if cfg.Stores, err = parseStores(s.stores); err != nil {
-		return err
-	}
 	clearFixedDefaults(&cfg, fs)
 	stopChaos, err := s.chaos.setup(&cfg)
 	if err != nil {
@@ -428,8 +423,14 @@ func plainErrors(_ []string, a slog.Attr) slog.Attr {
 func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg := s.Config
 	cfg.Logger, cfg.Version = log, version
+	// This precedes logEffective, so that a URL with credentials is rejected instead of logged.
+	stores, err := parseStores(s.stores)
+	if err != nil {
+		return cfg, err
+	}
+	cfg.Stores = stores
 	sizes := s.sizes
-	if len(s.stores) > 0 {
+	if len(stores) > 0 {
 		sizes.DiskCache = cfg.DiskCacheCapacity()
 	}
 	budget, err := memory.Plan(sizes, memory.Default(1))
