@@ -189,7 +189,8 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 	if !r.duringStartup && !s.cfg.Life.Ready() {
 		return p, rpcerr.ErrStarting
 	}
-	if forClients := r.audience == clients || r.audience == operators; forClients && !r.duringStartup && !s.cfg.Restored() {
+	forClients := r.audience == clients || r.audience == operators
+	if forClients && !r.duringStartup && !s.cfg.Restored() {
 		return p, rpcerr.ErrStarting
 	}
 	return p, nil
