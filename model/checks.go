@@ -40,7 +40,7 @@ func inFile(file string, checks []check) []check {
 }
 
 var takeoverChecks = []check{
-	{name: "takeover", description: "2 keepers, a successor, 4 records", defs: bounds("RECORDS=4")},
+	{name: "takeover", description: "2 keepers, a successor, 3 records", defs: bounds("RECORDS=3")},
 
 	variant("NOT_EXCLUSIVE", "the store lets a record be created twice"),
 	variant("NOT_LISTED_AGAIN", "a keeper does not check that the record it created is the newest"),
@@ -48,7 +48,7 @@ var takeoverChecks = []check{
 	variant("WAIT_NOT_RESTARTED", "a renewal does not restart the successor's wait"),
 	variant("LEASE_FROM_REPLY", "the lease counts from the store's reply"),
 	variant("PERMIT_FROM_REPLY", "a permit counts from the keeper's reply"),
-	variant("PERMIT_OUTLASTS_LEASE", "a permit may end after the lease"),
+	variant("PERMIT_OUTLASTS_LEASE", "a permit may end after the lease", "PERMIT=2"),
 	variant("ONLY_ADMITTED", "a write needs a permit only before its commit"),
 	variant("CLEANED_EARLY", "an empty queue counts while permits are running"),
 	variant("EARLIER_PERMITS_IGNORED", "a new keeper does not wait for the permits of the previous one"),

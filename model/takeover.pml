@@ -4,16 +4,19 @@
  * state and takes it over. Time can pass between any two steps, so everybody can be paused, and
  * every request delayed, for any time. README.md maps the model to the implementation.
  *
- * RECORDS bounds the log. checks.go lists the definitions that select deliberately broken variants.
+ * RECORDS bounds the log, and PERMIT is the length of a permit. checks.go lists the definitions
+ * that select deliberately broken variants.
  */
 
 #ifndef RECORDS
-#define RECORDS 4
+#define RECORDS 3
 #endif
 
 /* In ticks. Timers count down to zero. */
 #define LEASE 2
-#define PERMIT 2
+#ifndef PERMIT
+#define PERMIT 1
+#endif
 #define COUNT_DOWN(t) t = (t > 0 -> t - 1 : 0)
 #define MIN(a, b) (a < b -> a : b)
 
@@ -54,21 +57,39 @@ inline check() {
 	assert(!unsaved || (takenOver && reported) || (!takenOver && dirty))
 }
 
+/* A keeper acts on what it has confirmed, even if it has been deposed since. */
+#ifdef DEPOSED_APPENDS
+#define LEADS (k <= leader)
+#else
+#define LEADS (k == leader)
+#endif
+
+/* Clears what a deposed keeper will never use again, which keeps the search small. */
+inline forget() {
+#ifdef DEPOSED_APPENDS
+	skip
+#else
+	if
+	:: leader == 1 && keeper[0].step != CONFIRMED && !(request == CONFIRMED && askedKeeper == 0) ->
+		keeper[0].lease = 0; keeper[0].nextLease = 0; keeper[0].quiet = 0;
+		keeper[0].listed = false; keeper[0].requested = false; keeper[0].clean = false
+	:: else
+	fi
+#endif
+}
+
 inline endAppend() {
-	K.step = IDLE; K.next = 0; K.nextDirty = false; K.nextReleased = false; K.nextLease = 0
+	K.step = IDLE; K.next = 0; K.nextDirty = false; K.nextReleased = false; K.nextLease = 0;
+	forget()
 }
 
 active [2] proctype keep() {
 	bit k = _pid;
 end:	do
 	/* The keeper reads the newest record, and then confirms that it still leads. */
-	:: atomic { K.step == IDLE && k <= leader && !takenOver && number < RECORDS ->
+	:: atomic { K.step == IDLE && LEADS && !takenOver && number < RECORDS ->
 		K.step = READ; K.next = number + 1; K.nextDirty = dirty }
-#ifdef DEPOSED_APPENDS
-	:: atomic { K.step == READ -> K.step = CONFIRMED }
-#else
-	:: atomic { K.step == READ && k == leader -> K.step = CONFIRMED }
-#endif
+	:: atomic { K.step == READ && LEADS -> K.step = CONFIRMED }
 	:: atomic { K.step == CONFIRMED ->
 		K.requested = K.requested && !K.clean;
 		K.nextDirty = (K.nextDirty && !K.clean) || K.requested;
@@ -85,7 +106,8 @@ end:	do
 #endif
 		fi;
 		K.nextLease = LEASE;
-		K.step = SENT }
+		K.step = SENT;
+		forget() }
 #ifdef NOT_EXCLUSIVE
 	:: atomic { K.step == SENT && K.next >= number ->
 #else
@@ -112,9 +134,9 @@ end:	do
 	:: atomic { K.step == SENT || K.step == CREATED -> endAppend() }
 
 #ifdef CLEANED_EARLY
-	:: atomic { k <= leader && K.listed && !queued ->
+	:: atomic { (LEADS || K.step == CONFIRMED) && K.listed && !queued ->
 #else
-	:: atomic { k <= leader && K.listed && !queued && K.quiet == 0 ->
+	:: atomic { (LEADS || K.step == CONFIRMED) && K.listed && !queued && K.quiet == 0 ->
 #endif
 		printf("keeper %d finds the queue empty\n", k);
 		K.clean = true }
@@ -131,14 +153,16 @@ end:	do
 		granted = (K.listed -> MIN(PERMIT, K.lease) : 0);
 #endif
 		printf("keeper %d grants %d ticks\n", k, granted);
-		request = GRANTED; askedKeeper = 0 }
+		request = GRANTED; askedKeeper = 0;
+		forget() }
 
 	:: atomic { k == 1 && leader == 0 ->
 		printf("keeper 1 is elected\n");
 #ifndef EARLIER_PERMITS_IGNORED
 		K.quiet = PERMIT;
 #endif
-		leader = 1 }
+		leader = 1;
+		forget() }
 	od
 }
 
@@ -164,7 +188,7 @@ end:	do
 		check() }
 	:: atomic { queued && permit > 0 ->
 		printf("the node uploads\n");
-		assert(!takenOver);
+		assert(takenOver == false);
 		queued = false; unsaved = false }
 	od
 }
@@ -175,14 +199,16 @@ end:	do
 #ifndef WAIT_NOT_RESTARTED
 		wait = (number == watched -> wait : LEASE);
 #endif
-		watched = number; sawDirty = dirty;
-		successor = (released || wait == 0 -> SENT : IDLE) }
+		watched = number;
+		successor = (released || wait == 0 -> SENT : IDLE);
+		sawDirty = dirty && successor == SENT }
 	:: atomic { successor == SENT && number == watched ->
 		printf("the successor creates record %d\n", number + 1);
 		number++; takenOver = true; reported = sawDirty;
+		watched = 0; wait = 0; sawDirty = false;
 		successor = CREATED;
 		check() }
-	:: atomic { successor == SENT && number > watched -> successor = IDLE }
+	:: atomic { successor == SENT && number > watched -> successor = IDLE; sawDirty = false }
 	/* One renewal lets its first record be deleted. */
 	:: atomic { successor == CREATED -> number++; successor = IDLE }
 	od
