@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -141,6 +142,20 @@ func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
 			return len(slices.Concat(w.copyFiles(0), w.copyFiles(1), w.copyFiles(2), w.copyFiles(3))) == 0
 		})
 		require.Empty(t, w.records())
+	})
+}
+
+func TestWrittenValuesHaveNoReplicatedChunks(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		namespace := w.nodes[0].namespaces.ByName("runs").GetId()
+		replicated := layout.Manifest{ID: layout.ValueID{3: 1, 15: 1}, Size: smallPiece, ChunkSize: smallChunk}
+		_, err := w.kv(0).Put(as(w.ctx, writableRoot), &kvdv1.PutRequest{
+			NamespaceId: namespace,
+			Key:         layout.WrittenKey(namespace, []byte("k")),
+			Value:       replicated.Encode(),
+			Manifest:    true,
+		})
+		requireReason(t, err, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
 	})
 }
 

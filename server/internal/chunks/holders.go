@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -232,8 +233,22 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read Read, chunks []*Chunk) {
 	}
 }
 
-// readWritten is readSpan for a chunk that is in a piece.
-func (r *Reader) readWritten(ctx context.Context, namespace uint32, s layout.Span, dst []byte) error {
+// parallelReads is the number of a value's chunks that ReadWritten reads at a time.
+const parallelReads = 4
+
+// ReadWritten fills dst with a value that is in pieces, from this node's copies where it has them.
+func (r *Reader) ReadWritten(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(parallelReads)
+	for span := range m.Spans(0, int64(len(dst))) {
+		part := dst[:span.Length]
+		dst = dst[span.Length:]
+		group.Go(func() error { return r.readSpan(ctx, namespace, span, part) })
+	}
+	return group.Wait()
+}
+
+func (r *Reader) readSpan(ctx context.Context, namespace uint32, s layout.Span, dst []byte) error {
 	c := WrittenChunk(s.ID, s.Index, s.ChunkLen)
 	own, cancel := context.WithTimeout(ctx, OwnCopyTimeout)
 	defer cancel()
@@ -252,7 +267,7 @@ func (r *Reader) readWritten(ctx context.Context, namespace uint32, s layout.Spa
 	case c.Used:
 		return nil
 	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, reason == kvdv1.ErrorDetail_REASON_VALUE_LOST:
-		return fmt.Errorf("chunk %d %w", s.Index, ErrMissing)
+		return fmt.Errorf("chunk %d is missing", s.Index)
 	}
 	return c.Err
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 
-	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -38,22 +37,6 @@ func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1
 		return &kvdv1.GetResponse{Found: true, Version: v.Version, Manifest: v.Data}, nil
 	}
 	return &kvdv1.GetResponse{Found: ok, Version: v.Version, Value: v.Data}, nil
-}
-
-// ReadIntact reads a chunk straight into dst, and reports whether this node has it in memory or the
-// value log, undamaged and of that length. If not, ReadRecord finds out why.
-func (s *Service) ReadIntact(namespace uint32, key, dst []byte) bool {
-	r, err := s.replica(s.ShardOf(key))
-	if err != nil {
-		return false
-	}
-	if space := r.Space(namespace); space != nil {
-		if found, _ := space.ReadAt(key, len(dst), dst, 0); found { // the value log makes up for damage
-			return true
-		}
-	}
-	hash, ok := r.Store.ReadUnverified(namespace, key, dst)
-	return ok && xxh3.Hash(dst) == hash
 }
 
 // WriteRecord commits a command in a shard that this node leads. It sets the command's time and

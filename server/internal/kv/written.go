@@ -106,7 +106,7 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	case op.GetManifest():
 		// Its upload has reserved the room for its chunks.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
-		return cmp.Or(checkWrittenSize(ns, m.Size), s.checkCopies(op.GetKey(), m))
+		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m))
 	}
 	r := s.cfg.Replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
@@ -116,6 +116,16 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	bytes, err := s.claimRoom(ns, r, claim{bytes: int64(len(op.GetValue()))})
 	s.settleClaim(ns, bytes)
 	return err
+}
+
+// checkInPieces refuses a written value that has replicated chunks, which could not be uploaded.
+func checkInPieces(m layout.Manifest) error {
+	for _, e := range m.Slice(0, m.Size) {
+		if !e.ID.InPieces() {
+			return rpcerr.Invalid("upload %x is not one of a written key; use the SDK", e.ID)
+		}
+	}
+	return nil
 }
 
 // checkCopies tells a writer to wait if a piece of its open upload has lost a copy since it was sealed. The

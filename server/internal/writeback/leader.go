@@ -103,7 +103,7 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 // Read implements Cluster.
 func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
 	data := make([]byte, m.Size)
-	err := l.cfg.Chunks.ReadValue(ctx, l.ns.GetId(), m, 0, data)
+	err := l.cfg.Chunks.ReadWritten(ctx, l.ns.GetId(), m, data)
 	return data, err
 }
 

@@ -101,7 +101,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	defer release()
 	data := protoalias.Buffers.Get(int(m.Size))
 	defer protoalias.Buffers.Put(data)
-	if err := s.cfg.Chunks.ReadValue(ctx, ns.GetId(), m, 0, *data); err != nil {
+	if err := s.cfg.Chunks.ReadWritten(ctx, ns.GetId(), m, *data); err != nil {
 		return "", err
 	}
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
