@@ -250,6 +250,7 @@ func (n *Node) openDataServices() {
 		},
 		MaxNameSize:    maxNameSize,
 		CheckLoss:      func(namespace uint32) error { return n.writeBack.CheckLoss(namespace) },
+		Unserved:       func(p *kvdv1.Piece) bool { return n.keeper.Condition(p) >= pieces.Unreachable },
 		UploadsBlocked: func(namespace uint32) string { return n.writeBack.Obstacle(namespace) },
 		AwaitWritable:  n.state.AwaitWritable,
 		Replicas:       n.replicas,

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"slices"
@@ -97,6 +98,35 @@ func TestReturningHolderEndsALoss(t *testing.T) {
 		within(t, 10*time.Second, "a flush", func() bool { return w.runs.Flush(w.ctx, nil, nil) == nil })
 		require.ErrorIs(t, w.runs.RollBack(w.ctx, plan), client.ErrConflict)
 		w.requireOrigin(map[string][]byte{"new/data": lost, "new/done": nil})
+	})
+}
+
+func TestValueThatLostAPieceIsNotAcknowledged(t *testing.T) {
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		w.cfg.HostID = w.cfgs[1].HostID
+		w.cfg.Endpoints = []string{w.cfgs[0].ListenAddr}
+		multipart, err := w.dial("runs").CreateMultipart(w.ctx, []byte("a"))
+		require.NoError(t, err)
+		part, err := multipart.PutPart(w.ctx, 1, value)
+		require.NoError(t, err)
+		require.Len(t, w.copyFiles(1), 1)
+		require.Len(t, w.copyFiles(3), 1)
+		w.stopNode(1)
+		w.stopNode(3)
+		time.Sleep(5 * time.Second)
+
+		ctx, cancel := context.WithTimeout(w.ctx, 2*time.Second)
+		defer cancel()
+		_, err = multipart.Complete(ctx, []client.Part{part})
+		require.Error(t, err)
+		require.Empty(t, w.names(""))
+
+		w.mustStart(3)
+		time.Sleep(5 * time.Second)
+		_, err = multipart.Complete(w.ctx, []client.Part{part})
+		require.NoError(t, err)
+		w.requireValue("a", value)
 	})
 }
 

@@ -40,7 +40,7 @@ func (s *Service) CommitPart(
 	if err := s.cfg.CheckQuota(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
 		return nil, err
 	}
-	if err := s.checkCopies(req.GetKey(), m); err != nil {
+	if err := s.checkCopies(req.GetKey(), m, false); err != nil {
 		return nil, err
 	}
 	op := &kvdv1.UploadOp{

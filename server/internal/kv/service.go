@@ -78,6 +78,8 @@ type Config struct {
 	UploadsBlocked func(namespace uint32) string
 	// CheckLoss returns a status error while such a queue has a change that has lost its data.
 	CheckLoss func(namespace uint32) error
+	// Unserved reports whether no node that answers has a piece of a shard that this node leads.
+	Unserved func(*kvdv1.Piece) bool
 	// AwaitWritable returns a status error unless the cluster may take writes for a namespace's origin.
 	AwaitWritable func(ctx context.Context, namespace uint32) error
 

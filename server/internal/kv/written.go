@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -106,7 +107,8 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	case op.GetManifest():
 		// Its upload has reserved the room for its chunks.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
-		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m))
+		isCopy := len(op.GetSourceKey()) > 0
+		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
 	}
 	r := s.cfg.Replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
@@ -128,9 +130,14 @@ func checkInPieces(m layout.Manifest) error {
 	return nil
 }
 
-// checkCopies tells a writer to wait if a piece of its open upload has lost a copy since it was sealed. The
-// log entry would refuse the commit for good, although repair is about to replace the copy.
-func (s *Service) checkCopies(key []byte, m layout.Manifest) error {
+// checkCopies tells a writer to wait if a piece of its value has lost copies since it was sealed. If the
+// record shows that, the log entry would refuse the commit for good, although repair is about to replace them.
+// If no holder answers, it would queue a lost change, which stops the whole namespace. The copy of another key
+// is exempt from the latter, because the origin can make it, or else already waits for the same pieces.
+func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
+	if !m.ID.InPieces() {
+		return nil
+	}
 	r := s.cfg.Replicas.Get(s.ShardOf(key))
 	if r == nil || r.ServedTerm() == 0 {
 		return nil // the write is redirected
@@ -139,11 +146,19 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest) error {
 	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN || err != nil {
 		return nil // the log entry has the answer
 	}
-	if coverage, _ := r.Coverage(m); coverage != fsm.LacksCopies {
+	switch coverage, _ := r.Coverage(m); {
+	case coverage == fsm.LacksCopies:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+			"a piece of the value has lost a copy, which has not been replaced yet; run kvctl cluster health")
+	case coverage == fsm.LacksBytes, isCopy:
 		return nil
 	}
-	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-		"a piece of the value has lost a copy, which has not been replaced yet; run kvctl cluster health")
+	pieces, _ := r.PiecesOf(m) // the log entry refuses a value whose uploads have ended
+	if slices.ContainsFunc(pieces, s.cfg.Unserved) {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+			"a piece of the value is on no node that answers; start the nodes that are down, or write the value again")
+	}
+	return nil
 }
 
 // checkSource authorizes and validates a put that takes its value from a source.
