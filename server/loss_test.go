@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -127,6 +128,26 @@ func TestValueThatLostAPieceIsNotAcknowledged(t *testing.T) {
 		_, err = multipart.Complete(w.ctx, []client.Part{part})
 		require.NoError(t, err)
 		w.requireValue("a", value)
+	})
+}
+
+func TestLeavingHolderWaitsForItsDrive(t *testing.T) {
+	withCacheHolders(t, func(t *testing.T, w placedFixture) {
+		value := randomValue(smallPiece)
+		w.writeFrom(1, "a", value)
+		holder := w.nodes[1].members.NodeID()
+		w.stopNode(3)
+		dir := filepath.Dir(w.copyFiles(1)[0])
+		away := filepath.Join(t.TempDir(), "away")
+		require.NoError(t, os.Rename(dir, away))
+		require.NoError(t, w.admin.Decommission(w.ctx, holder))
+		time.Sleep(10 * time.Second)
+		require.Equal(t, meta.Decommissioning, w.nodes[0].registry.Find(holder).GetState())
+
+		require.NoError(t, os.Rename(away, dir))
+		w.refusal.Store(nil)
+		within(t, time.Minute, "a flush", func() bool { return w.runs.Flush(w.ctx, nil, nil) == nil })
+		w.requireOrigin(map[string][]byte{"a": value})
 	})
 }
 

@@ -206,6 +206,7 @@ func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error
 			answers[i].Synced = slices.Contains(synced, true)
 		}
 	})
+	dirty := t.leader.replica.Queue(t.piece.GetNamespaceId()).Needs(t.piece.GetUploadId())
 	u := &kvdv1.PieceOp_Update{}
 	for i, c := range copies {
 		answer := answers[i]
@@ -214,8 +215,9 @@ func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error
 		case errs[i] != nil:
 			t.refused[answer.NodeId] = errs[i]
 		case moved && !answer.Synced: // the sighting was wrong
-		case !answer.Synced && v.isMember(answer.NodeId) && v.byID[answer.NodeId].leaving():
-			// Keeping it in case its drive comes back would keep the node from leaving.
+		case !answer.Synced && !dirty && v.isMember(answer.NodeId) && v.byID[answer.NodeId].leaving():
+			// Keeping it in case its drive comes back would keep the node from leaving. That is worth it
+			// only for a write that has been acknowledged and not uploaded.
 			u.Set = append(u.Set, answer)
 			u.Drop = append(u.Drop, c.GetId())
 		case moved, answer.Synced != c.GetSynced():

@@ -14,8 +14,8 @@
 //  1. A copy is committed to its piece's record before its holder is told of it. Copy IDs are never reused.
 //  2. Only a holder's answer marks a copy as synced. A writer's word never does.
 //  3. The copies of a piece are on different hosts, unless no node on another host can take one.
-//  4. A copy that may have data is dropped only when the required number of others are synced on nodes
-//     that answer.
+//  4. A copy that may have data of a queued change is dropped only when the required number of others are
+//     synced on nodes that answer.
 //  5. A node is told that a file is garbage only if a linearizable read, begun after the node saw the
 //     file, finds no such copy.
 package pieces
