@@ -542,6 +542,25 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 	})
 }
 
+// Loading the state would bring the token back.
+func TestRevocationWaitsForTheLease(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		first := s.startFirst(1)
+		grants := []admin.Grant{{Namespace: "data", Read: true}}
+		reader, info, err := first.admin.CreateToken(first.ctx, admin.TokenSpec{Name: "reader", Grants: grants})
+		require.NoError(t, err)
+		second := s.start(1)
+		require.ErrorContains(t, second.admin.RevokeToken(second.ctx, info.ID), "only serves reads")
+		require.NotNil(t, second.nodes[0].tokens.Find(info.ID))
+
+		first.terminate()
+		second.awaitReasons()
+		require.NoError(t, second.admin.RevokeToken(second.ctx, info.ID))
+		_, err = second.dialAs("data", reader)
+		require.ErrorIs(t, err, client.ErrDenied)
+	})
+}
+
 // A paused cluster is one whose requests all stand still, and then go on as if no time had passed.
 func TestReplacedClusterUploadsNothing(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {

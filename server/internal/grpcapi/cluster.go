@@ -124,6 +124,9 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 func (s clusterService) RevokeToken(
 	ctx context.Context, req *kvdv1.RevokeTokenRequest,
 ) (*kvdv1.RevokeTokenResponse, error) {
+	if err := s.backend().State.CheckRevocation(); err != nil {
+		return nil, err
+	}
 	if err := s.backend().Meta.RevokeToken(ctx, req); err != nil {
 		return nil, err
 	}
@@ -131,7 +134,6 @@ func (s clusterService) RevokeToken(
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"the token is revoked, but this node is still closing its sessions")
 	}
-	// A token is revoked even in a cluster that does not hold its state.
 	return &kvdv1.RevokeTokenResponse{}, s.awaitSaved(ctx)
 }
 

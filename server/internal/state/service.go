@@ -158,6 +158,17 @@ func (s *Service) CheckChange() error {
 	return s.cfg.checkHolder()
 }
 
+// CheckRevocation returns an error if the cluster has yet to load its tokens for the last time, which would
+// undo a revocation. Any other cluster may revoke a token, even if it does not hold the lease.
+func (s *Service) CheckRevocation() error {
+	recovered := s.cfg.Spec.GetRecoveredFrom() != ""
+	linked := s.cfg.Link.Get().GetClusterId() == s.cfg.Spec.GetClusterId()
+	if s.cfg.standing() == waiting || (recovered && !linked) {
+		return s.CheckChange()
+	}
+	return nil
+}
+
 // AwaitSaved waits until the state has the namespaces and tokens and, unless its ID is zero, the catalog of
 // a namespace. It gives up early enough for its error, which has REASON_NOT_SAVED, to reach the client.
 func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
