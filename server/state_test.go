@@ -635,6 +635,7 @@ func TestUnreachableState(t *testing.T) {
 				_, err = c.dial("data").Tag(c.ctx, "late", "")
 				require.ErrorIs(t, err, client.ErrNotSaved)
 				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved)
+				require.ErrorIs(t, c.admin.RevokeToken(c.ctx, info.ID), client.ErrNotSaved, "a repeated revocation")
 				_, err = c.admin.CreateNamespace(c.ctx, admin.NamespaceSpec{Name: "late", Origin: "files/data"})
 				require.ErrorIs(t, err, client.ErrNotSaved)
 				c.awaitReasons(health.StateFailing)

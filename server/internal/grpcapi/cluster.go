@@ -127,7 +127,14 @@ func (s clusterService) RevokeToken(
 	if err := s.backend().State.CheckRevocation(); err != nil {
 		return nil, err
 	}
-	if err := s.backend().Meta.RevokeToken(ctx, req); err != nil {
+	err := s.backend().Meta.RevokeToken(ctx, req)
+	// An earlier attempt may have revoked the token, so a client that retries takes its absence for success.
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN && s.awaitSaved(ctx) != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
+			"no token has ID %q, but the cluster's state may still have it, and a successor would then accept it; "+
+				"see kvctl token ls and kvctl cluster health", req.GetId())
+	}
+	if err != nil {
 		return nil, err
 	}
 	if err := s.backend().Sessions.AwaitOwner(ctx, req.GetId()); err != nil {
