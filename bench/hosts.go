@@ -243,6 +243,12 @@ func (o *hostsBench) reportScenario(s hostsScenario) {
 					o.add(measured(name, u.took.Seconds()/kvd[i].took.Seconds(), "of "+baselineNames[system]))
 				}
 			}
+			if kvd != nil && p.costs != nil {
+				for _, c := range p.costs(kvd[i], o.sizes()) {
+					c.Name = name + ": " + c.Name
+					o.add(c)
+				}
+			}
 		}
 	}
 }

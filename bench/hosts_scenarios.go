@@ -3,10 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/s3test"
@@ -35,6 +38,9 @@ type hostsPhase struct {
 	// continues adds the phase to the previous measurement instead of starting a new one.
 	continues bool
 	minimum   func(workSizes) minimum
+	// floor is the same transfer without any system. It is timed on kvd's hosts, just before the phase.
+	floor step
+	costs func(usage, workSizes) []result // of kvd
 }
 
 type step func(*trial, context.Context) error
@@ -120,12 +126,16 @@ var hostsScenarios = []hostsScenario{
 				prepare: []step{(*trial).startAll},
 				run:     []step{(*trial).save},
 				minimum: workSizes.save,
+				floor:   (*trial).sendToNeighbors,
+				costs:   saveCosts,
 			},
 			{
 				name:    "save",
 				prepare: []step{(*trial).liftLimits, (*trial).flush},
 				run:     []step{(*trial).save},
 				minimum: workSizes.save,
+				floor:   (*trial).sendToNeighbors,
+				costs:   saveCosts,
 			},
 			{
 				name:      "save and flush",
@@ -138,6 +148,7 @@ var hostsScenarios = []hostsScenario{
 				prepare: []step{(*trial).verifyBucket, (*trial).restartRanks},
 				run:     []step{(*trial).restore},
 				minimum: workSizes.local,
+				costs:   restoreCosts,
 			},
 		},
 	},
@@ -228,6 +239,45 @@ func (t *trial) save(ctx context.Context) error {
 		return nil
 	}
 	return t.flush(ctx)
+}
+
+// sendToNeighbors has each host send as many bytes as its part of a checkpoint to the next, over plain TCP.
+func (t *trial) sendToNeighbors(ctx context.Context) error {
+	part := largeFile{Size: int64(t.bench.checkpointSize)}
+	var g errgroup.Group
+	for i, from := range t.hosts {
+		to := t.hosts[(i+1)%len(t.hosts)]
+		g.Go(func() error {
+			l, err := to.Listen(to.Addr + ":0")
+			if err != nil {
+				return err
+			}
+			defer l.Close()
+			out, err := from.Dial(ctx, l.Addr().String())
+			if err != nil {
+				return err
+			}
+			return transfer(out, l, part.writeTo, func(r io.Reader) error {
+				_, err := io.Copy(io.Discard, r)
+				return err
+			})
+		})
+	}
+	return g.Wait()
+}
+
+func saveCosts(u usage, s workSizes) []result {
+	return []result{
+		checkpointTraffic(u, s),
+		cost("time", u.took.Seconds()/u.floor.Seconds(), "times that of sending it to a neighbor"),
+		cost("CPU, all nodes", u.cacheCPU.Seconds()/(s.checkpoint/(1<<30)), "s per GiB"),
+	}
+}
+
+func restoreCosts(u usage, s workSizes) []result { return []result{checkpointTraffic(u, s)} }
+
+func checkpointTraffic(u usage, s workSizes) result {
+	return cost("bytes between hosts", float64(u.betweenHosts())/s.checkpoint, "times the checkpoint's size")
 }
 
 // flush returns when the bucket has the checkpoint.

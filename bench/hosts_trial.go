@@ -159,6 +159,10 @@ func (t *trial) runPhases(ctx context.Context, phases []hostsPhase) (usages []us
 		if err := t.runSteps(ctx, p.prepare); err != nil {
 			return nil, fmt.Errorf("prepare %s: %w", p.name, err)
 		}
+		floor, err := t.timeFloor(ctx, p)
+		if err != nil {
+			return nil, fmt.Errorf("measure the floor of %s: %w", p.name, err)
+		}
 		if !p.continues {
 			if begin, err = t.begin(ctx); err != nil {
 				return nil, err
@@ -170,6 +174,7 @@ func (t *trial) runPhases(ctx context.Context, phases []hostsPhase) (usages []us
 			return nil, errors.Join(runErr, err)
 		}
 		u := end.since(begin)
+		u.floor = floor
 		if runErr != nil {
 			return nil, fmt.Errorf("%s, after %v: %w", p.name, u, runErr)
 		}
@@ -177,6 +182,19 @@ func (t *trial) runPhases(ctx context.Context, phases []hostsPhase) (usages []us
 		usages = append(usages, u)
 	}
 	return usages, nil
+}
+
+// timeFloor returns the time of a phase's floor, or zero if the trial needs none.
+func (t *trial) timeFloor(ctx context.Context, p hostsPhase) (time.Duration, error) {
+	if _, isKVD := t.system.(*kvdHosts); !isKVD || p.floor == nil {
+		return 0, nil
+	}
+	begin, err := t.begin(ctx)
+	if err != nil {
+		return 0, err
+	}
+	err = p.floor(t, ctx)
+	return time.Since(begin.at), err
 }
 
 func (t *trial) runSteps(ctx context.Context, steps []step) error {
@@ -326,7 +344,7 @@ func (t *trial) readCounters(ctx context.Context) (c counters, err error) {
 
 // usage is what one phase took.
 type usage struct {
-	took               time.Duration
+	took, floor        time.Duration
 	bucket             netns.Traffic
 	hosts              []netns.Traffic
 	requests           int64 // to the bucket

@@ -45,8 +45,12 @@ func (f largeFile) write(root string) error {
 	if err != nil {
 		return err
 	}
-	_, err = io.CopyBuffer(struct{ io.Writer }{out}, f.contents(), make([]byte, mib)) // os.File would use 32 KiB
-	return errors.Join(err, out.Sync(), out.Close())
+	return errors.Join(f.writeTo(out), out.Sync(), out.Close())
+}
+
+func (f largeFile) writeTo(w io.Writer) error {
+	_, err := io.CopyBuffer(struct{ io.Writer }{w}, f.contents(), make([]byte, mib)) // ReadFrom would use 32 KiB
+	return err
 }
 
 // A fileVerifier is a writer that accepts only the bytes of a file, from offset on.

@@ -6,6 +6,7 @@ import (
 	_ "embed"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"os/exec"
@@ -32,7 +33,10 @@ const (
 )
 
 // checkpointTimes holds the seconds that one client takes for each step.
-type checkpointTimes struct{ save, flush, read float64 }
+type checkpointTimes struct {
+	save, flush, read float64
+	saveCPU, flushCPU float64 // of all nodes
+}
 
 // measureCheckpoint compares a Python job that saves and restores a checkpoint through kvd with one
 // that uses boto3. Both restore it in a new process, like a restarted job.
@@ -58,7 +62,8 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 		bucket.Delete(checkpointKey)
 		runtime.GC()
 	}
-	var save, flush, both, read, floor []float64 // throughput relative to boto3's, by round
+	var save, flush, both, read, floor, disk []float64 // throughput relative to boto3's, by round
+	var saveCPU, flushCPU []float64                    // in seconds per GiB
 	for range checkpointRounds {
 		emptyOrigin()
 		boto, err := o.checkpointWithBoto3(ctx, s3.URL, path)
@@ -71,6 +76,11 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 			return err
 		}
 		floor = append(floor, boto.save/plain.Seconds())
+		copies, err := o.writeCopies()
+		if err != nil {
+			return err
+		}
+		disk = append(disk, boto.save/copies.Seconds())
 		emptyOrigin()
 		o.withCluster(ctx, "checkpoint", func(ctx context.Context, c *loadCluster) error {
 			kvd, err := o.checkpointWithKvd(ctx, c, path)
@@ -81,6 +91,8 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 			flush = append(flush, boto.save/kvd.flush)
 			both = append(both, boto.save/(kvd.save+kvd.flush))
 			read = append(read, boto.read/kvd.read)
+			saveCPU = append(saveCPU, kvd.saveCPU/o.checkpoint.gib())
+			flushCPU = append(flushCPU, kvd.flushCPU/o.checkpoint.gib())
 			o.report.Notes = append(o.report.Notes, fmt.Sprintf(
 				"checkpoint: kvd saves in %.2f s, flushes in %.2f s and reads in %.2f s; "+
 					"boto3 uploads in %.2f s and downloads in %.2f s",
@@ -93,11 +105,21 @@ func (o *loadBench) measureCheckpoint(ctx context.Context) error {
 	}
 	const upload = "boto3's upload_file"
 	o.add(medianRatio("save a checkpoint from Python", save, upload),
+		medianRatio("floor: two copies on the disk", disk, upload),
+		medianCost("save a checkpoint: CPU, all nodes", saveCPU, "s per GiB"),
 		medianRatio("flush a checkpoint", flush, upload),
+		medianCost("flush a checkpoint: CPU, all nodes", flushCPU, "s per GiB"),
 		medianRatio("floor: plain PUTs from one buffer", floor, upload),
 		medianRatio("save and flush a checkpoint", both, upload),
 		medianRatio("read a checkpoint back", read, "boto3's download_file"))
 	return nil
+}
+
+// writeCopies returns the time that the disk needs for two copies of the checkpoint.
+func (o *loadBench) writeCopies() (time.Duration, error) {
+	return fillFiles(o.benchRun.dir, 2, func(path string) error {
+		return writeDirect(path, largeFile{Size: int64(o.checkpoint)}.contents())
+	})
 }
 
 // putParts returns the time that it takes to send size bytes to an object's URL, in as many requests at
@@ -133,9 +155,8 @@ func putParts(ctx context.Context, url string, size int64) (time.Duration, error
 
 func (o *loadBench) checkpointWithBoto3(ctx context.Context, endpoint, path string) (t checkpointTimes, err error) {
 	o.logf("checkpoint: boto3")
-	if err := o.runPython(
-		ctx, checkpointScript, []string{"boto3", endpoint, originBucket, checkpointKey, path}, &t.save,
-	); err != nil {
+	args := []string{"boto3", endpoint, originBucket, checkpointKey, path}
+	if err := o.runPython(ctx, checkpointScript, args, io.Discard, &t.save); err != nil {
 		return t, err
 	}
 	download := path + ".download"
@@ -152,11 +173,13 @@ func (o *loadBench) checkpointWithKvd(ctx context.Context, c *loadCluster, path 
 	}
 	o.logf("checkpoint: kvd")
 	endpoints := strings.Join(c.Endpoints(), ",")
-	if err := o.runPython(
-		ctx, checkpointScript, []string{"kvd", endpoints, checkpointNamespace, checkpointKey, path}, &t.save, &t.flush,
-	); err != nil {
+	args := []string{"kvd", endpoints, checkpointNamespace, checkpointKey, path}
+	cpu := &cpuSampler{pids: clusterPIDs(c.Cluster)}
+	if err := o.runPython(ctx, checkpointScript, args, cpu, &t.save, &t.flush); err != nil {
 		return t, err
 	}
+	t.saveCPU = (cpu.samples[1] - cpu.samples[0]).Seconds()
+	t.flushCPU = (cpu.samples[2] - cpu.samples[1]).Seconds()
 	t.read, err = o.readCheckpoint(ctx, "kvd", endpoints, checkpointNamespace, checkpointKey)
 	return t, err
 }
@@ -164,20 +187,41 @@ func (o *loadBench) checkpointWithKvd(ctx context.Context, c *loadCluster, path 
 // readCheckpoint runs objectScript and returns the seconds that its read took.
 func (o *loadBench) readCheckpoint(ctx context.Context, args ...string) (seconds float64, err error) {
 	var size float64
-	err = o.runPython(ctx, objectScript, args, &size, &seconds)
+	err = o.runPython(ctx, objectScript, args, io.Discard, &size, &seconds)
 	if err == nil && size != float64(o.checkpoint) {
 		err = fmt.Errorf("read the checkpoint with %s: got %.0f bytes, want %d", args[0], size, o.checkpoint)
 	}
 	return seconds, err
 }
 
-// runPython runs a script and stores the first numbers that it prints in results.
-func (o *loadBench) runPython(ctx context.Context, script string, args []string, results ...any) error {
-	out, _, err := runProgram(exec.CommandContext(ctx, o.python, append([]string{"-c", script}, args...)...))
-	if err == nil {
-		_, err = fmt.Sscan(string(out), results...)
+// runPython runs a script and stores the first numbers that it prints in results. observer gets the output
+// as it is printed.
+func (o *loadBench) runPython(
+	ctx context.Context, script string, args []string, observer io.Writer, results ...any,
+) error {
+	var out bytes.Buffer
+	cmd := exec.CommandContext(ctx, o.python, append([]string{"-c", script}, args...)...)
+	cmd.Stdout = io.MultiWriter(observer, &out)
+	cmd.Stderr = os.Stderr
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("run %s: %w", cmd.Path, err)
 	}
+	_, err := fmt.Fscan(&out, results...)
 	return err
+}
+
+// A cpuSampler is a writer that records the CPU time of some processes at the end of each line.
+type cpuSampler struct {
+	pids    []int
+	samples []time.Duration
+}
+
+func (s *cpuSampler) Write(p []byte) (int, error) {
+	cpu, _ := cpuTime(s.pids) // withCluster reports the nodes that have exited
+	for range bytes.Count(p, []byte("\n")) {
+		s.samples = append(s.samples, cpu)
+	}
+	return len(p), nil
 }
 
 // verifyCheckpoint checks that the origin has the checkpoint's bytes.

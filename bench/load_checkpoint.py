@@ -1,4 +1,7 @@
-"""Stores a file as one object, and prints the seconds that each step took."""
+"""Stores a file as one object, and prints the seconds that each step took.
+
+It also prints an empty line as the first step begins. Each line is flushed, to mark that moment.
+"""
 
 import shutil
 import sys
@@ -31,8 +34,9 @@ def with_kvd(endpoints, namespace, key, path):
 
 steps = {"boto3": with_boto3, "kvd": with_kvd}[sys.argv[1]](*sys.argv[2:])
 next(steps)
+print(flush=True)
 start = time.perf_counter()
 for _ in steps:
     now = time.perf_counter()
-    print(now - start)
+    print(now - start, flush=True)
     start = now

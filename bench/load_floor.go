@@ -21,7 +21,7 @@ import (
 func (o *loadBench) measureFloor() error {
 	self := []int{os.Getpid()}
 	before, _ := cpuTime(self)
-	took, err := fillPerNode(o.benchRun.dir, func(path string) error {
+	took, err := fillFiles(o.benchRun.dir, kvdNodes, func(path string) error {
 		return overLoopback(
 			func(w io.Writer) error { return o.data.writeTo(w, o.samples) },
 			func(r io.Reader) error { return writeDirect(path, r) })
@@ -47,6 +47,11 @@ func overLoopback(send func(io.Writer) error, receive func(io.Reader) error) err
 	if err != nil {
 		return err
 	}
+	return transfer(out, l, send, receive)
+}
+
+// transfer connects send to receive through a connection that has been made to l, and closes that.
+func transfer(out net.Conn, l net.Listener, send func(io.Writer) error, receive func(io.Reader) error) error {
 	in, err := l.Accept()
 	if err != nil {
 		return errors.Join(err, out.Close())

@@ -132,7 +132,7 @@ func (s *syncingFile) Write(p []byte) (int, error) {
 
 // diskLimit returns the time needed to fill and sync one file per node concurrently.
 func diskLimit(dir string, fill func(io.Writer) error) (time.Duration, error) {
-	return fillPerNode(dir, func(path string) error {
+	return fillFiles(dir, kvdNodes, func(path string) error {
 		f, err := os.Create(path)
 		if err != nil {
 			return err
@@ -141,8 +141,8 @@ func diskLimit(dir string, fill func(io.Writer) error) (time.Duration, error) {
 	})
 }
 
-// fillPerNode calls fill concurrently with one temporary path per node, and returns the time taken.
-func fillPerNode(dir string, fill func(path string) error) (time.Duration, error) {
+// fillFiles calls fill concurrently with n temporary paths, and returns the time taken.
+func fillFiles(dir string, n int, fill func(path string) error) (time.Duration, error) {
 	dir = filepath.Join(dir, "disk-limit")
 	if err := errors.Join(os.Mkdir(dir, 0o700), syncDisk(dir)); err != nil {
 		return 0, err
@@ -150,7 +150,7 @@ func fillPerNode(dir string, fill func(path string) error) (time.Duration, error
 	defer os.RemoveAll(dir)
 	var g errgroup.Group
 	start := time.Now()
-	for i := range kvdNodes {
+	for i := range n {
 		g.Go(func() error { return fill(filepath.Join(dir, fmt.Sprint(i))) })
 	}
 	err := g.Wait()

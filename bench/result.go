@@ -29,6 +29,13 @@ func medianRatio(name string, ratios []float64, baseline string) result {
 	return r
 }
 
+// medianCost returns the median and range of the rounds' costs.
+func medianCost(name string, costs []float64, unit string) result {
+	r := cost(name, median(costs), unit)
+	r.Range = []float64{slices.Min(costs), slices.Max(costs)}
+	return r
+}
+
 // divide returns the ratio of each round, in which slow changes of the machine's speed cancel out.
 func divide(rates, baseline []float64) []float64 {
 	ratios := make([]float64, len(rates))
