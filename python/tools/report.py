@@ -40,6 +40,17 @@ SUMMARY = {  # label: section, name and baseline of the result
     "Cached epoch, shared memory": ("epoch", "resident epoch over shm", "the page cache"),
     "Cached epoch, TCP": ("epoch", "resident epoch over TCP", "Valkey"),
 }
+CHECKPOINT = {  # label: section and name of the result
+    "All hosts save: bytes between hosts": ("hosts", "save, slow bucket: bytes between hosts"),
+    "All hosts save: time": ("hosts", "save, slow bucket: time"),
+    "All hosts save: throughput": ("hosts", "save, slow bucket"),
+    "All hosts save: CPU of the nodes": ("hosts", "save, slow bucket: CPU, all nodes"),
+    "Restore: bytes between hosts": ("hosts", "restore, slow bucket: bytes between hosts"),
+    "One host saves: throughput": ("load", "save a checkpoint from Python"),
+    "One host saves: what its disk allows": ("load", "floor: two copies on the disk"),
+    "One host saves: CPU of the nodes": ("load", "save a checkpoint: CPU, all nodes"),
+    "One host flushes: throughput": ("load", "flush a checkpoint"),
+}
 BUCKET_LINKS = "slow", "fast"
 HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
 CPU_BOUND = 10  # percent of idle CPU time
@@ -182,6 +193,19 @@ def render_hosts(report):
     return table(["Task", *headings], rows)
 
 
+def render_checkpoint(reports):
+    """Return a table of the results in CHECKPOINT."""
+
+    def find(section, name):
+        for result in reports[section].get("results") or []:
+            if result["name"] == name and result["unit"] != f"of {HOSTS_BASELINES['rclone']}":
+                return describe(result), spread(result)
+        return "not measured", ""
+
+    rows = [(label, *find(*key)) for label, key in CHECKPOINT.items()]
+    return table(["Measurement", "Result", "Range of rounds"], rows)
+
+
 def summarize(reports):
     """Return the results in SUMMARY that exist, by label."""
     ratios = {
@@ -215,6 +239,7 @@ def main():
     regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
     regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}
     regions["links"] = render_hosts(reports["hosts"])
+    regions["checkpoint"] = render_checkpoint(reports)
     summary = summarize(reports)
     regions["summary"] = render_summary(summary)
     replace_regions(ROOT / "docs/performance.md", regions)
