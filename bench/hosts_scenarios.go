@@ -270,7 +270,6 @@ func saveCosts(u usage, s workSizes) []result {
 	return []result{
 		checkpointTraffic(u, s),
 		cost("time", u.took.Seconds()/u.floor.Seconds(), "times that of sending it to a neighbor"),
-		cost("CPU, all nodes", u.cacheCPU.Seconds()/(s.checkpoint/(1<<30)), "s per GiB"),
 	}
 }
 

@@ -48,9 +48,16 @@ func (f largeFile) write(root string) error {
 	return errors.Join(f.writeTo(out), out.Sync(), out.Close())
 }
 
+// writeTo writes the contents from memory, as a job writes its tensors.
 func (f largeFile) writeTo(w io.Writer) error {
-	_, err := io.CopyBuffer(struct{ io.Writer }{w}, f.contents(), make([]byte, mib)) // ReadFrom would use 32 KiB
-	return err
+	for off := int64(0); off < f.Size; {
+		n, err := w.Write(f.bytesAt(off, int(min(f.Size-off, mib))))
+		if err != nil {
+			return err
+		}
+		off += int64(n)
+	}
+	return nil
 }
 
 // A fileVerifier is a writer that accepts only the bytes of a file, from offset on.

@@ -113,7 +113,7 @@ func (s kvdSource) store(ctx context.Context, f largeFile) error {
 	if err != nil {
 		return err
 	}
-	_, _ = io.CopyBuffer(w, f.contents(), make([]byte, mib)) // Close returns any error
+	_ = f.writeTo(w) // Close returns any error
 	return w.Close()
 }
 

@@ -44,7 +44,6 @@ CHECKPOINT = {  # label: section and name of the result
     "All hosts save: bytes between hosts": ("hosts", "save, slow bucket: bytes between hosts"),
     "All hosts save: time": ("hosts", "save, slow bucket: time"),
     "All hosts save: throughput": ("hosts", "save, slow bucket"),
-    "All hosts save: CPU of the nodes": ("hosts", "save, slow bucket: CPU, all nodes"),
     "Restore: bytes between hosts": ("hosts", "restore, slow bucket: bytes between hosts"),
     "One host saves: throughput": ("load", "save a checkpoint from Python"),
     "One host saves: what its disk allows": ("load", "floor: two copies on the disk"),
