@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -60,6 +61,9 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 		return 0, w.err
 	}
 	if w.upload == nil && len(w.inline)+len(p) <= w.ns.inlineLimit() {
+		if len(p) > cap(w.inline)-len(w.inline) { // append alone would allocate five times the final size
+			w.inline = slices.Grow(w.inline, max(len(p), len(w.inline)))
+		}
 		w.inline = append(w.inline, p...)
 		return len(p), nil
 	}

@@ -1,6 +1,7 @@
 package upload
 
 import (
+	"slices"
 	"sync"
 
 	"google.golang.org/grpc/mem"
@@ -66,7 +67,7 @@ type loan struct {
 	mu     sync.Mutex
 	memory *rdma.Memory
 	failed bool  // the memory could not be allocated
-	free   []int // offsets; the most recently used is last
+	free   []int // offsets, in ascending order, so that few pages are ever touched
 	closed bool
 }
 
@@ -80,8 +81,8 @@ func (l *loan) get(size int) *buffer {
 	if len(l.free) == 0 || l.closed {
 		return nil
 	}
-	offset := l.free[len(l.free)-1]
-	l.free = l.free[:len(l.free)-1]
+	offset := l.free[0]
+	l.free = slices.Delete(l.free, 0, 1)
 	return &buffer{data: l.memory.Bytes()[offset:][:0:size], loan: l, offset: offset}
 }
 
@@ -92,7 +93,7 @@ func (l *loan) allocateLocked() {
 		return
 	}
 	l.memory = memory
-	for i := lentBuffers - 1; i >= 0; i-- {
+	for i := range lentBuffers {
 		l.free = append(l.free, i*lentBufferSize)
 	}
 }
@@ -100,7 +101,8 @@ func (l *loan) allocateLocked() {
 func (l *loan) put(offset int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.free = append(l.free, offset)
+	i, _ := slices.BinarySearch(l.free, offset)
+	l.free = slices.Insert(l.free, i, offset)
 	l.freeIfUnusedLocked()
 }
 
