@@ -367,6 +367,7 @@ func (n *Node) openDataServices() {
 		Dial:            n.peers.ConnTo,
 		DiskAvailable:   n.roomForWrites,
 		PieceBytes:      func() uint64 { return uint64(n.pieces.Bytes()) },
+		AwaitWriters:    n.holder.AwaitWriters,
 		FollowsOrigins:  n.cfg.OriginTTL > 0,
 		Chunks:          n.chunks,
 		Router:          n.router,

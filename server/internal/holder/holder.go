@@ -65,6 +65,7 @@ type Service struct {
 	cfg      Config
 	buffer   *writeBuffer
 	received *prometheus.CounterVec
+	writes   activity // the requests of writers
 
 	mu   sync.Mutex
 	open map[uint64]*openCopy // by copy ID
@@ -110,6 +111,9 @@ func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 	}
 	return drives
 }
+
+// AwaitWriters returns once no writer is waiting for this node to take its chunks, or ctx is done.
+func (s *Service) AwaitWriters(ctx context.Context) { s.writes.awaitIdle(ctx) }
 
 // parse returns the name of an assigned copy.
 func parse(a *kvdv1.Assignment) (piece.ID, error) {

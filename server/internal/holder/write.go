@@ -67,6 +67,8 @@ func (s *Service) fromWriter(
 	if p := auth.FromContext(ctx); d.owner != p.ID() || !d.isFirst() {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v has not opened this piece on this node", p)
 	}
+	s.writes.begin()
+	defer s.writes.end()
 	b, err := s.receive(ctx, d, s.buffer.fromWriters, from)
 	if err != nil {
 		return nil, err

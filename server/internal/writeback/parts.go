@@ -21,6 +21,8 @@ const (
 	// to upload a part. That is long, because all nodes may be sharing a slow link to the origin.
 	partTimeout = 30 * time.Second
 	timePerMiB  = 4 * time.Second
+	// maxYield is how long a part waits for a save. It is below minPatience, so that the node does not seem slow.
+	maxYield = time.Second
 )
 
 // holdersOf returns the nodes that can send a range of a value with the least help from others.
@@ -94,6 +96,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	if err != nil {
 		return "", err
 	}
+	s.yieldToWriters(ctx, ns)
 	release, err := o.Reserve(ctx, int(m.Size))
 	if err != nil {
 		return "", err
@@ -107,4 +110,15 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
 	part, err := o.PutPart(ctx, upload, origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}, *data)
 	return part.Tag, err
+}
+
+// yieldToWriters lets a save use this node's link and drives first, because a job is waiting for it. The first
+// files of a checkpoint would otherwise be uploaded at the expense of the last.
+func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
+	if ns.GetName() == s.cfg.WriteThrough { // its writers wait for the upload too
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, maxYield)
+	defer cancel()
+	s.cfg.AwaitWriters(ctx)
 }

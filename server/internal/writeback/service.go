@@ -129,6 +129,8 @@ type Config struct {
 	Sightings  origin.Sightings
 	// AwaitPermit returns nil once this node may send a request that changes a namespace's origin.
 	AwaitPermit func(ctx context.Context, namespace uint32) error
+	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is done.
+	AwaitWriters func(context.Context)
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
