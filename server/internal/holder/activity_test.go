@@ -1,0 +1,35 @@
+package holder
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestAwaitIdle(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var a activity
+		wait := func() time.Duration {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			start := time.Now()
+			a.awaitIdle(ctx)
+			return time.Since(start)
+		}
+		require.Zero(t, wait())
+
+		a.begin()
+		a.begin()
+		time.AfterFunc(time.Second, a.end)
+		time.AfterFunc(2*time.Second, func() {
+			a.end()
+			a.begin()
+		})
+		require.Equal(t, 2*time.Second, wait(), "a moment without operations is enough")
+		time.Sleep(time.Second)
+		require.Equal(t, time.Minute, wait())
+	})
+}
