@@ -1,7 +1,6 @@
 package origin
 
 import (
-	"bytes"
 	"context"
 	"hash/crc32"
 	"io"
@@ -13,15 +12,15 @@ import (
 // reads fail, so they cannot send wrong bytes.
 type Payload struct {
 	ctx      context.Context // of the attempt
-	data     []byte
+	segments [][]byte
 	progress func()
 
 	mu      sync.Mutex
 	revoked bool
 }
 
-func newPayload(ctx context.Context, data []byte) *Payload {
-	return &Payload{ctx: ctx, data: data, progress: watchdogOf(ctx).progress}
+func newPayload(ctx context.Context, segments ...[]byte) *Payload {
+	return &Payload{ctx: ctx, segments: segments, progress: watchdogOf(ctx).progress}
 }
 
 func (p *Payload) revoke() {
@@ -31,10 +30,20 @@ func (p *Payload) revoke() {
 }
 
 // Size returns the number of bytes.
-func (p *Payload) Size() int64 { return int64(len(p.data)) }
+func (p *Payload) Size() (size int64) {
+	for _, s := range p.segments {
+		size += int64(len(s))
+	}
+	return size
+}
 
 // Checksum returns the CRC-32 of the bytes. Call it only on the attempt's goroutine.
-func (p *Payload) Checksum(table *crc32.Table) uint32 { return crc32.Checksum(p.data, table) }
+func (p *Payload) Checksum(table *crc32.Table) (sum uint32) {
+	for _, s := range p.segments {
+		sum = crc32.Update(sum, table, s)
+	}
+	return sum
+}
 
 // Open returns a reader of the bytes. Reading counts as progress of the attempt.
 func (p *Payload) Open() *io.SectionReader { return io.NewSectionReader(p, 0, p.Size()) }
@@ -50,5 +59,14 @@ func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
 		return 0, err
 	}
 	p.progress()
-	return bytes.NewReader(p.data).ReadAt(b, off)
+	n := 0
+	for _, s := range p.segments {
+		skipped := min(off, int64(len(s)))
+		off -= skipped
+		n += copy(b[n:], s[skipped:])
+		if n == len(b) {
+			return n, nil
+		}
+	}
+	return n, io.EOF
 }

@@ -388,11 +388,11 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 	return u, o.wrap("upload", w.Key, err)
 }
 
-// PutPart uploads a part, and returns p with its Tag. A part can
+// PutPart uploads the concatenation of some segments as a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
-func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, data []byte) (Part, error) {
+func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, segments ...[]byte) (Part, error) {
 	err := o.invisibleWrite(ctx, func(ctx context.Context) (err error) {
-		payload := newPayload(ctx, data)
+		payload := newPayload(ctx, segments...)
 		defer payload.revoke()
 		p.Tag, err = o.driver.PutPart(ctx, u, p, payload)
 		return err

@@ -110,13 +110,24 @@ func (s *Store) absence() error {
 	return ErrNotFound
 }
 
-// ReadAt is like Read, but fills dst with exactly the bytes at off.
+// Load is like Read, but returns exactly the n bytes at off in a buffer of its own. Unless it fails, the caller
+// must call free once it no longer needs them.
+func (s *Store) Load(ctx context.Context, c Chunk, off, n int) (data []byte, free func(), err error) {
+	buf := newHeapBuffer(c.BufferSize(off, n))
+	b, err := s.Read(ctx, c, off, n, buf)
+	if err != nil {
+		buf.Release()
+		return nil, nil, err
+	}
+	return buf.Bytes()[b.Offset+off-b.Start:][:n], buf.Release, nil
+}
+
+// ReadAt is like Load, but copies the bytes to dst.
 func (s *Store) ReadAt(ctx context.Context, c Chunk, dst []byte, off int) error {
-	buf := newHeapBuffer(c.BufferSize(off, len(dst)))
-	defer buf.Release()
-	b, err := s.Read(ctx, c, off, len(dst), buf)
+	data, free, err := s.Load(ctx, c, off, len(dst))
 	if err == nil {
-		copy(dst, buf.Bytes()[b.Offset+off-b.Start:])
+		copy(dst, data)
+		free()
 	}
 	return err
 }

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -233,43 +232,30 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read Read, chunks []*Chunk) {
 	}
 }
 
-// parallelReads is the number of a value's chunks that ReadWritten reads at a time.
-const parallelReads = 4
-
-// ReadWritten fills dst with a value that is in pieces, from this node's copies where it has them.
-func (r *Reader) ReadWritten(ctx context.Context, namespace uint32, m layout.Manifest, dst []byte) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(parallelReads)
-	for span := range m.Spans(0, int64(len(dst))) {
-		part := dst[:span.Length]
-		dst = dst[span.Length:]
-		group.Go(func() error { return r.readSpan(ctx, namespace, span, part) })
-	}
-	return group.Wait()
-}
-
-func (r *Reader) readSpan(ctx context.Context, namespace uint32, s layout.Span, dst []byte) error {
+// loadSpan reads a span from this node's copy if it can, and otherwise from the other holders.
+func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
 	c := WrittenChunk(s.ID, s.Index, s.ChunkLen)
 	own, cancel := context.WithTimeout(ctx, OwnCopyTimeout)
 	defer cancel()
-	if r.cfg.Pieces.ReadAt(own, c.inPiece(namespace), dst, s.Offset) == nil {
-		return nil
+	if data, free, err := r.cfg.Pieces.Load(own, c.inPiece(namespace), s.Offset, s.Length); err == nil {
+		return segment{data, free}, nil
 	}
 	ns, err := r.cfg.Namespaces.NamespaceByID(ctx, namespace)
 	if err != nil {
-		return err
+		return segment{}, err
 	}
+	var loaded segment
 	r.FromHolders(ctx, Read{Namespace: ns, Chunks: []*Chunk{c}, Use: func(_ *Chunk, data *[]byte) {
-		copy(dst, (*data)[s.Offset:])
-		protoalias.Buffers.Put(data)
+		loaded.data = (*data)[s.Offset:][:s.Length]
+		loaded.free = func() { protoalias.Buffers.Put(data) }
 	}})
 	switch reason := rpcerr.ReasonOf(c.Err); {
 	case c.Used:
-		return nil
+		return loaded, nil
 	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, reason == kvdv1.ErrorDetail_REASON_VALUE_LOST:
-		return fmt.Errorf("chunk %d is missing", s.Index)
+		return segment{}, fmt.Errorf("chunk %d is missing", s.Index)
 	}
-	return c.Err
+	return segment{}, c.Err
 }
 
 // Call sends a request to another node, and ends it if that node hangs.

@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"context"
+	"slices"
 	"sync"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -102,9 +103,12 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 
 // Read implements Cluster.
 func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
-	data := make([]byte, m.Size)
-	err := l.cfg.Chunks.ReadWritten(ctx, l.ns.GetId(), m, data)
-	return data, err
+	segments, free, err := l.cfg.Chunks.LoadWritten(ctx, l.ns.GetId(), m)
+	if err != nil {
+		return nil, err
+	}
+	defer free()
+	return slices.Concat(segments...), nil
 }
 
 // SendPart implements Cluster.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/fsm"
@@ -102,13 +101,14 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 		return "", err
 	}
 	defer release()
-	data := protoalias.Buffers.Get(int(m.Size))
-	defer protoalias.Buffers.Put(data)
-	if err := s.cfg.Chunks.ReadWritten(ctx, ns.GetId(), m, *data); err != nil {
+	segments, free, err := s.cfg.Chunks.LoadWritten(ctx, ns.GetId(), m)
+	if err != nil {
 		return "", err
 	}
+	defer free()
 	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
-	part, err := o.PutPart(ctx, upload, origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}, *data)
+	part := origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}
+	part, err = o.PutPart(ctx, upload, part, segments...)
 	return part.Tag, err
 }
 

@@ -1,0 +1,62 @@
+package chunks
+
+import (
+	"context"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// parallelReads is the number of a value's chunks that LoadWritten reads at a time.
+const parallelReads = 4
+
+// A segment is some bytes of a value.
+type segment struct {
+	data []byte
+	free func() // nil unless they are in a pooled buffer
+}
+
+// LoadWritten reads a value that is in pieces, from this node's copies where it has them. It returns consecutive
+// segments, most of which are the buffers into which they were read. They take at most twice the value's size.
+// Unless it fails, the caller must call free once it no longer needs them.
+func (r *Reader) LoadWritten(
+	ctx context.Context, namespace uint32, m layout.Manifest,
+) (data [][]byte, free func(), err error) {
+	spans := slices.Collect(m.Spans(0, m.Size))
+	segments := make([]segment, len(spans))
+	free = func() {
+		for _, s := range segments {
+			if s.free != nil {
+				s.free()
+			}
+		}
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(parallelReads)
+	for i, span := range spans {
+		group.Go(func() error {
+			s, err := r.loadSpan(ctx, namespace, span)
+			segments[i] = s.compact()
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
+		free()
+		return nil, nil, err
+	}
+	for _, s := range segments {
+		data = append(data, s.data)
+	}
+	return data, free, nil
+}
+
+// compact copies a short segment, which may be in a buffer for a whole chunk.
+func (s segment) compact() segment {
+	if s.free == nil || len(s.data) > layout.ChunkSize/2 {
+		return s
+	}
+	defer s.free()
+	return segment{data: slices.Clone(s.data)}
+}
