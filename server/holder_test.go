@@ -358,4 +358,15 @@ func TestSaveAvoidsGRPC(t *testing.T) {
 		require.Zero(t, counted(t, n, "kvd_cache_grpc_bytes_total", ""))
 		require.Zero(t, counted(t, n, "kvd_cache_peer_bytes_total", ""))
 	}
+
+	// A writer without a node on its host needs gRPC, but only for the first copy.
+	c.cfg.HostID = "a host without a node"
+	remote := c.dial("runs")
+	_, err = remote.Put(c.ctx, []byte("remote"), value)
+	require.NoError(t, err)
+	require.Contains(t, []string{"grpc,shm and tcp", "shm,tcp and grpc,tcp"},
+		receivedOver(t, c.nodes[0])+" and "+receivedOver(t, c.nodes[1]))
+	got, err = remote.Get(c.ctx, []byte("remote"))
+	require.NoError(t, err)
+	require.True(t, slices.Equal(value, got.Data))
 }
