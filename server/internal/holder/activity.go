@@ -31,16 +31,18 @@ func (a *activity) end() {
 	}
 }
 
-// awaitIdle returns once there has been a moment without operations, or ctx is done.
-func (a *activity) awaitIdle(ctx context.Context) {
+// awaitIdle returns once there has been a moment without operations, or ctx is done. It reports whether
+// there were any.
+func (a *activity) awaitIdle(ctx context.Context) (waited bool) {
 	a.mu.Lock()
 	idle := a.idle
 	a.mu.Unlock()
 	if idle == nil {
-		return
+		return false
 	}
 	select {
 	case <-idle:
 	case <-ctx.Done():
 	}
+	return true
 }

@@ -16,7 +16,8 @@ func TestAwaitIdle(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			start := time.Now()
-			a.awaitIdle(ctx)
+			waited := a.awaitIdle(ctx)
+			require.Equal(t, time.Since(start) > 0, waited)
 			return time.Since(start)
 		}
 		require.Zero(t, wait())

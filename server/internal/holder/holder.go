@@ -21,6 +21,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
@@ -28,6 +29,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/chunks"
@@ -65,7 +67,7 @@ type Service struct {
 	cfg      Config
 	buffer   *writeBuffer
 	received *prometheus.CounterVec
-	writes   activity // the requests of writers
+	writes   activity // the requests with chunks, from writers or first holders
 
 	mu   sync.Mutex
 	open map[uint64]*openCopy // by copy ID
@@ -112,8 +114,15 @@ func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 	return drives
 }
 
-// AwaitWriters returns once no writer is waiting for this node to take its chunks, or ctx is done.
-func (s *Service) AwaitWriters(ctx context.Context) { s.writes.awaitIdle(ctx) }
+// commitTime is about how long writers need the network after their last chunks, to seal and commit them.
+const commitTime = 200 * time.Millisecond
+
+// AwaitWriters returns once no writer is waiting for this node, or ctx is done.
+func (s *Service) AwaitWriters(ctx context.Context) {
+	if s.writes.awaitIdle(ctx) {
+		syncutil.Sleep(ctx, commitTime)
+	}
+}
 
 // parse returns the name of an assigned copy.
 func parse(a *kvdv1.Assignment) (piece.ID, error) {

@@ -123,6 +123,8 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 			return s.cfg.Chunks.ReadMemory(ctx, d.piece.GetCopies()[0].GetNodeId(), d.namespace, reads)
 		}
 	}
+	s.writes.begin()
+	defer s.writes.end()
 	b, err := s.receive(ctx, d, s.buffer.fromHolders, from)
 	if err != nil {
 		return nil, err
