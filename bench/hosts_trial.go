@@ -384,9 +384,16 @@ func (u usage) allHosts() (total netns.Traffic) {
 	return total
 }
 
-// betweenHosts returns the bytes that hosts sent and the bucket did not receive. That includes what
-// the bridge dropped.
-func (u usage) betweenHosts() int64 { return max(u.allHosts().Sent-u.bucket.Received, 0) }
+// betweenHosts returns the bytes that hosts have sent to each other. What the bridge drops or still queues
+// cannot be told apart by destination. It counts, unless the bucket is mostly receiving: the bucket's link is
+// then the one that overflows.
+func (u usage) betweenHosts() int64 {
+	hosts := u.allHosts()
+	if u.bucket.Received > u.bucket.Sent {
+		return max(hosts.Received-u.bucket.Sent, 0)
+	}
+	return max(hosts.Sent-u.bucket.Received, 0)
+}
 
 // dropped returns the bytes that did not fit into the bridge's queues.
 func (u usage) dropped() int64 {
