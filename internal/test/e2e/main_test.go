@@ -36,7 +36,8 @@ func run(m *testing.M) int {
 		err = build(dir)
 	}
 	if err == nil {
-		guestHosts := strings.FieldsFunc(os.Getenv("KVD_GUEST_RXE_ADDRS"), func(r rune) bool { return r == ',' })
+		addresses := os.Getenv("KVD_GUEST_RXE_ADDRS") + "," + os.Getenv("KVD_GUEST_SIW_ADDRS")
+		guestHosts := strings.FieldsFunc(addresses, func(r rune) bool { return r == ',' })
 		creds, err = testcreds.Create(filepath.Join(dir, "credentials"), guestHosts...)
 	}
 	if err != nil {

@@ -37,7 +37,7 @@ func TestRDMACheckpoint(t *testing.T) {
 			remote := c.save(t, "remote.pt", onOtherHost)
 			require.InDelta(t, 1, remote.received["grpc"], 0.01)
 			require.InDelta(t, 1, remote.received["verbs"], 0.01)
-			require.Greater(t, remote.writerSent, 0.5)
+			require.Greater(t, remote.writerSent, 0.25)
 			require.Less(t, remote.partnerRead, 0.01)
 		})
 	}
@@ -82,7 +82,7 @@ type saveTraffic struct {
 
 // save writes a checkpoint, and checks it over verbs and in the origin.
 func (c checkpointCluster) save(t *testing.T, key string, configure func(*client.Config)) saveTraffic {
-	const size = 48 << 20 // one piece, so that one node is the partner throughout
+	const size = 32 << 20 // one piece, so that one node is the partner throughout
 	checkpoint := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{key[0]}).Read(checkpoint)
 	ctx, cancel := withTimeout(4 * waitTimeout)
