@@ -87,6 +87,23 @@ func TestReturningHolderEndsALoss(t *testing.T) {
 	})
 }
 
+// A survey can find a piece without copies just before they are confirmed and its value is committed.
+func TestSurveyJudgesQueuedPiecesAgain(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.elect()
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		w.putLarge("log", "line", "")
+		w.setDown("line", true)
+		s, err := w.uploader.surveyPieces(nil)
+		require.NoError(w.t, err)
+		require.Len(w.t, s.unserved, 1)
+
+		w.setDown("line", false)
+		require.NoError(w.t, w.uploader.surveyQueued(s))
+		require.Zero(w.t, s.queued)
+	})
+}
+
 func TestRollback(t *testing.T) {
 	for _, originWorks := range []bool{true, false} {
 		inWorld(t, func(w *world) {

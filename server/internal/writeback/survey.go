@@ -44,14 +44,16 @@ type affected struct {
 	lost    []uint64 // those of them that have waited for lostAfter
 }
 
-// add lists a value that needs the given pieces, if one of them is unserved.
-func (a *affected) add(index uint64, needed []*kvdv1.Piece, unserved map[pieceID]time.Time) {
+// add lists a value that needs the given pieces, if one of them is unserved. It judges them again, because the
+// survey may have seen their records before the copies were confirmed and the value was committed.
+func (a *affected) add(index uint64, needed []*kvdv1.Piece, s *survey, judge func(*kvdv1.Piece) pieces.Condition) {
 	waits := false
 	lost := false
 	for _, p := range needed {
-		since, ok := unserved[idOf(p)]
-		waits = waits || ok
-		lost = lost || (ok && time.Since(since) >= lostAfter)
+		if condition := judge(p); condition >= pieces.Unreachable {
+			waits = true
+			lost = lost || condition == pieces.Lost || time.Since(s.unservedSince(idOf(p))) >= lostAfter
+		}
 	}
 	if waits {
 		a.waiting = append(a.waiting, index)
@@ -172,11 +174,8 @@ func (u *uploader) surveyPieces(last *survey) (*survey, error) {
 			return true
 		}
 		condition := u.cluster.Condition(p)
-		switch id := idOf(p); condition {
-		case pieces.Lost:
-			s.unserved[id] = time.Now().Add(-lostAfter)
-		case pieces.Unreachable:
-			s.unserved[id] = last.unservedSince(id)
+		if condition >= pieces.Unreachable {
+			s.unserved[idOf(p)] = last.unservedSince(idOf(p))
 		}
 		holders := syncedHolders(p)
 		name := fmt.Sprint(holders)
@@ -223,7 +222,7 @@ func (u *uploader) surveyQueued(s *survey) error {
 	err := u.queue.Scan(0, func(c *kvdv1.Change) bool {
 		var needed []*kvdv1.Piece
 		needed, failure = u.queue.PiecesToSend(c, !cannotCopy[c.Index])
-		s.queued.add(c.Index, needed, s.unserved)
+		s.queued.add(c.Index, needed, s, u.cluster.Condition)
 		return failure == nil
 	})
 	return errors.Join(err, failure)
@@ -235,7 +234,7 @@ func (u *uploader) surveyClean(s *survey) error {
 	err := u.queue.ScanClean(func(c *kvdv1.Change) bool {
 		var needed []*kvdv1.Piece
 		needed, failure = u.queue.CleanPieces(c)
-		s.clean.add(c.Index, needed, s.unserved)
+		s.clean.add(c.Index, needed, s, u.cluster.Condition)
 		return failure == nil
 	})
 	return errors.Join(err, failure)
