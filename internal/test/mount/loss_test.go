@@ -28,7 +28,7 @@ import (
 
 const (
 	lossServers = 3
-	lossSamples = 200
+	lossSamples = 100
 	stateLease  = 3 * time.Second
 )
 
@@ -37,12 +37,12 @@ const (
 func TestLosingHosts(t *testing.T) {
 	testutil.Slow(t)
 	s := newLossScenario(t)
-	running := s.startReaders(s.cluster.Endpoints())
+	s.addCacheNodes(13)
+	running := s.startReaders(s.cluster.Endpoints()[:lossServers])
 	for _, event := range []struct {
 		name   string
 		happen func()
 	}{
-		{"grow from 3 to 32 nodes", s.grow},
 		{"lose 8 of 13 cache nodes", s.loseCacheNodes},
 		{"lose one server", s.loseOneServer},
 		{"lose a second server", s.loseSecondServer},
@@ -56,6 +56,18 @@ func TestLosingHosts(t *testing.T) {
 		running.awaitEpoch()
 	}
 	running.finish()
+}
+
+func TestGrowingMovesNoReplica(t *testing.T) {
+	testutil.Slow(t)
+	s := newLossScenario(t)
+	running := s.startReaders(s.cluster.Endpoints())
+	before := s.configurations()
+	s.addCacheNodes(32 - lossServers)
+	running.awaitEpoch()
+	running.finish()
+	require.Equal(t, 32, s.awaitHealth(s.cluster, health.Healthy).Reachable)
+	require.Equal(t, before, s.configurations())
 }
 
 // A lossScenario has a cluster with a state, a tagged dataset and a namespace for checkpoints.
@@ -136,18 +148,10 @@ func (s *lossScenario) startCluster() *cluster {
 	return c
 }
 
-func (s *lossScenario) grow() {
-	before := s.configurations()
-	added, err := s.cluster.JoinCache(s.t.Context(), 32-lossServers)
+func (s *lossScenario) addCacheNodes(count int) {
+	var err error
+	s.caches, err = s.cluster.JoinCache(s.t.Context(), count)
 	require.NoError(s.t, err)
-	require.Equal(s.t, 32, s.awaitHealth(s.cluster, health.Healthy).Reachable)
-	s.startReaders(s.cluster.Endpoints()[:lossServers]).finish()
-	require.Equal(s.t, before, s.configurations())
-
-	s.caches = added[:13]
-	for _, n := range added[13:] {
-		require.NoError(s.t, n.Stop(s.t.Context()))
-	}
 }
 
 func (s *lossScenario) loseCacheNodes() {

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 PREFIX = "train/"
-STEP_SECONDS = 0.005  # leaves the CPUs to the nodes
+STEP_SECONDS = 0.02  # leaves the CPUs to the nodes
 
 
 def digest(key, value):
