@@ -117,7 +117,8 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	go func() {
 		// Only a warning, because a sidecar may start before the cluster does.
 		if err := s.checkCluster(ctx, cfg.Client); err != nil && ctx.Err() == nil {
-			log.Warn("cannot use the cluster; if this lasts, check --endpoints, --ca and --token-file", "error", err)
+			log.Warn("cannot list the namespaces; if this lasts, check --endpoints, --ca and --token-file, "+
+				"and run kvctl cluster health", "error", err)
 		}
 	}()
 	select {
