@@ -530,6 +530,11 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		require.ErrorContains(t, err, "only serves reads")
 
 		s.write("data/train/new", "sample")
+		ctx, cancel := context.WithTimeout(second.ctx, testLease)
+		defer cancel()
+		_, err = second.dial("data").Refresh(ctx, nil, client.RefreshOptions{})
+		require.ErrorContains(t, err, "only serves reads")
+
 		first.refreshAndTag("v2")
 		require.NoError(t, first.dial("data").DeleteTag(first.ctx, "v1"))
 		require.NoError(t, first.admin.DropNamespace(first.ctx, "runs"))

@@ -167,6 +167,12 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 	if err := checkJob(want); err != nil {
 		return err
 	}
+	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
+		// Without the lease, the new revision could not be saved, and loading the state might replace it.
+		if err := s.cfg.State.CheckChange(); err != nil {
+			return err
+		}
+	}
 	var mu sync.Mutex
 	var latest *kvdv1.Job
 	heartbeat := func() *kvdv1.RunJobResponse {
