@@ -169,6 +169,12 @@ func (s *pieceSink) step() error {
 	if len(s.flights) > 0 {
 		answered = s.flights[0].done
 		drains = nil
+		// An answer goes first, because sending a batch can wait for a new piece.
+		select {
+		case <-answered:
+			batches = nil
+		default:
+		}
 	} else if s.current != nil || s.ahead != nil {
 		idle = time.After(idleTime)
 	}
