@@ -105,11 +105,15 @@ func (o *Origin) retry(ctx context.Context, op, probe operation) error {
 	return repeat(ctx, attempt, func() bool { return o.monitor.outage(probe) != nil })
 }
 
+// jitter returns a number in [0, 1). It is seeded with the time, whose nanoseconds differ between callers
+// unless the clock is simulated, so that a simulation can be replayed.
+func jitter() float64 { return rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0)).Float64() }
+
 // repeat makes attempts, with jittered exponential backoff, for as long as they fail with
 // ErrUnavailable and no outage has begun. It never repeats a write whose outcome is unknown.
 func repeat(ctx context.Context, attempt func() error, inOutage func() bool) error {
 	var firstFailure time.Time
-	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: rand.Float64}
+	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff, Jitter: jitter}
 	for attempts := 1; ; attempts++ {
 		err := attempt()
 		if !errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUncertain) {

@@ -87,8 +87,8 @@ func (d *domain) open() error {
 		d.openErr = err
 	}
 	delete(initial, rdma.ControlRegion)
-	for id, r := range initial {
-		switch {
+	for _, id := range slices.Sorted(maps.Keys(initial)) { // a simulation must be replayable
+		switch r := initial[id]; {
 		case d.openErr != nil:
 			close(r.done)
 		case d.target.pins != nil:
