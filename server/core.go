@@ -5,6 +5,7 @@ import (
 	"context"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
@@ -45,6 +46,8 @@ type CoreConfig struct {
 	Dial func(to raft.NodeID) (grpc.ClientConnInterface, error)
 	// OnStore is passed to arena.Config.
 	OnStore func(inRecord bool)
+	// BeforeProposal is passed to lifecycle.State.
+	BeforeProposal func(ctx context.Context, cmd proto.Message)
 	// MinPayloadBytes and SegmentBytes are passed to engine.Config.
 	MinPayloadBytes int
 	SegmentBytes    int64
@@ -70,6 +73,7 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	if err != nil {
 		return nil, err
 	}
+	n.life.BeforeProposal = cfg.BeforeProposal
 	n.members.SetAddress(n.cfg.ListenAddr)
 	n.members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Role: cfg.Role, Opened: cfg.Reopened})
 	c := &Core{n: n}

@@ -203,16 +203,21 @@ func (d *bucketDriver) Delete(ctx context.Context, key, version string) error {
 }
 
 func (d *bucketDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
-	id := rand.Text()
-	return id, d.request(ctx, "create upload "+w.Key, func() error {
+	var id string
+	err := d.request(ctx, "create upload "+w.ID, func() error {
+		id = rand.Text()
 		d.uploads[id] = map[int][]byte{}
 		return nil
 	})
+	if err != nil {
+		return "", err
+	}
+	return id, nil
 }
 
 func (d *bucketDriver) putPart(ctx context.Context, u origin.Upload, number int, data []byte) (string, error) {
 	tag := fmt.Sprintf("part %d of %s", number, u.Key)
-	return tag, d.request(ctx, tag, func() error {
+	return tag, d.request(ctx, tag+" in "+u.ID, func() error {
 		if d.uploads[u.ID] == nil {
 			return origin.ErrNoUpload
 		}
@@ -263,7 +268,7 @@ func (d *bucketDriver) Complete(
 }
 
 func (d *bucketDriver) Abort(ctx context.Context, u origin.Upload) error {
-	return d.request(ctx, "abort "+u.Key, func() error {
+	return d.request(ctx, "abort "+u.ID, func() error {
 		delete(d.uploads, u.ID)
 		return nil
 	})

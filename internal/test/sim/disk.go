@@ -158,20 +158,7 @@ func (f *file) wait(call string) error {
 		return nil
 	}
 	b := f.d.boot
-	done := make(chan struct{})
-	b.n.s.outbox.post(&packet{
-		from:   b.n.id,
-		to:     b.n.id,
-		label:  driveLabel + call + " " + path.Base(f.name),
-		local:  true,
-		arrive: func() { close(done) },
-	})
-	select {
-	case <-done:
-		return nil
-	case <-b.ctx.Done():
-		return b.ctx.Err()
-	}
+	return b.await(b.ctx, driveLabel+call+" "+path.Base(f.name))
 }
 
 func (f *file) WriteAt(p []byte, off int64) (int, error) {

@@ -376,6 +376,9 @@ func (v *service) RegisterService(d *grpc.ServiceDesc, impl any) {
 	}
 }
 
+// peerProofKey is the header with which a node tells others that it is not a client.
+const peerProofKey = "kvd-peer-proof"
+
 // serve starts the handler of a delivered RPC.
 func (s *sim) serve(c *call) {
 	n := s.node(c.to)
@@ -385,6 +388,9 @@ func (s *sim) serve(c *call) {
 	}
 	b := n.boot
 	ctx := b.ctx
+	if c.from <= len(s.nodes) {
+		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(peerProofKey, "none"))
+	}
 	var stop context.CancelFunc
 	if at, ok := c.ctx.Deadline(); ok {
 		ctx, stop = context.WithDeadline(ctx, at)

@@ -160,6 +160,18 @@ func (n *node) start() {
 	n.tick = s.clock.Now().Add(tickInterval)
 }
 
+// await blocks a goroutine of the process until the simulator chooses the event with the given label.
+func (b *boot) await(ctx context.Context, label string) error {
+	chosen := make(chan struct{})
+	b.n.s.outbox.post(&packet{from: b.n.id, to: b.n.id, label: label, local: true, arrive: func() { close(chosen) }})
+	select {
+	case <-chosen:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
 // crash kills the process. Unsynced data is lost unless keep is true.
 func (n *node) crash(keep bool) {
 	b := n.boot
@@ -175,6 +187,11 @@ func (n *node) crash(keep bool) {
 	n.boot, n.frozen = nil, false
 	for _, f := range n.s.fabrics {
 		f.Kill(n.host())
+	}
+	if n.s.peers != nil { // Close would wait for the node's own READs
+		for _, other := range n.s.nodes {
+			n.s.peers.Lose(n.host(), other.host())
+		}
 	}
 	b.cancel()
 	synctest.Wait() // canceled calls may still use the arena, which Close unmaps

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // defaultSeeds is the default value of -seeds.
@@ -21,8 +23,11 @@ func TestReplay(t *testing.T) {
 	if testing.Short() {
 		n = 1
 	}
-	for _, s := range suites[:1] {
+	for _, s := range suites {
 		t.Run(s.test, func(t *testing.T) {
+			if s.options(from).Writable {
+				testutil.Slow(t)
+			}
 			there := s.hashes(t, os.Args[0], from, n)
 			for seed := uint64(from); seed < from+uint64(n); seed++ {
 				for range 2 {

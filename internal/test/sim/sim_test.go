@@ -120,7 +120,9 @@ type suite struct {
 
 var (
 	plainSuite    = suite{"TestSim", func(uint64) Options { return Options{} }}
-	writableSuite = suite{"TestWritable", func(seed uint64) Options { return Options{Writable: true, Compose: seed%2 == 0} }}
+	writableSuite = suite{"TestWritable", func(seed uint64) Options {
+		return Options{Writable: true, Compose: seed%2 == 0}
+	}}
 
 	suites = []suite{plainSuite, writableSuite}
 )

@@ -3,11 +3,13 @@ package sim
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -71,6 +73,15 @@ func (s *sim) configureWritable(b *boot, cfg *server.CoreConfig) {
 	cfg.WriteBufferBytes = writeBufferBytes
 	// Other goroutines than the simulator's write to the arena, and could block on a stalled one.
 	cfg.OnStore = nil
+	cfg.BeforeProposal = b.awaitProposal
+}
+
+// awaitProposal makes each proposal of an uploader or a repair an event of its own. One event can wake
+// many of their goroutines, whose order must not decide that of the log.
+func (b *boot) awaitProposal(ctx context.Context, m proto.Message) {
+	if cmd := m.(*kvdv1.Command); cmd.GetWriteBack() != nil || cmd.GetPiece() != nil {
+		_ = b.await(ctx, fmt.Sprintf("propose %016x", sum(cmd))) // the proposal then fails too
+	}
 }
 
 // createWritable creates the namespace, and waits until all clients have opened it.

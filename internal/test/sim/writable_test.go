@@ -13,7 +13,11 @@ func TestWritable(t *testing.T) {
 	if total == nil {
 		return
 	}
-	for _, kind := range []string{"put ok", "get ok", "append ok", "arrived", "durability checked", "READ between nodes"} {
+	kinds := []string{"put ok", "get ok", "arrived", "durability checked", "READ between nodes"}
+	if *seedsFlag >= 50 { // a few seeds can miss these
+		kinds = append(kinds, "append ok", "power failure")
+	}
+	for _, kind := range kinds {
 		require.NotZero(t, total[kind], kind)
 	}
 }

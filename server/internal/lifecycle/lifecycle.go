@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/protobuf/proto"
 )
 
 // Phase is a stage of startup. Each phase includes the capabilities of those before it.
@@ -36,6 +37,9 @@ type State struct {
 	Requests *Gate
 	// Proposals counts the Raft proposals in flight.
 	Proposals *Gate
+	// BeforeProposal, if set, may delay a proposal until ctx is done. A simulation uses it to order those
+	// of concurrent goroutines.
+	BeforeProposal func(ctx context.Context, cmd proto.Message)
 
 	log      *slog.Logger
 	health   *health.Server

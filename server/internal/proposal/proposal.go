@@ -29,6 +29,9 @@ type Group interface {
 func Submit(
 	ctx context.Context, life *lifecycle.State, shard uint32, g Group, cmd *kvdv1.Command,
 ) (result any, index uint64, err error) {
+	if life.BeforeProposal != nil {
+		life.BeforeProposal(ctx, cmd)
+	}
 	data, err := begin(life, shard, cmd)
 	if err != nil {
 		return nil, 0, err
