@@ -80,7 +80,14 @@ func getComposed(ctx context.Context, c *client.Client, op *history.Op) error {
 		return err
 	}
 	defer func() { _ = r.Close() }()
-	info := r.Info()
+	// Info would lack the metadata if a key that had no record has reached the origin since.
+	info, err := r.Stat(ctx)
+	if err != nil {
+		return err
+	}
+	if info.AttributesUnknown {
+		return client.ErrUnavailable
+	}
 	op.Version = info.Version
 	data := make([]byte, info.Size)
 	_, err = io.ReadFull(r, data)
