@@ -115,7 +115,12 @@ func (r *Reader) callNodes(ctx context.Context, parts []part, maxBytes int, call
 	through := r.chooseThrough(ctx, pending)
 	pending = r.readHeld(ctx, pending, maxBytes, call)
 	_ = owner.Run(ctx, r.cluster, "get", pending, r.score, func(ctx context.Context, parts []*part) {
-		send := func(b *batch, waiting func()) { b.send(ctx, call, waiting) }
+		send := func(b *batch, waiting func()) {
+			if b.parts[0].readsThrough() && !r.coldThrough.Load() {
+				waiting = func() {} // the node waits for the host's link, which more requests would not speed up
+			}
+			b.send(ctx, call, waiting)
+		}
 		inParallel(r, makeBatches(parts, maxBytes), through, send)
 	})
 }

@@ -144,9 +144,6 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 	}
 	if parts[0].readsThrough() {
 		mode = kvdv1.FetchRequest_MODE_READ_THROUGH
-		if !r.coldThrough.Load() { // the node waits for the host's link, which more requests would not speed up
-			waiting = func() {}
-		}
 		last := parts[len(parts)-1]
 		defer func() { r.noteThrough(last.tier) }()
 	}
