@@ -193,6 +193,7 @@ type part struct {
 	placement layout.KeyHash // ranks the nodes
 	shard     uint32         // whose index holds the key; layout.LocalShard if the chunk is cached
 	through   *session.Node  // the host's node, if that is asked before the owners
+	shared    bool           // the part is shareable, and there are nodes on this host and on others
 	refusals  int            // how often that node was overloaded
 	// onlyIfHeld keeps the node from looking elsewhere; see readHeld.
 	onlyIfHeld bool

@@ -163,7 +163,7 @@ func (a attempt) read(ctx context.Context, parts []*part) {
 
 // leaves reports whether a part can stay where it is for now. Unlike an object, a slot is soon reused.
 func (a attempt) leaves(p *part) bool {
-	return p.lazy && p.readsThrough() && a.Session.Sync && !p.inSlot()
+	return p.lazy && p.shared && a.Session.Sync && !p.inSlot()
 }
 
 // verify completes a part if its READs have returned the right bytes.

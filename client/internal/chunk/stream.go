@@ -48,8 +48,9 @@ type RangeReader interface {
 // While the data comes from the origin, the window opens faster, and the number of prefetches grows
 // whenever the reader has to wait, until it covers the origin's latency.
 //
-// What the node on this host fetches for a prefetch stays in its shared memory, and is copied a chunk at
-// a time when the reader gets there. The ranks of a host then do not each fill a window of their own.
+// On one of several hosts, what the local node has or fetches for a prefetch stays in its shared memory,
+// and is copied a chunk at a time when the reader gets there. The ranks of a host then do not each fill
+// a window of their own.
 type Stream struct {
 	ctx      context.Context
 	reader   RangeReader

@@ -58,6 +58,7 @@ func (r *Reader) chooseThrough(ctx context.Context, parts []*part) (through *ses
 		if !p.shareable {
 			continue
 		}
+		p.shared = len(local) < len(nodes)
 		score := func(n *session.Node) float64 { return owner.Score(n, p.placement) }
 		best := failover.Best(nodes, score)
 		if best == nil || slices.Contains(local, best) || !r.cluster.Members.OverSocket(ctx, best, local) {
