@@ -27,6 +27,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/rawio"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -76,7 +77,8 @@ func (c Credentials) DialOptions() []grpc.DialOption {
 	if c.TLS == nil {
 		proof = peerProof(c.PeerProof)
 	}
-	return []grpc.DialOption{grpc.WithTransportCredentials(c.Transport()), grpc.WithPerRPCCredentials(proof)}
+	transport := rawio.ClientCredentials(c.Transport())
+	return []grpc.DialOption{grpc.WithTransportCredentials(transport), grpc.WithPerRPCCredentials(proof)}
 }
 
 // peerProof implements credentials.PerRPCCredentials.

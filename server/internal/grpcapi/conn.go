@@ -13,6 +13,7 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/internal/connlimit"
+	"github.com/kvd-io/kvd/internal/rawio"
 	"github.com/kvd-io/kvd/server/internal/auth"
 )
 
@@ -58,6 +59,7 @@ type connCredentials struct {
 }
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	raw = rawio.Wrap(raw)
 	c := &conn{
 		Conn:            raw,
 		in:              readBuffer{source: raw},
@@ -133,7 +135,7 @@ func (c *conn) Read(p []byte) (int, error) {
 
 // CloseWrite lets a failed TLS handshake deliver its alert before the connection is closed.
 func (c *conn) CloseWrite() error {
-	if tcp, ok := c.Conn.(*net.TCPConn); ok {
+	if tcp, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return tcp.CloseWrite()
 	}
 	return errors.ErrUnsupported

@@ -14,6 +14,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/rawio"
 )
 
 const (
@@ -109,6 +111,7 @@ func (p *connPool) dial(ctx context.Context, u *url.URL) (*pooledConn, error) {
 	if err != nil {
 		return nil, err
 	}
+	conn = rawio.Wrap(conn)
 	if u.Scheme == "https" {
 		config := cmp.Or(p.transport.TLSClientConfig.Clone(), &tls.Config{})
 		config.ServerName = cmp.Or(config.ServerName, u.Hostname())
