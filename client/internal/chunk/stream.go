@@ -19,8 +19,6 @@ const (
 	// largeRead is the size from which a read is parallel enough by itself. If the value is in
 	// memory, reading ahead of it would only add a copy.
 	largeRead = 4 << 20
-	// minScan is the number of consecutive bytes from which a read is a scan; see Range.Scan.
-	minScan = layout.ChunkSize / 2
 	// The window is warmGrowth times the bytes read sequentially. For data from the origin it is
 	// coldGrowth times, because each step then takes tens of milliseconds.
 	warmGrowth = 2
@@ -60,7 +58,7 @@ type Stream struct {
 	member   member
 	running  sync.WaitGroup // counts the prefetches in flight
 	waiters  atomic.Int32   // calls of WriteRange that wait for a prefetch without holding mu
-	scanning atomic.Bool    // see Range.Scan
+	scan     scanDetector
 
 	mu         sync.Mutex  // held during a read
 	next       int64       // offset at which the last read ended, or -1
@@ -98,6 +96,7 @@ func NewStream(ctx context.Context, reader RangeReader, budget *Budget, key []by
 // the number of leading bytes that are valid. Only one of several concurrent calls takes part in
 // read-ahead.
 func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
+	s.scan.observe(off, int64(len(p)))
 	if !s.mu.TryLock() {
 		rg := s.readDirect(ctx, p, off)
 		if rg.Err != nil {
@@ -110,7 +109,6 @@ func (s *Stream) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	if s.seekLocked(off) {
 		s.sequential += int64(len(p))
 	}
-	s.scanning.Store(s.sequential >= minScan)
 	s.next = end
 	s.stop = s.manifest.Size
 	readAhead := s.sequential > 0 && !(s.resident && len(p) >= largeRead)
@@ -167,7 +165,7 @@ func (s *Stream) observeLocked(rg *Range, waited bool) {
 }
 
 func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
-	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, Scan: s.scanning.Load()}}
+	request := []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, Scan: s.scan.active()}}
 	s.reader.Read(ctx, request)
 	return request[0]
 }
@@ -176,7 +174,7 @@ func (s *Stream) readDirect(ctx context.Context, p []byte, off int64) Range {
 // ahead and without reading beyond end. It returns the number of bytes written. In addition to the
 // budget, it may use one chunk of memory.
 func (s *Stream) WriteRange(w io.Writer, off, end int64) (int64, error) {
-	s.scanning.Store(end-off >= minScan)
+	s.scan.announce(off, end)
 	pos := off
 	for pos < end {
 		f := s.readLocal(pos, end)
@@ -385,7 +383,7 @@ func (s *Stream) newPrefetch(off int64, size int, budget *Budget) (f *prefetch, 
 		Dst:       *f.buf,
 		ReadAhead: budget != nil,
 		Lazy:      budget != nil,
-		Scan:      s.scanning.Load(),
+		Scan:      s.scan.active(),
 	}
 	f.users.Store(2)
 	return f, func() {

@@ -149,6 +149,27 @@ func TestRandomReadsAreExact(t *testing.T) {
 	})
 }
 
+func TestScanSurvivesDisorder(t *testing.T) {
+	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+		const size = 128 << 10
+		s := src.open()
+		for pos := 0; pos < 8*mib; pos += 2 * size {
+			src.scan(s, pos+size, pos+2*size, size)
+			src.scan(s, pos, pos+size, size)
+		}
+		synctest.Wait()
+		for _, rg := range src.requests {
+			require.True(t, rg.Scan || rg.Offset < mib, "read at %d", rg.Offset)
+		}
+
+		src.requests = nil
+		for pos := 20 * mib; pos > 0; pos -= mib {
+			src.scan(s, pos, pos+size, size)
+		}
+		require.False(t, slices.ContainsFunc(src.requests, func(rg Range) bool { return rg.Scan }), "samples")
+	})
+}
+
 func TestWindowGrows(t *testing.T) {
 	withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
 		s := src.open()
