@@ -193,6 +193,8 @@ end:	do
 	od
 }
 
+/* ALONE prunes the search for a variant whose counterexample needs no successor. */
+#ifndef ALONE
 active proctype succeed() {
 end:	do
 	:: atomic { successor == IDLE && !takenOver ->
@@ -213,6 +215,7 @@ end:	do
 	:: atomic { successor == CREATED -> number++; successor = IDLE }
 	od
 }
+#endif
 
 active proctype clock() {
 end:	do
