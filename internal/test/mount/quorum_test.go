@@ -29,6 +29,7 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 
 	// connect starts each front end at each revision, and returns what makes them read everything.
 	connect := func() (read func()) {
+		var jobs []*job
 		var checks []func()
 		environments := map[string][]string{
 			"python": {"KVD_ENDPOINTS=" + strings.Join(c.Endpoints(), ","), "KVD_TOKEN=" + readFile(t, ns.tokenFile)},
@@ -39,12 +40,17 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 				program := []string{python, "testdata/contents.py", frontEnd, ns.name, tag}
 				j := startJob(t, ".", slices.Concat([]string{"env"}, env, program)...)
 				j.awaitLines(1)
+				jobs = append(jobs, j)
 				checks = append(checks, func() { require.Equal(t, contents, j.finish(), frontEnd) })
 			}
 			m := ns.mount(revisionFlag(tag)...)
 			checks = append(checks, func() { require.Equal(t, contents, shell(t, m.dir, "cat train/*")) })
 		}
 		return func() {
+			// The Python jobs share an agent, which keeps the output of the first open until all have ended.
+			for _, j := range jobs {
+				j.resume()
+			}
 			for _, check := range checks {
 				check()
 			}
