@@ -116,7 +116,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		Clock:               cfg.Clock,
 		Logger:              n.log,
 	})
-	n.trust = auth.NewTrust(cfg.FS, cfg.DataDir, n.metaIsCurrent, n.members.Clock())
+	n.trust = auth.NewTrust(cfg.FS, cfg.DataDir, n.getsRevocations, n.members.Clock())
 	n.api = n.newAPI()
 	return n, nil
 }

@@ -69,3 +69,11 @@ func (n *Node) loadState(ctx context.Context) error {
 	}
 	return refuseInvalidState(n.state.AwaitRestored(ctx))
 }
+
+// getsRevocations reports whether this node would know that a token was revoked. Once a cluster has been
+// replaced, operators revoke tokens in its successor.
+func (n *Node) getsRevocations() bool {
+	link := n.link.Get()
+	replaced := link.GetStanding() == kvdv1.StateLink_STANDING_REPLACED && link.GetClusterId() == n.ClusterID()
+	return !replaced && n.metaIsCurrent()
+}

@@ -618,6 +618,8 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 		s.start(1).awaitReasons()
 		old.run()
 		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReadOnly)
+		old.awaitReasons(health.Replaced)
+		require.NotZero(t, old.nodes[0].trust.Deadline(), "revocations go to the successor")
 	})
 }
 
@@ -978,10 +980,17 @@ func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
 		old := s.startFirst(1)
 		setHook(old.files, failWith(origin.ErrUnavailable))
 		require.NoError(t, old.save(old.dial("runs"), "salvaged"))
+		grants := []admin.Grant{{Namespace: "*", Read: true}}
+		_, kept, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "kept", Grants: grants})
+		require.NoError(t, err)
+		_, revoked, err := old.admin.CreateToken(old.ctx, admin.TokenSpec{Name: "revoked", Grants: grants})
+		require.NoError(t, err)
+		setHook(old.states, failWith(origin.ErrDenied))
+		require.ErrorIs(t, old.admin.RevokeToken(old.ctx, revoked.ID), client.ErrNotSaved)
 		old.kill()
 
 		c := s.configure(1)
-		_, err := Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
+		_, err = Recover(c.ctx, []string{old.cfgs[0].DataDir}, c.cfgs[0].DataDir)
 		require.NoError(t, err)
 		c.run()
 		c.requireSamples("v1", 20)
@@ -990,6 +999,8 @@ func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
 		c.awaitReasons()
 		require.NoError(t, c.flush(c.dial("runs"), time.Minute))
 		require.True(t, s.has("runs/salvaged"))
+		require.NotNil(t, c.nodes[0].tokens.Find(kept.ID))
+		require.Nil(t, c.nodes[0].tokens.Find(revoked.ID))
 	})
 }
 

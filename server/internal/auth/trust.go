@@ -22,7 +22,8 @@ const (
 )
 
 var errTokensOutdated = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, time.Second,
-	"node cannot check tokens, because it has not heard from a quorum of servers for %v; start the servers", trustPeriod)
+	"node cannot check tokens, because no revocation could reach it for %v; start the servers, "+
+		"or use their successor if they were replaced", trustPeriod)
 
 // Trust limits how long a node checks tokens against state that may be outdated. A restart does not
 // extend that time. It is safe for concurrent use, except that calls of Renew must not overlap.

@@ -130,6 +130,11 @@ func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, 
 			return err
 		}
 	}
+	if len(m.cfg.Join) > 0 { // a server may have called while this node waited for the state
+		if err := m.checkNoSurvivor(); err != nil {
+			return err
+		}
+	}
 	if err := m.saveIdentity(&datadir.Identity{Spec: spec, NodeID: founderID(spec, incarnation)}); err != nil {
 		return err
 	}

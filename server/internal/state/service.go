@@ -190,9 +190,13 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	if ctx.Err() != nil {
 		cause = "saving it takes longer than " + limit.Round(100*time.Millisecond).String()
 	}
+	remedy := "kvctl cluster health reports the state until it has caught up"
+	if s.cfg.standing() == replaced {
+		remedy = "make the change there too"
+	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
-		"the change is in effect, but state %s does not have it, so a successor would lack it: %s; "+
-			"kvctl cluster health reports the state until it has caught up", s.cfg.name(), cause)
+		"the change is in effect, but state %s does not have it, so a successor would lack it: %s; %s",
+		s.cfg.name(), cause, remedy)
 }
 
 // Leave tells the keeper that this server is about to stop, and waits briefly for its last save.

@@ -172,6 +172,11 @@ func (t *tenure) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final b
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
 	op.ReplaceTokens = true
 	op.Tokens = snapshot.GetCluster().GetTokens()
+	if t.recovered() { // either side may lack a revocation
+		op.Tokens = slices.DeleteFunc(op.Tokens, func(rec *kvdv1.TokenRecord) bool {
+			return t.cfg.Meta.Tokens.Find(rec.GetInfo().GetId()) == nil
+		})
+	}
 	for _, ns := range namespaces {
 		// The holder's uploads change what a writable namespace has, whether or not they change the snapshot.
 		order := 2 * r.GetSnapshotNumber()
