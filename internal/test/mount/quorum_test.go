@@ -5,6 +5,7 @@ package mount
 import (
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -70,7 +71,7 @@ func TestFrontEndsReadWithoutQuorum(t *testing.T) {
 			return string(out)
 		}
 		var got string
-		for _, key := range strings.Fields(kvctl("ls", "train/")) {
+		for _, key := range regexp.MustCompile(`train/\d`).FindAllString(kvctl("ls", "train/"), -1) {
 			kvctl("stat", key)
 			got += kvctl("get", key)
 		}
