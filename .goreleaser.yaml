@@ -1,7 +1,7 @@
-# Used by `make release`, which sets the environment variables.
+# Used by internal/tools/release.sh, which provides the variables, completions and notices.
 version: 2
 project_name: kvd
-dist: artifacts/release
+dist: artifacts/release-work/dist
 
 snapshot:
   version_template: "{{ .Env.RELEASE_VERSION }}"
@@ -11,11 +11,10 @@ builds:
     id: kvd
     binary: kvd
     main: ./cmd/kvd
-    targets: [linux_amd64_v1] # RDMA support needs cgo, so there is no cross-compilation
+    targets: [linux_amd64_v1, linux_arm64_v8.0]
+    env: ['CC={{ if eq .Arch "arm64" }}aarch64{{ else }}x86_64{{ end }}-linux-gnu-gcc']
     flags: [-trimpath, -buildvcs=false]
     ldflags: ["-s -w -X main.version={{ .Version }} -X main.commit={{ .Env.COMMIT }}"]
-    hooks:
-      post: internal/tools/release-hook.sh "{{ .Path }}" artifacts/completions
   - <<: *build
     id: kvctl
     binary: kvctl
@@ -29,9 +28,10 @@ archives:
   - wrap_in_directory: true
     files:
       - LICENSE
+      - { src: artifacts/release-work/NOTICES, dst: NOTICES }
       - README.md
       - CHANGELOG.md
-      - { src: artifacts/completions, dst: completions }
+      - { src: artifacts/release-work/completions, dst: completions }
       - { src: deploy/systemd, dst: systemd }
 
 nfpms:
@@ -48,14 +48,18 @@ nfpms:
       - { src: deploy/systemd/kvd.service, dst: /usr/lib/systemd/system/kvd.service }
       - { src: deploy/systemd/kvd-mount@.service, dst: /usr/lib/systemd/system/kvd-mount@.service }
       - { src: deploy/systemd/kvd.yaml, dst: /etc/kvd/kvd.yaml, type: config|noreplace }
-      - { src: artifacts/completions/bash/*, dst: /usr/share/bash-completion/completions/ }
-      - { src: artifacts/completions/zsh/*, dst: /usr/share/zsh/vendor-completions/ }
-      - { src: artifacts/completions/fish/*, dst: /usr/share/fish/vendor_completions.d/ }
+      - { src: artifacts/release-work/completions/bash/*, dst: /usr/share/bash-completion/completions/ }
+      - { src: artifacts/release-work/completions/zsh/*, dst: /usr/share/zsh/vendor-completions/ }
+      - { src: artifacts/release-work/completions/fish/*, dst: /usr/share/fish/vendor_completions.d/ }
       - { src: LICENSE, dst: /usr/share/doc/kvd/copyright }
+      - { src: artifacts/release-work/NOTICES, dst: /usr/share/doc/kvd/NOTICES }
       - { src: CHANGELOG.md, dst: /usr/share/doc/kvd/CHANGELOG.md }
     scripts:
       postinstall: deploy/debian/postinst
       preremove: deploy/debian/prerm
 
+sboms:
+  - artifacts: archive
+
 checksum:
-  name_template: SHA256SUMS
+  disable: true # release.sh also covers the wheels and the chart

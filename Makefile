@@ -59,10 +59,12 @@ build: ## bin/kvd, bin/kvctl and bin/kvd-s3
 	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3
 
 .PHONY: demo
-demo: build ## cache files from a slow bucket, save a checkpoint to it and kill a node
+demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
+	@GO='$(GO)' rdma/verbs/ibv/probe.sh
+	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd
 	$(GO) run ./demo $(DEMO_ARGS)
 
-.PHONY: test check check-full
+.PHONY: test check check-full check-jepsen
 test: ## tier 1: fast tests with fixed seeds
 	@$(GOTEST) -short $(TEST_FLAGS) $(PKGS)
 
@@ -72,10 +74,16 @@ check: ## tier 2: what CI runs; installs missing Debian packages
 check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
 
-.PHONY: lint tidy generate clean
+check-jepsen: ## an hour of Jepsen; installs missing Debian packages
+	@.ci/run jepsen
+
+.PHONY: lint vulncheck tidy generate clean
 lint: ## run static checks
 	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run $(MODULES:%=%/...)
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
+
+vulncheck: ## look for calls into known vulnerabilities (downloads Go's database)
+	$(GO) run golang.org/x/vuln/cmd/govulncheck@latest ./cmd/... ./cmd/kvd-s3
 
 tidy: ## update every module's go.mod and go.sum
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy; done
@@ -186,7 +194,7 @@ $(VENV)/uv:
 
 python-env-%: build | $(VENV)/uv
 	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
-	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd .
+	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
 .PHONY: demo-train python-smoke training-smoke test-python bench-python
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
@@ -289,17 +297,17 @@ RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION
 IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
-.PHONY: release image test-deploy test-slurm
-release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in artifacts/release (needs the verbs headers)
-	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
-		RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) "$$goreleaser" release --snapshot --clean
-	GO='$(GO)' RELEASE_VERSION=$(RELEASE_VERSION) \
-		$(VENV)/uv build --wheel --python $(VENV)/python --out-dir artifacts/release python
-	cd artifacts/release && sha256sum *.whl >>SHA256SUMS
+.PHONY: release image test-release test-deploy test-slurm
+release: build | $(VENV)/uv ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
+	@GO='$(GO)' UV=$(VENV)/uv PYTHON=$(VENV)/python RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) \
+		internal/tools/release.sh
 
 image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
+
+test-release: release ## check the files of a release, and run the arm64 programs under QEMU
+	@actionlint=$$(internal/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
+	@$(GOTEST) -tags release -count=1 $(TEST_FLAGS) ./internal/test/release
 
 test-deploy: release ## run the package, image, chart and examples in containers (needs Debian and root)
 	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy

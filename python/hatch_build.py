@@ -1,11 +1,11 @@
 """Sets the wheel's version, and compiles the Go agent into it."""
 
 import os
-import platform
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
@@ -15,6 +15,15 @@ def package_version():
     """Return the version of `make release`, in which what git adds to a tag is a local version."""
     release = os.environ.get("RELEASE_VERSION", "0.0.0")
     return re.sub(r"-(?=\d+-g|g|dirty)", "+", release, count=1)
+
+
+def platform_tag(agent, goarch):
+    """Return the wheel tag for the agent, which needs no library but glibc (PEP 600)."""
+    needed = re.findall(rb"\0GLIBC_2\.(\d+)", agent.read_bytes())
+    oldest_for_all_machines = 17
+    minor = max([oldest_for_all_machines, *map(int, needed)])
+    machine = {"amd64": "x86_64", "arm64": "aarch64"}.get(goarch, goarch)
+    return f"manylinux_2_{minor}_{machine}"
 
 
 class AgentHook(BuildHookInterface):
@@ -28,9 +37,26 @@ class AgentHook(BuildHookInterface):
         if not shutil.which(go):
             sys.exit("building kvd requires Go (https://go.dev/dl); installing a wheel does not")
 
-        agent = "src/kvd/kvd-agent"
-        flags = ["-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", Path(self.root, agent)]
-        subprocess.run([repository / "rdma/verbs/ibv/probe.sh"], check=True)
-        subprocess.run([go, "build", *flags, "./cmd/kvd-agent"], cwd=repository, check=True)
-        build_data["artifacts"].append(agent)
-        build_data.update(pure_python=False, tag=f"py3-none-linux_{platform.machine()}")
+        def run(*command):
+            return subprocess.check_output(command, cwd=repository)
+
+        # A wheel may be for another architecture, so its agent stays out of the source tree.
+        self.scratch = tempfile.TemporaryDirectory()
+        editable = version == "editable"
+        agent = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
+        agent /= "kvd-agent"
+        notices = Path(self.scratch.name, "NOTICES")
+        run("rdma/verbs/ibv/probe.sh")
+        flags = ["-trimpath", "-buildvcs=false", "-ldflags=-s -w"]
+        run(go, "build", *flags, "-o", agent, "./cmd/kvd-agent")
+        notices.write_bytes(run("internal/tools/notices.sh", "./cmd/kvd-agent"))
+        goarch = run(go, "env", "GOARCH").decode().strip()
+
+        if not editable:
+            build_data["force_include"][str(agent)] = "kvd/kvd-agent"
+        build_data["extra_metadata"][str(notices)] = "NOTICES"
+        build_data["extra_metadata"][str(repository / "LICENSE")] = "LICENSE"
+        build_data.update(pure_python=False, tag=f"py3-none-{platform_tag(agent, goarch)}")
+
+    def finalize(self, version, build_data, artifact_path):
+        self.scratch.cleanup()

@@ -16,19 +16,6 @@ import (
 var rootCapabilities = strings.Fields(`CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_SETGID CAP_SETPCAP
 	CAP_SETUID CAP_SYS_ADMIN CAP_SYS_CHROOT`)
 
-func TestWorkflow(t *testing.T) { run(t, "actionlint", repo+"/.github/workflows/ci.yml") }
-
-func TestArchive(t *testing.T) {
-	t.Chdir(repo + "/artifacts/release")
-	require.Len(t, strings.Split(run(t, "sha256sum", "--check", "SHA256SUMS"), "\n"), 3)
-	dir := t.TempDir()
-	run(t, "sh", "-c", `tar -xf *.tar.gz --strip-components=1 -C "$0"`, dir)
-	require.Contains(t, run(t, dir+"/kvd", "version"), "verbs built in")
-	for _, file := range []string{"kvctl", "kvd-s3", "LICENSE", "completions/zsh/_kvctl", "systemd/kvd.service"} {
-		require.FileExists(t, filepath.Join(dir, file))
-	}
-}
-
 func TestPackageUnderSystemd(t *testing.T) {
 	host := newNetwork(t).start(container{
 		image: "host", dnsName: "kvd1", entrypoint: []string{"/lib/systemd/systemd", "--unit=sysinit.target"},

@@ -10,7 +10,7 @@ if [ "$(id -u)" -ne 0 ] || ! hash buildah debootstrap ip runc; then
 	echo "the deployment tests need root and: apt-get install buildah debootstrap iproute2 runc" >&2
 	exit 1
 fi
-for tool in actionlint:actionlint docker-compose:docker-compose etcd:etcd helm:kubernetes-helm \
+for tool in docker-compose:docker-compose etcd:etcd helm:kubernetes-helm \
 	kube-apiserver:kubernetes-server=1.34 kubectl:kubernetes-client=1.34; do
 	path=$("$root/internal/tools/conda-bin.sh" "${tool%:*}" "${tool#*:}")
 	PATH=$PATH:$(dirname "$path")
@@ -45,7 +45,7 @@ if ! buildah inspect --type image base &>/dev/null; then
 	rm -rf "$cache/bookworm"
 fi
 release=$root/artifacts/release
-import binaries "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3 /src/bin/
+import binaries "$root"/bin/{kvd,kvctl,kvd-s3} /src/bin/
 build=(buildah build --quiet --layers --pull-never)
 "${build[@]}" -t kvd -f "$root/deploy/Dockerfile" \
 	--build-arg BASE=localhost/base --build-arg BINARIES=localhost/binaries "$root/deploy"
@@ -58,7 +58,7 @@ export KVD_TEST_TORCH=$cache/torch
 	--target "$KVD_TEST_TORCH" torch numpy pillow
 sed -i '1s|.*|#!/usr/bin/env python|' "$KVD_TEST_TORCH/bin/torchrun"
 
-PATH=$(echo "$release"/kvctl_linux_*):$PATH
+PATH=$root/bin:$PATH
 unshare --net --pid --mount-proc --kill-child bash -ec '
 	mkdir -p /run/netns
 	mount -t tmpfs tmpfs /run/netns

@@ -2,5 +2,5 @@
 FROM localhost/base
 RUN apt-get update && apt-get install -y --no-install-recommends systemd \
     && useradd --uid 1000 trainer
-COPY *.deb /opt/kvd.deb
+COPY *_amd64.deb /opt/kvd.deb
 RUN dpkg -i /opt/kvd.deb

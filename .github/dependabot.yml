@@ -1,0 +1,21 @@
+version: 2
+updates:
+  # The modules require each other, so one pull request updates them all.
+  - package-ecosystem: gomod
+    directories: ["/", "/**/*"]
+    schedule: { interval: weekly }
+    groups:
+      go: { patterns: ["*"] }
+  - package-ecosystem: pip
+    directory: /python
+    schedule: { interval: monthly }
+    groups:
+      python: { patterns: ["*"] }
+  - package-ecosystem: github-actions
+    directory: /
+    schedule: { interval: monthly }
+    groups:
+      actions: { patterns: ["*"] }
+  - package-ecosystem: docker
+    directory: /deploy
+    schedule: { interval: monthly }

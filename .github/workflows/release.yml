@@ -1,0 +1,85 @@
+# A tag publishes a release. Started by hand, this workflow only builds one.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  IMAGE: ghcr.io/${{ github.repository }}
+
+jobs:
+  check:
+    strategy:
+      matrix:
+        target: [check, vulncheck]
+    uses: ./.github/workflows/ci.yml
+    with:
+      target: ${{ matrix.target }}
+
+  files:
+    # The binaries need a glibc at least as new as the one they are built with.
+    runs-on: ubuntu-22.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with: { fetch-depth: 0 }
+      - uses: actions/setup-go@v6
+        with: { go-version-file: go.mod }
+      - uses: mamba-org/setup-micromamba@v2
+        with: { init-shell: none }
+      - run: |
+          sudo apt-get update
+          sudo apt-get install -y gcc-aarch64-linux-gnu libibverbs-dev librdmacm-dev python3-venv
+      - run: make release
+      - uses: actions/upload-artifact@v4
+        with: { name: files, path: artifacts/release }
+
+  image:
+    strategy:
+      matrix:
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with: { fetch-depth: 0 }
+      - run: make image IMAGE=kvd:${{ matrix.arch }}
+      - run: docker save --output image-${{ matrix.arch }}.tar kvd:${{ matrix.arch }}
+      - uses: actions/upload-artifact@v4
+        with: { name: "image-${{ matrix.arch }}", path: "image-${{ matrix.arch }}.tar" }
+
+  publish:
+    if: github.ref_type == 'tag'
+    needs: [check, files, image]
+    runs-on: ubuntu-latest
+    environment: release
+    permissions:
+      contents: write
+      packages: write
+      id-token: write # PyPI's trusted publishing
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+      - name: Push the image and the chart
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          for arch in amd64 arm64; do
+            docker load --input "image-$arch/image-$arch.tar"
+            docker tag "kvd:$arch" "$IMAGE:$version-$arch"
+            docker push "$IMAGE:$version-$arch"
+          done
+          docker buildx imagetools create --tag "$IMAGE:$version" "$IMAGE:$version-amd64" "$IMAGE:$version-arm64"
+          helm push "files/kvd-$version.tgz" "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
+      - run: mkdir dist && cp files/*.whl dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+      - run: gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md files/*
