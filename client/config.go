@@ -132,7 +132,8 @@ type Config struct {
 	// A returned connection that implements io.Closer is closed with the Client.
 	Connect func(addr string) (grpc.ClientConnInterface, error)
 
-	Logger *slog.Logger // nil discards logs
+	// Logger gets the Client's records, each with the attribute sdk=kvd. If it is nil, they are discarded.
+	Logger *slog.Logger
 
 	hiddenParams //nolint:unused // tuning.Of reaches it through an interface
 }

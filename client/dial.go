@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/kvd-io/kvd/client/internal/chunk"
+	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/lock"
 	"github.com/kvd-io/kvd/client/internal/object"
 	"github.com/kvd-io/kvd/client/internal/read"
@@ -35,6 +36,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		return nil, err
 	}
 	cfg = cfg.WithDefaults()
+	cfg.Logger = cfg.Logger.With(conn.LogSource)
 	cluster, err := session.Dial(ctx, cfg.sessionConfig())
 	if err != nil {
 		return nil, err

@@ -46,7 +46,7 @@ func Dial(cfg client.Config) (*Client, error) {
 		TLS:                 cfg.TLS,
 		Dialer:              cfg.Dialer,
 		Connect:             cfg.Connect,
-		Logger:              cfg.Logger,
+		Logger:              cfg.Logger.With(conn.LogSource),
 	})
 	if err != nil {
 		return nil, err

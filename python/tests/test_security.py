@@ -63,6 +63,7 @@ def test_fallback_is_logged(secured, caplog):
         eventually(lambda: client.stats() and caplog.records)
         assert client.stats().peers[0].transport == "grpc"
     assert caplog.record_tuples[0][:2] == ("kvd", logging.WARNING)
+    assert caplog.messages[0].startswith("kvd: ")
 
 
 def test_accessible_socket_directory_is_rejected(tmp_path, monkeypatch):

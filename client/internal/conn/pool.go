@@ -28,6 +28,9 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
+// LogSource marks the SDK's records among those of the program that uses it.
+var LogSource = slog.String("sdk", "kvd")
+
 // maxMessageBytes limits the size of a gRPC message.
 const maxMessageBytes = 64 << 20
 

@@ -7,7 +7,6 @@ import contextlib
 import copy
 import functools
 import itertools
-import logging
 import operator
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,6 +17,7 @@ from ._connection import MAX_KEYS, Connection, Fields, Op, Pool, Scope
 from ._errors import AgentError, Error, ExhaustedError, InvalidError, NotFoundError, from_failure
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
+from ._log import log
 from ._types import (
     Backlog,
     Change,
@@ -557,7 +557,6 @@ class Client:
             InvalidTagError: `name` is not a valid tag.
         """
         result = self._call(Op.TAG, name, revision or self._scope.revision)
-        log = logging.getLogger("kvd")
         if result["unlisted_writes"] and not (revision or self.revision):
             log.warning(
                 "tag %r: the revision may lack what was written after its last refresh; "
@@ -734,7 +733,7 @@ class Client:
 
 @functools.lru_cache(maxsize=64)  # so that walking a tree does not warn once per directory
 def _warn_of_skipped_names(namespace: str, count: int) -> None:
-    logging.getLogger("kvd").warning(
+    log.warning(
         "the listing of namespace %r omits %d names in the origin that are not valid keys; "
         "kvctl refresh shows an example",
         namespace,

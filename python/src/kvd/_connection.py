@@ -25,6 +25,7 @@ from ._errors import (
     OutcomeUnknownError,
     from_failure,
 )
+from ._log import log
 
 T = TypeVar("T")
 Fields = Sequence[bytes | bytearray | memoryview]
@@ -44,7 +45,6 @@ _ONE_KEY = struct.Struct("BBHIq16sII")
 _NO_SIGPIPE = int(socket.MSG_NOSIGNAL)
 _LOG_LEVELS = {"WARN": logging.WARNING, "ERROR": logging.ERROR}
 
-_log = logging.getLogger("kvd")
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 
 
@@ -264,9 +264,9 @@ class Connection:
                 os.close(fd)
 
 
-def _emit(time: str, level: str, msg: str, **attributes: object) -> None:
+def _emit(time: str, level: str, msg: str, sdk: str = "", **attributes: object) -> None:
     details = "".join(f" {name}={value!r}" for name, value in attributes.items())
-    _log.log(_LOG_LEVELS.get(level, logging.INFO), "%s%s", msg, details)
+    log.log(_LOG_LEVELS.get(level, logging.INFO), "%s%s", msg, details)
 
 
 class Pool:
@@ -322,7 +322,7 @@ class Pool:
                 attempts -= 1
                 if not isinstance(error, AgentError) or not attempts:
                     raise
-                _log.info("reconnecting: %s", error)
+                log.info("reconnecting: %s", error)
                 self._idle = []  # the idle connections use the same failed agent
 
     def stream(self, op: int, fields: Fields, args: object, scope: Scope) -> Iterator[Response]:

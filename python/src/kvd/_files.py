@@ -6,7 +6,6 @@ import contextlib
 import errno
 import io
 import itertools
-import logging
 import operator
 import os
 import sys
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ._buffer import SharedBuffer
 from ._connection import Connection, Op, Pool, Scope
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
+from ._log import log
 from ._types import Info, decode_items, decode_key, encode_value
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class Writer(io.BufferedIOBase):
     def __del__(self) -> None:
         # Do not close the file as the base class would: closing blocks and commits incomplete data.
         if self._connection and self._connection.ready:
-            logging.getLogger("kvd").warning("discarding %r: the file was not closed", self.name)
+            log.warning("discarding %r: the file was not closed", self.name)
         self.abort()
 
     def _send_pending(self, connection: Connection) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import weakref
 from typing import Any, NamedTuple
@@ -14,10 +13,9 @@ from ._client import Client
 from ._connection import Connection, Op
 from ._errors import InvalidError, NotListedError, RevisionMismatchError
 from ._locality import Owner, OwnerMap
+from ._log import log
 from ._sources import Listing
 from ._types import decode_key
-
-_log = logging.getLogger("kvd")
 
 
 class Decision(NamedTuple):
@@ -136,7 +134,7 @@ class Roster:
                 "every rank must create a sampler with local=True, and call set_epoch"
             ) from error
         if not any(local_ids):
-            _log.warning("local=True has no effect, because no rank has a kvd node on its host")
+            log.warning("local=True has no effect, because no rank has a kvd node on its host")
         owners = [Owner(owner["id"], owner["weight"]) for owner in self._owners()]
         return OwnerMap.of(owners, local_ids)
 

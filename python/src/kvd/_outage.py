@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 from ._client import Client
 from ._errors import AgentError, UnavailableError
+from ._log import log
 from ._types import Duration, encode_duration
 
 T = TypeVar("T")
 
 _LOG_SECONDS = 30  # between the warnings about one outage
 _FIRST_PAUSE, _MAX_PAUSE = 0.1, 5.0
-
-_log = logging.getLogger("kvd")
 
 
 class OutagePolicy:
@@ -52,11 +50,11 @@ class OutagePolicy:
                     raise
                 if now >= next_log:
                     message = "waiting up to %.0f s more for namespace %r: %s"
-                    _log.warning(message, left, self._namespace, error)
+                    log.warning(message, left, self._namespace, error)
                     next_log = now + _LOG_SECONDS
             time.sleep(min(pause, left))
             pause = min(2 * pause, _MAX_PAUSE)
         if since is not None:
             waited = time.monotonic() - since
-            _log.warning("namespace %r is available again after %.0f s", self._namespace, waited)
+            log.warning("namespace %r is available again after %.0f s", self._namespace, waited)
         return result
