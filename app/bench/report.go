@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
-// Report holds the measurements and findings of one run. Its JSON encoding is the file that users
-// attach to an issue, so it must not contain credentials, keys or values.
+// Report holds the measurements and findings of one run. Users attach its JSON encoding to
+// issues, so it must not contain credentials, keys or values.
 type Report struct {
 	Version string    `json:"version"`
 	Time    time.Time `json:"time"`

@@ -19,6 +19,9 @@ import (
 // textWidth is the width at which table cells wrap.
 const textWidth = 60
 
+// PrintFindings writes the findings as a table.
+func (r *Report) PrintFindings(w io.Writer) { printer{w}.findings(r) }
+
 // Print writes the findings as a table, followed by the underlying facts.
 func (r *Report) Print(w io.Writer) {
 	p := printer{w}

@@ -1,9 +1,7 @@
 package main
 
 import (
-	"bytes"
 	"fmt"
-	"os"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,7 +13,6 @@ func newBench(s *settings) *cobra.Command {
 	var (
 		nodes    []uint
 		duration time.Duration
-		file     string
 	)
 	cmd := &cobra.Command{
 		Use:   "bench",
@@ -28,11 +25,10 @@ measures TCP or shared memory and says so.
 The command saturates one link at a time. It reads memory of the namespace. If a node has none, it
 writes a few MiB under .kvctl-bench/ and deletes them afterwards.
 
-The report file describes this host and holds the nodes' addresses, but no keys, values or
-credentials. The exit code is 9 if there are problems.`,
+The exit code is 9 if there are problems.`,
 		Example: `  kvctl bench
   kvctl bench --nodes 1,2 --duration 5s
-  kvctl bench --transport tcp --report tcp.json`,
+  kvctl bench --transport tcp`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if duration <= 0 {
@@ -52,36 +48,22 @@ credentials. The exit code is 9 if there are problems.`,
 			if err != nil {
 				return err
 			}
-			return s.publishBench(cmd, report, file)
+			if s.output == "json" {
+				if err := printJSON(cmd.OutOrStdout(), report); err != nil {
+					return err
+				}
+			} else {
+				report.Print(cmd.OutOrStdout())
+			}
+			if n := report.Problems(); n > 0 {
+				return fmt.Errorf("%w: %d", errProblems, n)
+			}
+			return nil
 		},
 	}
 	fs := cmd.Flags()
 	fs.SortFlags = false
 	fs.UintSliceVar(&nodes, "nodes", nil, "IDs of the nodes to measure, as ID,...; all if empty")
 	fs.DurationVar(&duration, "duration", 500*time.Millisecond, "length of each bandwidth measurement")
-	fs.StringVar(&file, "report", "kvd-bench.json", `file for the full report, or "" for none`)
 	return cmd
-}
-
-// publishBench prints a report and writes it to file, unless that is empty.
-func (s *settings) publishBench(cmd *cobra.Command, report *bench.Report, file string) error {
-	var encoded bytes.Buffer
-	if err := printJSON(&encoded, report); err != nil {
-		return err
-	}
-	if s.output == "json" {
-		fmt.Fprint(cmd.OutOrStdout(), encoded.String())
-	} else {
-		report.Print(cmd.OutOrStdout())
-	}
-	if file != "" {
-		if err := os.WriteFile(file, encoded.Bytes(), 0o644); err != nil {
-			return fmt.Errorf("write the report: %w; choose another file with --report", err)
-		}
-		fmt.Fprintf(cmd.ErrOrStderr(), "Saved the full report to %s; attach it when you open an issue.\n", file)
-	}
-	if n := report.Problems(); n > 0 {
-		return fmt.Errorf("%w: %d", errProblems, n)
-	}
-	return nil
 }

@@ -155,7 +155,7 @@ Exit codes:
   6   permission denied or wrong cluster
   7   outcome unknown: the write may have been applied
   8   out of memory, disk space or queue capacity
-  9   doctor or bench found problems
+  9   doctor, bench or report found problems
   10  cluster is degraded`,
 		Example: `  kvctl put greeting hello
   kvctl get greeting
@@ -217,7 +217,7 @@ Exit codes:
 	cliflags.GroupCommands(root, "Write back to an origin", newFlush(s), newResolve(s))
 	cliflags.GroupCommands(root, "Set up namespaces and access", newNamespace(s), newToken(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",
-		newCluster(s), newStatus(s), newShards(s), newExplain(s), newDoctor(s), newBench(s))
+		newCluster(s), newStatus(s), newShards(s), newExplain(s), newDoctor(s), newBench(s), newReport(s))
 	cliflags.GroupCommands(root, "Maintain nodes",
 		newMembers(s), newDrain(s), newDecommission(s), newRebalance(s), newTransfer(s))
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))

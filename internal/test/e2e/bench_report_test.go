@@ -4,8 +4,6 @@ package e2e
 
 import (
 	"encoding/json"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -16,13 +14,9 @@ import (
 // runBench runs kvctl bench and returns its output and report. It checks that no key remains.
 func (c *cluster) runBench(t *testing.T, args ...string) (result, bench.Report) {
 	t.Helper()
-	file := filepath.Join(tempDir(t), "report.json")
-	out := c.kvctl(t, append([]string{"bench", "--duration", "100ms", "--report", file}, args...)...)
-	t.Logf("kvctl bench %v:\n%s", args, out.text())
-	encoded, err := os.ReadFile(file)
-	require.NoError(t, err)
+	out := c.kvctl(t, append([]string{"-o", "json", "bench", "--duration", "100ms"}, args...)...)
 	var report bench.Report
-	require.NoError(t, json.Unmarshal(encoded, &report))
+	require.NoError(t, json.Unmarshal([]byte(out.stdout), &report), out.text())
 	require.NotContains(t, c.kvctl(t, "ls").stdout, "kvctl-bench")
 	return out, report
 }

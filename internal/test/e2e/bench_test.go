@@ -27,7 +27,7 @@ func TestBenchWithoutRDMA(t *testing.T) {
 		}
 	}
 
-	c.kvctl(t, "bench", "--nodes", "7", "--report", "").failed(t, 3, "node 7")
+	c.kvctl(t, "bench", "--nodes", "7").failed(t, 3, "node 7")
 
 	require.NoError(t, c.Node(3).Kill())
 	out, report := c.runBench(t, "--nodes", "1,3")

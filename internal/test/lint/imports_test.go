@@ -71,6 +71,7 @@ var allowed = map[string][]string{
 	"app/agent":             {"client"},
 	"app/backup":            {"api/...", "storage/layout"},
 	"app/bench":             {"client/...", "rdma/...", "app/doctor"},
+	"app/report":            {"client/...", "rdma/...", "app/doctor", "app/bench"},
 	"app/devcluster":        {"internal/memory", "internal/ports"},
 	"app/doctor":            {"client/...", "rdma/..."},
 	"app/health":            {"api/...", "client/..."},

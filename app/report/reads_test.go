@@ -1,0 +1,77 @@
+package report
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// historyStore keeps the first and the last value of each key, and answers reads with a function of them.
+type historyStore struct {
+	answer func(first, last []byte) []byte
+
+	mu          sync.Mutex
+	first, last map[string][]byte
+}
+
+func (s *historyStore) Get(_ context.Context, key []byte, _ ...client.ReadOption) (client.Value, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return client.Value{Data: s.answer(s.first[string(key)], s.last[string(key)])}, nil
+}
+
+func (s *historyStore) Put(_ context.Context, key, value []byte, _ ...client.WriteOption) (uint64, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.first[string(key)] == nil {
+		s.first[string(key)] = value
+	}
+	s.last[string(key)] = value
+	return 0, nil
+}
+
+func (s *historyStore) Delete(_ context.Context, key []byte, _ ...client.WriteOption) (uint64, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.last, string(key))
+	return 0, nil
+}
+
+func TestReadOutcomes(t *testing.T) {
+	for name, test := range map[string]struct {
+		answer func(first, last []byte) []byte
+		want   Reads
+	}{
+		"current":   {func(_, last []byte) []byte { return last }, Reads{Count: 1}},
+		"old":       {func(first, _ []byte) []byte { return first }, Reads{Count: 1, Stale: 1}},
+		"truncated": {func(_, last []byte) []byte { return last[:4] }, Reads{Count: 1, Wrong: 1}},
+		"torn": {
+			func(first, last []byte) []byte { return slices.Concat(last[:32], first[32:]) }, Reads{Count: 1, Wrong: 1},
+		},
+	} {
+		s := &historyStore{answer: test.answer, first: map[string][]byte{}, last: map[string][]byte{}}
+		r := &register{key: []byte("a key of sixteen bytes or more"), size: 64}
+		require.NoError(t, r.write(t.Context(), s))
+		require.NoError(t, r.write(t.Context(), s))
+		var got Reads
+		require.NoError(t, r.read(t.Context(), s, &got))
+		require.Equal(t, test.want, got, name)
+	}
+}
+
+func TestCheckReadsCountsAndCleansUp(t *testing.T) {
+	s := &historyStore{first: map[string][]byte{}, last: map[string][]byte{}}
+	s.answer = func(_, last []byte) []byte { return last[1:] }
+	reads, err := checkReads(t.Context(), s, time.Millisecond)
+	require.NoError(t, err)
+	require.Positive(t, reads.Count)
+	require.Equal(t, reads.Count, reads.Wrong)
+	require.False(t, reads.correct())
+	require.Empty(t, s.last)
+}
