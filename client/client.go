@@ -24,6 +24,7 @@ type Client struct {
 	locks   *lock.Table
 	chunks  *chunk.Reader
 
+	prefix   []byte // see Prefix
 	revision string // set in a view from At
 }
 
@@ -45,7 +46,7 @@ func (c *Client) ClusterID() string { return c.cluster.ID() }
 
 // ShardOf returns the key's shard, numbered from 1. The mapping never changes for a cluster.
 func (c *Client) ShardOf(key []byte) uint32 {
-	_, sh := c.cluster.Namespace().HashKey(c.cluster.Namespace().StoredKey(key))
+	_, sh := c.cluster.Namespace().HashKey(c.cluster.Namespace().StoredKey(c.fullKey(key)))
 	return sh.ID
 }
 

@@ -74,7 +74,14 @@ type Config struct {
 	// rest.
 	Endpoints []string
 	// Namespace is the namespace to use. The default is "default".
+	//
+	// It can also be a URL such as s3://bucket/prefix, and keys are then relative to that. The Client uses
+	// the writable namespace that covers the URL, or else the narrowest one. If there is none, Dial creates
+	// one, or returns ErrUnknownNamespace if the token does not allow that. It returns ErrInvalid for a URL
+	// that is outside the cluster's stores, or that contains a writable namespace.
 	Namespace string
+	// Writable makes Dial consider and create only a writable namespace for a URL.
+	Writable bool
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See [Dial] for successors.
 	ClusterID string
@@ -243,6 +250,7 @@ func (c Config) sessionConfig() session.Config {
 	return session.Config{
 		Config:              c.connConfig(),
 		Namespace:           c.Namespace,
+		Writable:            c.Writable,
 		ClientName:          c.ClientName,
 		Transport:           c.Transport,
 		Providers:           c.Providers,

@@ -24,7 +24,7 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{ifSourceVe
 // Copy reads src and then writes dst, each atomically. It returns [ErrNotFound] if src does not
 // exist, and otherwise the same errors as [Client.Put].
 func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
-	info, err := c.objects.Copy(ctx, src, dst, copyOptions(opts))
+	info, err := c.objects.Copy(ctx, c.fullKey(src), c.fullKey(dst), copyOptions(opts))
 	return Info(info), err
 }
 
@@ -37,7 +37,7 @@ func (c *Client) Copy(ctx context.Context, src, dst []byte, opts ...WriteOption)
 // Rename returns [ErrSameKey] if the keys are equal. If it wrote dst but failed to delete src, it
 // describes dst and returns [ErrSourceRemains].
 func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOption) (Info, error) {
-	info, err := c.objects.Rename(ctx, src, dst, copyOptions(opts))
+	info, err := c.objects.Rename(ctx, c.fullKey(src), c.fullKey(dst), copyOptions(opts))
 	return Info(info), err
 }
 
@@ -49,7 +49,7 @@ func (c *Client) Append(ctx context.Context, key, data []byte, opts ...WriteOpti
 	if err != nil {
 		return Info{}, err
 	}
-	info, err := c.objects.Append(ctx, key, data, o)
+	info, err := c.objects.Append(ctx, c.fullKey(key), data, o)
 	return Info(info), err
 }
 
@@ -65,5 +65,5 @@ func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption
 	if err != nil {
 		return nil, err
 	}
-	return newWriter(c.objects.OpenAppend(ctx, key, o))
+	return newWriter(c.objects.OpenAppend(ctx, c.fullKey(key), o))
 }

@@ -41,7 +41,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{cfg: cfg, cluster: cluster}
+	c := &Client{cfg: cfg, cluster: cluster, prefix: []byte(cluster.Namespace().Prefix)}
 	params := tuning.Of(&cfg)
 	c.records = read.NewReader(cluster, read.Config{HedgeMin: params.HedgeMin, MaxLocations: params.MaxLocations})
 	c.chunks = chunk.NewReader(cluster)

@@ -19,7 +19,7 @@ func (c *Client) Get(ctx context.Context, key []byte, opts ...ReadOption) (Value
 // otherwise. A one-sided read does not allocate if the key's location is known and dst is large
 // enough. The caller must not access dst during the call.
 func (c *Client) GetInto(ctx context.Context, key, dst []byte, opts ...ReadOption) (Value, error) {
-	record, err := c.objects.Get(ctx, key, dst, c.readOptions(opts))
+	record, err := c.objects.Get(ctx, c.fullKey(key), dst, c.readOptions(opts))
 	if err != nil {
 		return Value{}, err
 	}
@@ -50,7 +50,7 @@ func (c *Client) GetMany(ctx context.Context, items []Item, dst []byte, opts ...
 	batch := object.NewBatch()
 	defer batch.Release()
 	for i := range items {
-		batch.Add(items[i].Key, items[i].Handle, items[i].Version)
+		batch.Add(c.fullKey(items[i].Key), items[i].Handle, items[i].Version)
 	}
 	found := c.objects.GetMany(ctx, batch, dst, c.readOptions(opts))
 	results := make([]Result, len(found))

@@ -90,6 +90,6 @@ func ModTime(t time.Time) WriteOption { return WriteOption{modTime: t} }
 // returns the same errors as [Client.Get].
 func (c *Client) Stat(ctx context.Context, key []byte, opts ...ReadOption) (Info, error) {
 	askOrigin := slices.ContainsFunc(opts, func(o ReadOption) bool { return o.attributes })
-	info, err := c.objects.Stat(ctx, key, c.readOptions(opts).Consistency, askOrigin)
+	info, err := c.objects.Stat(ctx, c.fullKey(key), c.readOptions(opts).Consistency, askOrigin)
 	return Info(info), err
 }

@@ -105,19 +105,19 @@ type RefreshOptions struct {
 //
 // It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
-	job, err := c.runJob(ctx, "refresh", &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: prefix, Force: opts.Force},
-		opts.Progress)
+	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: c.fullPrefix(prefix), Force: opts.Force}
+	job, err := c.runJob(ctx, "refresh", want, opts.Progress)
 	if err != nil {
 		return job, err
 	}
-	return job, c.objects.Prune(ctx, prefix)
+	return job, c.objects.Prune(ctx, c.fullPrefix(prefix))
 }
 
 // Evict removes the listed objects under a prefix of a cache namespace from memory and disk. It also
 // removes the listings at or under the prefix from the current revision, unless a shorter prefix is
 // listed. It does not contact the origin. It requires write permission.
 func (c *Client) Evict(ctx context.Context, prefix []byte) (Job, error) {
-	return c.runJob(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: prefix}, nil)
+	return c.runJob(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)}, nil)
 }
 
 // WarmOptions configures [Client.Warm].
@@ -139,7 +139,7 @@ type WarmOptions struct {
 // Warm continues past objects that cannot be read. It then returns their number in Job.Failed,
 // together with the first error.
 func (c *Client) Warm(ctx context.Context, prefix []byte, opts WarmOptions) (Job, error) {
-	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_WARM, Prefix: prefix, BytesPerSecond: opts.BytesPerSecond}
+	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_WARM, Prefix: c.fullPrefix(prefix), BytesPerSecond: opts.BytesPerSecond}
 	if opts.MeasureOnly {
 		want.Kind = kvdv1.Job_KIND_MEASURE
 	}

@@ -79,8 +79,8 @@ func (c *Client) Revalidating() *Client {
 func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(Item, error) bool) error {
 	left := cmp.Or(o.limit, math.MaxInt)
 	query := object.Query{
-		Prefix:     prefix,
-		StartAfter: o.startAfter,
+		Prefix:     c.fullPrefix(prefix),
+		StartAfter: c.fullKey(o.startAfter),
 		Delimiter:  o.delimiter,
 		Limit:      o.limit,
 	}
@@ -90,7 +90,7 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		if err != nil {
 			return err
 		}
-		page := convert(listed, itemOf)
+		page := c.itemsOf(listed)
 		for len(page) > 0 {
 			items := nextBatch(page[:min(len(page), left)])
 			page = page[len(items):]
@@ -147,9 +147,13 @@ func nextBatch(items []Item) []Item {
 	return items
 }
 
-func itemOf(it object.Item) Item {
+func (c *Client) itemsOf(listed []object.Item) []Item {
+	return slices.DeleteFunc(convert(listed, c.itemOf), hasNoKey)
+}
+
+func (c *Client) itemOf(it object.Item) Item {
 	return Item{
-		Key:        it.Key,
+		Key:        c.ownKey(it.Key),
 		Version:    it.Version,
 		Size:       it.Size,
 		IsPrefix:   it.IsPrefix,

@@ -33,7 +33,7 @@ func (c *Client) Lock(ctx context.Context, key []byte, mode LockMode) error {
 	if err := c.checkLock(key, mode); err != nil {
 		return err
 	}
-	return c.locks.Set(ctx, key, kvdv1.LockMode(mode))
+	return c.locks.Set(ctx, c.fullKey(key), kvdv1.LockMode(mode))
 }
 
 // ConflictingLock returns the mode of another Client's lock because of which [Client.Lock] would return
@@ -42,7 +42,7 @@ func (c *Client) ConflictingLock(ctx context.Context, key []byte, mode LockMode)
 	if err := c.checkLock(key, mode); err != nil {
 		return Unlocked, err
 	}
-	blocker, err := c.locks.Blocker(ctx, key, kvdv1.LockMode(mode))
+	blocker, err := c.locks.Blocker(ctx, c.fullKey(key), kvdv1.LockMode(mode))
 	return LockMode(blocker), err
 }
 

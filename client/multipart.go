@@ -44,7 +44,7 @@ func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteO
 	if err != nil {
 		return nil, err
 	}
-	upload, err := c.objects.CreateMultipart(ctx, key, o)
+	upload, err := c.objects.CreateMultipart(ctx, c.fullKey(key), o)
 	if err != nil {
 		return nil, err
 	}
@@ -53,14 +53,16 @@ func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteO
 
 // Multipart returns the upload for key that has the given [Multipart.ID]. It sends no request.
 func (c *Client) Multipart(key []byte, id string) *Multipart {
-	return &Multipart{upload: c.objects.Multipart(key, id)}
+	return &Multipart{upload: c.objects.Multipart(c.fullKey(key), id)}
 }
 
 // ListMultiparts returns the open multipart uploads whose keys start with prefix, in order of key
 // and then age. It asks every shard.
 func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]MultipartInfo, error) {
-	uploads, err := c.objects.ListMultiparts(ctx, prefix)
-	return convert(uploads, func(u object.MultipartInfo) MultipartInfo { return MultipartInfo(u) }), err
+	uploads, err := c.objects.ListMultiparts(ctx, c.fullPrefix(prefix))
+	return convert(uploads, func(u object.MultipartInfo) MultipartInfo {
+		return MultipartInfo{Key: c.ownKey(u.Key), ID: u.ID, Created: u.Created}
+	}), err
 }
 
 // ID returns the string by which other clients can name the upload. See [Client.Multipart].

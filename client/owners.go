@@ -51,7 +51,7 @@ func describeOwner(n *session.Node, local bool) Owner {
 // OwnerOf returns the index in owners of the node that caches the first 4 MiB of an origin object, or -1
 // if there are no owners. It sends no request, and gives the same result in every Client of the namespace.
 func (c *Client) OwnerOf(key []byte, owners []Owner) int {
-	placement := c.chunks.Scope().Placement(key, 0)
+	placement := c.chunks.Scope().Placement(c.fullKey(key), 0)
 	best := -1
 	bestScore := 0.0
 	for i, o := range owners {

@@ -29,7 +29,7 @@ type Reader struct {
 // Open returns a Reader for the key's current value. The caller must close it. ctx covers all
 // reads; if it has no deadline, Config.CallTimeout applies to each chunk.
 func (c *Client) Open(ctx context.Context, key []byte, opts ...ReadOption) (*Reader, error) {
-	value, err := c.objects.Open(ctx, key, c.readOptions(opts).Consistency)
+	value, err := c.objects.Open(ctx, c.fullKey(key), c.readOptions(opts).Consistency)
 	if err != nil {
 		return nil, err
 	}

@@ -57,6 +57,7 @@ func (c *Client) Revision() string { return c.revision }
 // the revision's index as needed, so its size and the time to open it do not depend on the number of
 // objects. It is safe for concurrent use.
 type Listing struct {
+	client   *Client
 	origin   object.Origin
 	snapshot *revision.Snapshot
 	prefix   string
@@ -73,11 +74,12 @@ func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption)
 	if err != nil {
 		return nil, err
 	}
+	prefix = c.fullPrefix(prefix)
 	snapshot, err := origin.Listed(ctx, prefix, c.readOptions(opts).Consistency)
 	if err != nil {
 		return nil, err
 	}
-	l := &Listing{origin: origin, snapshot: snapshot, prefix: string(prefix)}
+	l := &Listing{client: c, origin: origin, snapshot: snapshot, prefix: string(prefix)}
 	err = l.read(ctx, func(view index.View) error {
 		array, err := view.Array(ctx)
 		l.summary = array.Summary
@@ -128,7 +130,7 @@ func (l *Listing) Items(ctx context.Context, positions []int64) ([]Item, error) 
 	}
 	items := make([]Item, len(entries))
 	for i, e := range entries {
-		items[i] = itemOf(l.origin.Item(e))
+		items[i] = l.client.itemOf(l.origin.Item(e))
 	}
 	return items, nil
 }
@@ -137,7 +139,7 @@ func (l *Listing) Items(ctx context.Context, positions []int64) ([]Item, error) 
 func (l *Listing) Position(ctx context.Context, key []byte) (int64, error) {
 	var before index.Array
 	err := l.read(ctx, func(view index.View) (err error) {
-		before, err = view.Before(string(key)).Array(ctx)
+		before, err = view.Before(string(l.client.fullPrefix(key))).Array(ctx)
 		return err
 	})
 	return before.Summary.Objects, err
@@ -155,7 +157,7 @@ type Change struct {
 // the number of changes rather than on the size of the revisions.
 func (c *Client) Diff(ctx context.Context, from, to string, prefix []byte) iter.Seq2[Change, error] {
 	return func(yield func(Change, error) bool) {
-		if err := c.diff(ctx, from, to, string(prefix), yield); err != nil {
+		if err := c.diff(ctx, from, to, string(c.fullPrefix(prefix)), yield); err != nil {
 			yield(Change{}, err)
 		}
 	}
@@ -179,7 +181,7 @@ func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(C
 		if e.Key == "" {
 			return nil
 		}
-		return new(itemOf(origin.Item(e)))
+		return new(c.itemOf(origin.Item(e)))
 	}
 	last := "" // a repeated attempt continues after it
 	compare := func(before, after index.View) error {
@@ -188,7 +190,7 @@ func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(C
 				return err
 			}
 			last = max(change.Old.Key, change.New.Key)
-			if !yield(Change{Key: []byte(last), Old: item(change.Old), New: item(change.New)}, nil) {
+			if !yield(Change{Key: c.ownKey([]byte(last)), Old: item(change.Old), New: item(change.New)}, nil) {
 				break
 			}
 		}

@@ -18,7 +18,7 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 	if err != nil {
 		return 0, err
 	}
-	return c.objects.Put(ctx, key, value, o)
+	return c.objects.Put(ctx, c.fullKey(key), value, o)
 }
 
 // Delete removes a key and returns the version of the deletion. It returns [ErrNotFound] if the key
@@ -28,7 +28,7 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 	if err != nil {
 		return 0, err
 	}
-	return c.objects.Delete(ctx, key, o)
+	return c.objects.Delete(ctx, c.fullKey(key), o)
 }
 
 // Entry is a key and the value to store under it.
@@ -49,13 +49,13 @@ type WriteResult struct {
 // PutMany bounds the data in flight and waits for overloaded nodes, so a batch may have any size.
 // If ctx has no deadline, Config.CallTimeout applies to each write.
 func (c *Client) PutMany(ctx context.Context, entries []Entry, opts ...WriteOption) []WriteResult {
-	batch := convert(entries, func(e Entry) write.Entry { return write.Entry(e) })
+	batch := convert(entries, func(e Entry) write.Entry { return write.Entry{Key: c.fullKey(e.Key), Value: e.Value} })
 	return writeMany(ctx, "put", c.objects.PutMany, batch, opts)
 }
 
 // DeleteMany is like [Client.PutMany], but each key is removed as by [Client.Delete].
 func (c *Client) DeleteMany(ctx context.Context, keys [][]byte, opts ...WriteOption) []WriteResult {
-	batch := convert(keys, func(key []byte) write.Entry { return write.Entry{Key: key} })
+	batch := convert(keys, func(key []byte) write.Entry { return write.Entry{Key: c.fullKey(key)} })
 	return writeMany(ctx, "delete", c.objects.DeleteMany, batch, opts)
 }
 

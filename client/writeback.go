@@ -56,7 +56,7 @@ func (c *Client) HasUnlistedWrites(ctx context.Context) (bool, error) {
 // [ErrOrigin] or [ErrValueLost]. The changes stay queued in any case. If writes may have been lost, Flush
 // waits for the others and then returns [ErrPossibleLoss].
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog)) error {
-	return c.objects.Flush(ctx, prefix, progress)
+	return c.objects.Flush(ctx, c.fullPrefix(prefix), progress)
 }
 
 // ListInWriteOrder returns the keys under prefix, without values, from the oldest to the newest. It is
@@ -66,9 +66,9 @@ func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(Backlog
 // Objects that the cluster knows only from the origin come first, by modification time. That is coarse,
 // so within one time the smaller objects, which markers are, count as newer.
 func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]Item, error) {
-	query := object.Query{Prefix: prefix, Consistency: c.readOptions(nil).Consistency}
+	query := object.Query{Prefix: c.fullPrefix(prefix), Consistency: c.readOptions(nil).Consistency}
 	items, err := c.objects.ListInWriteOrder(ctx, query)
-	return convert(items, itemOf), err
+	return c.itemsOf(items), err
 }
 
 // A Resolution decides a conflict between a dirty change and the origin.

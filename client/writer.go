@@ -23,7 +23,7 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 	if err != nil {
 		return nil, err
 	}
-	return newWriter(c.objects.Create(ctx, key, o))
+	return newWriter(c.objects.Create(ctx, c.fullKey(key), o))
 }
 
 func newWriter(value *object.Writer, err error) (*Writer, error) {
@@ -35,7 +35,7 @@ func newWriter(value *object.Writer, err error) (*Writer, error) {
 
 // CheckKey returns the error with which a put of key would fail because of the key itself, such as
 // [ErrKeyTooLong] or [ErrInvalidKey], or because the namespace is read-only. It sends no request.
-func (c *Client) CheckKey(key []byte) error { return c.objects.CheckPut(key) }
+func (c *Client) CheckKey(key []byte) error { return c.objects.CheckPut(c.fullKey(key)) }
 
 // Write implements [io.Writer].
 func (w *Writer) Write(p []byte) (n int, err error) { return w.value.Write(p) }

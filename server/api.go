@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/holder"
 	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/server/internal/locate"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/pieces"
@@ -161,6 +162,12 @@ func (n *Node) openClusterServices() {
 			}
 			return n.cache.CheckOrigin(ctx, ns)
 		},
+		CheckApart: func(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
+			if n.cfg.WriteThroughNamespace != "" { // a private node, which uses one of its namespaces at a time
+				return nil
+			}
+			return locate.CheckApart(n.cfg.Stores, all, ns)
+		},
 		MarkOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 			if err := n.cache.MarkOrigin(ctx, ns); err != nil {
 				return err
@@ -210,6 +217,7 @@ func (n *Node) openDataServices() {
 		MaxNameSize: maxNameSize,
 		Members:     n.members,
 		Namespaces:  n.metaClient,
+		URLs:        &locate.Finder{Stores: n.cfg.Stores, Namespaces: n.metaClient.LatestList, Create: n.api.CreateNamespace},
 		Exporter:    n.export,
 		Topology:    n.topology,
 		Life:        n.life,

@@ -49,6 +49,7 @@ type ReplicaExplanation struct {
 func Explain(ctx context.Context, c *client.Client, key []byte) (Explanation, error) {
 	layers := stack.Of(c)
 	cluster := layers.Cluster
+	key = append([]byte(c.Prefix()), key...)
 	if err := cluster.Namespace().CheckKey(key); err != nil {
 		return Explanation{}, err
 	}
@@ -127,6 +128,7 @@ func Locate(ctx context.Context, c *client.Client, key []byte) (Residency, error
 		return Residency{}, fmt.Errorf("locate: %w: the namespace has no origin", client.ErrInvalid)
 	}
 	layers := stack.Of(c)
+	key = append([]byte(c.Prefix()), key...)
 	o, err := layers.Objects.Lookup(ctx, key, read.Options{Consistency: read.Linearizable})
 	if err != nil {
 		return Residency{}, err

@@ -5,9 +5,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"path"
-	"path/filepath"
-	"strings"
 )
 
 // ErrNotAtomic means that a store cannot create an object only if there is none.
@@ -70,25 +67,3 @@ func (o *Origin) CheckCreate(ctx context.Context) error {
 // RequirePermit makes the origin call await just before each request that writes, and give the request up if
 // that fails. Call it before any other method.
 func (o *Origin) RequirePermit(await func(context.Context) error) { o.awaitPermit = await }
-
-// Overlap reports whether one of two origins contains the other. It does not follow symbolic links.
-func Overlap(stores []Store, a, b string) bool {
-	first := place(stores, a)
-	second := place(stores, b)
-	return strings.HasPrefix(first, second) || strings.HasPrefix(second, first)
-}
-
-// place returns a path that ends in a slash, and is the same under every name of an origin.
-func place(stores []Store, name string) string {
-	if l := Locate(stores, name); l.Bucket != "" {
-		return "bucket " + l.Bucket + "/" + l.Prefix
-	}
-	storeName, inside := splitName(name)
-	for _, s := range stores {
-		if s.Name == storeName && s.dir != "" {
-			dir, _ := filepath.Abs(s.dir) // a store that this fails for cannot be opened
-			return strings.TrimSuffix(path.Join(dir, inside), "/") + "/"
-		}
-	}
-	return "store " + path.Join(storeName, inside) + "/"
-}

@@ -36,8 +36,8 @@ func DirStore(name, dir string) Store { return dirStore(name, dir, false) }
 func StrictDirStore(name, dir string) Store { return dirStore(name, dir, true) }
 
 func dirStore(name, dir string, strict bool) Store {
-	return Store{Name: name, dir: dir, Open: func(path string) (Driver, error) {
-		abs, err := filepath.Abs(dir)
+	abs, err := filepath.Abs(dir)
+	return Store{Name: name, URL: dirURL(abs), Open: func(path string) (Driver, error) {
 		if err != nil {
 			return nil, err
 		}

@@ -71,8 +71,9 @@ type Store struct {
 	Open func(path string) (Driver, error)
 	// Locate is nil unless the store's origins are in buckets. It takes the same path as Open.
 	Locate func(path string) Location
-
-	dir string // set only by DirStore
+	// URL is the store's canonical URL (see [ParseURL]), or empty if it has none. Service tells apart the
+	// servers or accounts at which equal URLs name different objects.
+	URL, Service string
 }
 
 // A Location is the place of an origin in a bucket. It is zero for a directory.

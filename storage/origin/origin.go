@@ -68,11 +68,8 @@ func Open(stores []Store, name string, memory *Memory) (*Origin, error) {
 
 // Locate returns the location of the origin with the given name, or zero if it is not in a bucket.
 func Locate(stores []Store, name string) Location {
-	storeName, path := splitName(name)
-	for _, s := range stores {
-		if s.Name == storeName && s.Locate != nil {
-			return s.Locate(path)
-		}
+	if s, path := storeOf(stores, name); s.Locate != nil {
+		return s.Locate(path)
 	}
 	return Location{}
 }

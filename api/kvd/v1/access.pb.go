@@ -75,6 +75,9 @@ type OpenSessionRequest struct {
 	LayoutVersion uint32                 `protobuf:"varint,3,opt,name=layout_version,json=layoutVersion,proto3" json:"layout_version,omitempty"`
 	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // Program, host and PID, for the node's logs.
 	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
+	// If set, the node ignores namespace and chooses the one that covers this URL, which it may create.
+	Url           string `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
+	Writable      bool   `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -140,6 +143,20 @@ func (x *OpenSessionRequest) GetClientName() string {
 func (x *OpenSessionRequest) GetTopology() bool {
 	if x != nil {
 		return x.Topology
+	}
+	return false
+}
+
+func (x *OpenSessionRequest) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *OpenSessionRequest) GetWritable() bool {
+	if x != nil {
+		return x.Writable
 	}
 	return false
 }
@@ -260,12 +277,14 @@ type SessionOpened struct {
 	Transports     []string               `protobuf:"bytes,14,rep,name=transports,proto3" json:"transports,omitempty"`       // In the node's order of preference.
 	Members        []*Member              `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
 	MembersVersion uint64                 `protobuf:"varint,16,opt,name=members_version,json=membersVersion,proto3" json:"members_version,omitempty"` // See Topology.members.
-	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                        // See NamespaceInfo.origin.
-	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                                   // See NamespaceInfo.writable.
-	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"`     // If writable, the length of the longest key that the origin accepts.
-	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"`     // How long a replaced value stays readable without a hold.
-	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`        // If not zero, reads follow the origin. See server.Config.OriginTTL.
-	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`              // See FetchResponse.table.
+	Namespace      string                 `protobuf:"bytes,18,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Prefix         string                 `protobuf:"bytes,19,opt,name=prefix,proto3" json:"prefix,omitempty"`                                    // Of the keys under the request's URL, if it has one.
+	Origin         string                 `protobuf:"bytes,20,opt,name=origin,proto3" json:"origin,omitempty"`                                    // See NamespaceInfo.origin.
+	Writable       bool                   `protobuf:"varint,21,opt,name=writable,proto3" json:"writable,omitempty"`                               // See NamespaceInfo.writable.
+	MaxNameBytes   uint32                 `protobuf:"varint,30,opt,name=max_name_bytes,json=maxNameBytes,proto3" json:"max_name_bytes,omitempty"` // If writable, the length of the longest key that the origin accepts.
+	ChunkGraceMs   uint64                 `protobuf:"varint,40,opt,name=chunk_grace_ms,json=chunkGraceMs,proto3" json:"chunk_grace_ms,omitempty"` // How long a replaced value stays readable without a hold.
+	OriginTtlMs    uint64                 `protobuf:"varint,50,opt,name=origin_ttl_ms,json=originTtlMs,proto3" json:"origin_ttl_ms,omitempty"`    // If not zero, reads follow the origin. See server.Config.OriginTTL.
+	ChunkTable     *IndexTable            `protobuf:"bytes,41,opt,name=chunk_table,json=chunkTable,proto3" json:"chunk_table,omitempty"`          // See FetchResponse.table.
 	// Clusters with the same hash_seed descend from one another, in the order of these two fields of
 	// their ClusterSpec.
 	Generation           uint64 `protobuf:"varint,51,opt,name=generation,proto3" json:"generation,omitempty"`
@@ -414,6 +433,20 @@ func (x *SessionOpened) GetMembersVersion() uint64 {
 		return x.MembersVersion
 	}
 	return 0
+}
+
+func (x *SessionOpened) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
+func (x *SessionOpened) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
 }
 
 func (x *SessionOpened) GetOrigin() string {
@@ -1751,7 +1784,7 @@ var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\"\xb5\x01\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\"\xe3\x01\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1759,12 +1792,14 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\x0elayout_version\x18\x03 \x01(\rR\rlayoutVersion\x12\x1f\n" +
 	"\vclient_name\x18\x04 \x01(\tR\n" +
 	"clientName\x12\x1a\n" +
-	"\btopology\x18\x05 \x01(\bR\btopology\"\xac\x01\n" +
+	"\btopology\x18\x05 \x01(\bR\btopology\x12\x10\n" +
+	"\x03url\x18\x06 \x01(\tR\x03url\x12\x1a\n" +
+	"\bwritable\x18\a \x01(\bR\bwritable\"\xac\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
 	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
-	"\x05event\"\xc3\x06\n" +
+	"\x05event\"\xf9\x06\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x1d\n" +
@@ -1786,7 +1821,9 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"transports\x18\x0e \x03(\tR\n" +
 	"transports\x12(\n" +
 	"\amembers\x18\x0f \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12'\n" +
-	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x16\n" +
+	"\x0fmembers_version\x18\x10 \x01(\x04R\x0emembersVersion\x12\x1c\n" +
+	"\tnamespace\x18\x12 \x01(\tR\tnamespace\x12\x16\n" +
+	"\x06prefix\x18\x13 \x01(\tR\x06prefix\x12\x16\n" +
 	"\x06origin\x18\x14 \x01(\tR\x06origin\x12\x1a\n" +
 	"\bwritable\x18\x15 \x01(\bR\bwritable\x12$\n" +
 	"\x0emax_name_bytes\x18\x1e \x01(\rR\fmaxNameBytes\x12$\n" +

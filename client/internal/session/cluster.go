@@ -21,6 +21,7 @@ const (
 type Config struct {
 	conn.Config
 	Namespace  string
+	Writable   bool
 	ClientName string
 
 	Transport           string

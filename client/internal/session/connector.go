@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -103,6 +104,25 @@ func (c *connector) newSession(r *conn.Remote, st *stream) *Session {
 	return s
 }
 
+// sessionRequest has the first node resolve a URL. The client then stays in that namespace, even if a
+// narrower one is created.
+func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
+	req := &kvdv1.OpenSessionRequest{LayoutVersion: layout.Version, ClientName: c.cfg.ClientName, Topology: true}
+	switch ns := c.Namespace(); {
+	case !IsURL(c.cfg.Namespace):
+		req.Namespace = c.cfg.Namespace
+	case ns != nil:
+		req.Namespace = ns.Name
+	default:
+		req.Url = c.cfg.Namespace
+		req.Writable = c.cfg.Writable
+	}
+	return req
+}
+
+// IsURL reports whether a client's namespace is given as a URL.
+func IsURL(namespace string) bool { return strings.Contains(namespace, "://") }
+
 // startStream opens the session's stream and waits for its first event.
 func (c *connector) startStream(
 	ctx, lifetime context.Context, r *conn.Remote, access kvdv1.AccessClient,
@@ -119,12 +139,7 @@ func (c *connector) startStream(
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
-	in, err := access.OpenSession(streamCtx, &kvdv1.OpenSessionRequest{
-		Namespace:     c.cfg.Namespace,
-		LayoutVersion: layout.Version,
-		ClientName:    c.cfg.ClientName,
-		Topology:      true,
-	})
+	in, err := access.OpenSession(streamCtx, c.sessionRequest())
 	if err != nil {
 		return fail(err)
 	}
@@ -162,6 +177,8 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 	c.lineage.note(o)
 	k := &Namespace{
 		ID:         o.GetNamespaceId(),
+		Name:       o.GetNamespace(),
+		Prefix:     o.GetPrefix(),
 		Immutable:  o.GetImmutable(),
 		OneSided:   o.GetOneSided(),
 		Seed:       o.GetHashSeed(),

@@ -14,6 +14,8 @@ import (
 // are mutable.
 type Namespace struct {
 	ID         uint32
+	Name       string
+	Prefix     string // of the keys under the URL that the client has asked for, if any
 	Origin     string // empty for a replicated namespace
 	WritesBack bool   // has an origin and is writable
 	Immutable  bool

@@ -79,8 +79,8 @@ func (c *stoppingCluster) uploaded(key string) bool {
 func TestNodesWaitForUploads(t *testing.T) {
 	c := newStoppingCluster(t, 4, "2m")
 	for _, n := range c.Nodes() {
-		c.run("namespace", "create", "other", "--origin=s3/other", "--writable")
-		c.run("--endpoints", n.Address, "namespace", "drop", "other", "--yes")
+		c.run("--endpoints", n.Address, "namespace", "drop", "runs", "--yes")
+		c.run("namespace", "create", "runs", "--origin=s3", "--writable")
 	}
 
 	c.origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})

@@ -91,12 +91,12 @@ func secretFile(t *testing.T, secret string) string {
 }
 
 // dial returns a client whose token has only the given grant.
-func (c *cluster) dial(t *testing.T, grant admin.Grant, transport string) *client.Client {
+func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transport string) *client.Client {
 	token, _, err := c.admin.CreateToken(t.Context(), admin.TokenSpec{Name: rand.Text(), Grants: []admin.Grant{grant}})
 	require.NoError(t, err)
 	cfg := c.config
 	cfg.Token = token
-	cfg.Namespace = grant.Namespace
+	cfg.Namespace = namespace
 	cfg.Transport = transport
 	sdk, err := client.Dial(t.Context(), cfg)
 	require.NoError(t, err)

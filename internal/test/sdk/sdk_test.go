@@ -27,7 +27,8 @@ const (
 	maxSize = 5 * mib
 )
 
-// kinds are the namespaces under test. The small limits make the cluster evict values.
+// kinds are the namespaces under test. The small limits make the cluster evict values. Those whose names
+// start with "url" are reached through the URL of a prefix.
 var kinds = []admin.NamespaceSpec{
 	{Name: "replicated"},
 	{Name: "on-disk", MemoryQuota: 4 * mib},
@@ -37,6 +38,8 @@ var kinds = []admin.NamespaceSpec{
 	{Name: "cache-on-disk", Origin: storeName, MemoryQuota: 4 * mib},
 	{Name: "writable", Origin: storeName, Writable: true},
 	{Name: "writable-evicted", Origin: storeName, Writable: true, DirtyLimit: 4 * mib},
+	{Name: "url-cache", Origin: storeName},
+	{Name: "url-writable", Origin: storeName, Writable: true},
 }
 
 // keys are few and sorted, so that operations meet and the model can enumerate them.
@@ -143,15 +146,24 @@ func newWorld(t *testing.T, c *cluster, spec admin.NamespaceSpec, random *rand.R
 		w.origin = filepath.Join(c.store, spec.Name)
 		require.NoError(t, os.Mkdir(w.origin, 0o700))
 	}
+	target := spec.Name
+	if strings.HasPrefix(spec.Name, "url") {
+		for _, neighbor := range []string{"a", "prefix.", "prefix0"} {
+			require.NoError(t, os.WriteFile(filepath.Join(w.origin, neighbor), nil, 0o600))
+		}
+		w.origin = filepath.Join(w.origin, "prefix")
+		require.NoError(t, os.Mkdir(w.origin, 0o700))
+		target = "file://" + w.origin
+	}
 	w.model = newModel(spec)
 	_, err := c.admin.CreateNamespace(w.ctx, spec)
 	require.NoError(t, err)
 
 	grant := admin.Grant{Namespace: spec.Name, Read: true}
-	w.reader = caller{c.dial(t, grant, client.TransportAuto), "reader"}
+	w.reader = caller{c.dial(t, target, grant, client.TransportAuto), "reader"}
 	grant.Write = true
 	for _, transport := range []string{"shm", "tcp", client.TransportGRPC} {
-		w.writers = append(w.writers, caller{c.dial(t, grant, transport), transport})
+		w.writers = append(w.writers, caller{c.dial(t, target, grant, transport), transport})
 	}
 	t.Cleanup(func() {
 		if t.Failed() {

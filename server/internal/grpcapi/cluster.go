@@ -171,6 +171,13 @@ func (s clusterService) CreateNamespace(
 	return change(ctx, s.Server, req.GetOrigin() != "", req, s.backend().Meta.CreateNamespace)
 }
 
+// CreateNamespace creates a namespace as a part of another request, whose caller must be an operator.
+func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRequest) error {
+	_, err := clusterService{Server: s}.CreateNamespace(ctx, req)
+	s.audit(ctx, auth.FromContext(ctx), kvdv1.Cluster_CreateNamespace_FullMethodName, req, err)
+	return err
+}
+
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {

@@ -3,6 +3,7 @@ package meta
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -60,6 +61,8 @@ type Client struct {
 	TLSEnabled bool
 	// CheckOrigin, which is optional, returns a status error unless a namespace's origin is usable.
 	CheckOrigin func(context.Context, *kvdv1.NamespaceInfo) error
+	// CheckApart, which is optional, returns a status error if a new namespace conflicts with one of all.
+	CheckApart func(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error
 	// MarkOrigin, which is optional, is called on one node when a writable namespace has been created.
 	MarkOrigin func(context.Context, *kvdv1.NamespaceInfo) error
 
@@ -68,6 +71,7 @@ type Client struct {
 	Logger *slog.Logger
 
 	lastRead atomic.Pointer[kvdv1.Metadata]
+	creating sync.Mutex // held by the leader from checking a writable namespace until it exists
 }
 
 // Barrier waits until this node, which must be the leader, has applied every change that was

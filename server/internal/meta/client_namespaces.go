@@ -159,6 +159,16 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has reached its limit of %d namespaces", maxNamespaces)
 	}
+	if ns.GetWritable() && c.CheckApart != nil {
+		c.creating.Lock()
+		defer c.creating.Unlock()
+		if err := c.Barrier(ctx); err != nil {
+			return nil, err
+		}
+		if err := c.CheckApart(c.Namespaces.List(), ns); err != nil {
+			return nil, err
+		}
+	}
 	if ns.GetOrigin() != "" {
 		ns.CreatedUnixMs = c.Clock.Now().UnixMilli()
 	}
@@ -192,13 +202,22 @@ func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, er
 	return resp.GetNamespaces(), err
 }
 
-// Latest returns the leader's record of a namespace. It returns ns if there is no prompt answer.
-func (c *Client) Latest(ctx context.Context, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+// LatestList returns the leader's namespaces, or this node's if there is no prompt answer.
+func (c *Client) LatestList(ctx context.Context) []*kvdv1.NamespaceInfo {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	all, err := c.ListNamespaces(ctx)
+	if err != nil {
+		return c.Namespaces.List()
+	}
+	return all
+}
+
+// Latest is like [Client.LatestList] for one namespace. It returns ns if that has been dropped.
+func (c *Client) Latest(ctx context.Context, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+	all := c.LatestList(ctx)
 	i := slices.IndexFunc(all, func(other *kvdv1.NamespaceInfo) bool { return other.GetId() == ns.GetId() })
-	if err != nil || i < 0 {
+	if i < 0 {
 		return ns
 	}
 	return all[i]

@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/locate"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -53,6 +54,7 @@ type Config struct {
 
 	Members    Membership
 	Namespaces auth.Namespaces
+	URLs       *locate.Finder
 	Exporter   *Exporter
 	Topology   *Topology
 	Life       *lifecycle.State
@@ -119,6 +121,13 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 	return &kvdv1.RotateKeysResponse{Sessions: uint32(evicted)}, nil
 }
 
+func (m *Manager) placeOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Place, error) {
+	if req.GetUrl() == "" {
+		return locate.Place{Namespace: req.GetNamespace()}, nil
+	}
+	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
+}
+
 // OpenSession opens a session and serves its event stream until the client or the node ends it.
 func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
 	ctx := stream.Context()
@@ -136,8 +145,12 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return rpcerr.Invalid("client name is %d bytes long; the limit is %d",
 			len(req.GetClientName()), maxClientNameBytes)
 	}
+	place, err := m.placeOf(ctx, req)
+	if err != nil {
+		return err
+	}
 	p := auth.FromContext(ctx)
-	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, req.GetNamespace())
+	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, place.Namespace)
 	if err != nil {
 		return err
 	}
@@ -161,6 +174,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		NodeId:         m.cfg.Members.NodeID(),
 		BootId:         m.cfg.BootID,
 		NamespaceId:    ns.GetId(),
+		Namespace:      ns.GetName(),
+		Prefix:         place.Prefix,
 		Origin:         ns.GetOrigin(),
 		Writable:       ns.GetWritable(),
 		Immutable:      ns.GetImmutable(),

@@ -82,7 +82,14 @@ func newRemoteStore(name, rawURL string) (origin.Store, error) {
 	if _, err := url.ParseQuery(u.RawQuery); err != nil {
 		return origin.Store{}, errURL
 	}
-	return newStore(name, u)
+	store, err := newStore(name, u)
+	if err != nil {
+		return origin.Store{}, err
+	}
+	root, _, _ := strings.Cut(rawURL, "?")
+	store.URL, err = origin.ParseURL(root)
+	store.Service = strings.TrimRight(u.Query().Get("endpoint"), "/") + " " + u.Query().Get("account_name")
+	return store, err
 }
 
 // bucketStore returns the scheme of URLs whose host is a bucket. configure takes a URL's parameters, and

@@ -1,0 +1,174 @@
+// Package locate finds the namespace through which a client reads or writes a URL.
+//
+// A writable namespace has changes that its origin lacks, so it is the only right way to its part of a
+// bucket. Two therefore never overlap, and a URL is either inside one or apart from all.
+package locate
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"path"
+	"regexp"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// createTimeout bounds the creation of a namespace, which outlives a client's attempt to connect.
+	createTimeout = 20 * time.Second
+	maxURLBytes   = 2048
+)
+
+// A Place is where the objects under a URL are.
+type Place struct {
+	Namespace string
+	Prefix    string // empty or ends in a slash
+}
+
+// A Finder is safe for concurrent use. Its errors are gRPC status errors.
+type Finder struct {
+	Stores []origin.Store
+	// Namespaces returns all namespaces in order of creation. It must not need a quorum.
+	Namespaces func(context.Context) []*kvdv1.NamespaceInfo
+	// Create creates a namespace on behalf of the caller.
+	Create func(context.Context, *kvdv1.CreateNamespaceRequest) error
+
+	creating singleflight.Group // by name
+}
+
+// Find returns the place of a URL: in the writable namespace that covers it, or else in the narrowest one
+// that the caller may use. If there is none, or none that is writable although the caller asks for that, it
+// creates one for an operator. The caller's rights in the result remain to be checked.
+func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place, error) {
+	if len(rawURL) > maxURLBytes {
+		return Place{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), maxURLBytes)
+	}
+	url, err := origin.ParseURL(rawURL)
+	if err != nil {
+		return Place{}, rpcerr.Invalid("%v", err)
+	}
+	originName, err := origin.NameOf(f.Stores, url)
+	if err != nil {
+		return Place{}, rpcerr.Invalid("%v", err)
+	}
+	caller := auth.FromContext(ctx)
+	ns, err := f.cover(f.Namespaces(ctx), url, caller)
+	if err != nil {
+		return Place{}, err
+	}
+	if ns != nil && (ns.GetWritable() || !writable) && (ns.GetWritable() || mayUse(caller, ns)) {
+		return Place{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}, nil
+	}
+	if ns != nil && !writable { // the remedy is a grant, not another namespace
+		return Place{}, caller.Require(meta.RightRead, ns.GetName())
+	}
+
+	req := &kvdv1.CreateNamespaceRequest{Name: nameFor(url, writable), Origin: originName, Writable: writable}
+	if !caller.IsOperator() {
+		return Place{}, errUncovered(url, req)
+	}
+	return Place{Namespace: req.GetName()}, f.create(ctx, url, req)
+}
+
+func (f *Finder) urlOf(ns *kvdv1.NamespaceInfo) string { return origin.URL(f.Stores, ns.GetOrigin()) }
+
+func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
+	return p.Allows(meta.RightRead|meta.RightWrite, ns.GetName())
+}
+
+// cover returns the best namespace that contains a URL, or nil if none does.
+func (f *Finder) cover(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
+	var best *kvdv1.NamespaceInfo
+	for _, ns := range all {
+		root := f.urlOf(ns)
+		covers := root != "" && strings.HasPrefix(url, root)
+		switch {
+		case ns.GetWritable() && covers:
+			return ns, nil
+		case ns.GetWritable() && strings.HasPrefix(root, url):
+			return nil, rpcerr.Invalid("%s contains %s, which has writes that only its own namespace shows; "+
+				"use a URL inside it or beside it", url, root)
+		case covers && f.isBetter(ns, best, caller):
+			best = ns
+		}
+	}
+	return best, nil
+}
+
+// isBetter compares two read-only namespaces that cover the same URL. The second may be nil.
+func (f *Finder) isBetter(ns, best *kvdv1.NamespaceInfo, caller auth.Principal) bool {
+	if best == nil {
+		return true
+	}
+	if mayUse(caller, ns) != mayUse(caller, best) {
+		return mayUse(caller, ns)
+	}
+	return len(f.urlOf(ns)) > len(f.urlOf(best))
+}
+
+// create creates a namespace, unless another client has just done so.
+func (f *Finder) create(ctx context.Context, url string, req *kvdv1.CreateNamespaceRequest) error {
+	result := f.creating.DoChan(req.GetName(), func() (any, error) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
+		defer cancel()
+		err := f.Create(ctx, req)
+		reason := rpcerr.ReasonOf(err)
+		if reason != kvdv1.ErrorDetail_REASON_ALREADY_EXISTS && reason != kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
+			return nil, err
+		}
+		for _, ns := range f.Namespaces(ctx) {
+			if ns.GetName() == req.GetName() && f.urlOf(ns) == url && ns.GetWritable() == req.GetWritable() {
+				return nil, nil
+			}
+		}
+		return nil, err
+	})
+	select {
+	case r := <-result:
+		return r.Err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func errUncovered(url string, req *kvdv1.CreateNamespaceRequest) error {
+	kind := "namespace"
+	flag := ""
+	if req.GetWritable() {
+		kind = "writable namespace"
+		flag = " --writable"
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE,
+		"no %s covers %s; ask an operator to run kvctl namespace create %s --origin '%s'%s, and to grant you access to it",
+		kind, url, req.GetName(), req.GetOrigin(), flag)
+}
+
+var notInName = regexp.MustCompile(`[^a-z0-9]+`)
+
+// nameFor returns the name of the namespace that is created for a URL. Every node must choose the same.
+func nameFor(url string, writable bool) string {
+	last := notInName.ReplaceAllString(strings.ToLower(path.Base(url)), "-")
+	sum := sha256.Sum256(fmt.Append(nil, url, writable))
+	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
+}
+
+// CheckApart returns an error if a new namespace is writable and overlaps another writable one.
+func CheckApart(stores []origin.Store, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
+	for _, other := range all {
+		bothWritable := ns.GetWritable() && other.GetWritable() && ns.GetName() != other.GetName()
+		if bothWritable && origin.Overlap(stores, ns.GetOrigin(), other.GetOrigin()) {
+			return rpcerr.Invalid("origin %s overlaps origin %s of writable namespace %s, and neither would see the "+
+				"other's writes; use that namespace, or another prefix", ns.GetOrigin(), other.GetOrigin(), other.GetName())
+		}
+	}
+	return nil
+}

@@ -1,0 +1,135 @@
+package server
+
+import (
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// A urlFixture has tokens, and two stores of which one contains the other.
+type urlFixture struct {
+	*writableFixture
+	root string
+}
+
+func withURLs(t *testing.T, f func(*testing.T, urlFixture)) {
+	virtual(t, func(t *testing.T) {
+		root := t.TempDir()
+		for _, name := range []string{"data/train/cats/0", "data2/0", "out/a/0", "out/b/0"} {
+			require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(root, name)), 0o700))
+			require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(name), 0o600))
+		}
+		f(t, urlFixture{root: root, writableFixture: startWritable(t, 3, 0, func(cfg *Config) {
+			cfg.Stores = append(cfg.Stores, origin.DirStore("all", root), origin.DirStore("out", root+"/out"))
+		})})
+	})
+}
+
+// open connects to a path under the root, as an operator unless there are grants.
+func (u urlFixture) open(path string, writable bool, grants ...string) (*client.Client, error) {
+	cfg := u.cfg
+	cfg.Namespace = "file://" + u.root + "/" + path
+	cfg.Writable = writable
+	if len(grants) > 0 {
+		spec := admin.TokenSpec{Name: "job"}
+		for _, name := range grants {
+			spec.Grants = append(spec.Grants, admin.Grant{Namespace: name, Read: true})
+		}
+		token, info, err := u.admin.CreateToken(u.ctx, spec)
+		require.NoError(u.t, err)
+		defer func() { require.NoError(u.t, u.admin.RevokeToken(u.ctx, info.ID)) }()
+		cfg.Token = token
+		cfg.TokenFile = ""
+	}
+	c, err := client.Dial(u.ctx, cfg)
+	if err == nil {
+		u.t.Cleanup(func() { _ = c.Close() })
+	}
+	return c, err
+}
+
+// place returns the namespace and prefix of a path, as NAMESPACE:PREFIX.
+func (u urlFixture) place(path string, grants ...string) string {
+	u.t.Helper()
+	c, err := u.open(path, false, grants...)
+	require.NoError(u.t, err)
+	return c.Namespace() + ":" + c.Prefix()
+}
+
+func (u urlFixture) define(name, originName string, writable bool) error {
+	_, err := u.admin.CreateNamespace(u.ctx, admin.NamespaceSpec{Name: name, Origin: originName, Writable: writable})
+	return err
+}
+
+func TestURLChoosesItsNamespace(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, u.define("everything", "all", false))
+		require.NoError(t, u.define("train", "all/data/train", false))
+		require.NoError(t, u.define("narrow", "out/a", false))
+		require.NoError(t, u.define("out", "out", true))
+
+		require.Equal(t, "everything:data/", u.place("data"))
+		require.Equal(t, "everything:data2/", u.place("data2/"))
+		require.Equal(t, "train:", u.place("data/train"))
+		require.Equal(t, "train:cats/", u.place("data//train/./cats/"))
+		require.Equal(t, "everything:data/train/", u.place("data/train", "everything"))
+		require.Equal(t, "out:a/", u.place("out/a"))
+
+		_, err := u.open("", false)
+		require.ErrorIs(t, err, client.ErrInvalid, "the URL spans a writable namespace")
+		_, err = u.open("..", false)
+		require.ErrorContains(t, err, "outside the cluster's stores")
+		_, err = u.open("out/a", false, "narrow")
+		require.ErrorIs(t, err, client.ErrDenied, "the read-only namespace lacks the writes")
+		_, err = u.open("data", false, "train")
+		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorIs(t, u.define("inside", "all/out/b", true), client.ErrInvalid)
+		require.ErrorIs(t, u.define("around", "all", true), client.ErrInvalid)
+	})
+}
+
+func TestURLCreatesOneNamespace(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		_, err := u.open("out/a", true, "default")
+		require.ErrorIs(t, err, client.ErrUnknownNamespace)
+		require.ErrorContains(t, err, "--origin 'out/a' --writable")
+
+		reader, err := u.open("out/a", false)
+		require.NoError(t, err)
+		require.False(t, reader.Writable())
+
+		before, err := u.admin.Namespaces(u.ctx)
+		require.NoError(t, err)
+		var ranks sync.WaitGroup
+		for _, node := range u.nodes {
+			cfg := u.cfg
+			cfg.Endpoints = []string{node.Address()}
+			cfg.Namespace = "file://" + u.root + "/out/a"
+			cfg.Writable = true
+			ranks.Go(func() {
+				if c, err := client.Dial(u.ctx, cfg); assert.NoError(t, err) {
+					assert.NoError(t, c.Close())
+				}
+			})
+		}
+		ranks.Wait()
+		after, err := u.admin.Namespaces(u.ctx)
+		require.NoError(t, err)
+		require.Len(t, after, len(before)+1)
+
+		writer, err := u.open("out/a", false)
+		require.NoError(t, err)
+		_, err = writer.Put(u.ctx, []byte("model"), []byte("weights"))
+		require.NoError(t, err)
+		require.NoError(t, writer.Flush(u.ctx, nil, nil))
+		require.FileExists(t, u.root+"/out/a/model")
+	})
+}

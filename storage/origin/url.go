@@ -1,0 +1,108 @@
+package origin
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"path"
+	"strings"
+)
+
+// ParseURL returns the canonical form of the URL of a bucket, a prefix or a directory. That form ends in a
+// slash and has no parameters, so one URL contains another exactly if it is a prefix of it. Errors never
+// quote the URL, in case it contains a secret.
+func ParseURL(raw string) (string, error) {
+	scheme, rest, _ := strings.Cut(raw, "://")
+	if scheme == "file" {
+		if !path.IsAbs(rest) {
+			return "", errors.New("the URL of a directory starts with file:///")
+		}
+		return dirURL(rest), nil
+	}
+	u, err := url.Parse(raw)
+	if err != nil || u.Scheme == "" || u.Opaque != "" || u.Fragment != "" {
+		return "", errors.New("invalid URL; use one such as s3://bucket/prefix or file:///absolute/path")
+	}
+	if _, hasPassword := u.User.Password(); hasPassword || u.RawQuery != "" {
+		return "", errors.New("the URL has parameters or credentials, which a cluster takes only from its --store; " +
+			"remove them")
+	}
+	inside := u.Host + u.Path
+	switch u.Scheme {
+	case "hf": // as in fsspec, only the revision is escaped, and stays so
+		inside = rest
+	case "abfs", "abfss":
+		u.Scheme = "az"
+	}
+	if u.User != nil { // an Azure container
+		inside = u.User.Username() + "@" + inside
+	}
+	inside = strings.TrimRight(inside, "/")
+	if inside == "" {
+		return u.Scheme + "://", nil
+	}
+	if err := CheckKey(inside); err != nil {
+		return "", fmt.Errorf("invalid URL: %w", err)
+	}
+	return u.Scheme + "://" + inside + "/", nil
+}
+
+func dirURL(dir string) string { return "file://" + strings.TrimSuffix(path.Clean(dir), "/") + "/" }
+
+// URL returns the canonical URL of the origin with the given name, or "" if its store has none.
+func URL(stores []Store, name string) string {
+	s, inside := storeOf(stores, name)
+	if s.URL == "" || inside == "" {
+		return s.URL
+	}
+	return s.URL + inside + "/"
+}
+
+// storeOf returns the store of an origin, which is zero if there is none, and the origin's path in it.
+func storeOf(stores []Store, name string) (Store, string) {
+	storeName, inside := splitName(name)
+	for _, s := range stores {
+		if s.Name == storeName {
+			return s, inside
+		}
+	}
+	return Store{}, inside
+}
+
+// NameOf returns the name of the origin at a canonical URL, in the narrowest store that contains it. It
+// fails if there is none, or if the stores that contain it belong to different services.
+func NameOf(stores []Store, canonical string) (string, error) {
+	var best Store
+	for _, s := range stores {
+		if s.URL == "" || !strings.HasPrefix(canonical, s.URL) {
+			continue
+		}
+		if best.URL != "" && best.Service != s.Service {
+			return "", fmt.Errorf("stores %s and %s both contain %s, at different services; use the name of a namespace",
+				best.Name, s.Name, canonical)
+		}
+		if len(s.URL) > len(best.URL) {
+			best = s
+		}
+	}
+	if best.URL == "" {
+		return "", fmt.Errorf("%s is outside the cluster's stores; an operator can allow it by starting every node "+
+			"with --store NAME=%[1]s", canonical)
+	}
+	return path.Join(best.Name, strings.TrimPrefix(canonical, best.URL)), nil
+}
+
+// Overlap reports whether one of two origins contains the other. It does not follow symbolic links.
+func Overlap(stores []Store, a, b string) bool {
+	first := place(stores, a)
+	second := place(stores, b)
+	return strings.HasPrefix(first, second) || strings.HasPrefix(second, first)
+}
+
+// place returns a path that ends in a slash, and is the same under every name of an origin.
+func place(stores []Store, name string) string {
+	if s, _ := storeOf(stores, name); s.URL != "" {
+		return s.Service + " " + URL(stores, name)
+	}
+	return "store " + path.Clean(name) + "/"
+}
