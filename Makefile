@@ -93,7 +93,7 @@ generate: ## regenerate the protobuf code and docs/reference
 	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./cmd/kvd-s3 ./server
 
 clean: ## remove binaries and test artifacts
-	rm -rf bin artifacts python/.venv python/src/kvd/kvd-agent rdma/verbs/ibv/probe.h
+	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent} rdma/verbs/ibv/probe.h
 
 .PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos replay model-check model
 test-full: ## run fast and slow tests with random seeds

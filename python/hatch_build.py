@@ -1,4 +1,4 @@
-"""Sets the wheel's version, and compiles the Go agent into it."""
+"""Sets the wheel's version, and compiles the Go programs into it."""
 
 import os
 import re
@@ -10,6 +10,8 @@ from pathlib import Path
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+PROGRAMS = ["kvd-agent", "kvd"]  # the second serves URLs if there is no cluster
+
 
 def package_version():
     """Return the version of `make release`, in which what git adds to a tag is a local version."""
@@ -17,9 +19,9 @@ def package_version():
     return re.sub(r"-(?=\d+-g|g|dirty)", "+", release, count=1)
 
 
-def platform_tag(agent, goarch):
-    """Return the wheel tag for the agent, which needs no library but glibc (PEP 600)."""
-    needed = re.findall(rb"\0GLIBC_2\.(\d+)", agent.read_bytes())
+def platform_tag(programs, goarch):
+    """Return the wheel tag for programs that need no library but glibc (PEP 600)."""
+    needed = re.findall(rb"\0GLIBC_2\.(\d+)", b"".join(p.read_bytes() for p in programs))
     oldest_for_all_machines = 17
     minor = max([oldest_for_all_machines, *map(int, needed)])
     machine = {"amd64": "x86_64", "arm64": "aarch64"}.get(goarch, goarch)
@@ -40,23 +42,23 @@ class AgentHook(BuildHookInterface):
         def run(*command):
             return subprocess.check_output(command, cwd=repository)
 
-        # A wheel may be for another architecture, so its agent stays out of the source tree.
+        # A wheel may be for another architecture, so its programs stay out of the source tree.
         self.scratch = tempfile.TemporaryDirectory()
         editable = version == "editable"
-        agent = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
-        agent /= "kvd-agent"
+        out = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
         notices = Path(self.scratch.name, "NOTICES")
+        packages = [f"./cmd/{program}" for program in PROGRAMS]
         run("rdma/verbs/ibv/probe.sh")
-        flags = ["-trimpath", "-buildvcs=false", "-ldflags=-s -w"]
-        run(go, "build", *flags, "-o", agent, "./cmd/kvd-agent")
-        notices.write_bytes(run("internal/tools/notices.sh", "./cmd/kvd-agent"))
+        run(go, "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", out, *packages)
+        notices.write_bytes(run("internal/tools/notices.sh", *packages))
         goarch = run(go, "env", "GOARCH").decode().strip()
 
         if not editable:
-            build_data["force_include"][str(agent)] = "kvd/kvd-agent"
+            build_data["force_include"].update({str(out / p): f"kvd/{p}" for p in PROGRAMS})
         build_data["extra_metadata"][str(notices)] = "NOTICES"
         build_data["extra_metadata"][str(repository / "LICENSE")] = "LICENSE"
-        build_data.update(pure_python=False, tag=f"py3-none-{platform_tag(agent, goarch)}")
+        tag = platform_tag([out / program for program in PROGRAMS], goarch)
+        build_data.update(pure_python=False, tag=f"py3-none-{tag}")
 
     def finalize(self, version, build_data, artifact_path):
         self.scratch.cleanup()

@@ -20,10 +20,11 @@ const (
 	startTimeout = 10 * time.Second
 )
 
-// Serve handles connections until none has been open for a short time. It closes l.
-func Serve(l *net.UnixListener) {
+// Serve handles connections until none has been open for a short time. It closes l. If embed is
+// nil, every client needs a cluster.
+func Serve(l *net.UnixListener, embed Embed) {
 	var (
-		backends backendSet
+		backends = backendSet{embed: embed}
 		wg       sync.WaitGroup
 		mu       sync.Mutex
 		open     int // number of open connections; guarded by mu

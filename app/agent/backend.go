@@ -20,6 +20,8 @@ import (
 type settings struct {
 	Endpoints           string        `json:"endpoints"`
 	Namespace           string        `json:"namespace"`
+	Writable            bool          `json:"writable"`
+	Embedded            bool          `json:"embedded"` // Namespace is a URL, and there is no cluster
 	ClusterID           string        `json:"cluster_id"`
 	Transport           string        `json:"transport"`
 	RequireRDMA         bool          `json:"require_rdma"`
@@ -38,7 +40,8 @@ type settings struct {
 
 func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (_ *client.Client, err error) {
 	cfg := client.Config{
-		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, ClusterID: s.ClusterID,
+		Endpoints: strings.Split(s.Endpoints, ","), Namespace: s.Namespace, Writable: s.Writable,
+		ClusterID: s.ClusterID,
 		Transport: s.Transport, RequireRDMA: s.RequireRDMA,
 		DialTimeout: s.Timeout, CallTimeout: s.Timeout,
 		Token: s.Token, TokenFile: s.TokenFile, AllowPlaintextToken: s.AllowPlaintextToken,
@@ -68,6 +71,7 @@ type backend struct {
 	done   chan struct{}      // closed once the reports have ended
 	ready  chan struct{}      // closed once client or err is set
 	client *client.Client
+	node   *embeddedNode // nil if the client has a cluster
 	err    error
 
 	refs int // number of connections using this backend; guarded by backendSet.mu
@@ -75,6 +79,8 @@ type backend struct {
 
 // backendSet holds the backends in use. The zero value is an empty set.
 type backendSet struct {
+	embed Embed
+
 	mu       sync.Mutex
 	backends []*backend
 }
@@ -86,7 +92,7 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 	i := slices.IndexFunc(set.backends, func(b *backend) bool { return b.settings == s })
 	if i < 0 {
 		i = len(set.backends)
-		set.backends = append(set.backends, startBackend(s, name))
+		set.backends = append(set.backends, startBackend(s, name, set.embed))
 	}
 	b := set.backends[i]
 	b.refs++
@@ -108,7 +114,7 @@ func (set *backendSet) acquire(ctx context.Context, s settings, name string) (*b
 
 // startBackend connects to the cluster in the background, so that the attempt can continue if the
 // Python client that requested it disconnects.
-func startBackend(s settings, name string) *backend {
+func startBackend(s settings, name string, embed Embed) *backend {
 	ctx, cancel := context.WithCancel(context.Background())
 	b := &backend{
 		id:       rand.Text(),
@@ -122,7 +128,11 @@ func startBackend(s settings, name string) *backend {
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
 	go func() {
 		defer close(b.done)
-		b.client, b.err = s.dial(ctx, name, b.log)
+		if s.Embedded {
+			b.client, b.node, b.err = s.dialEmbedded(ctx, embed, name, b.log)
+		} else {
+			b.client, b.err = s.dial(ctx, name, b.log)
+		}
 		close(b.ready)
 		if b.err == nil {
 			b.meters.runReports(ctx, b.client)
@@ -144,6 +154,9 @@ func (set *backendSet) release(b *backend) {
 	<-b.done
 	if b.client != nil {
 		_ = b.client.Close() // there is no caller left to report an error to
+	}
+	if b.node != nil {
+		b.node.stop()
 	}
 }
 

@@ -30,9 +30,10 @@ type conn struct {
 	client      *client.Client // the backend's client, or its view of the request's revision
 	lastListing prefixListing
 
-	buffers [numSlots]buffer
-	readers *readerTable // set by the opHello request
-	writer  *client.Writer
+	buffers   [numSlots]buffer
+	readers   *readerTable // set by the opHello request
+	writer    *client.Writer
+	writerKey []byte
 
 	closeMeter func() // set by the opMeter request
 }
@@ -186,8 +187,12 @@ func (c *conn) hello(ctx context.Context) (err error) {
 	}
 	c.client = c.backend.client
 	c.readers = c.backend.readers.acquire(args.Owner)
+	cluster := c.client.ClusterID()
+	if args.Settings.Embedded {
+		cluster = "" // each host has its own, but their ranks must still compare their listings
+	}
 	c.resp.Result = map[string]any{
-		"backend": c.backend.id, "cluster": c.client.ClusterID(), "origin": c.client.Origin(),
+		"backend": c.backend.id, "cluster": cluster, "origin": c.client.Origin(),
 		"writes_back": c.client.WritesBack(),
 	}
 	return nil

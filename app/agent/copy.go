@@ -3,6 +3,7 @@
 package agent
 
 import (
+	"bytes"
 	"context"
 
 	"github.com/kvd-io/kvd/client"
@@ -23,9 +24,9 @@ func (c *conn) copy(ctx context.Context) error {
 		return err
 	}
 	opts = append(opts, client.IfSourceVersion(args.IfSourceVersion))
-	call := c.backend.client.Copy
+	call := c.backend.copy
 	if args.Rename {
-		call = c.backend.client.Rename
+		call = c.backend.rename
 	}
 	info, err := call(ctx, c.req.field(0), c.req.field(1), opts...)
 	c.resp.Result = info.Version
@@ -41,6 +42,7 @@ func (c *conn) openAppend(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	c.writerKey = bytes.Clone(c.req.field(0))
 	c.writer, err = c.backend.client.OpenAppend(ctx, c.req.field(0), opts...)
 	if err != nil {
 		return err

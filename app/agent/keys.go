@@ -123,17 +123,28 @@ func (c *conn) put(ctx context.Context) error {
 	for i := range entries {
 		entries[i] = client.Entry{Key: c.req.fields[2*i], Value: c.req.fields[2*i+1]}
 	}
-	c.resp.appendWrites(c.backend.client.PutMany(ctx, entries, opts...))
+	began := time.Now()
+	results := c.backend.client.PutMany(ctx, entries, opts...)
+	for i := range results {
+		results[i].Err = c.backend.settle(ctx, entries[i].Key, began, results[i].Err)
+	}
+	c.resp.appendWrites(results)
 	return nil
 }
 
 // delete removes the requested keys. The response body holds one version per key.
 func (c *conn) delete(ctx context.Context) error {
 	opts, err := c.req.writeOptions()
-	if err == nil {
-		c.resp.appendWrites(c.backend.client.DeleteMany(ctx, c.req.fields, opts...))
+	if err != nil {
+		return err
 	}
-	return err
+	began := time.Now()
+	results := c.backend.client.DeleteMany(ctx, c.req.fields, opts...)
+	for i := range results {
+		results[i].Err = c.backend.settle(ctx, c.req.fields[i], began, results[i].Err)
+	}
+	c.resp.appendWrites(results)
+	return nil
 }
 
 func (r *response) appendWrites(results []client.WriteResult) {

@@ -106,6 +106,11 @@ func (c *conn) openListing(ctx context.Context, prefix []byte) (*client.Listing,
 		last.Revision() == c.client.Revision() {
 		return last.Listing, nil
 	}
+	if c.backend.node != nil && c.client.Revision() == "" {
+		if err := c.backend.node.refreshOnce(ctx, c.client, prefix); err != nil {
+			return nil, err
+		}
+	}
 	listing, err := c.client.Listing(ctx, prefix, client.WithConsistency(c.req.consistency))
 	if err != nil {
 		return nil, err
@@ -159,7 +164,7 @@ func listedByJobs(ctx context.Context, c *client.Client, prefix string, timeout 
 	var objects int64
 	for _, job := range jobs {
 		isRecent := job.Finished.IsZero() || time.Since(job.Finished) < timeout
-		if isRecent && strings.HasPrefix(prefix, job.Prefix) {
+		if isRecent && strings.HasPrefix(c.Prefix()+prefix, job.Prefix) {
 			objects += job.Objects + job.TotalObjects
 		}
 	}

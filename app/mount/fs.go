@@ -11,6 +11,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
@@ -78,7 +79,7 @@ func newFileSystem(cfg Config) *fileSystem {
 		report:     func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	if cfg.WriteThrough {
-		fs.tree.through = newWriteThrough(cfg.Client)
+		fs.tree.through = writethrough.New(cfg.Client)
 		fs.tree = fs.tree.revalidating() // an open must see what another host has closed
 	}
 	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}

@@ -14,6 +14,7 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -119,8 +120,8 @@ type entry struct {
 // and a link as a regular file that is named like its key.
 type tree struct {
 	client  *client.Client
-	timeout time.Duration // for each request
-	through *writeThrough // nil unless changes wait for the origin
+	timeout time.Duration        // for each request
+	through *writethrough.Waiter // nil unless changes wait for the origin
 	// revalidates makes stat, open and readLink ask the origin of a URL mount, whatever the TTL.
 	revalidates bool
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -23,15 +24,32 @@ func (s *settings) onPrefix(
 		if len(args) > 1 {
 			return usagef("unexpected argument %q", args[1])
 		}
+		prefix, err := s.prefixArgument(cmd)
+		if err != nil {
+			return err
+		}
 		return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 			if c.Origin() == "" {
-				return usagef("%s: namespace %s has no origin; select a cache namespace with -n, "+
-					"or create one with kvctl namespace create NAME --origin STORE/PATH", cmd.Name(), s.namespace)
+				return usagef("%s: namespace %s has no origin; name a URL such as s3://bucket/prefix, "+
+					"or select a cache namespace with -n", cmd.Name(), s.namespace)
 			}
-			return run(ctx, cmd, c, []byte(cmd.Flags().Arg(0)))
+			return run(ctx, cmd, c, []byte(prefix))
 		})
 	}
 	return cmd
+}
+
+// prefixArgument returns the command's first argument. A URL instead selects the namespace, and leaves no prefix.
+func (s *settings) prefixArgument(cmd *cobra.Command) (string, error) {
+	arg := cmd.Flags().Arg(0)
+	if !strings.Contains(arg, "://") || cmd.Flags().Changed("namespace") {
+		return arg, nil
+	}
+	if s.mountNode != nil {
+		return "", usagef("--mount takes a prefix inside the mount, not a URL")
+	}
+	s.namespace = arg
+	return "", nil
 }
 
 // printResult prints v as JSON if -o json is set. Otherwise it prints a line built from format and
@@ -72,7 +90,7 @@ func newWarm(s *settings) *cobra.Command {
 	var revision string
 	var opts client.WarmOptions
 	cmd := s.onPrefix(&cobra.Command{
-		Use:   "warm [PREFIX]",
+		Use:   "warm [URL | PREFIX]",
 		Short: "Fetch objects from the origin into the cache",
 		Long: `Make all nodes fetch their share of the objects under PREFIX. Afterwards, they can be listed and
 read without the origin. Cached objects are skipped, and objects that cannot be read are counted.
@@ -80,7 +98,8 @@ The job continues if the command is interrupted; see kvctl jobs.
 
 The origin is listed only once; run kvctl refresh first to include later changes. The command
 exits with code 8 if the objects do not all fit in the cache.`,
-		Example: `  kvctl -n imagenet warm train/
+		Example: `  kvctl warm s3://bucket/imagenet
+  kvctl -n imagenet warm train/
   kvctl -n imagenet warm --rate 200MiB
   kvctl -n imagenet warm train/ --revision run-42
   kvctl -n imagenet warm train/ --status`,
@@ -126,7 +145,7 @@ func (s *settings) warm(
 		return explainJob(j, err)
 	case j.TotalObjects == 0:
 		return fmt.Errorf("warm: %w: origin %s has no objects with prefix %q; %s",
-			client.ErrNotFound, c.Origin(), prefix, refreshHint)
+			client.ErrNotFound, c.Origin(), c.Prefix()+string(prefix), refreshHint)
 	case opts.MeasureOnly:
 		return s.printResult(cmd, j, "%s of %s is cached (%s)",
 			sizeText(j.CachedBytes), sizeText(j.TotalBytes), plural(uint64(j.TotalObjects), "object"))
@@ -145,7 +164,7 @@ const refreshHint = "if the origin has changed since it was listed, run kvctl re
 func newRefresh(s *settings) *cobra.Command {
 	var opts client.RefreshOptions
 	cmd := s.onPrefix(&cobra.Command{
-		Use:   "refresh [PREFIX]",
+		Use:   "refresh [URL | PREFIX]",
 		Short: "List the origin again and create a revision",
 		Long: `List the origin under PREFIX again. If objects were added, replaced or deleted, the result becomes
 the current revision, all at once. Readers of an earlier revision are not affected. Unchanged objects
@@ -161,7 +180,8 @@ stay cached, and no data is fetched. Requires write permission.`,
 		}
 		warnSkipped(cmd, j.Skipped, j.SkippedExample)
 		if j.Objects == 0 && j.Removed == 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(), "warning: origin %s has no objects with prefix %q\n", c.Origin(), prefix)
+			fmt.Fprintf(cmd.ErrOrStderr(), "warning: origin %s has no objects with prefix %q\n",
+				c.Origin(), c.Prefix()+string(prefix))
 		}
 		return s.printResult(cmd, j, "listed %s: %s added, %s changed, %s removed\nrevision %s",
 			plural(uint64(j.Objects), "object"),
@@ -173,7 +193,7 @@ stay cached, and no data is fetched. Requires write permission.`,
 
 func newEvict(s *settings) *cobra.Command {
 	return s.onPrefix(&cobra.Command{
-		Use:   "evict PREFIX",
+		Use:   "evict URL | PREFIX",
 		Short: "Remove objects from the cache",
 		Long: `Remove the listed objects under PREFIX from memory and disk. Also remove their listing from the
 current revision, unless a shorter prefix is listed. The origin is not changed,

@@ -21,7 +21,7 @@ const answerInterval = time.Second
 func newFlush(s *settings) *cobra.Command {
 	var wait time.Duration
 	cmd := s.onPrefix(&cobra.Command{
-		Use:   "flush [PREFIX]",
+		Use:   "flush [URL | PREFIX]",
 		Short: "Wait until the origin has the writes to a namespace",
 		Long: `Wait until the origin has every write and delete under PREFIX that has been acknowledged. Nodes
 upload them whether or not this command runs, so interrupting it loses nothing.
@@ -30,7 +30,7 @@ The command waits through an outage of the origin. It fails if the origin has a 
 (exit code 4), denies access (6) or is full (8), and if --wait expires (5). It also fails (1) if
 a write has lost its data (see kvctl resolve --rollback), and if a recovery or restore may have
 lost writes, until you run kvctl namespace acknowledge-loss.`,
-		Example: `  kvctl -n runs flush
+		Example: `  kvctl flush s3://bucket/runs
   kvctl -n runs flush run-42/ --wait 10m`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		if wait < 0 {

@@ -22,7 +22,7 @@ func newLs(s *settings) *cobra.Command {
 		long                                    bool
 	)
 	cmd := &cobra.Command{
-		Use:   "ls [PREFIX]",
+		Use:   "ls [URL | PREFIX]",
 		Short: "List keys by prefix",
 		Long: `List the keys that start with PREFIX in byte order. With -o json, print one object per line.
 
@@ -39,7 +39,7 @@ concurrent writes may or may not appear.`,
 			}
 			return nil
 		},
-		RunE: func(cmd *cobra.Command, args []string) error {
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			l, err := parseConsistency(consistency)
 			if err != nil {
 				return err
@@ -47,9 +47,9 @@ concurrent writes may or may not appear.`,
 			if limit < 0 {
 				return usagef("--limit %d: must not be negative", limit)
 			}
-			prefix := ""
-			if len(args) == 1 {
-				prefix = args[0]
+			prefix, err := s.prefixArgument(cmd)
+			if err != nil {
+				return err
 			}
 			opts := []client.ListOption{client.KeysOnly(), client.ListConsistency(l), client.Delimiter([]byte(delimiter))}
 			var skipped int64

@@ -142,8 +142,8 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvctl",
 		Short: "Read, write and inspect a kvd cluster",
-		Long: `kvctl reads and writes keys and administers a kvd cluster. It discovers all nodes from any one
-endpoint.
+		Long: `kvctl caches datasets, reads and writes keys, and administers a kvd cluster. It discovers all nodes
+from any one endpoint.
 
 Exit codes:
   0   success
@@ -157,13 +157,18 @@ Exit codes:
   8   out of memory, disk space or queue capacity
   9   doctor, bench or report found problems
   10  cluster is degraded`,
-		Example: `  kvctl put greeting hello
+		Example: `  # Cache a dataset, and name its current version.
+  kvctl warm s3://bucket/imagenet
+  kvctl -n s3://bucket/imagenet tag run-42
+
+  # Wait until the bucket has the checkpoints that a job has saved.
+  kvctl flush s3://bucket/runs
+
+  # Store values in the cluster itself.
+  kvctl put greeting hello
   kvctl get greeting
-  kvctl put model.bin --file ./model.bin --if-absent
-  kvctl get model.bin --file /tmp/model.bin
-  kvctl load ./train --prefix train/
-  kvctl ls train/ --limit 20
-  kvctl -o json status
+
+  kvctl cluster health
   source <(kvctl completion bash)`,
 		Version:       fmt.Sprintf("%s (commit %s)", version, commit),
 		SilenceUsage:  true,
@@ -195,7 +200,7 @@ Exit codes:
 	fs.StringSliceVar(&s.endpoints, "endpoints", cliflags.Endpoints(),
 		"gRPC addresses of one or more nodes, as HOST:PORT,... (KVD_ENDPOINTS)")
 	fs.StringVar(&s.mount, "mount", "", "use the node inside the mount of a URL on this directory, instead of a cluster")
-	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use")
+	fs.StringVarP(&s.namespace, "namespace", "n", "default", "namespace to use, or a URL to which keys are relative")
 	fs.StringVar(&s.clusterID, "cluster-id", "", "fail unless the cluster has this ID")
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")

@@ -50,7 +50,10 @@ func newDev() *cobra.Command {
 		Short: "Run a local development cluster",
 		Long: `Start a cluster of kvd processes on loopback, and run until interrupted. The first node listens
 on port 7400, where clients look for it by default. The data is kept in --dir, so the same command
-starts the same cluster again. The cluster has no authentication: all users of the host can use it.
+starts the same cluster again.
+
+By default the cluster reaches every bucket and directory that you can, and so accepts only your own
+programs. With --store or --hosts, it reaches only the given stores, and anyone can use it.
 
 Before it stops, it waits for writable namespaces to reach their origins.`,
 		Example: `  kvd dev
@@ -176,8 +179,23 @@ func (s *devSettings) dataKept(dir string, err error) error {
 		"run kvd dev --dir %s --nodes %d with the same --store flags", err, dir, s.nodes)
 }
 
+// defaultDevStores returns a store for each kind of URL. Azure's needs an account in the environment.
+func defaultDevStores() []string {
+	var specs []string
+	for _, spec := range []string{"s3=s3://", "gs=gs://", "az=az://", "hf=hf://", "file=file:///"} {
+		if _, err := parseStores([]string{spec}); err == nil {
+			specs = append(specs, spec)
+		}
+	}
+	return specs
+}
+
 // passStores validates the stores and adds them to the nodes' arguments.
 func (s *devSettings) passStores() error {
+	if len(s.stores) == 0 && len(s.hosts) == 0 {
+		s.stores = defaultDevStores()
+		s.nodeArgs = append(s.nodeArgs, "--own-user-only")
+	}
 	for _, store := range s.stores {
 		s.nodeArgs = append(s.nodeArgs, "--store", store)
 	}
@@ -268,20 +286,26 @@ func (s *devSettings) printHints(out io.Writer, c *devcluster.Cluster, self, dir
 		fmt.Fprintf(out, "  export KVD_ENDPOINTS=%s\n", strings.Join(c.Endpoints(), ","))
 	}
 	if len(s.stores) > 0 {
-		name, url, _ := strings.Cut(s.stores[0], "=")
-		origin := name
-		if root, _, _ := strings.Cut(url, "?"); strings.HasSuffix(root, "://") {
-			origin += "/BUCKET"
-		}
-		fmt.Fprintf(out, "  %[1]s namespace create %[2]s --origin %[3]s\n  %[1]s -n %[2]s ls --limit 10\n",
-			kvctl, name, origin)
-	} else {
-		fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n", kvctl)
+		fmt.Fprintf(out, "  %s warm %s\n", kvctl, s.exampleURL())
 	}
+	fmt.Fprintf(out, "  %[1]s put greeting hello\n  %[1]s get greeting\n", kvctl)
 	fmt.Fprintf(out, "\nStatus page: %s\n", c.Node(1).StatusPage())
 	if s.temporary {
 		fmt.Fprintf(out, "Press Ctrl-C to stop. That DELETES all data, which is in %s.\n", dir)
 	} else {
 		fmt.Fprintf(out, "Press Ctrl-C to stop. The data is kept in %s.\n", dir)
 	}
+}
+
+// exampleURL returns a URL in the first store.
+func (s *devSettings) exampleURL() string {
+	_, url, _ := strings.Cut(s.stores[0], "=")
+	root, _, _ := strings.Cut(url, "?")
+	switch {
+	case strings.HasSuffix(root, "://"):
+		return root + "BUCKET/PREFIX"
+	case strings.HasPrefix(root, "/"):
+		return "file://" + root
+	}
+	return root
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/app/web"
+	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/memory"
@@ -38,7 +39,7 @@ const (
 	readOnlyNamespace     = "read-only"
 )
 
-// embeddedSettings configures the node that "kvd mount URL" runs in its own process.
+// embeddedSettings configures the node that "kvd mount" or "kvd agent" runs for a URL, if there is no cluster.
 type embeddedSettings struct {
 	dir        string
 	diskBytes  uint64
@@ -49,9 +50,9 @@ type embeddedSettings struct {
 }
 
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
-	fs.BoolVar(&e.writable, "writable", false, "accept writes; closing a file waits until the origin has it")
+	fs.BoolVar(&e.writable, "writable", false, "accept writes; without a cluster, closing a file waits until the origin has it")
 	fs.BoolVar(&e.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
-	fs.StringVar(&e.dir, "cache-dir", "", "directory that keeps the cache between mounts (default: "+
+	fs.StringVar(&e.dir, "cache-dir", "", "use an embedded node even if there is a cluster, and keep its cache here (default: "+
 		"one per location in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
 	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
 	fs.Var(newBytes(&e.memory, 0), "memory",
@@ -74,31 +75,52 @@ func (e *embeddedSettings) namespace() string {
 // An embeddedNode is a cluster of one node that only this user can reach. Its clients follow the origin.
 type embeddedNode struct {
 	*server.Node
-	client client.Config // connects to the namespace that caches the origin
-	dir    string
-	out    io.Writer   // for messages, whose remedies it addresses to the mount
-	web    *web.Server // may be nil
+	client  client.Config // connects to the namespace that caches the origin
+	address control.Address
+	dir     string
+	out     io.Writer   // for messages, whose remedies it addresses to the mount
+	web     *web.Server // may be nil
 
 	note     uploadNote
 	noteLock *os.File // nil unless the mount accepts writes
 }
 
-// start runs a node that caches the origin at url, and adapts the configuration of the mount to it.
-func (e *embeddedSettings) start(
+// startForMount is like start, and adapts the configuration of a mount to the node.
+func (e *embeddedSettings) startForMount(
 	ctx context.Context, url string, point mount.Point, fs *mount.Config,
+) (*embeddedNode, error) {
+	if dir, err := e.dataDir(url); err == nil && point.Covers(dir) {
+		return nil, usageError{
+			fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", dir),
+		}
+	}
+	// The kernel caches what the client has cached, so each gets half of the time.
+	ttl := cmp.Or(fs.TTL, mount.DefaultTTL(e.acceptsWrites()))
+	ttl = max(ttl/2, time.Nanosecond)
+	n, err := e.start(ctx, url, ttl, control.Readdressing(os.Stderr, point.String()))
+	if err != nil {
+		return nil, err
+	}
+	fs.TTL = ttl
+	fs.WriteThrough = e.namespace() == writeThroughNamespace
+	fs.Control = &n.address
+	fs.Logger = n.logger(slog.LevelInfo)
+	fs.Logger.Info("using an embedded node instead of a cluster", "cache_dir", n.dir, "mode", e.namespace())
+	return n, nil
+}
+
+// start runs a node that caches the origin at url, and whose clients see its changes within the TTL. The node
+// writes its messages to out.
+func (e *embeddedSettings) start(
+	ctx context.Context, url string, ttl time.Duration, out io.Writer,
 ) (*embeddedNode, error) {
 	s, err := e.nodeSettings(url)
 	if err != nil {
 		return nil, err
 	}
-	if point.Covers(s.DataDir) {
-		return nil, usageError{
-			fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", s.DataDir),
-		}
-	}
 	n := &embeddedNode{
 		dir:  s.DataDir,
-		out:  control.Readdressing(os.Stderr, point.String()),
+		out:  out,
 		note: uploadNote{location: locationOf(url), URL: url, WriteBack: e.writeBack},
 	}
 	if earlier, left := readNote(n.dir); left && earlier.Path != n.note.Path {
@@ -114,9 +136,7 @@ func (e *embeddedSettings) start(
 	if err != nil {
 		return nil, err
 	}
-	// The kernel caches what the client has cached, so each gets half of the time.
-	ttl := cmp.Or(fs.TTL, mount.DefaultTTL(e.acceptsWrites()))
-	cfg.OriginTTL = max(ttl/2, time.Nanosecond)
+	cfg.OriginTTL = ttl
 	cfg.WriteThroughNamespace = writeThroughNamespace
 
 	// Each attempt to start closes its listener, so each needs a new one.
@@ -155,10 +175,7 @@ func (e *embeddedSettings) start(
 		n.web.SetNode(n.Node)
 		n.RecordActivity()
 	}
-	fs.TTL = cfg.OriginTTL
-	fs.WriteThrough = address.Namespace == writeThroughNamespace
-	fs.Control = &address
-	fs.Logger = n.logger(slog.LevelInfo)
+	n.address = address
 	return n, nil
 }
 
@@ -191,7 +208,7 @@ func (n *embeddedNode) logger(level slog.Level) *slog.Logger {
 func (n *embeddedNode) takeOver(ctx context.Context) error {
 	log := n.logger(slog.LevelInfo)
 	err := n.ifExists(ctx, writeThroughNamespace, func(c *client.Client) error {
-		return mount.FinishWriteThrough(ctx, c, log)
+		return writethrough.Finish(ctx, c, log)
 	})
 	if err == nil && !n.note.WriteBack {
 		err = n.ifExists(ctx, writeBackNamespace, func(c *client.Client) error { return n.finishWriteBack(ctx, c) })

@@ -34,6 +34,9 @@ const (
 )
 
 func main() {
+	if len(os.Args) > 1 && os.Args[1] == "agent" { // only the Python package runs this
+		os.Exit(runAgent())
+	}
 	signals := stopSignals()
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signals = append(signals, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes

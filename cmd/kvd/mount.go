@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"net"
 	"net/url"
 	"os"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -34,6 +36,7 @@ type mountSettings struct {
 	cluster     client.Config
 	credentials cliflags.Credentials
 	embedded    embeddedSettings
+	embeds      bool // the source is a URL, and there is no cluster
 }
 
 func newMount() *cobra.Command {
@@ -43,9 +46,13 @@ func newMount() *cobra.Command {
 		Short: "Mount a namespace or a bucket as a file system",
 		Long: `Mount SOURCE on DIRECTORY, so that any program can use it. SOURCE is one of:
 
-  NAMESPACE[/PREFIX]  a namespace of the cluster in --endpoints
-  URL                 a bucket, repository or directory, cached on this host by an embedded node;
-                      it starts with ` + cloud.Schemes() + `
+  URL                 a bucket, repository or directory; it starts with
+                      ` + cloud.Schemes() + `
+  NAMESPACE[/PREFIX]  a namespace of the cluster
+
+The cluster is the one in --endpoints or KVD_ENDPOINTS, or else a running kvd dev. It serves a URL through the
+namespace that covers it, and creates one if you may do that. If there is no cluster, an embedded node caches
+the URL on this host.
 
 A written file becomes visible and durable when it is closed or synced. Calls wait through an
 outage, and while kvd replaces the process that serves them: after a crash, or on SIGHUP for an upgrade.
@@ -53,7 +60,7 @@ outage, and while kvd replaces the process that serves them: after a crash, or o
 On SIGTERM or SIGINT, kvd waits until programs have finished, and exits. DIRECTORY then fails all calls
 until you mount again or run umount, so that a job cannot write to the local disk by mistake.
 
-The mount of a URL shows changes in the origin once --ttl has passed. With --writable, opening a file
+An embedded node shows changes in the origin once --ttl has passed. With --writable, opening a file
 always asks the origin, and closing one waits until the origin has it. With --write-back, files are uploaded
 in the background, and kvd exits only once all are. umount does not wait for that, so
 run kvctl --mount DIRECTORY flush first.`,
@@ -73,10 +80,13 @@ run kvctl --mount DIRECTORY flush first.`,
 				return err
 			}
 			s.ignoreTerm.apply()
+			if err := s.chooseNode(cmd.Flags(), args[0]); err != nil {
+				return err
+			}
 			if mount.IsServing() {
 				return s.serve(cmd.Context(), args[0], args[1])
 			}
-			if isURL(args[0]) {
+			if s.embeds {
 				s.embedded.warnOfLeftovers(args[0], cmd.ErrOrStderr())
 			}
 			parent := inheritedStarter()
@@ -179,6 +189,39 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	return usageError{errors.New(problem)}
 }
 
+// chooseNode decides whether a URL is served by an embedded node. It leaves a local cluster that it finds in
+// the environment, so that the mount's later processes wait for that instead of going around it.
+func (s *mountSettings) chooseNode(fs *pflag.FlagSet, source string) error {
+	if !isURL(source) {
+		return nil
+	}
+	if s.embedded.dir != "" && fs.Changed("endpoints") {
+		return usageError{errors.New("--cache-dir selects an embedded node, so it cannot be used with --endpoints")}
+	}
+	configured := fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != ""
+	if !configured && s.embedded.dir == "" && !mount.IsServing() && mayBeListening(s.cluster.Endpoints[0]) {
+		configured = true
+		if err := os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0]); err != nil {
+			return err
+		}
+	}
+	s.embeds = !configured || s.embedded.dir != ""
+	if !s.embeds && changed(fs, "cache-size", "memory", "http-listen") {
+		return usageError{fmt.Errorf("--cache-size, --memory and --http-listen apply only to an embedded node, but "+
+			"there is a cluster at %s; omit them, or add --cache-dir to go around it", s.cluster.Endpoints[0])}
+	}
+	return nil
+}
+
+// mayBeListening reports whether a local address does anything but refuse a connection.
+func mayBeListening(address string) bool {
+	c, err := net.DialTimeout("tcp", address, time.Second)
+	if err == nil {
+		_ = c.Close()
+	}
+	return !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, syscall.ENETUNREACH)
+}
+
 // run connects to the source and serves it, until the mount ends or is left to another process.
 func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir string) (err error) {
 	log := p.log
@@ -200,8 +243,8 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 
 	var dial client.Config
 	var nodeFailed <-chan error
-	if isURL(source) {
-		node, startErr := s.embedded.start(ctx, source, point, &cfg)
+	if s.embeds {
+		node, startErr := s.embedded.startForMount(ctx, source, point, &cfg)
 		if startErr != nil {
 			return startErr
 		}
@@ -221,6 +264,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 		dial = s.cluster
 		s.credentials.Apply(&dial)
 		dial.Namespace, cfg.Prefix = splitSource(source)
+		dial.Writable = s.embedded.acceptsWrites()
 	}
 	host, _ := os.Hostname() // the name is only a label
 	dial.ClientName = fmt.Sprintf("mount %s:%s", host, point)
@@ -235,7 +279,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if kept := p.keptRevision(point, cfg); kept != "" {
 		cfg.Client, err = p.reopenRevision(ctx, c, kept, point)
 	} else {
-		cfg.Client, err = s.view(ctx, c, cfg.Prefix, isURL(source))
+		cfg.Client, err = s.view(ctx, c, cfg.Prefix, s.embeds)
 		err = explainRevision(err, source, s.revision)
 	}
 	if err != nil {
@@ -263,7 +307,11 @@ func nested(a, b string) bool {
 }
 
 // splitSource splits NAMESPACE[/PREFIX]. The prefix that it returns is empty or ends in a slash.
+// The cluster splits a URL.
 func splitSource(source string) (namespace, prefix string) {
+	if isURL(source) {
+		return source, ""
+	}
 	namespace, prefix, _ = strings.Cut(strings.TrimRight(source, "/")+"/", "/")
 	return namespace, prefix
 }

@@ -41,6 +41,7 @@ var defaultTransports = []string{"shm", "verbs", "tcp"}
 // startSettings holds the settings of "kvd start".
 type startSettings struct {
 	server.Config
+	ownUserOnly bool
 
 	stores       []string
 	file         string
@@ -175,6 +176,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"how long a node without data waits to join or create a cluster (default: no limit)")
 		fs.DurationVar(&s.BootstrapDelay, "bootstrap-delay", 4*time.Second,
 			"how long to listen for the servers of an earlier cluster before creating one")
+		fs.BoolVar(&s.ownUserOnly, "own-user-only", false, "accept requests only from this user and root, on this host")
 		fs.BoolVar(&s.DisableBalancing, "no-auto-balance", false,
 			"balance replicas and leaders only on kvctl rebalance; repairs and drains still run")
 		fs.Var(newBytes(&s.MaxRegionBytes, 64<<20), "max-region-size", "maximum size of one registered memory region")
@@ -455,6 +457,9 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	}
 	cfg.Providers = providers
 	cfg.HostID = shm.HostID()
+	if s.ownUserOnly {
+		cfg.Listen = listenForOwnUser
+	}
 	if err := cfg.Validate(); err != nil {
 		return cfg, usageError{err}
 	}

@@ -96,6 +96,20 @@ func TestDevRestartsAfterItIsKilled(t *testing.T) {
 		"namespace runs cannot reach its origin; start kvd dev again with --store files=URL")
 }
 
+func TestDevReachesWhatItsUserCan(t *testing.T) {
+	dev := startDev(t, "--temporary", "--nodes=1")
+	endpoints := "--endpoints=" + regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
+	dir := t.TempDir()
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "sample"), []byte("private"), 0o600))
+	require.Contains(t, kvctl(t, nil, endpoints, "warm", "file://"+dir).text(), "warmed 1 object")
+
+	get := command{bin: kvctlBin, args: []string{endpoints, "--timeout=300ms", "-n", "file://" + dir, "get", "sample"}}
+	if get.user = unprivilegedUser(); get.user != nil {
+		require.Equal(t, 5, get.run(t).code, "another user must be refused")
+	}
+	require.Equal(t, "private", kvctl(t, nil, endpoints, "-n", "file://"+dir, "get", "sample").stdout)
+}
+
 func TestDevAnnouncesDeletion(t *testing.T) {
 	dev := startDev(t, "--temporary", "--nodes=1")
 	require.Contains(t, dev.hints, "export KVD_ENDPOINTS=")

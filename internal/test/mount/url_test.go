@@ -71,6 +71,29 @@ func (m *mounted) kvctl(args ...string) (output string, err error) {
 	return string(out), err
 }
 
+func TestURLMountUsesTheCluster(t *testing.T) {
+	c := ownCluster(t, 1)
+	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
+	url := "file://" + c.origin + "/runs"
+	writeFile(t, c.origin+"/runs/1/config", "old")
+	all := start(t, tempDir(t), nil, url, "--writable")
+	writeFile(t, all.path("1/model"), "weights")
+	require.Equal(t, "config\nmodel\n", shell(t, start(t, tempDir(t), nil, url+"/1/").dir, "ls"))
+	require.NotContains(t, all.log(), "embedded")
+	out, err := exec.Command(kvctlBin, "flush", url+"/1").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Equal(t, "weights", readFile(t, c.origin+"/runs/1/model"))
+
+	refused := func(url string) string {
+		out, err := exec.Command(kvdBin, "mount", url, tempDir(t)).CombinedOutput()
+		require.Error(t, err)
+		return string(out)
+	}
+	require.Contains(t, refused("file://"+c.origin), "use a URL inside it or beside it")
+	require.NoError(t, c.Kill())
+	require.Contains(t, refused(url), "check the endpoints")
+}
+
 func TestURLMountFollowsTheBucket(t *testing.T) {
 	b := newBucket(t)
 	for _, key := range []string{"same", "changed", "removed", "dir/removed"} {

@@ -5,10 +5,12 @@ from __future__ import annotations
 import builtins
 import contextlib
 import copy
+import errno
 import functools
 import itertools
 import operator
 import os
+import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _PUT_BYTES = 32 << 20  # maximum size of a put request; larger values are streamed
+_DEV_ADDRESS = ("127.0.0.1", 7400)
 
 
 class Client:
@@ -63,7 +66,11 @@ class Client:
     Arguments that are omitted default to the environment variable in parentheses.
 
     Args:
-        namespace: The namespace to use.
+        namespace: A URL such as "s3://bucket/prefix", to which keys are then relative, or the name
+            of a namespace. A cluster serves a URL through the namespace that covers it, and creates
+            one if the token allows that. If no endpoints are given and `kvd dev` is not running, an
+            embedded node caches the URL on this host, and each write waits for the bucket.
+        writable: Fail unless the URL can be written, and create its namespace as writable.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
         consistency: The guarantee of reads that do not specify one. By default they are
             linearizable, except that a read-only cache namespace stays readable without a quorum.
@@ -96,6 +103,7 @@ class Client:
         self,
         namespace: str = "default",
         *,
+        writable: bool = False,
         endpoints: str | Iterable[str] | None = None,
         consistency: Consistency | None = None,
         revision: str | None = None,
@@ -116,15 +124,23 @@ class Client:
     ) -> None:
         if not isinstance(namespace, str):
             raise TypeError(f"namespace must be str, not {type(namespace).__name__}")
-        if ":" in namespace:
+        is_url = "://" in namespace
+        if ":" in namespace and not is_url:
             raise InvalidError(f"{namespace!r} is not a namespace; pass addresses as endpoints=")
+        if writable and not is_url:
+            raise InvalidError("writable=True applies only to a URL, not to a namespace's name")
         if endpoints is None:
-            endpoints = os.getenv("KVD_ENDPOINTS") or "127.0.0.1:7400"
+            endpoints = os.getenv("KVD_ENDPOINTS") or None
+        embedded = is_url and endpoints is None and not _dev_cluster_may_be_running()
+        if endpoints is None:
+            endpoints = "" if embedded else ":".join(map(str, _DEV_ADDRESS))
         if token is None and token_file is None:
             token_file = os.getenv("KVD_TOKEN_FILE")
             token = None if token_file else os.getenv("KVD_TOKEN")
         settings = {
             "namespace": namespace,
+            "writable": writable,
+            "embedded": embedded,
             "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
             "timeout": encode_duration("timeout", timeout),
             "transport": transport,
@@ -141,8 +157,9 @@ class Client:
             "require_tls": require_tls,
             "allow_plaintext_reads": allow_plaintext_reads,
         }
+        flags = ("tls", "require_", "allow_", "writable", "embedded")
         for name, value in settings.items():
-            kind = bool if name.startswith(("tls", "require_", "allow_")) else str
+            kind = bool if name.startswith(flags) else str
             if name != "timeout" and not isinstance(value, kind | None):
                 raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         self.namespace = namespace
@@ -739,6 +756,12 @@ def _warn_of_skipped_names(namespace: str, count: int) -> None:
         namespace,
         count,
     )
+
+
+def _dev_cluster_may_be_running() -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex(_DEV_ADDRESS) not in (errno.ECONNREFUSED, errno.ENETUNREACH)
 
 
 def _unwrap(result: int | Error) -> int:

@@ -98,7 +98,8 @@ class Connection:
     """Whether a request may be sent. It stays false after an interrupted call, so that a late
     response can never be mistaken for that of another request."""
 
-    def __init__(self, timeout_ns: int) -> None:
+    def __init__(self, timeout_ns: int, embedded: bool = False) -> None:
+        self._embedded = embedded
         self._timeout_ns = timeout_ns
         self._timeout = math.ceil(timeout_ns / 1e9)  # whole seconds tolerate scheduling delays
         self._socket = _new_socket(self._timeout)
@@ -110,7 +111,7 @@ class Connection:
         self._close_socket = weakref.finalize(self, self._socket.close)
         self._close_socket.atexit = False  # atexit handlers may still need the socket
         _connections.add(self)
-        _agent.connect(self._socket)
+        _agent.connect(self._socket, embedded)
 
     def __del__(self) -> None:
         # The finalizer of a file in the same reference cycle may return this connection to its
@@ -225,7 +226,7 @@ class Connection:
         """Raise `AgentError` unless the agent closes an empty connection within the timeout."""
         try:
             with _new_socket(self._timeout) as probe:
-                _agent.connect(probe)
+                _agent.connect(probe, self._embedded)
                 probe.shutdown(socket.SHUT_WR)
                 probe.recv(1)
         except BlockingIOError:
@@ -378,7 +379,7 @@ class Pool:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"settings": self._settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
-        connection = Connection(self.timeout_ns)
+        connection = Connection(self.timeout_ns, self._settings["embedded"])
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
         except BaseException:

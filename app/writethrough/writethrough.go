@@ -1,0 +1,114 @@
+// Package writethrough makes the changes to an embedded node's namespace wait for the origin. Hosts that each
+// have such a node share only the origin. See docs/adr/0037-url-mounts.md.
+package writethrough
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// A Waiter makes changes wait for the origin. It is safe for concurrent use.
+//
+// A change that the origin refuses is discarded: its program gets an error, so it must have no effect,
+// and it would block all later ones. That is safe only if no queued change has been acknowledged, and if
+// none depends on an earlier one. All changes in the namespace must therefore be awaited one by one.
+type Waiter struct {
+	client *client.Client
+
+	// mu is held while a change is discarded, so that whoever finds it gone also finds out why.
+	mu      sync.Mutex
+	refused map[string]refusal // by key; kept, because a discard ends the changes of all who wait for the key
+}
+
+type refusal struct {
+	err error
+	at  time.Time
+}
+
+// New returns a Waiter for the changes of a Client, which must be the only writer of its namespace.
+func New(c *client.Client) *Waiter {
+	return &Waiter{client: c, refused: map[string]refusal{}}
+}
+
+// Finish uploads the changes that an earlier Waiter was waiting for when its process
+// ended, and discards those that the origin refuses.
+func Finish(ctx context.Context, c *client.Client, log *slog.Logger) error {
+	left, err := c.Backlog(ctx)
+	if err == nil && left.Changes > 0 {
+		log.Info("finishing the uploads of an earlier process", "changes", left.Changes, "bytes", left.Bytes)
+		w := New(c)
+		err = w.drain(ctx, "", func() {})
+		for key, r := range w.refused {
+			log.Warn("discarded an earlier process's change that the origin refused", "key", key, "err", r.err)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("finish the uploads of an earlier process: %w", err)
+	}
+	return nil
+}
+
+// Await waits until the origin has the changes of a key that began at since or later, or has refused one.
+// It calls advanced whenever uploads make progress.
+func (w *Waiter) Await(ctx context.Context, key string, since time.Time, advanced func()) error {
+	if err := w.drain(ctx, key, advanced); err != nil {
+		return err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	r := w.refused[key]
+	if r.at.Before(since) {
+		return nil
+	}
+	return r.err
+}
+
+// drain waits until the changes under a prefix have been uploaded or discarded.
+func (w *Waiter) drain(ctx context.Context, prefix string, advanced func()) error {
+	for {
+		var left client.Backlog
+		err := w.client.Flush(ctx, []byte(prefix), func(b client.Backlog) {
+			if b.Changes < left.Changes || b.SentBytes > left.SentBytes {
+				advanced()
+			}
+			left = b
+		})
+		if err == nil || ctx.Err() != nil || !isRefused(left) {
+			return err
+		}
+		if err := w.discardRefused(ctx); err != nil {
+			return err
+		}
+	}
+}
+
+func isRefused(b client.Backlog) bool { return b.Err != nil && !client.Retryable(b.Err) }
+
+// discardRefused discards the change that blocks the uploads, unless another caller already has.
+// Whoever awaits the change reports the refusal, or recovers from it.
+func (w *Waiter) discardRefused(ctx context.Context) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	b, err := w.client.Backlog(ctx)
+	if err != nil || !isRefused(b) {
+		return err
+	}
+	if b.BlockedKey == "" {
+		return b.Err
+	}
+	err = w.client.Resolve(ctx, []byte(b.BlockedKey), client.Discard)
+	if errors.Is(err, client.ErrNotFound) {
+		return nil // the origin has accepted it after all
+	}
+	if err != nil {
+		return errors.Join(b.Err, err)
+	}
+	w.refused[b.BlockedKey] = refusal{b.Err, time.Now()}
+	return nil
+}

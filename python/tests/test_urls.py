@@ -1,0 +1,91 @@
+import multiprocessing
+import os
+import pickle
+from pathlib import Path
+
+import pytest
+
+import kvd
+from cluster import eventually, free_port
+
+
+@pytest.fixture
+def no_cluster(monkeypatch, tmp_path):
+    monkeypatch.delenv("KVD_ENDPOINTS")
+    monkeypatch.setattr("kvd._client._DEV_ADDRESS", ("127.0.0.1", free_port()))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+
+
+def test_keys_are_relative_to_the_url(origin, key, write):
+    write({"train/a": b"1", "train/b/c": b"2", "train2": b"3"})
+    with kvd.Client(f"file://{origin}/{key}/train") as client:
+        assert client.get("b/c") == b"2"
+        assert [info.key for info in client.list()] == ["a", "b/c"]
+        with pytest.raises(kvd.Error, match="writable"):
+            client.put("a", b"")
+
+
+def test_writable_url(origin, key, write):
+    write({"config": b""})
+    with kvd.Client(f"file://{origin}/{key}", writable=True) as runs:
+        runs.put("1/model", b"weights")
+        with kvd.Client(f"file://{origin}/{key}/1") as run:
+            assert run.get("model") == b"weights"
+            run.flush()
+    assert (origin / key / "1/model").read_bytes() == b"weights"
+
+
+def test_unreachable_cluster_is_an_error(origin, monkeypatch):
+    monkeypatch.setenv("KVD_ENDPOINTS", f"127.0.0.1:{free_port()}")
+    with pytest.raises(kvd.UnavailableError):
+        kvd.Client(f"file://{origin}")
+
+
+def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
+    write({"config": b"old"})
+    directory = origin / key
+    with kvd.Client(f"file://{directory}", writable=True) as client:
+        assert "embedded node" in caplog.text
+        with client.open("model.tmp", "wb") as file:
+            file.write(bytes(3 << 20))
+        assert (directory / "model.tmp").stat().st_size == 3 << 20
+        client.rename("model.tmp", "model")
+        client.put("latest", b"1")
+        client.delete("config")
+        assert {path.name for path in directory.glob("[!.]*")} == {"latest", "model"}
+
+        write({"latest": b"written by another host"})
+        assert client.get("latest") == b"written by another host"
+        with pytest.raises(kvd.Error):
+            client.put("latest/inside a file", b"")
+        client.put("after", b"a refusal blocks nothing")
+        assert (directory / "after").exists()
+
+
+def agent_of_rank(pickled):
+    os.setpgid(0, 0)  # as torchrun does
+    return pickle.loads(pickled).stats().agent_pid
+
+
+def test_ranks_share_an_embedded_node(no_cluster, origin, key, write):
+    write({"a": b"1"})
+    fork = multiprocessing.get_context("fork")
+    with kvd.Client(f"file://{origin}/{key}") as client, fork.Pool(1) as pool:
+        assert pool.apply(agent_of_rank, [pickle.dumps(client)]) == client.stats().agent_pid
+
+
+def has_exited(pid):
+    try:
+        return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return True
+
+
+def test_each_job_lists_its_dataset_again(no_cluster, origin, key, write):
+    for size, name in enumerate("ab", start=1):
+        write({name: b""})
+        with kvd.Client(f"file://{origin}/{key}") as client:
+            assert client._open_listing(b"", client._scope)["length"] == size
+            agent = client.stats().agent_pid
+        eventually(lambda agent=agent: has_exited(agent))
