@@ -50,10 +50,12 @@ type embeddedSettings struct {
 }
 
 func (e *embeddedSettings) define(fs *pflag.FlagSet) {
-	fs.BoolVar(&e.writable, "writable", false, "accept writes; without a cluster, closing a file waits until the origin has it")
+	fs.BoolVar(&e.writable, "writable", false,
+		"accept writes; without a cluster, closing a file waits until the origin has it")
 	fs.BoolVar(&e.writeBack, "write-back", false, "like --writable, but upload in the background; for jobs on one host")
-	fs.StringVar(&e.dir, "cache-dir", "", "use an embedded node even if there is a cluster, and keep its cache here (default: "+
-		"one per location in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
+	fs.StringVar(&e.dir, "cache-dir", "",
+		"use an embedded node even if there is a cluster, and keep its cache here (default: "+
+			"one per location in ~/.cache/kvd/mount, or with --writable in ~/.local/share/kvd/mount)")
 	fs.Var(newBytes(&e.diskBytes, 0), "cache-size", "maximum size of the cache on disk (default: half of its volume)")
 	fs.Var(newBytes(&e.memory, 0), "memory",
 		"memory of the node (default: the cgroup limit, or a quarter of the host's memory)")
