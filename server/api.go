@@ -78,6 +78,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 			PeerHosts:     n.members.Hosts,
 			Unjoined:      func() bool { return n.members.Identity() == nil },
 			TokensCurrent: n.wouldKnowToken,
+			Issuer:        n.issuer,
 			Trust:         n.trust,
 			Life:          n.life,
 			Clock:         n.members.Clock(),

@@ -116,6 +116,7 @@ func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientC
 		Logger:              n.log,
 	})
 	n.trust = auth.NewTrust(cfg.FS, cfg.DataDir, n.metaIsCurrent, n.members.Clock())
+	n.issuer = auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, n.log)
 	n.api = n.newAPI()
 	return n, nil
 }

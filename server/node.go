@@ -64,6 +64,7 @@ type Node struct {
 	creds      auth.Credentials
 	tokens     *meta.Tokens
 	trust      *auth.Trust
+	issuer     *auth.Issuer
 	limiter    *admission.Limiter
 	disk       *datadir.DiskMonitor
 	corruption *integrity.Alarm
@@ -283,6 +284,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.life.Go(n.runMaintenance)
 	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
 	n.life.Go(n.runExpiry)
+	n.life.Go(n.issuer.Run)
 	n.life.Go(n.runSweeper)
 	n.life.Go(n.keeper.Run)
 	n.life.Go(n.runCopySweeper)

@@ -69,6 +69,7 @@ const (
 	NoLeader            Code = "no_leader"
 	NoQuorum            Code = "no_quorum"
 	ReadWithoutQuorum   Code = "read_without_quorum"
+	IssuerUnreachable   Code = "issuer_unreachable"
 	TokensUnconfirmed   Code = "tokens_unconfirmed"
 	NotServing          Code = "not_serving"
 	QuorumAtRisk        Code = "quorum_at_risk"
@@ -179,6 +180,7 @@ func Check(s admin.ClusterReport, l Limits) Report {
 	if c.report.Reachable > 0 {
 		c.checkShards()
 		c.checkReadsWithoutQuorum()
+		c.checkIssuer()
 		c.checkMembers()
 		c.checkUniformity()
 		c.checkOrigins()

@@ -24,6 +24,8 @@ import (
 const (
 	tokenPrefix      = "kvd_"
 	tokenSecretBytes = 32
+	// jwtPrefix starts the token of a Kubernetes service account.
+	jwtPrefix = "eyJ"
 	// sealedPrefix starts an access key that contains a token.
 	sealedPrefix = "KVD"
 	// minGatewayKeyBytes rejects passwords, which an observer of one access key could guess offline.
@@ -47,6 +49,8 @@ var openCredentials = Credentials{AccessKey: "kvd", SecretKey: "kvd-no-secret"}
 // secret key is therefore a one-way function of the token, which the gateway gets in one of two
 // ways: it is the gateway's own, or the access key is the token encrypted with the gateway key. A
 // Keyring with neither a token nor a gateway key accepts every request.
+//
+// The token of a service account is replaced every few hours, so its secret key is random instead.
 type Keyring struct {
 	token  token       // zero if there is none
 	sealer cipher.AEAD // nil without a gateway key
@@ -56,7 +60,10 @@ type Keyring struct {
 func NewKeyring(tokenText, gatewayKey string) (*Keyring, error) {
 	k := &Keyring{}
 	var err error
-	if tokenText != "" {
+	if strings.HasPrefix(tokenText, jwtPrefix) {
+		k.token = token{id: "service-account", account: true}
+		_, _ = rand.Read(k.token.secret[:]) // never fails
+	} else if tokenText != "" {
 		k.token, err = parseToken(tokenText)
 		if err != nil {
 			return nil, err
@@ -80,6 +87,17 @@ func NewKeyring(tokenText, gatewayKey string) (*Keyring, error) {
 // Open reports whether the Keyring accepts every request.
 func (k *Keyring) Open() bool { return k.token == token{} && k.sealer == nil }
 
+// Random reports whether the Keyring's credentials are valid only for itself.
+func (k *Keyring) Random() bool { return k.token.account }
+
+// Reuse replaces a random secret key with that of an earlier Keyring, if it is well-formed. It must be
+// called before any other use.
+func (k *Keyring) Reuse(secretKey string) {
+	if secret, _ := hex.DecodeString(secretKey); k.Random() && len(secret) == tokenSecretBytes {
+		k.token.secret = [tokenSecretBytes]byte(secret)
+	}
+}
+
 // Credentials returns credentials for the Keyring's token. If it has a gateway key, they are valid
 // at every gateway with that key. It returns false if the Keyring has only a gateway key.
 func (k *Keyring) Credentials() (Credentials, bool) {
@@ -88,7 +106,7 @@ func (k *Keyring) Credentials() (Credentials, bool) {
 		return openCredentials, true
 	case k.token == token{}:
 		return Credentials{}, false
-	case k.sealer == nil:
+	case k.sealer == nil || k.Random():
 		return Credentials{AccessKey: k.token.id, SecretKey: k.token.secretKey()}, true
 	}
 	// The secret is sealed in binary so that the result fits in the 128 characters that AWS allows.
@@ -122,6 +140,8 @@ func (k *Keyring) find(accessKey string) (t token, secretKey string, ok bool) {
 type token struct {
 	id     string
 	secret [tokenSecretBytes]byte
+	// account stands for the gateway's own service account, whose token the SDK reads and reloads.
+	account bool
 }
 
 func parseToken(text string) (token, error) {
@@ -142,7 +162,12 @@ func (t token) text() string {
 	return tokenPrefix + t.id + "_" + hex.EncodeToString(t.secret[:])
 }
 
-func (t token) secretKey() string { return hex.EncodeToString(derive(t.secret[:], "s3")) }
+func (t token) secretKey() string {
+	if t.account {
+		return hex.EncodeToString(t.secret[:])
+	}
+	return hex.EncodeToString(derive(t.secret[:], "s3"))
+}
 
 // derive returns a 256-bit key for one purpose, from which secret cannot be recovered.
 func derive(secret []byte, purpose string) []byte {

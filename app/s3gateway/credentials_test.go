@@ -2,6 +2,7 @@ package s3gateway
 
 import (
 	"net/http"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +15,30 @@ import (
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
+
+func TestServiceAccount(t *testing.T) {
+	testutil.Slow(t) // the SDK checks its token file once a second
+	c := startCluster(t, true)
+	_, err := c.admin.GrantAccount(t.Context(), "team/job", admin.Grant{Namespace: "store", Read: true, Write: true})
+	require.NoError(t, err)
+	token := c.issuer.Token("team/job", time.Now().Add(time.Hour))
+	c.config.Token, c.config.TokenFile = "", filepath.Join(t.TempDir(), "token")
+	testutil.ReplaceFile(t, c.config.TokenFile, []byte(token))
+	sidecar := c.serve(t, Config{Keyring: keyring(t, token, "")})
+	require.NoError(t, sidecar.put("store", "key", []byte("value")))
+	requireCode(t, "AccessDenied", sidecar.put("default", "key", nil))
+
+	restarted := keyring(t, token, "")
+	fresh, _ := restarted.Credentials()
+	require.NotEqual(t, sidecar.credentials, fresh)
+	restarted.Reuse(sidecar.credentials.SecretKey)
+	c.serve(t, Config{Keyring: restarted}).as(sidecar.credentials).requireObject("store", "key", []byte("value"))
+
+	testutil.ReplaceFile(t, c.config.TokenFile, []byte(c.issuer.Token("team/job", time.Now().Add(-time.Hour))))
+	testutil.Eventually(t, "the gateway uses the new token", func() bool {
+		return sidecar.put("store", "key", nil) != nil
+	})
+}
 
 func TestSharedGateway(t *testing.T) {
 	c := startCluster(t, true)

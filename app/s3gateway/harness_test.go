@@ -25,6 +25,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/issuer"
 	"github.com/kvd-io/kvd/internal/test/s3test"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -38,7 +39,8 @@ const (
 
 // A cluster is one node in this process, with an S3 origin named "origin".
 type cluster struct {
-	config  client.Config // has the root token if the node requires tokens
+	issuer  *issuer.Server // nil without tokens
+	config  client.Config  // has the root token if the node requires tokens
 	admin   *admin.Client
 	objects *s3test.Memory
 	origin  *s3test.Server
@@ -62,6 +64,10 @@ func startCluster(t *testing.T, tokens bool) *cluster {
 	if tokens {
 		c.config.Token = admin.NewRootToken()
 		cfg.Auth = server.AuthConfig{Mode: server.AuthTokens, RootTokenFile: filepath.Join(t.TempDir(), "root.token")}
+		c.issuer = issuer.Start(t)
+		cfg.Auth.Kubernetes.URL = c.issuer.URL
+		cfg.Auth.Kubernetes.CredentialsDir = c.issuer.Dir
+		cfg.Auth.Kubernetes.Audience = "kvd"
 		require.NoError(t, os.WriteFile(cfg.Auth.RootTokenFile, []byte(c.config.Token), 0o600))
 	}
 	node, err := server.Start(t.Context(), cfg)

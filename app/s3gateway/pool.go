@@ -151,7 +151,9 @@ func (p *pool) namespaces(ctx context.Context, t token) ([]admin.Namespace, erro
 
 func (p *pool) config(t token) client.Config {
 	cfg := p.cfg
-	cfg.Token = t.text()
-	cfg.TokenFile = ""
+	if !t.account {
+		cfg.Token = t.text()
+		cfg.TokenFile = ""
+	}
 	return cfg
 }

@@ -66,14 +66,7 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 	req := &kvdv1.CreateTokenRequest{
 		Id: hex.EncodeToString(id[:]), Name: spec.Name,
 		SecretSha256: sum[:], TtlMs: uint64(spec.TTL / time.Millisecond),
-	}
-	for _, g := range spec.Grants {
-		req.Grants = append(req.Grants, &kvdv1.Grant{
-			Namespace: g.Namespace,
-			Read:      g.Read,
-			Write:     g.Write,
-			Admin:     g.Admin,
-		})
+		Grants: encodeGrants(spec.Grants),
 	}
 	err = a.callMeta(ctx, "create token", func(ctx context.Context, r *conn.Remote) error {
 		// The request is idempotent because the client chooses the token ID.
@@ -88,6 +81,31 @@ func (a *Client) CreateToken(ctx context.Context, spec TokenSpec) (text string, 
 		return "", Token{}, err
 	}
 	return tokenText(req.GetId(), secret), created, nil
+}
+
+// GrantAccount sets the permissions of a Kubernetes service account, given as NAMESPACE/NAME, on the
+// namespaces of the grants. A grant without permissions removes the one on its namespace. GrantAccount
+// returns all grants of the account, as a token that [Client.Tokens] lists and [Client.RevokeToken] revokes.
+func (a *Client) GrantAccount(ctx context.Context, account string, grants ...Grant) (token Token, err error) {
+	ctx, cancel := a.withDeadline(ctx)
+	defer cancel()
+	req := &kvdv1.GrantAccountRequest{Account: account, Grants: encodeGrants(grants)}
+	err = a.callMeta(ctx, "grant access", func(ctx context.Context, r *conn.Remote) error {
+		resp, err := r.Cluster.GrantAccount(ctx, req)
+		if err != nil {
+			return conn.Idempotent(conn.FromRPC(r.Addr, err))
+		}
+		token = decodeToken(resp.GetToken())
+		return nil
+	})
+	return token, err
+}
+
+func encodeGrants(grants []Grant) (encoded []*kvdv1.Grant) {
+	for _, g := range grants {
+		encoded = append(encoded, &kvdv1.Grant{Namespace: g.Namespace, Read: g.Read, Write: g.Write, Admin: g.Admin})
+	}
+	return encoded
 }
 
 func decodeToken(t *kvdv1.TokenInfo) Token {

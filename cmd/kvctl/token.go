@@ -125,7 +125,7 @@ func newSecretFile(file string) (*os.File, error) {
 
 func parseGrant(s string) (admin.Grant, error) {
 	bad := func(why string) (admin.Grant, error) {
-		return admin.Grant{}, usagef("--grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
+		return admin.Grant{}, usagef("grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
 	}
 	namespace, rights, ok := strings.Cut(s, ":")
 	if !ok || namespace == "" {

@@ -63,6 +63,10 @@ that have the same token. The cluster is not contacted.`,
 			if err != nil {
 				return err
 			}
+			if keyring.Random() {
+				return errors.New("a service account has no fixed credentials; use those that its kvd-s3 prints, " +
+					"or a token from kvctl token create")
+			}
 			credentials, ok := keyring.Credentials()
 			if !ok || keyring.Open() {
 				return errors.New("no token; pass --token-file or set KVD_TOKEN")

@@ -13,6 +13,7 @@ import (
 	"os/signal"
 	"runtime"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -154,7 +155,19 @@ func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3ga
 	if err != nil {
 		return cfg, err
 	}
+	cfg.Keyring.Reuse(exportedSecret(s.exportFile))
 	return cfg, cfg.Client.WithDefaults().Validate()
+}
+
+// exportedSecret returns the secret key in the --export-file of an earlier process, or "". A job has read
+// that file once, and must outlive a restart of its sidecar.
+func exportedSecret(path string) string {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
+		return ""
+	}
+	line, _ := os.ReadFile(path)
+	_, secret, _ := strings.Cut(string(line), "AWS_SECRET_ACCESS_KEY=")
+	return strings.TrimSpace(secret)
 }
 
 // checkCluster returns why requests would fail. Clients often cannot tell: their first request is

@@ -129,7 +129,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		fs.StringVar(&s.shmDir, "shm-dir", "",
 			"directory for the shm transport's Unix socket (default: under the temporary directory)")
 		fs.StringSliceVar(&s.shmUIDs, "shm-uids", nil,
-			"user IDs allowed to map this node's memory (default: the current user)")
+			`user IDs allowed to map this node's memory, or "any" to rely on tokens (default: the current user)`)
 	})
 	cliflags.DefineRDMA(fs, &s.verbs)
 	cliflags.Group(fs, "Security", func() {
@@ -150,6 +150,13 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"file (mode 0600) containing a shared secret of at least 32 bytes that authenticates peers without TLS")
 		fs.BoolVar(&s.Auth.AllowPlaintext, "auth-allow-plaintext", false,
 			"accept tokens and the peer secret from other hosts without TLS")
+		fs.StringVar(&s.Auth.Kubernetes.URL, "auth-kubernetes", "",
+			"accept the service accounts of the Kubernetes cluster with this API server, "+
+				"such as https://kubernetes.default.svc")
+		fs.StringVar(&s.Auth.Kubernetes.CredentialsDir, "auth-kubernetes-credentials",
+			"/var/run/secrets/kubernetes.io/serviceaccount", "directory with ca.crt and token for --auth-kubernetes")
+		fs.StringVar(&s.Auth.Kubernetes.Audience, "auth-audience", "kvd",
+			"audience that the token of a service account must have")
 	})
 	cliflags.Group(fs, "Logging and metrics", func() {
 		fs.StringVar(&s.httpListen, "http-listen", "",
@@ -462,6 +469,10 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 		case "shm":
 			p := &shm.Provider{SocketDir: s.shmDir}
 			for _, u := range s.shmUIDs {
+				if u == "any" {
+					p.AllowedUIDs = append(p.AllowedUIDs, shm.AnyUID)
+					continue
+				}
 				uid, err := strconv.ParseUint(u, 10, 32)
 				if err != nil {
 					return nil, usageError{fmt.Errorf("shm-uids: invalid user ID %q", u)}

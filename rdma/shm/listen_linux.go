@@ -256,7 +256,7 @@ func newUIDSet(configured []uint32) uidSet {
 	return slices.Clone(configured)
 }
 
-func (s uidSet) has(uid uint32) bool { return slices.Contains(s, uid) }
+func (s uidSet) has(uid uint32) bool { return slices.Contains(s, uid) || slices.Contains(s, AnyUID) }
 
 // private reports whether only the current user is allowed.
 func (s uidSet) private() bool {
@@ -264,6 +264,9 @@ func (s uidSet) private() bool {
 }
 
 func (s uidSet) String() string {
+	if slices.Contains(s, AnyUID) {
+		return "any"
+	}
 	words := make([]string, len(s))
 	for i, uid := range s {
 		words[i] = fmt.Sprint(uid)

@@ -35,6 +35,10 @@ type Provider struct {
 	MaxConnections int
 }
 
+// AnyUID in AllowedUIDs lets every user connect. A client still needs the single-use token that it gets
+// through its session. No user has this ID.
+const AnyUID = 1<<32 - 1
+
 // MaxSocketPath is the maximum socket path length in bytes: the 108 bytes of sun_path, less the
 // terminating NUL and the suffix of the temporary name to which the socket is first bound.
 const MaxSocketPath = 106

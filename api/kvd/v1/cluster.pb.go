@@ -893,8 +893,10 @@ type StatusResponse struct {
 	// If the node is out of touch with the meta group's quorum: when it stops or has stopped accepting
 	// tokens other than the root token.
 	TokensTrustedUntilUnixMs int64 `protobuf:"varint,71,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
-	unknownFields            protoimpl.UnknownFields
-	sizeCache                protoimpl.SizeCache
+	// Why the node cannot fetch the keys with which Kubernetes signs the tokens of service accounts.
+	IssuerFault   string `protobuf:"bytes,90,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1135,6 +1137,13 @@ func (x *StatusResponse) GetTokensTrustedUntilUnixMs() int64 {
 		return x.TokensTrustedUntilUnixMs
 	}
 	return 0
+}
+
+func (x *StatusResponse) GetIssuerFault() string {
+	if x != nil {
+		return x.IssuerFault
+	}
+	return ""
 }
 
 // OriginFault describes an origin that a node cannot use at present.
@@ -2582,6 +2591,111 @@ func (x *CreateTokenResponse) GetToken() *TokenInfo {
 	return nil
 }
 
+type GrantAccountRequest struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Account string                 `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"` // NAMESPACE/NAME
+	// Each replaces the account's grant on its namespace. One without permissions removes it.
+	Grants        []*Grant `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GrantAccountRequest) Reset() {
+	*x = GrantAccountRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GrantAccountRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GrantAccountRequest) ProtoMessage() {}
+
+func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
+func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *GrantAccountRequest) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
+}
+
+func (x *GrantAccountRequest) GetGrants() []*Grant {
+	if x != nil {
+		return x.Grants
+	}
+	return nil
+}
+
+type GrantAccountResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Token         *TokenInfo             `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`                                    // All grants of the account.
+	AppliedIndex  uint64                 `protobuf:"varint,2,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"` // The change's index in the meta group's log.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GrantAccountResponse) Reset() {
+	*x = GrantAccountResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GrantAccountResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GrantAccountResponse) ProtoMessage() {}
+
+func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
+func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *GrantAccountResponse) GetToken() *TokenInfo {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *GrantAccountResponse) GetAppliedIndex() uint64 {
+	if x != nil {
+		return x.AppliedIndex
+	}
+	return 0
+}
+
 type ListTokensRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2590,7 +2704,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2602,7 +2716,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2615,7 +2729,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 type ListTokensResponse struct {
@@ -2627,7 +2741,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2639,7 +2753,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2652,7 +2766,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -2671,7 +2785,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2683,7 +2797,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2696,7 +2810,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -2714,7 +2828,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2726,7 +2840,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2739,7 +2853,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 type RotateKeysRequest struct {
@@ -2751,7 +2865,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2877,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2890,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -2795,7 +2909,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2807,7 +2921,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2820,7 +2934,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -2842,7 +2956,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2854,7 +2968,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2955,7 +3069,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\x93\n" +
+	"\rStatusRequest\"\xb6\n" +
 	"\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
@@ -2992,7 +3106,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rorigin_faults\x18\x1a \x03(\v2\x13.kvd.v1.OriginFaultR\foriginFaults\x12 \n" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
 	"\x13read_without_quorum\x18F \x03(\tR\x11readWithoutQuorum\x12>\n" +
-	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x1aA\n" +
+	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x12!\n" +
+	"\fissuer_fault\x18Z \x01(\tR\vissuerFault\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
@@ -3122,7 +3237,13 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12%\n" +
 	"\x06grants\x18\x05 \x03(\v2\r.kvd.v1.GrantR\x06grants\">\n" +
 	"\x13CreateTokenResponse\x12'\n" +
-	"\x05token\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x05token\"\x13\n" +
+	"\x05token\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x05token\"V\n" +
+	"\x13GrantAccountRequest\x12\x18\n" +
+	"\aaccount\x18\x01 \x01(\tR\aaccount\x12%\n" +
+	"\x06grants\x18\x02 \x03(\v2\r.kvd.v1.GrantR\x06grants\"d\n" +
+	"\x14GrantAccountResponse\x12'\n" +
+	"\x05token\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x05token\x12#\n" +
+	"\rapplied_index\x18\x02 \x01(\x04R\fappliedIndex\"\x13\n" +
 	"\x11ListTokensRequest\"?\n" +
 	"\x12ListTokensResponse\x12)\n" +
 	"\x06tokens\x18\x01 \x03(\v2\x11.kvd.v1.TokenInfoR\x06tokens\"$\n" +
@@ -3139,7 +3260,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11NODE_STATE_ACTIVE\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1e\n" +
 	"\x1aNODE_STATE_DECOMMISSIONING\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_REMOVED\x10\x052\xa9\b\n" +
+	"\x12NODE_STATE_REMOVED\x10\x052\xf4\b\n" +
 	"\aCluster\x127\n" +
 	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12R\n" +
 	"\x0fCreateNamespace\x12\x1e.kvd.v1.CreateNamespaceRequest\x1a\x1f.kvd.v1.CreateNamespaceResponse\x12O\n" +
@@ -3148,7 +3269,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rDropNamespace\x12\x1c.kvd.v1.DropNamespaceRequest\x1a\x1d.kvd.v1.DropNamespaceResponse\x124\n" +
 	"\x05Usage\x12\x14.kvd.v1.UsageRequest\x1a\x15.kvd.v1.UsageResponse\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.kvd.v1.TransferLeaderRequest\x1a\x1e.kvd.v1.TransferLeaderResponse\x12F\n" +
-	"\vCreateToken\x12\x1a.kvd.v1.CreateTokenRequest\x1a\x1b.kvd.v1.CreateTokenResponse\x12C\n" +
+	"\vCreateToken\x12\x1a.kvd.v1.CreateTokenRequest\x1a\x1b.kvd.v1.CreateTokenResponse\x12I\n" +
+	"\fGrantAccount\x12\x1b.kvd.v1.GrantAccountRequest\x1a\x1c.kvd.v1.GrantAccountResponse\x12C\n" +
 	"\n" +
 	"ListTokens\x12\x19.kvd.v1.ListTokensRequest\x1a\x1a.kvd.v1.ListTokensResponse\x12F\n" +
 	"\vRevokeToken\x12\x1a.kvd.v1.RevokeTokenRequest\x1a\x1b.kvd.v1.RevokeTokenResponse\x12C\n" +
@@ -3172,7 +3294,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                  // 0: kvd.v1.NodeState
 	(*NodeRecord)(nil),              // 1: kvd.v1.NodeRecord
@@ -3210,80 +3332,86 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*TokenInfo)(nil),               // 33: kvd.v1.TokenInfo
 	(*CreateTokenRequest)(nil),      // 34: kvd.v1.CreateTokenRequest
 	(*CreateTokenResponse)(nil),     // 35: kvd.v1.CreateTokenResponse
-	(*ListTokensRequest)(nil),       // 36: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),      // 37: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),      // 38: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),     // 39: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),       // 40: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),      // 41: kvd.v1.RotateKeysResponse
-	nil,                             // 42: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*WriteDrive_Leftovers)(nil),    // 43: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                       // 44: kvd.v1.Role
-	(*Member)(nil),                  // 45: kvd.v1.Member
-	(*ShardReplica)(nil),            // 46: kvd.v1.ShardReplica
-	(*NamespaceInfo)(nil),           // 47: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 48: kvd.v1.Backlog
+	(*GrantAccountRequest)(nil),     // 36: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),    // 37: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),       // 38: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),      // 39: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),      // 40: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),     // 41: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),       // 42: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),      // 43: kvd.v1.RotateKeysResponse
+	nil,                             // 44: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*WriteDrive_Leftovers)(nil),    // 45: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                       // 46: kvd.v1.Role
+	(*Member)(nil),                  // 47: kvd.v1.Member
+	(*ShardReplica)(nil),            // 48: kvd.v1.ShardReplica
+	(*NamespaceInfo)(nil),           // 49: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 50: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	44, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	46, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	4,  // 2: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	1,  // 3: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	11, // 4: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	45, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	46, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	47, // 5: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	48, // 6: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
 	17, // 7: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	42, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	44, // 8: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
 	15, // 9: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
 	16, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
 	14, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	44, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	43, // 13: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	47, // 14: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	47, // 15: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	46, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	45, // 13: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	49, // 14: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	49, // 15: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
 	26, // 16: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
 	27, // 17: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	48, // 18: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	47, // 19: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	50, // 18: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	49, // 19: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
 	32, // 20: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
 	32, // 21: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
 	33, // 22: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 23: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 24: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 25: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 26: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 27: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 28: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 29: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 30: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 31: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 32: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	38, // 33: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	40, // 34: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 35: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 36: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 37: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 38: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 39: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 40: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 41: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 42: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 43: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 44: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 45: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 46: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 47: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	39, // 48: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	41, // 49: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 50: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 51: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 52: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 53: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	39, // [39:54] is the sub-list for method output_type
-	24, // [24:39] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	32, // 23: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	33, // 24: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 25: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 26: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 27: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 28: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 29: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 30: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 31: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 32: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 33: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 34: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	38, // 35: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	40, // 36: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	42, // 37: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 38: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 39: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 40: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 41: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 42: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 43: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 44: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 45: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 46: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 47: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 48: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 49: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 50: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	39, // 51: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	41, // 52: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	43, // 53: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 54: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 55: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 56: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 57: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	42, // [42:58] is the sub-list for method output_type
+	26, // [26:42] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3302,7 +3430,7 @@ func file_kvd_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   43,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -908,7 +908,8 @@ type TokenOp struct {
 	Create *TokenRecord           `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"`
 	Revoke string                 `protobuf:"bytes,2,opt,name=revoke,proto3" json:"revoke,omitempty"` // Token ID.
 	// Tokens to delete if they have expired as of Command.leader_unix_ms.
-	Expire        *TokenExpiry `protobuf:"bytes,3,opt,name=expire,proto3" json:"expire,omitempty"`
+	Expire        *TokenExpiry         `protobuf:"bytes,3,opt,name=expire,proto3" json:"expire,omitempty"`
+	Grant         *GrantAccountRequest `protobuf:"bytes,4,opt,name=grant,proto3" json:"grant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -964,11 +965,18 @@ func (x *TokenOp) GetExpire() *TokenExpiry {
 	return nil
 }
 
+func (x *TokenOp) GetGrant() *GrantAccountRequest {
+	if x != nil {
+		return x.Grant
+	}
+	return nil
+}
+
 // TokenRecord is the replicated form of a token. Only the secret's hash is stored.
 type TokenRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Info          *TokenInfo             `protobuf:"bytes,1,opt,name=info,proto3" json:"info,omitempty"`
-	SecretSha256  []byte                 `protobuf:"bytes,2,opt,name=secret_sha256,json=secretSha256,proto3" json:"secret_sha256,omitempty"`
+	SecretSha256  []byte                 `protobuf:"bytes,2,opt,name=secret_sha256,json=secretSha256,proto3" json:"secret_sha256,omitempty"` // Empty for a service account.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1632,11 +1640,12 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
 	"\thash_seed\x18\x03 \x01(\x04R\bhashSeed\x12\x1f\n" +
 	"\vshard_count\x18\x04 \x01(\rR\n" +
-	"shardCount\"{\n" +
+	"shardCount\"\xae\x01\n" +
 	"\aTokenOp\x12+\n" +
 	"\x06create\x18\x01 \x01(\v2\x13.kvd.v1.TokenRecordR\x06create\x12\x16\n" +
 	"\x06revoke\x18\x02 \x01(\tR\x06revoke\x12+\n" +
-	"\x06expire\x18\x03 \x01(\v2\x13.kvd.v1.TokenExpiryR\x06expire\"Y\n" +
+	"\x06expire\x18\x03 \x01(\v2\x13.kvd.v1.TokenExpiryR\x06expire\x121\n" +
+	"\x05grant\x18\x04 \x01(\v2\x1b.kvd.v1.GrantAccountRequestR\x05grant\"Y\n" +
 	"\vTokenRecord\x12%\n" +
 	"\x04info\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x04info\x12#\n" +
 	"\rsecret_sha256\x18\x02 \x01(\fR\fsecretSha256\"\x1f\n" +
@@ -1718,9 +1727,10 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*CopySource)(nil),             // 28: kvd.v1.CopySource
 	(*NamespaceInfo)(nil),          // 29: kvd.v1.NamespaceInfo
 	(*UpdateNamespaceRequest)(nil), // 30: kvd.v1.UpdateNamespaceRequest
-	(*TokenInfo)(nil),              // 31: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 32: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 33: kvd.v1.NodeState
+	(*GrantAccountRequest)(nil),    // 31: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 32: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 33: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 34: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1752,20 +1762,21 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	7,  // 26: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
 	9,  // 27: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
 	10, // 28: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	31, // 29: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	32, // 30: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	32, // 31: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	12, // 32: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	33, // 33: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	14, // 34: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	15, // 35: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	14, // 36: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	15, // 37: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	31, // 29: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	32, // 30: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	33, // 31: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	33, // 32: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	12, // 33: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	34, // 34: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	14, // 35: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	15, // 36: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	14, // 37: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	15, // 38: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }

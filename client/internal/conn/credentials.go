@@ -100,11 +100,18 @@ func newBearer(cfg *Config) (*bearer, error) {
 	return b, checkToken("Config.Token", cfg.Token)
 }
 
+// jwtPrefix starts every JSON Web Token. It encodes the start of a JSON object.
+const jwtPrefix = "eyJ"
+
 // SecretFileWarning returns a warning if a token or private key file is accessible to other users.
 // It returns "" if the file is private or cannot be inspected.
 func SecretFileWarning(file string) string {
 	info, err := os.Stat(file)
 	if err != nil || !info.Mode().IsRegular() || !pki.Exposed(info) {
+		return ""
+	}
+	// Kubernetes shows a service account's token to all users of its pod, and nobody can change that.
+	if content, _ := os.ReadFile(file); strings.HasPrefix(string(content), jwtPrefix) {
 		return ""
 	}
 	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret",

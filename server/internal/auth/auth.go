@@ -1,8 +1,9 @@
 // Package auth authenticates clients and peers and decides what they may do.
 //
 // An Authenticator turns the credentials of an RPC into a Principal. Clients present a bearer
-// token. Nodes present a certificate signed by the peer CA or, without TLS, a proof derived from a
-// shared secret. Credentials that arrive in plaintext from another host are rejected by default.
+// token, which is either kvd's own or that of a Kubernetes service account. Nodes present a
+// certificate signed by the peer CA or, without TLS, a proof derived from a shared secret.
+// Credentials that arrive in plaintext from another host are rejected by default.
 //
 // Components take the Principal as an explicit argument and authorize it themselves, so the same
 // rules apply to callers that do not go through gRPC.
@@ -94,6 +95,7 @@ type Authenticator struct {
 	Config      Config
 	Credentials Credentials
 	Tokens      *meta.Tokens
+	Issuer      *Issuer
 	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
 	PeerHosts func() []string
 	// Unjoined, which is optional, reports whether this node has no cluster yet. It then knows only its
@@ -147,36 +149,64 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if !strings.EqualFold(scheme, "Bearer") {
 		return nil, unauthenticated(`authorization header must have the form "Bearer TOKEN"`)
 	}
+	if strings.Count(text, ".") == 2 {
+		return a.verifyAccount(text)
+	}
 	id, secret, err := meta.ParseToken(text)
 	if err != nil {
 		return nil, unauthenticated("malformed token: %v", err)
 	}
+	token, err := a.lookUp(id, func() *meta.Token { return a.findToken(id, secret) })
+	if err == nil && token == nil {
+		return nil, errInvalidToken
+	}
+	return token, err
+}
+
+// verifyAccount returns the grants of the service account that a JSON Web Token identifies.
+func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
+	account, err := a.Issuer.Verify(jwt, a.Clock.Now())
+	if err != nil {
+		return nil, err
+	}
+	token, err := a.lookUp(meta.AccountTokenID(account), func() *meta.Token { return a.Tokens.FindAccount(account) })
+	if err == nil && token == nil {
+		return nil, denied("service account %s has no grants; see kvctl grant --help", account)
+	}
+	return token, err
+}
+
+// lookUp returns the token with the given ID that find returns, or nil if it is certain that no valid
+// one exists.
+func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token, error) {
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
 	if id != meta.RootTokenID && !a.Trust.Holds() {
 		return nil, errTokensOutdated
 	}
-	token, known := a.findToken(id, secret)
-	if !known && id != meta.RootTokenID {
+	token := find()
+	if token == nil && id != meta.RootTokenID {
 		// Clients do not retry a denial, so a node that may have missed the token's creation must
 		// send them to another.
 		if !a.TokensCurrent(id) {
 			return nil, errTokenUnverified
 		}
-		token, known = a.findToken(id, secret) // it may have arrived since the first attempt
+		token = find() // it may have arrived since the first attempt
 	}
-	if !known || !a.Tokens.Valid(token, a.Clock.Now()) {
-		return nil, errInvalidToken
+	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {
+		return nil, nil
 	}
 	return token, nil
 }
 
-// findToken returns the token that has both the ID and the secret. Neither its result nor its timing
-// reveals whether the ID alone exists.
-func (a *Authenticator) findToken(id string, secret [32]byte) (token *meta.Token, known bool) {
-	token = cmp.Or(a.Tokens.Find(id), decoyToken)
-	return token, token.HasSecret(secret)
+// findToken returns the token that has both the ID and the secret, or nil. Neither its result nor its
+// timing reveals whether the ID alone exists.
+func (a *Authenticator) findToken(id string, secret [32]byte) *meta.Token {
+	if token := cmp.Or(a.Tokens.Find(id), decoyToken); token.HasSecret(secret) {
+		return token
+	}
+	return nil
 }
 
 var (

@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"os"
+	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/pki"
@@ -34,6 +35,8 @@ type Config struct {
 	PeerSecretFile string
 	// AllowPlaintext accepts tokens and peer credentials from other hosts without TLS.
 	AllowPlaintext bool
+	// Kubernetes lets service accounts authenticate.
+	Kubernetes IssuerConfig
 }
 
 // minSecretBytes is the minimum length of the peer secret.
@@ -46,12 +49,17 @@ func (a Config) Validate(tlsCfg TLSConfig, nodes int) error {
 	}
 	switch a.Mode {
 	case ModeOff, "":
-		if a.RootTokenFile != "" || a.PeerSecretFile != "" || a.AllowPlaintext {
+		if a.RootTokenFile != "" || a.PeerSecretFile != "" || a.AllowPlaintext || a.Kubernetes.URL != "" {
 			return fmt.Errorf("token settings have no effect with --auth=%s; set --auth=%s or remove them", ModeOff,
 				ModeTokens)
 		}
 	case ModeTokens:
 		switch {
+		case a.Kubernetes.URL != "" && !strings.HasPrefix(a.Kubernetes.URL, "https://"):
+			return fmt.Errorf("invalid --auth-kubernetes %q: use a URL such as https://kubernetes.default.svc",
+				a.Kubernetes.URL)
+		case a.Kubernetes.URL != "" && a.Kubernetes.Audience == "":
+			return fmt.Errorf("--auth-kubernetes requires --auth-audience")
 		case a.PeerSecretFile != "" && tlsCfg.PeerCAFile != "":
 			return fmt.Errorf("--auth-peer-secret-file and --tls-peer-ca are mutually exclusive")
 		case nodes > 1 && a.PeerSecretFile == "" && tlsCfg.PeerCAFile == "":

@@ -53,6 +53,9 @@ func (p Principal) String() string {
 	if p.Token == nil {
 		return "a caller without a token"
 	}
+	if p.Token.IsAccount() {
+		return "service account " + p.Token.Name()
+	}
 	return fmt.Sprintf("token %s (ID %s)", p.Token.Name(), p.Token.ID())
 }
 

@@ -67,6 +67,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.ReadWithoutQuorum = s.backend().Revisions.ReadWithoutQuorum()
 	if a := s.cfg.Auth; a.Config.Mode == auth.ModeTokens {
 		resp.TokensTrustedUntilUnixMs = a.Trust.Deadline()
+		resp.IssuerFault = a.Issuer.Fault()
 	}
 	resp.ShardCount = spec.GetShards()
 	resp.Replication = uint32(s.backend().Controller.Replication())
@@ -166,6 +167,12 @@ func (s clusterService) ListTokens(
 	ctx context.Context, req *kvdv1.ListTokensRequest,
 ) (*kvdv1.ListTokensResponse, error) {
 	return s.backend().Meta.ListTokens(ctx, req)
+}
+
+func (s clusterService) GrantAccount(
+	ctx context.Context, req *kvdv1.GrantAccountRequest,
+) (*kvdv1.GrantAccountResponse, error) {
+	return s.backend().Meta.GrantAccount(ctx, req)
 }
 
 func (s clusterService) RotateKeys(

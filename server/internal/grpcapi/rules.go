@@ -117,6 +117,7 @@ var rules = map[string]rule{
 	kvdv1.Cluster_Usage_FullMethodName:           {audience: clients},
 	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, audited: true},
 	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, audited: true},
+	kvdv1.Cluster_GrantAccount_FullMethodName:    {audience: operators, audited: true},
 	kvdv1.Cluster_ListTokens_FullMethodName:      {audience: operators},
 	kvdv1.Cluster_RevokeToken_FullMethodName:     {audience: operators, audited: true},
 	kvdv1.Cluster_Members_FullMethodName:         {audience: operators},

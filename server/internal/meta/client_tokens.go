@@ -13,6 +13,9 @@ import (
 
 const expireTimeout = 2 * time.Second
 
+var errTooManyTokens = rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+	"cluster has reached its limit of %d tokens; revoke unused ones", maxTokens)
+
 // CreateToken creates a token and waits until this node has applied the change. The caller
 // generates the ID and the secret and sends only the secret's hash, so the request is idempotent
 // and never contains the secret.
@@ -40,21 +43,28 @@ func checkTokenRequest(req *kvdv1.CreateTokenRequest) error {
 	case len(req.GetSecretSha256()) != sha256.Size:
 		return rpcerr.Invalid("token secret hash is %d bytes long; a SHA-256 hash has %d", len(req.GetSecretSha256()),
 			sha256.Size)
-	case len(req.GetGrants()) == 0 || len(req.GetGrants()) > maxGrants:
-		return rpcerr.Invalid("token has %d grants; it must have 1 to %d", len(req.GetGrants()), maxGrants)
 	case req.GetTtlMs() > uint64(1)<<50:
 		return rpcerr.Invalid("token TTL of %d ms is too long; omit it for a token that never expires", req.GetTtlMs())
 	}
-	seen := map[string]bool{}
 	for _, g := range req.GetGrants() {
+		if rightsOf(g) == 0 {
+			return rpcerr.Invalid("grant for namespace %s has no rights; specify read, write or admin", g.GetNamespace())
+		}
+	}
+	return checkGrants(req.GetGrants())
+}
+
+func checkGrants(grants []*kvdv1.Grant) error {
+	if len(grants) == 0 || len(grants) > maxGrants {
+		return rpcerr.Invalid("token has %d grants; it must have 1 to %d", len(grants), maxGrants)
+	}
+	seen := map[string]bool{}
+	for _, g := range grants {
 		switch {
 		case g.GetNamespace() != AnyNamespace && !namespaceName.MatchString(g.GetNamespace()):
 			return rpcerr.Invalid("invalid namespace %q in grant: use a namespace name, or * for all", g.GetNamespace())
 		case seen[g.GetNamespace()]:
 			return rpcerr.Invalid("duplicate grant for namespace %s; combine the rights in one grant", g.GetNamespace())
-		case rightsOf(g) == 0:
-			return rpcerr.Invalid("grant for namespace %s has no rights; specify read, write or admin",
-				g.GetNamespace())
 		}
 		seen[g.GetNamespace()] = true
 	}
@@ -70,8 +80,7 @@ func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest)
 		return &kvdv1.CreateTokenResponse{Token: have.Record.GetInfo()}, nil
 	}
 	if len(c.Tokens.Records()) >= maxTokens {
-		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
-			"cluster has reached its limit of %d tokens; revoke unused ones", maxTokens)
+		return nil, errTooManyTokens
 	}
 	now := clock.Latest(c.Clock).UnixMilli()
 	info := &kvdv1.TokenInfo{Id: req.GetId(), Name: req.GetName(), CreatedUnixMs: now, Grants: req.GetGrants()}

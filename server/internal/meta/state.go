@@ -97,7 +97,11 @@ func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (
 	case *kvdv1.Command_Namespace:
 		return s.Namespaces.apply(b, op.Namespace)
 	case *kvdv1.Command_Token:
-		return s.Tokens.apply(b, cmd.GetLeaderUnixMs(), op.Token)
+		r, err := s.Tokens.apply(b, cmd.GetLeaderUnixMs(), op.Token)
+		if op.Token.GetGrant() != nil {
+			r.Index = index
+		}
+		return r, err
 	case *kvdv1.Command_Node:
 		return s.Registry.apply(b, index, cmd.GetLeaderUnixMs(), op.Node)
 	case *kvdv1.Command_Shard:

@@ -165,9 +165,10 @@ func (t *Tokens) Find(id string) *Token {
 	return (*t.known.Load())[id]
 }
 
-// Valid reports whether x, an earlier result of Find, is neither revoked nor expired.
+// Valid reports whether x, an earlier result of Find, has neither expired nor lost any right.
 func (t *Tokens) Valid(x *Token, now time.Time) bool {
-	return t.Find(x.ID()) == x && !x.Expired(now.UnixMilli())
+	current := t.Find(x.ID())
+	return (current == x || current.extends(x)) && !x.Expired(now.UnixMilli())
 }
 
 // Watch arranges for the given cancel function to be called when token x is revoked or expires. If
@@ -278,7 +279,11 @@ func decodeToken(key, value []byte) (*kvdv1.TokenRecord, error) {
 	if err := proto.Unmarshal(value, rec); err != nil {
 		return nil, fmt.Errorf("%w: decode token record: %w", engine.ErrCorrupt, err)
 	}
-	if rec.GetInfo().GetId() != string(key) || !tokenID.Match(key) || len(rec.GetSecretSha256()) != sha256.Size {
+	hashBytes := sha256.Size
+	if accountName.MatchString(rec.GetInfo().GetName()) {
+		hashBytes = 0
+	}
+	if rec.GetInfo().GetId() != string(key) || !tokenID.Match(key) || len(rec.GetSecretSha256()) != hashBytes {
 		return nil, fmt.Errorf("%w: invalid token record at key %q: ID %q, %d-byte hash",
 			engine.ErrCorrupt, key, rec.GetInfo().GetId(), len(rec.GetSecretSha256()))
 	}
@@ -290,15 +295,31 @@ type TokenResult struct {
 	Info    *kvdv1.TokenInfo // the created token, or the conflicting one if Existed is set
 	Existed bool             // creation failed: another token has the same name or ID
 	Unknown bool             // the token to revoke does not exist
+	Index   uint64           // of the log entry that has changed a service account
 }
 
 // apply applies a token change, using the leader's timestamp from the log entry as the current
 // time. It cancels the streams and sessions of any token that it deletes.
 func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenResult, err error) {
 	recs := t.Records()
+	without := func(id string) []*kvdv1.TokenRecord {
+		return slices.DeleteFunc(recs, func(x *kvdv1.TokenRecord) bool { return x.GetInfo().GetId() == id })
+	}
 	drop := func(id string) error {
-		recs = slices.DeleteFunc(recs, func(x *kvdv1.TokenRecord) bool { return x.GetInfo().GetId() == id })
+		recs = without(id)
 		return b.DeleteAux(auxToken, []byte(id))
+	}
+	put := func(rec *kvdv1.TokenRecord) error {
+		id := rec.GetInfo().GetId()
+		v, err := proto.Marshal(rec)
+		if err != nil {
+			return fmt.Errorf("encode token: %w", err)
+		}
+		if _, err := decodeToken([]byte(id), v); err != nil {
+			return err
+		}
+		recs = append(without(id), rec)
+		return b.PutAux(auxToken, []byte(id), v)
 	}
 	switch {
 	case op.GetCreate() != nil:
@@ -312,16 +333,21 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 				return TokenResult{Info: have.GetInfo(), Existed: true}, nil
 			}
 		}
-		v, err := proto.Marshal(rec)
-		if err != nil {
-			return r, fmt.Errorf("encode token: %w", err)
-		}
-		if _, err := decodeToken([]byte(info.GetId()), v); err != nil {
+		r.Info = info
+		if err := put(rec); err != nil {
 			return r, err
 		}
-		r.Info = info
-		recs = append(recs, rec)
-		err = b.PutAux(auxToken, []byte(info.GetId()), v)
+	case op.GetGrant() != nil:
+		rec := t.granted(op.GetGrant(), now)
+		r.Info = rec.GetInfo()
+		if have := t.Find(r.Info.GetId()); have != nil && have.Name() != r.Info.GetName() {
+			return TokenResult{Info: have.Record.GetInfo(), Existed: true}, nil
+		}
+		if len(r.Info.GetGrants()) == 0 {
+			err = drop(r.Info.GetId())
+		} else {
+			err = put(rec)
+		}
 		if err != nil {
 			return r, err
 		}

@@ -118,3 +118,37 @@ func TestTokens(t *testing.T) {
 		require.ErrorIs(t, check(it), engine.ErrCorrupt)
 	}
 }
+
+func TestAccountGrants(t *testing.T) {
+	const account = "team/trainer"
+	f := newFixture(t)
+	grant := func(grants ...*kvdv1.Grant) *Token {
+		op := &kvdv1.TokenOp{Grant: &kvdv1.GrantAccountRequest{Account: account, Grants: grants}}
+		f.apply(&kvdv1.Command{Op: &kvdv1.Command_Token{Token: op}})
+		return f.Tokens.FindAccount(account)
+	}
+	ended := map[*Token]bool{}
+	watch := func(x *Token) *Token {
+		t.Cleanup(f.Tokens.Watch(x, func(error) { ended[x] = true }, time.Time{}))
+		return x
+	}
+	reader := watch(grant(&kvdv1.Grant{Namespace: "data", Read: true}))
+	require.False(t, reader.HasSecret([secretBytes]byte{}))
+	require.Nil(t, f.Tokens.FindAccount("team/other"))
+
+	writer := watch(grant(&kvdv1.Grant{Namespace: "runs", Read: true, Write: true}))
+	require.True(t, writer.Allows(RightRead, "data"), "other grants stay")
+	require.Empty(t, ended, "a new right interrupts nothing")
+
+	narrowed := watch(grant(&kvdv1.Grant{Namespace: "runs", Read: true}))
+	require.False(t, narrowed.Allows(RightWrite, "runs"))
+	require.Equal(t, map[*Token]bool{writer: true}, ended)
+
+	f.reopen()
+	require.True(t, proto.Equal(narrowed.Record, f.Tokens.FindAccount(account).Record))
+	last := watch(f.Tokens.FindAccount(account))
+	require.Nil(t, grant(&kvdv1.Grant{Namespace: "data"}, &kvdv1.Grant{Namespace: "runs"}))
+	require.True(t, ended[last])
+	f.reopen()
+	require.Empty(t, f.Tokens.Records())
+}

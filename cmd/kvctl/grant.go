@@ -1,0 +1,55 @@
+package main
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func newGrant(s *settings) *cobra.Command {
+	return &cobra.Command{
+		Use:   "grant ACCOUNT NAMESPACE:PERMISSION,... ...",
+		Short: "Give a Kubernetes service account access to namespaces",
+		Long: `Set the permissions of a service account on the given namespaces, and keep those on others. ACCOUNT is
+the account's Kubernetes namespace and name, such as team/default. Nodes need --auth-kubernetes.
+
+The permissions are read, write and admin, or none to remove the grant. Taking a permission away
+interrupts the account's running requests. kvctl token ls lists accounts among the tokens, and
+kvctl token revoke removes all grants of one.`,
+		Example: `  kvctl grant team/default imagenet:read runs:read,write
+  kvctl grant team/default runs:none`,
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) < 2 {
+				return usagef("wrong number of arguments (%d): expected ACCOUNT NAMESPACE:PERMISSION,...", len(args))
+			}
+			return nil
+		},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			var grants []admin.Grant
+			for _, arg := range args[1:] {
+				grant, err := parseAccountGrant(arg)
+				if err != nil {
+					return err
+				}
+				grants = append(grants, grant)
+			}
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				token, err := a.GrantAccount(ctx, args[0], grants...)
+				if err != nil {
+					return err
+				}
+				return s.printTokens(cmd.OutOrStdout(), []admin.Token{token})
+			})
+		},
+	}
+}
+
+func parseAccountGrant(s string) (admin.Grant, error) {
+	if namespace, ok := strings.CutSuffix(s, ":none"); ok {
+		return admin.Grant{Namespace: namespace}, nil
+	}
+	return parseGrant(s)
+}
