@@ -77,6 +77,8 @@ type Config struct {
 	// AllowOther.
 	UID, GID   uint32
 	AllowOther bool
+	// AnyOwner gives every user with access the rights of the owner.
+	AnyOwner bool
 
 	Logger *slog.Logger
 }

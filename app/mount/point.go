@@ -119,7 +119,10 @@ func (p Point) mount(cfg Config) (int, error) {
 		options += ",ro"
 	}
 	if cfg.AllowOther {
-		options += ",allow_other,default_permissions"
+		options += ",allow_other"
+	}
+	if cfg.AllowOther && !cfg.AnyOwner {
+		options += ",default_permissions"
 	}
 	fd, err := p.mountDirectly(source, options)
 	if errors.Is(err, unix.EPERM) {

@@ -3,6 +3,7 @@ package mount
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -56,6 +57,24 @@ func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 	go s.watch(timeout)
 	go logWaits(context.Background(), s.conn)
 	return s, nil
+}
+
+// StandInCommand is the hidden command of kvd that calls [StandIn].
+const StandInCommand = "stand-in"
+
+// StandIn is the main function of a process that takes a turn at a mount without serving it. Calls wait
+// for its successor, but killed callers can exit. It returns when the mount has ended.
+func StandIn(log *slog.Logger) error {
+	if !IsServing() {
+		return errors.New("only kvd-csi can start a stand-in")
+	}
+	s, err := InheritSession(NoTimeout, log)
+	if err != nil {
+		return err
+	}
+	<-s.Done()
+	s.End(0, nil)
+	return nil
 }
 
 // watch lets killed callers go. It also sends the heartbeats, which thus stop if the conn is stuck.

@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -68,20 +69,30 @@ type Supervisor struct {
 	// [InheritSession].
 	Executable string
 	Args       []string
+	// Fallback is the program that has made the mount. It is run if Executable cannot take over. The
+	// default is the running program.
+	Fallback string
 	// Device is a mounted descriptor of /dev/fuse. If it is nil, the first serving process mounts.
 	Device *os.File
 	// State comes from [NewState].
 	State *os.File
+	// Resumed is set if another Supervisor has served the mount.
+	Resumed bool
 
 	// Signals are passed to the serving process. SIGHUP asks it to make way for a new one, and any
 	// other to stop.
 	Signals <-chan os.Signal
+	// Leave, if it is closed, asks the serving process to make way as SIGHUP does, but none follows it.
+	Leave <-chan struct{}
 	// Ready is called each time that a serving process has become ready.
 	Ready  func()
 	Logger *slog.Logger
 
 	stopping bool
 }
+
+// ErrLeft is returned by [Supervisor.Run] when the mount is left for another Supervisor to resume.
+var ErrLeft = errors.New("the mount's process is being replaced; try again")
 
 // An outcome is how a serving process has ended.
 type outcome struct {
@@ -94,14 +105,17 @@ type outcome struct {
 // again. It returns an [*ExitError] if the serving process has given a reason.
 func (s *Supervisor) Run(ctx context.Context) error {
 	executable := s.Executable
-	for first := true; ; first = false {
+	fallback := cmp.Or(s.Fallback, ownExecutable)
+	for first := !s.Resumed; ; first = false {
 		o := s.supervise(ctx, executable)
 		mayRestart := !s.stopping && (o.ready || !first)
 		switch {
-		case mayRestart && !o.ready && executable != ownExecutable:
+		case o.exit == nil && s.leaving():
+			return ErrLeft
+		case mayRestart && !o.ready && executable != fallback:
 			s.Logger.Warn("the serving process failed to start; trying the version that made the mount",
 				"err", o.cause())
-			executable = ownExecutable
+			executable = fallback
 			continue
 		case o.exit != nil && o.exit.Code == 0:
 			return nil
@@ -114,6 +128,15 @@ func (s *Supervisor) Run(ctx context.Context) error {
 			syncutil.Sleep(ctx, o.backoff())
 		}
 		executable = s.Executable
+	}
+}
+
+func (s *Supervisor) leaving() bool {
+	select {
+	case <-s.Leave:
+		return true
+	default:
+		return false
 	}
 }
 
@@ -151,7 +174,7 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 
 	ticker := time.NewTicker(heartbeatInterval)
 	defer ticker.Stop()
-	canceled := ctx.Done()
+	canceled, leave := ctx.Done(), s.Leave
 	for silence := 0; silence < maxSilence; {
 		select {
 		case <-ticker.C:
@@ -159,6 +182,13 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 		case <-canceled:
 			canceled = nil
 			s.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
+		case <-leave:
+			leave = nil
+			if o.ready {
+				s.forward(cmd.Process, syscall.SIGHUP)
+			} else {
+				_ = cmd.Process.Kill() // it has nothing to lose
+			}
 		case sig := <-s.Signals:
 			if sig != syscall.SIGHUP || o.ready { // a process that is starting is new enough
 				s.forward(cmd.Process, sig)

@@ -113,6 +113,6 @@ Exit codes:
 	}
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
-	root.AddCommand(newStart(), newDev(), newMount(), newRecover(), newVersion())
+	root.AddCommand(newStart(), newDev(), newMount(), newStandIn(), newRecover(), newVersion())
 	return root
 }

@@ -104,7 +104,8 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"how long stat may miss a change made elsewhere (default: 1s, or 1m for a read-only cache or URL)")
 		fs.BoolVar(&s.fs.AllowOther, "allow-other", false,
 			"let other users read the mount, and the user in --owner write to it")
-		fs.Var(&ownerFlag{cfg: &s.fs}, "owner", "owner of all files, as UID:GID (default: the current user)")
+		fs.Var(&ownerFlag{cfg: &s.fs}, "owner",
+			`owner of all files, as UID:GID, or "any" to let every user write (default: the current user)`)
 		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
 			"directory for writes that are not sequential (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space to use in --spool-dir")
@@ -146,8 +147,12 @@ func (o *ownerFlag) Type() string   { return "ids" }
 
 func (o *ownerFlag) Set(text string) error {
 	o.text = text
+	o.cfg.AnyOwner = text == "any"
+	if o.cfg.AnyOwner {
+		return nil
+	}
 	if _, err := fmt.Sscanf(text+"\n", "%d:%d\n", &o.cfg.UID, &o.cfg.GID); err != nil {
-		return errors.New("expected UID:GID, such as 1000:1000")
+		return errors.New("expected UID:GID, such as 1000:1000, or any")
 	}
 	return nil
 }

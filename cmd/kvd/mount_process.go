@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
+	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
@@ -70,6 +71,14 @@ func supervise(ctx context.Context, dir string, ready func()) error {
 		}),
 	}
 	return supervisor.Run(ctx)
+}
+
+func newStandIn() *cobra.Command {
+	return &cobra.Command{
+		Use:    mount.StandInCommand,
+		Hidden: true,
+		RunE:   func(*cobra.Command, []string) error { return mount.StandIn(mountLogger()) },
+	}
 }
 
 // A servingProcess answers a mount's requests for a time.
