@@ -24,6 +24,10 @@ builds:
     id: kvd-s3
     binary: kvd-s3
     main: ./cmd/kvd-s3
+  - <<: *build
+    id: kvd-csi
+    binary: kvd-csi
+    main: ./cmd/kvd-csi
 
 archives:
   - wrap_in_directory: true

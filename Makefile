@@ -53,9 +53,9 @@ help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 .PHONY: build
-build: ## bin/kvd, bin/kvctl and bin/kvd-s3
+build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3
+	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
 .PHONY: demo
 demo: build ## cache files from a slow bucket, save a checkpoint to it and kill a node
@@ -148,15 +148,15 @@ test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against k
 	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
-mount-smoke: build ## test kvd mount through the kernel, with faults (needs root and fuse3)
-	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount
+mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
+	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
 	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
-	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount
+	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server

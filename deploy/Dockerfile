@@ -21,7 +21,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 7400 --user-group --home-dir /var/lib/kvd kvd \
     && install -d -o kvd -g kvd /var/lib/kvd /run/kvd
-COPY --from=binaries /src/bin/kvd /src/bin/kvctl /src/bin/kvd-s3 /usr/bin/
+COPY --from=binaries /src/bin/kvd /src/bin/kvctl /src/bin/kvd-s3 /src/bin/kvd-csi /usr/bin/
 LABEL org.opencontainers.image.source=https://github.com/kvd-io/kvd org.opencontainers.image.licenses=Apache-2.0
 # Kubernetes can enforce runAsNonRoot only for a numeric user.
 USER 7400:7400

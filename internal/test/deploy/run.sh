@@ -45,7 +45,8 @@ if ! buildah inspect --type image base &>/dev/null; then
 	rm -rf "$cache/bookworm"
 fi
 release=$root/artifacts/release
-import binaries "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3 /src/bin/
+import binaries "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3 \
+	"$release"/kvd-csi_linux_*/kvd-csi /src/bin/
 build=(buildah build --quiet --layers --pull-never)
 "${build[@]}" -t kvd -f "$root/deploy/Dockerfile" \
 	--build-arg BASE=localhost/base --build-arg BINARIES=localhost/binaries "$root/deploy"

@@ -48,6 +48,7 @@ func TestRebuildAfterInstallingHeaders(t *testing.T) {
 	}
 	require.NoError(t, os.CopyFS(filepath.Join(dir, "rdma/verbs/ibv"), os.DirFS(".")))
 	write("cmd/kvctl/main.go", `package main; func main() {}`)
+	write("cmd/kvd-csi/main.go", `package main; func main() {}`)
 	write("cmd/kvd-s3/main.go", `package main; func main() {}`)
 	write("cmd/kvd/main.go", `package main; import "probetest/rdma/verbs/ibv"; func main() { print(ibv.Status().Built) }`)
 

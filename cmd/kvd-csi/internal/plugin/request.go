@@ -1,0 +1,120 @@
+package plugin
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/container-storage-interface/spec/lib/go/csi"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+)
+
+// The kubelet adds these to a volume's attributes, and overwrites any that a pod has set itself.
+const (
+	kubeletPrefix   = "csi.storage.k8s.io/"
+	podNamespaceKey = kubeletPrefix + "pod.namespace"
+	accountKey      = kubeletPrefix + "serviceAccount.name"
+	tokensKey       = kubeletPrefix + "serviceAccount.tokens"
+)
+
+// namespaceName also keeps a pod from naming a URL, which the mounter would open with its own rights.
+var namespaceName = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,62}$`)
+
+// A token identifies a pod's service account. Its JSON form is the kubelet's.
+type token struct {
+	Text    string    `json:"token"`
+	Expires time.Time `json:"expirationTimestamp"`
+}
+
+// A volume is what a pod has at one target path.
+type volume struct {
+	Target  string `json:"target"`
+	Account string `json:"account"` // NAMESPACE/NAME
+	Token   token  `json:"token"`
+	// Client is set for a directory of credentials. Other volumes have a Spec.
+	Client bool      `json:"client,omitempty"`
+	Spec   link.Spec `json:"spec,omitzero"`
+	// ID names the mount, which several volumes may share, or the directory of credentials.
+	ID string `json:"id"`
+}
+
+// parseRequest returns the volume that a request asks for. It has no ID, and its revision may be a tag.
+func parseRequest(req *csi.NodePublishVolumeRequest, audience string) (volume, error) {
+	attributes := req.GetVolumeContext()
+	capability := req.GetVolumeCapability()
+	switch {
+	case req.GetVolumeId() == "" || !filepath.IsAbs(req.GetTargetPath()) || capability == nil:
+		return volume{}, errors.New("a volume ID, an absolute target path and a capability are required")
+	case capability.GetBlock() != nil:
+		return volume{}, errors.New("kvd has no block volumes; set volumeMode to Filesystem")
+	case len(capability.GetMount().GetMountFlags()) > 0:
+		return volume{}, errors.New("kvd takes no mountOptions; remove them, and use readOnly and volumeAttributes")
+	case attributes[podNamespaceKey] == "" || attributes[accountKey] == "":
+		return volume{}, errors.New("the kubelet has not named the pod; set podInfoOnMount in the CSIDriver")
+	}
+	v := volume{
+		Target:  filepath.Clean(req.GetTargetPath()),
+		Account: attributes[podNamespaceKey] + "/" + attributes[accountKey],
+	}
+	var tokens map[string]token
+	if text := cmp.Or(req.GetSecrets()[tokensKey], attributes[tokensKey]); text != "" {
+		if json.Unmarshal([]byte(text), &tokens) != nil {
+			return volume{}, errors.New("the kubelet has sent malformed tokens")
+		}
+	}
+	v.Token = tokens[audience]
+	if err := v.setAttributes(attributes); err != nil {
+		return volume{}, err
+	}
+	switch capability.GetAccessMode().GetMode() {
+	case csi.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY, csi.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY:
+		v.Spec.ReadOnly = true
+	default:
+		v.Spec.ReadOnly = req.GetReadonly() || v.Spec.Revision != "" || v.Client
+	}
+	return v, nil
+}
+
+func (v *volume) setAttributes(attributes map[string]string) error {
+	for _, name := range slices.Sorted(maps.Keys(attributes)) {
+		switch value := attributes[name]; {
+		case strings.HasPrefix(name, kubeletPrefix):
+		case name == "namespace":
+			v.Spec.Namespace = value
+		case name == "prefix":
+			v.Spec.Prefix = strings.TrimLeft(strings.TrimRight(value, "/")+"/", "/")
+		case name == "revision" && value == "":
+			return errors.New(`the attribute "revision" is empty; name a tag or an ID, or remove it to follow changes`)
+		case name == "revision":
+			v.Spec.Revision = value
+		case name == "client" && value != "true":
+			return fmt.Errorf(`the attribute "client" is %q; set it to "true" or remove it`, value)
+		case name == "client":
+			v.Client = true
+		default:
+			return fmt.Errorf("unknown attribute %q; use namespace, prefix and revision, or client", name)
+		}
+	}
+	switch spec := v.Spec; {
+	case v.Client && spec != link.Spec{}:
+		return errors.New(`the attribute "client" takes no others; use a second volume for the files`)
+	case v.Client:
+	case spec.Namespace == "":
+		return errors.New(`the attribute "namespace" is missing; set it to a name from kvctl namespace ls`)
+	case !namespaceName.MatchString(spec.Namespace):
+		return fmt.Errorf(`invalid namespace %.100q; use a name from kvctl namespace ls, and put a path in "prefix"`,
+			spec.Namespace)
+	case strings.Contains(spec.Prefix, "//") || len(spec.Prefix) > client.MaxKeySize:
+		return fmt.Errorf("invalid prefix %.100q; use a directory within the namespace, such as train/images", spec.Prefix)
+	}
+	return nil
+}

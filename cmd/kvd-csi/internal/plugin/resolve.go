@@ -1,0 +1,97 @@
+package plugin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+)
+
+// resolveTimeout leaves time to mount within the two minutes that the kubelet waits.
+const resolveTimeout = 45 * time.Second
+
+var (
+	errNoWrite     = errors.New("the volume is writable")
+	errEmptyPrefix = errors.New("no file has the prefix")
+)
+
+// resolve returns the mount that a volume needs. It asks the cluster with the pod's own token, so a pod
+// joins a mount only if it could have made it, and gets the revision that a tag names now.
+func resolve(ctx context.Context, cfg client.Config, v volume) (link.Spec, error) {
+	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
+	defer cancel()
+	spec := v.Spec
+	cfg.Namespace = spec.Namespace
+	cfg.Token = v.Token.Text
+	cfg.Transport = client.TransportGRPC
+	cfg.ClientName = "kvd-csi " + v.Account
+	c, err := client.Dial(ctx, cfg)
+	if err != nil {
+		return spec, err
+	}
+	defer func() { _ = c.Close() }()
+
+	view := c
+	if spec.Revision != "" {
+		if c.Origin() == "" {
+			return spec, fmt.Errorf("%w: only a namespace with an origin has revisions", client.ErrUnknownRevision)
+		}
+		if view, err = c.At(ctx, spec.Revision); err != nil {
+			return spec, err
+		}
+		spec.Revision = view.Revision()
+	}
+	empty := true
+	first := view.List(ctx, []byte(spec.Prefix), client.Delimiter([]byte("/")), client.Limit(1), client.KeysOnly())
+	for _, err := range first {
+		if err != nil {
+			return spec, err
+		}
+		empty = false
+	}
+	// A job would take a misspelled prefix for an empty dataset. Where kvd takes writes, files may yet come.
+	if empty && spec.Prefix != "" && (spec.Revision != "" || !c.Writable()) {
+		return spec, fmt.Errorf("%w %q", errEmptyPrefix, spec.Prefix)
+	}
+	spec.ReadOnly = spec.ReadOnly || !c.Writable()
+	if spec.ReadOnly {
+		return spec, nil
+	}
+	// Testing the lock of any key needs write permission, and changes nothing.
+	_, err = c.ConflictingLock(ctx, []byte("any"), client.Shared)
+	if errors.Is(err, client.ErrDenied) {
+		return spec, fmt.Errorf("%w, but %w", errNoWrite, err)
+	}
+	return spec, err
+}
+
+// explain returns the status for a failure to resolve v. The kubelet shows its message as an event.
+func explain(v volume, audience string, err error) error {
+	namespace := v.Spec.Namespace
+	grant := fmt.Sprintf("kvctl grant %s %s:read", v.Account, namespace)
+	code, remedy := codes.Unavailable, "see kvctl cluster health"
+	switch {
+	case errors.Is(err, client.ErrDenied) && v.Token.Text == "":
+		code = codes.Unauthenticated
+		remedy = fmt.Sprintf("give the driver KVD_CA, and list the audience %q in the CSIDriver's tokenRequests", audience)
+	case errors.Is(err, errNoWrite):
+		code, remedy = codes.PermissionDenied, "set readOnly: true on the volume, or run "+grant+",write"
+	case errors.Is(err, client.ErrDenied) && v.Spec.ReadOnly:
+		code, remedy = codes.PermissionDenied, "to allow it, run "+grant
+	case errors.Is(err, client.ErrDenied):
+		code, remedy = codes.PermissionDenied, "to allow it, run "+grant+",write, or "+grant+" for a read-only volume"
+	case errors.Is(err, client.ErrUnknownNamespace):
+		code, remedy = codes.NotFound, `set the attribute "namespace" to a name from kvctl namespace ls`
+	case errors.Is(err, client.ErrUnknownRevision):
+		code, remedy = codes.NotFound, `set the attribute "revision" to a tag or an ID from kvctl revisions -n `+namespace
+	case errors.Is(err, errEmptyPrefix), errors.Is(err, client.ErrNotListed):
+		code, remedy = codes.NotFound, `set the attribute "prefix" to a directory from kvctl ls -n `+namespace
+	}
+	return status.Errorf(code, "mount namespace %s as service account %s: %v; %s", namespace, v.Account, err, remedy)
+}
