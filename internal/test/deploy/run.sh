@@ -10,48 +10,17 @@ if [ "$(id -u)" -ne 0 ] || ! hash buildah debootstrap ip runc; then
 	echo "the deployment tests need root and: apt-get install buildah debootstrap iproute2 runc" >&2
 	exit 1
 fi
-for tool in actionlint:actionlint docker-compose:docker-compose etcd:etcd helm:kubernetes-helm \
-	kube-apiserver:kubernetes-server=1.34 kubectl:kubernetes-client=1.34; do
+for tool in actionlint:actionlint docker-compose:docker-compose; do
 	path=$("$root/internal/tools/conda-bin.sh" "${tool%:*}" "${tool#*:}")
 	PATH=$PATH:$(dirname "$path")
 done
 
-# Keep the images apart from the user's own. Overlay mounts cannot be stored on an overlay mount.
-mkdir -p "$cache"
-driver=overlay
-[ "$(stat -fc %T "$cache")" != overlayfs ] || driver=vfs
-export CONTAINERS_STORAGE_CONF=$cache/storage.conf BUILDAH_ISOLATION=chroot
-cat >"$CONTAINERS_STORAGE_CONF" <<END
-[storage]
-driver = "$driver"
-graphroot = "$cache/containers"
-runroot = "$cache/containers-run"
-END
-trap '{ buildah rm --all && buildah rmi --prune; } >/dev/null' EXIT
-
-# import IMAGE SOURCE... DESTINATION creates an image that contains only the given files.
-import() {
-	local container
-	container=$(buildah from scratch)
-	buildah copy --quiet "$container" "${@:2}"
-	buildah config --env PATH=/usr/sbin:/usr/bin "$container"
-	buildah commit --quiet --rm "$container" "$1"
-}
-
-if ! buildah inspect --type image base &>/dev/null; then
-	rm -rf "$cache/bookworm"
-	debootstrap --variant=minbase bookworm "$cache/bookworm"
-	import base "$cache/bookworm" /
-	rm -rf "$cache/bookworm"
-fi
+. "$root/internal/test/deploy/images.sh"
+trap prune_images EXIT
 release=$root/artifacts/release
-import binaries "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3 \
-	"$release"/kvd-csi_linux_*/kvd-csi /src/bin/
-build=(buildah build --quiet --layers --pull-never)
-"${build[@]}" -t kvd -f "$root/deploy/Dockerfile" \
-	--build-arg BASE=localhost/base --build-arg BINARIES=localhost/binaries "$root/deploy"
-"${build[@]}" -t host -f "$root/internal/test/deploy/testdata/host.Dockerfile" "$release"
-"${build[@]}" -t tutorial -f "$root/internal/test/deploy/testdata/tutorial.Dockerfile" "$release"
+build_kvd "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3
+build host "$root/internal/test/deploy/testdata/host.Dockerfile" "$release"
+build tutorial "$root/internal/test/deploy/testdata/tutorial.Dockerfile" "$release"
 
 # PyTorch takes gigabytes, so it is installed once and mounted instead of being part of an image.
 export KVD_TEST_TORCH=$cache/torch
