@@ -228,3 +228,29 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 func putIn(namespace uint32, key, value string) *kvdv1.PutRequest {
 	return &kvdv1.PutRequest{NamespaceId: namespace, Key: []byte(key), Value: []byte(value)}
 }
+
+func TestPeersWithServerName(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		const name = "kvd.example"
+		ca := testutil.NewCA(t, "nodes")
+		later := time.Now().Add(time.Hour)
+		root := tokenOf(meta.RootTokenID, "root")
+		c := startCluster(t, 3, 1, func(n *Config) {
+			n.TLS = tlsFiles(t, ca, t.TempDir(), name)
+			n.TLS.ServerName = name
+			n.Auth = AuthConfig{Mode: AuthTokens, RootTokenFile: secretFile(t, root)}
+		})
+		hello := func(host string) error {
+			cfg := ca.Client(ca, later, host)
+			cfg.ServerName = name
+			_, err := kvdv1.NewPeerClient(dialTLS(t, c.nodes[0].Address(), cfg)).Hello(testContext(t), &kvdv1.HelloRequest{})
+			return err
+		}
+		require.NoError(t, hello(name))
+		requireReason(t, hello("127.0.0.1"), kvdv1.ErrorDetail_REASON_DENIED)
+
+		c.stopNode(0)
+		c.cfgs[0].TLS.ServerName = "other.example"
+		require.ErrorContains(t, c.start(0), "--tls-server-name")
+	})
+}

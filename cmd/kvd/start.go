@@ -143,6 +143,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"client certificate policy with --tls-client-ca: required (default) or optional")
 		fs.StringVar(&s.TLS.PeerCAFile, "tls-peer-ca", "",
 			"PEM CA bundle for verifying peers; required for a multi-node cluster with TLS")
+		fs.StringVar(&s.TLS.ServerName, "tls-server-name", "",
+			"name to verify in every node's certificate, for addresses that it cannot list (default: the node's host)")
 		fs.StringVar((*string)(&s.Auth.Mode), "auth", string(server.AuthOff), "authentication mode: off or tokens")
 		fs.StringVar(&s.Auth.RootTokenFile, "auth-root-token-file", "",
 			"file (mode 0600) containing the root token from kvctl token generate")

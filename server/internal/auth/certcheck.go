@@ -69,6 +69,12 @@ func (t *TLS) SetAddress(addr string) error {
 	defer t.mu.Unlock()
 	m := t.mu.current
 	host, _, _ := net.SplitHostPort(addr)
+	if t.cfg.ServerName != "" {
+		host = t.cfg.ServerName
+		if err := m.leaf.VerifyHostname(host); err != nil {
+			return fmt.Errorf("--tls-cert %s: %w: %w; change --tls-server-name", t.cfg.CertFile, errUnusableCert, err)
+		}
+	}
 	if m.peers == nil {
 		// Without a peer CA, only clients verify the certificate. They can be configured to expect
 		// another name, so a mismatch is only a warning.

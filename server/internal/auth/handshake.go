@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/binary"
@@ -28,7 +29,8 @@ func (t *TLS) creds() credentials.TransportCredentials {
 func (c *creds) ClientHandshake(
 	ctx context.Context, authority string, conn net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	return credentials.NewTLS(c.tls.peerConfig()).ClientHandshake(ctx, authority, conn)
+	name := cmp.Or(c.tls.cfg.ServerName, authority)
+	return credentials.NewTLS(c.tls.peerConfig()).ClientHandshake(ctx, name, conn)
 }
 
 // ServerHandshake implements credentials.TransportCredentials.

@@ -28,6 +28,9 @@ type TLSConfig struct {
 	ClientCerts string
 	// PeerCAFile contains the CAs that sign node certificates. A multi-node cluster requires it.
 	PeerCAFile string
+	// ServerName, if set, is a name for which the certificates of all nodes are valid. It is verified
+	// in place of their hosts, which therefore need not be known when the certificates are issued.
+	ServerName string
 }
 
 // Enabled reports whether TLS is configured.
@@ -282,6 +285,9 @@ func (t *TLS) verifyPeer(state tls.ConnectionState, hosts []string) error {
 		Roots: m.peers, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}); err != nil {
 		return err
+	}
+	if t.cfg.ServerName != "" {
+		return leaf.VerifyHostname(t.cfg.ServerName)
 	}
 	for _, h := range hosts {
 		if leaf.VerifyHostname(h) == nil {
