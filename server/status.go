@@ -10,9 +10,14 @@ import (
 	"github.com/kvd-io/kvd/server/internal/meta"
 )
 
-// CheckReady returns nil if the node serves requests, and otherwise the reason. It agrees with the
-// gRPC health service and does not depend on other nodes.
-func (n *Node) CheckReady() error { return n.life.CheckHealth() }
+// CheckReady returns nil if the node serves requests and has caught up since it started, and otherwise
+// the reason. Once a node is ready, the failure of others does not change that.
+func (n *Node) CheckReady(ctx context.Context) error {
+	if err := n.life.CheckHealth(); err != nil || n.cfg.isCache() {
+		return err
+	}
+	return n.controller.CheckCaughtUp(ctx)
+}
 
 // Authenticate verifies the credentials of an HTTP request. It reports whether the caller is an
 // operator and returns the namespaces in which it has any permission. The namespaces come from this

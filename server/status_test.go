@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -67,6 +68,29 @@ func TestHTTPProbes(t *testing.T) {
 		w.get("/readyz", http.StatusServiceUnavailable)
 		w.get("/metrics", http.StatusOK) // must not touch closed storage
 		w.get("/api/status", http.StatusOK)
+	})
+}
+
+func TestReadyOnceCaughtUp(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		const shards = 4
+		c := startCluster(t, 3, shards)
+		ctx := context.Background()
+		ready := func() bool { return c.nodes[2].CheckReady(ctx) == nil }
+		old := c.nodes[2].members.NodeID()
+		c.stopNode(2)
+		require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
+		c.mustStart(2)
+		within(t, time.Minute, "the successor to be ready", ready)
+		for shard := uint32(1); shard <= shards; shard++ {
+			voters := c.nodes[c.leaderOf(shard)].replicas.Get(shard).Report().GetVoters()
+			require.Contains(t, voters, c.nodes[2].members.NodeID())
+			require.NotContains(t, voters, old)
+		}
+
+		c.stopNode(0)
+		c.stopNode(1)
+		require.True(t, ready(), "the failure of other nodes must not matter any more")
 	})
 }
 

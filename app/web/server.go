@@ -3,6 +3,7 @@
 package web
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -35,7 +36,7 @@ const (
 type Node interface {
 	Address() string
 	ClusterID() string
-	CheckReady() error
+	CheckReady(context.Context) error
 	Authenticate(*http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error)
 	Connect(addr string) (grpc.ClientConnInterface, error)
 	MetricsHandler() http.Handler
@@ -160,8 +161,8 @@ func writeAuthError(w http.ResponseWriter, err error) {
 	http.Error(w, status.Convert(err).Message(), code)
 }
 
-func serveReady(w http.ResponseWriter, _ *http.Request, n Node) {
-	if err := n.CheckReady(); err != nil {
+func serveReady(w http.ResponseWriter, r *http.Request, n Node) {
+	if err := n.CheckReady(r.Context()); err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}

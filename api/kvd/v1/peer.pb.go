@@ -2294,6 +2294,7 @@ type ReplicaStats struct {
 	Report        *ShardReport           `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`                                                                              // The configuration that the replica has applied.
 	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`                                                         // Whether the replica is serving as leader.
 	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                                               // Total size of keys and values.
+	Lagging       []uint64               `protobuf:"varint,4,rep,packed,name=lagging,proto3" json:"lagging,omitempty"`                                                                    // The followers that have not caught up. Set only on the leader.
 	Copies        map[uint64]uint64      `protobuf:"bytes,40,rep,name=copies,proto3" json:"copies,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The number of copies that the shard's pieces have, by node.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2348,6 +2349,13 @@ func (x *ReplicaStats) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
+}
+
+func (x *ReplicaStats) GetLagging() []uint64 {
+	if x != nil {
+		return x.Lagging
+	}
+	return nil
 }
 
 func (x *ReplicaStats) GetCopies() map[uint64]uint64 {
@@ -2697,11 +2705,12 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\"j\n" +
 	"\x15ConfigurationResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12+\n" +
-	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\xe3\x01\n" +
+	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\xfd\x01\n" +
 	"\fReplicaStats\x12+\n" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x128\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n" +
+	"\alagging\x18\x04 \x03(\x04R\alagging\x128\n" +
 	"\x06copies\x18( \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x1a9\n" +
 	"\vCopiesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +

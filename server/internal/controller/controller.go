@@ -74,6 +74,7 @@ type Controller struct {
 
 	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
 	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
+	caughtUp    atomic.Bool          // CheckCaughtUp has succeeded
 	problems    []string             // placement problems last logged; used only by the scheduler
 	wake        syncutil.Signal      // wakes the reconciler
 	reschedule  syncutil.Signal      // wakes the scheduler

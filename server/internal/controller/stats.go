@@ -44,6 +44,7 @@ func (c *Controller) localStats() *kvdv1.GetReplicaStatsResponse {
 		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0}
 		if stats.IsLeader {
 			stats.Copies = r.CopiesByNode()
+			stats.Lagging = lagging(r.Raft.Status())
 		}
 		if m, err := r.Store.Meta(); err == nil {
 			stats.Bytes = m.Bytes
