@@ -344,6 +344,7 @@ func (n *Node) openDataServices() {
 		MemoryBytes:     n.cfg.Memory.OriginWrites(),
 		Condition:       n.keeper.Condition,
 		Alone:           func() bool { return len(n.members.Peers()) == 0 },
+		HandsOver:       n.cfg.isCache(),
 		Namespaces:      n.namespaces,
 		Directory:       n.metaClient,
 		Shards:          n.kv,
@@ -413,6 +414,9 @@ func (n *Node) connectedNodes() []uint64 {
 //
 // Stop does not wait for origins, so call Flush first if the cluster may not come back.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	if n.cfg.isCache() { // which, unlike a server, is not expected back
+		n.holder.Depart()
+	}
 	return n.writeBack.Flush(ctx, progress)
 }
 

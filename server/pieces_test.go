@@ -260,6 +260,28 @@ func TestCacheNodesHoldPieces(t *testing.T) {
 	})
 }
 
+func TestStoppingCacheNodeHandsOverItsPieces(t *testing.T) {
+	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
+		w.addCacheNodes(3, func(cfg *Config) {
+			cfg.MaxInlineBytes = smallChunk
+			cfg.HostID = cfg.Host
+		})
+		value := randomValue(2 * smallPiece)
+		w.writeFrom(1, "a", value)
+
+		// Both holders stop, one right after the other, while the origin is down.
+		for _, id := range holdersOf(w.records()[0]) {
+			i := slices.IndexFunc(w.nodes, func(n *Node) bool { return n != nil && n.members.NodeID() == id })
+			require.Empty(t, w.nodes[i].Flush(w.ctx, func(*kvdv1.Backlog) {}))
+			w.stopNode(i)
+			w.awaitHolders(0, "the node stopped too early", func(nodes []uint64) bool {
+				return len(nodes) == 2 && !slices.Contains(nodes, id)
+			})
+		}
+		w.requireValue("a", value)
+	})
+}
+
 func TestThirdCopies(t *testing.T) {
 	three := func(nodes []uint64) bool { return len(nodes) == 3 }
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {

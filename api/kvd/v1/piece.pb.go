@@ -900,6 +900,7 @@ type ConfirmCopiesResponse struct {
 	// Changes whenever an earlier answer may no longer hold: at each start, and when the node finds a
 	// copy damaged, or a drive fails or recovers. It is read before the copies are examined.
 	Generation    uint64 `protobuf:"fixed64,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Departing     bool   `protobuf:"varint,3,opt,name=departing,proto3" json:"departing,omitempty"` // The node is about to stop and may not return, so others should take its copies.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -946,6 +947,13 @@ func (x *ConfirmCopiesResponse) GetGeneration() uint64 {
 		return x.Generation
 	}
 	return 0
+}
+
+func (x *ConfirmCopiesResponse) GetDeparting() bool {
+	if x != nil {
+		return x.Departing
+	}
+	return false
 }
 
 type PullCopyResponse struct {
@@ -1381,12 +1389,13 @@ const file_kvd_v1_piece_proto_rawDesc = "" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\"\x15\n" +
 	"\x13PrepareCopyResponse\"L\n" +
 	"\x14ConfirmCopiesRequest\x124\n" +
-	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"O\n" +
+	"\vassignments\x18\x01 \x03(\v2\x12.kvd.v1.AssignmentR\vassignments\"m\n" +
 	"\x15ConfirmCopiesResponse\x12\x16\n" +
 	"\x06synced\x18\x01 \x03(\bR\x06synced\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x06R\n" +
-	"generation\"\x12\n" +
+	"generation\x12\x1c\n" +
+	"\tdeparting\x18\x03 \x01(\bR\tdeparting\"\x12\n" +
 	"\x10PullCopyResponse\"\xdb\x03\n" +
 	"\aPieceOp\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12*\n" +

@@ -453,6 +453,7 @@ type DirtyPieces struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Groups        []*DirtyPieces_Group   `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	LackingCopies int64                  `protobuf:"varint,2,opt,name=lacking_copies,json=lackingCopies,proto3" json:"lacking_copies,omitempty"` // Pieces with fewer synced copies on nodes that answer than they require.
+	Through       uint64                 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`                                  // The log index up to which changes are included.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -497,6 +498,13 @@ func (x *DirtyPieces) GetGroups() []*DirtyPieces_Group {
 func (x *DirtyPieces) GetLackingCopies() int64 {
 	if x != nil {
 		return x.LackingCopies
+	}
+	return 0
+}
+
+func (x *DirtyPieces) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
 	}
 	return 0
 }
@@ -2132,10 +2140,11 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
 	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
 	"\flost_changes\x18( \x01(\x03R\vlostChanges\x12+\n" +
-	"\x06pieces\x18) \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xa2\x01\n" +
+	"\x06pieces\x18) \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xbc\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
-	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x1a9\n" +
+	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x12\x18\n" +
+	"\athrough\x18\x03 \x01(\x04R\athrough\x1a9\n" +
 	"\x05Group\x12\x18\n" +
 	"\aholders\x18\x01 \x03(\x04R\aholders\x12\x16\n" +
 	"\x06pieces\x18\x02 \x01(\x03R\x06pieces\"\xe4\x01\n" +

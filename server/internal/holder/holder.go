@@ -21,6 +21,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
@@ -66,9 +67,14 @@ type Service struct {
 	buffer   *writeBuffer
 	received *prometheus.CounterVec
 
+	departing atomic.Bool
+
 	mu   sync.Mutex
 	open map[uint64]*openCopy // by copy ID
 }
+
+// Depart asks the leaders that poll this node to move its copies to other nodes.
+func (s *Service) Depart() { s.departing.Store(true) }
 
 // An openCopy is a copy that accepts chunks.
 type openCopy struct {
@@ -183,7 +189,7 @@ func (s *Service) close(id piece.ID) {
 
 // Confirm implements kvdv1.CopiesServer.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
-	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation()}
+	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
 	for _, a := range req.GetAssignments() {
 		id, err := parse(a)
 		if err != nil {

@@ -31,6 +31,7 @@ type health int
 const (
 	healthy   health = iota
 	penalized        // it has recently failed a request
+	departing        // it answers, but is about to stop
 	down             // it did not answer the last poll
 	dead             // it has answered none for ReplaceAfter
 )
@@ -46,6 +47,7 @@ type holders struct {
 
 type holderState struct {
 	generation uint64    // see ConfirmCopiesResponse
+	departing  bool      // likewise
 	failedAt   time.Time // of the last failed request
 	downSince  time.Time // zero if it answered the last poll
 }
@@ -64,6 +66,8 @@ func (h *holders) health() map[uint64]health {
 			result[node] = dead
 		case !s.downSince.IsZero():
 			result[node] = down
+		case s.departing:
+			result[node] = departing
 		case now.Sub(s.failedAt).Abs() < penalty:
 			result[node] = penalized
 		}
@@ -120,9 +124,10 @@ func (h *holders) poll(ctx context.Context, node uint64) error {
 	h.update(node, func(s *holderState) {
 		switch {
 		case err == nil && !s.downSince.IsZero(): // its failures are explained
-			*s = holderState{generation: resp.GetGeneration()}
+			*s = holderState{generation: resp.GetGeneration(), departing: resp.GetDeparting()}
 		case err == nil:
 			s.generation = resp.GetGeneration()
+			s.departing = resp.GetDeparting()
 		case s.downSince.IsZero():
 			s.downSince = h.cfg.Clock.Now()
 		}

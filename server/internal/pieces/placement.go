@@ -147,7 +147,7 @@ func (v view) keepers(p *kvdv1.Piece, n int) (kept []*member) {
 	var doubled []*member
 	for _, m := range v.holding(p) {
 		switch {
-		case m.leaving(), v.health[m.GetNodeId()] == dead:
+		case m.leaving(), v.health[m.GetNodeId()] == departing, v.health[m.GetNodeId()] == dead:
 		case sharesHost(m, kept):
 			doubled = append(doubled, m)
 		default:

@@ -117,6 +117,8 @@ type Config struct {
 	Condition func(*kvdv1.Piece) pieces.Condition
 	// Alone reports whether the cluster has no other member.
 	Alone func() bool
+	// HandsOver means that other nodes take this node's copies of pieces during Flush.
+	HandsOver bool
 	// Nodes returns the IDs of this node and of those that it is connected to.
 	Nodes  func() []uint64
 	Health *nodehealth.Table

@@ -19,6 +19,7 @@ const linger = time.Second
 // Flush waits until the origins have all writes that were acknowledged before the call, and passes
 // what it still waits for to progress, one call at a time. It returns the backlogs that are left
 // because ctx is done or because they need an operator. A backlog of unknown size has only an error.
+// On a cache node, it is enough that other nodes have taken the copies that an origin lacks.
 // It also returns an empty backlog for each other namespace with a possible loss.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	var reporting sync.Mutex
@@ -46,7 +47,7 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	for !s.cfg.Namespaces.Dropped(ns.GetId()) {
 		b, err := s.askLeader(ctx, ns, req)
 		if err == nil {
-			if b.GetChanges() == 0 {
+			if b.GetChanges() == 0 || s.hasHandedOver(b) {
 				return nil
 			}
 			left = b
@@ -68,7 +69,7 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 			}
 			syncutil.Sleep(ctx, maxWait)
 		}
-		if ctx.Err() != nil || (needsOperator(left.GetError()) && !s.hasLastCopy(left)) {
+		if ctx.Err() != nil || (needsOperator(left.GetError()) && !s.awaitsRepair(left)) {
 			return left
 		}
 		progress(left)
@@ -76,11 +77,19 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	return nil
 }
 
-// hasLastCopy reports whether repair may be about to copy a dirty piece that only this node can serve.
-func (s *Service) hasLastCopy(b *kvdv1.Backlog) bool {
-	if b.GetPieces().GetLackingCopies() == 0 || s.cfg.Alone() {
-		return false
-	}
+// hasHandedOver reports whether a backlog no longer needs this node.
+func (s *Service) hasHandedOver(b *kvdv1.Backlog) bool {
+	return s.cfg.HandsOver && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
+}
+
+// awaitsRepair reports whether repair may be about to copy a dirty piece from this node, because the node
+// is handing its copies over or may have the last one.
+func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
+	return s.cfg.HandsOver || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Alone() && s.holdsDirty(b))
+}
+
+// holdsDirty reports whether this node has a copy of a piece that the origin lacks.
+func (s *Service) holdsDirty(b *kvdv1.Backlog) bool {
 	return slices.ContainsFunc(b.GetPieces().GetGroups(), func(g *kvdv1.DirtyPieces_Group) bool {
 		return slices.Contains(g.GetHolders(), s.cfg.NodeID)
 	})

@@ -173,6 +173,7 @@ func (u *uploader) surveyPieces(last *survey) (*survey, error) {
 		samples:  map[string]*kvdv1.Piece{},
 		unserved: map[pieceID]time.Time{},
 	}
+	s.pieces.Through = s.applied
 	if u.shard.Usage(u.scope.Namespace).Pieces == 0 {
 		return s, nil
 	}
