@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -22,18 +21,6 @@ type Point struct {
 	path string
 	// stopped is the source of the disconnected mount that an earlier kvd has left there, if any.
 	stopped string
-}
-
-// InheritedDevice returns the descriptor that a path of the form /dev/fd/N names, and otherwise
-// nil. It is one of /dev/fuse that a privileged parent has mounted.
-func InheritedDevice(path string) *os.File {
-	number, ok := strings.CutPrefix(path, "/dev/fd/")
-	fd, err := strconv.Atoi(number)
-	if !ok || err != nil {
-		return nil
-	}
-	unix.CloseOnExec(fd)
-	return os.NewFile(uintptr(fd), device)
 }
 
 // Prepare checks that a file system can be mounted on a directory. The mount that an earlier kvd

@@ -83,7 +83,7 @@ run kvctl --mount DIRECTORY flush first.`,
 			if s.background && parent == nil {
 				return startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
 			}
-			err := supervise(cmd.Context(), args[1], func() { parent.report(nil) })
+			err := supervise(cmd.Context(), func() { parent.report(nil) })
 			parent.report(err)
 			return err
 		},

@@ -41,13 +41,12 @@ func notifyHangup(c chan<- os.Signal) {
 	signal.Notify(c, syscall.SIGHUP)
 }
 
-// supervise keeps a mount on dir alive until it ends. It calls ready once programs can use it.
-func supervise(ctx context.Context, dir string, ready func()) error {
+// supervise keeps a mount alive until it ends. It calls ready once programs can use it.
+func supervise(ctx context.Context, ready func()) error {
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
 	}
-	device := mount.InheritedDevice(dir)
 	state, err := mount.NewState()
 	if err != nil {
 		return err
@@ -59,7 +58,6 @@ func supervise(ctx context.Context, dir string, ready func()) error {
 	supervisor := mount.Supervisor{
 		Executable: self,
 		Args:       os.Args,
-		Device:     device,
 		State:      state,
 		Signals:    signals,
 		Logger:     log,

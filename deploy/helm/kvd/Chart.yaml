@@ -3,4 +3,4 @@ name: kvd
 description: Replicated key-value store and dataset cache with one-sided RDMA reads
 home: https://github.com/kvd-io/kvd
 version: 0.1.0
-kubeVersion: ">=1.25.0-0"
+kubeVersion: ">=1.29.0-0"

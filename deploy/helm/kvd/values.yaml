@@ -1,29 +1,84 @@
+# docs/guides/kubernetes.md explains the usual settings.
+
 # Required: an image built from deploy/Dockerfile, such as registry.example.com/kvd:v1.
 image: ""
 imagePullSecrets: []
 
-# The number of nodes: 1, or at least 3. Decommission nodes before lowering this.
-replicas: 3
-# Memory request and limit of each node, in Mi, Gi or Ti. kvd sizes itself to fit.
-memory: 8Gi
-# CPU request. There is no limit, because throttling delays Raft heartbeats.
-cpu: 2
-# The volume of each node, for replicated data and the disk cache. Prefer local NVMe.
-storage:
-  size: 100Gi
-  className: ""
-
-# A secret with the files from `kvctl cert node`: ca.crt, tls.crt, tls.key and root.token.
-credentialsSecret: ""
-# Run without TLS and tokens instead. Anyone who can reach a pod then has full access.
-insecure: false
-
-# Stores by name, such as `datasets: s3://my-bucket`. Mount a file:// store with extraVolumes.
+# Stores by name, such as `bucket: s3://my-bucket`. Mount a file:// store with extraVolumes.
 stores: {}
 # A secret with environment variables for the stores, such as AWS_ACCESS_KEY_ID.
 storeSecret: ""
-# An existing service account, for access to stores through workload identity.
+# An existing service account for the nodes, for access to stores through workload identity.
 serviceAccountName: ""
+# STORE/PREFIX in which to keep namespaces, grants and tags, so that they outlast the servers' volumes.
+state: ""
+
+# Namespaces to create, such as `runs: { origin: bucket/runs, writable: true }`. None is ever dropped.
+namespaces: {}
+# What each service account may do, such as `team/trainer: ["imagenet:read", "runs:read,write"]`.
+# If this is set, even to {}, each install and upgrade revokes all other grants of service accounts.
+# grants: {}
+
+servers:
+  # 1, or at least 3. Decommission servers before lowering this.
+  replicas: 3
+  # Memory request and limit, in Mi, Gi or Ti. kvd sizes itself to fit.
+  memory: 8Gi
+  # CPU request. There is no limit, because throttling delays Raft heartbeats.
+  cpu: 2
+  # The volume of each server.
+  storage:
+    size: 100Gi
+    className: ""
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  # "required" puts each server on its own host. "preferred" suits a test cluster with fewer hosts.
+  antiAffinity: required
+
+# A cache node runs on each host that these settings select.
+cache:
+  memory: 8Gi
+  cpu: 1
+  # Where each host's local drives are mounted, such as /mnt/nvme0. kvd fills up to 80% of each.
+  # Without any, it uses up to half of the volume that has /var/lib.
+  drives: []
+  nodeSelector: {}
+  tolerations: [{ key: nvidia.com/gpu, operator: Exists }]
+  # A host that shuts down stops pods of this class last, after its jobs have saved.
+  priorityClassName: system-node-critical
+
+# The CSI driver runs on every host, as a plugin and a mounter.
+csi:
+  # A second release needs another name.
+  driverName: csi.kvd.io
+  kubeletDir: /var/lib/kubelet
+  nodeSelector: {}
+  priorityClassName: system-node-critical
+  # The mounter runs one process for each mount on its host.
+  mounterResources:
+    requests: { cpu: 100m, memory: 512Mi }
+
+# How long a stopping node waits for checkpoints to be uploaded or moved to other nodes.
+flushTimeoutSeconds: 300
+
+# By default the chart creates a CA, a certificate and a root token, and keeps them across upgrades.
+# Tools that only render the chart, such as Argo CD, would replace them each time, and need this instead:
+# a secret with the files from `kvctl cert node RELEASE.NAMESPACE.svc localhost`.
+credentialsSecret: ""
+certManager:
+  # Get the certificate from this issuer, such as { name: kvd-ca, kind: Issuer }. It must provide ca.crt,
+  # and whoever can get a certificate for RELEASE.NAMESPACE.svc from it controls the cluster.
+  issuerRef: {}
+
+# Only the release's own pods may use ports other than these. Each list has the form of a
+# NetworkPolicy's "from", and allows everyone if it is empty.
+networkPolicy:
+  enabled: true
+  # Who may read and write, with a token. Selectors do not match pods that use their host's network.
+  clients: []
+  # Who may fetch the metrics and the status page.
+  monitoring: [{ namespaceSelector: {} }]
 
 rdma:
   # The device plugin's resource, such as rdma/hca. If set, a node fails to start without RDMA.
@@ -32,31 +87,18 @@ rdma:
 # RoCE needs either this or a secondary network, which you can select with podAnnotations.
 hostNetwork: false
 
-shm:
-  # Users whose pods may read over shared memory from a node on the same host. This adds a hostPath
-  # volume and an init container that runs as root to set its owner.
-  uids: []
-  # A host directory under /run, which training pods mount at the same path.
-  # Default: /run/kvd/NAMESPACE/NAME.
-  hostPath: ""
-
 # A PodMonitor for the Prometheus Operator. The labels must match its podMonitorSelector.
 podMonitor:
   enabled: false
   labels: {}
 
-# "required" puts each node on its own host. "preferred" suits a test cluster with fewer hosts.
-antiAffinity: required
-nodeSelector: {}
-tolerations: []
-priorityClassName: ""
 podAnnotations: {}
 clusterDomain: cluster.local
 
-# Run the pods without kvd, to work on their volumes. See docs/guides/recovery.md.
+# Run the servers' pods without kvd, to work on their volumes. See docs/guides/recovery.md.
 maintenance: false
 
-# More flags for `kvd start`, such as --shards=256.
+# More flags for `kvd start`, such as --shards=256, and more settings for the pods of all nodes.
 extraArgs: []
 extraEnv: []
 extraVolumes: []

@@ -306,13 +306,3 @@ func TestUnprivilegedUser(t *testing.T) {
 	require.NoError(t, cmd.Run())
 	require.False(t, isMounted(t, dir))
 }
-
-func TestInheritedDescriptor(t *testing.T) {
-	ns := newNamespace(t)
-	ns.put("f", "value")
-	dir := tempDir(t)
-	script := `exec 5<>/dev/fuse; mount -i -t fuse -o fd=5,rootmode=40000,user_id=0,group_id=0 kvd %[1]s
-		setpriv --reuid=65534 %[2]s mount %[3]s /dev/fd/5 %[4]s 2>/dev/null &
-		exec 5<&-; cat %[1]s/f; kill -KILL $(cat /proc/$!/task/*/children); cat %[1]s/f; umount %[1]s; wait $!`
-	require.Equal(t, "valuevalue", shell(t, "/", fmt.Sprintf(script, dir, kvdBin, ns.name, ns.endpoints())))
-}

@@ -2,7 +2,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  {{- include "kvd.metadata" . | nindent 2 }}
+  {{- include "kvd.metadata" (list $ "") | nindent 2 }}
     {{- with .Values.podMonitor.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -16,11 +16,9 @@ spec:
     - port: http
       # Keep the Kubernetes namespace from overwriting kvd's namespace label.
       honorLabels: true
-      {{- with .Values.credentialsSecret }}
       scheme: https
       tlsConfig:
-        serverName: {{ $.Release.Name }}-0.{{ include "kvd.domain" $ }}
+        serverName: {{ include "kvd.serverName" $ }}
         ca:
-          secret: { name: {{ quote . }}, key: ca.crt }
-      {{- end }}
+          secret: { name: {{ include "kvd.tlsSecret" $ | quote }}, key: ca.crt }
 {{- end }}

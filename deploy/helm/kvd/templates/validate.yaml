@@ -8,39 +8,36 @@
 {{- if not .image }}
   {{- fail "image is required: build deploy/Dockerfile, push it, and pass --set image=REGISTRY/kvd:TAG" }}
 {{- end }}
-{{- if not (or .credentialsSecret .insecure) }}
-  {{- fail (printf `credentialsSecret is required unless insecure=true. Run these commands, then pass --set credentialsSecret=kvd-credentials:
-  kvctl cert node '*.%s' localhost 127.0.0.1
-  kubectl -n %s create secret generic kvd-credentials --from-file certs/node` (include "kvd.domain" $) $.Release.Namespace) }}
+{{- if and .credentialsSecret .certManager.issuerRef }}
+  {{- fail "certManager.issuerRef conflicts with credentialsSecret; unset one of them" }}
 {{- end }}
-{{- if and .credentialsSecret .insecure }}
-  {{- fail "insecure=true conflicts with credentialsSecret; unset one of them" }}
+{{- if eq (int .servers.replicas) 2 }}
+  {{- fail "servers.replicas=2 cannot tolerate a failure, because Raft needs a majority; use 1 or at least 3" }}
 {{- end }}
-{{- if eq (int .replicas) 2 }}
-  {{- fail "replicas=2 cannot tolerate a failure, because Raft needs a majority; use 1 or at least 3" }}
-{{- end }}
-{{- if and (hasSuffix "Mi" .memory) (lt (trimSuffix "Mi" .memory | int) 512) }}
-  {{- fail "memory is too small for a node; use at least 512Mi" }}
-{{- end }}
-{{- if and (hasSuffix "Mi" .storage.size) (lt (trimSuffix "Mi" .storage.size | int) 1024) }}
-  {{- fail "storage.size is too small for a node; use at least 1Gi" }}
-{{- end }}
-{{- if and .hostNetwork (ne .antiAffinity "required") }}
-  {{- fail "with hostNetwork, nodes on one host would use the same ports; set antiAffinity=required" }}
-{{- end }}
-
-{{- if and .shm.hostPath (not .shm.uids) }}
-  {{- fail "shm.hostPath has no effect without shm.uids; list the users of the training pods" }}
-{{- end }}
-{{- if and .shm.uids (gt (include "kvd.shmDir" $ | len) 75) }}
-  {{- fail "the shm directory is too long for a socket path; set shm.hostPath to at most 75 characters" }}
-{{- end }}
-{{- range .shm.uids }}
-  {{- if eq (int .) 65534 }}
-    {{- fail "shm.uids must not contain 65534, which stands for every unmapped user; run the training pods as another user" }}
+{{- range $name, $role := pick . "servers" "cache" }}
+  {{- if and (hasSuffix "Mi" $role.memory) (lt (trimSuffix "Mi" $role.memory | int) 512) }}
+    {{- fail (printf "%s.memory is too small for a node; use at least 512Mi" $name) }}
   {{- end }}
 {{- end }}
+{{- if and (hasSuffix "Mi" .servers.storage.size) (lt (trimSuffix "Mi" .servers.storage.size | int) 1024) }}
+  {{- fail "servers.storage.size is too small for a node; use at least 1Gi" }}
+{{- end }}
+{{- if and .hostNetwork (ne .servers.antiAffinity "required") }}
+  {{- fail "with hostNetwork, servers on one host would use the same ports; set servers.antiAffinity=required" }}
+{{- end }}
+{{- if gt (include "kvd.hostDir" $ | len) 70 }}
+  {{- fail "the release name and its namespace are too long for a socket's path; use at most 65 characters for both" }}
+{{- end }}
 
+{{- $locations := dict "state" .state }}
+{{- range $name, $namespace := .namespaces }}
+  {{- $_ := set $locations (printf "namespaces.%s.origin" $name) $namespace.origin }}
+{{- end }}
+{{- range $setting, $location := $locations }}
+  {{- if and $location (not (hasKey $.Values.stores (splitList "/" $location | first))) }}
+    {{- fail (printf "%s is %q, which does not begin with the name of one of the stores" $setting $location) }}
+  {{- end }}
+{{- end }}
 {{- range $name, $url := .stores }}
   {{- if not (regexMatch "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$" $name) }}
     {{- fail (printf "stores.%s has an invalid name; use lowercase letters, digits and hyphens" $name) }}
@@ -56,7 +53,7 @@
   {{- end }}
 {{- end }}
 {{- range .extraArgs }}
-  {{- if regexMatch "^--((http-)?listen|advertise|join|bootstrap-expect|data-dir|memory|credentials|shm-dir)(=|$)" . }}
+  {{- if regexMatch "^--((http-)?listen|advertise|join|bootstrap-expect|data-dir|memory|credentials|shm-dir|role|state|flush-timeout)(=|$)" . }}
     {{- fail (printf "extraArgs contains %s, which the chart sets itself; remove it and see values.yaml" .) }}
   {{- end }}
 {{- end }}
