@@ -286,7 +286,7 @@ RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION
 IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
-.PHONY: release image test-deploy test-slurm
+.PHONY: release image test-deploy test-kubernetes test-slurm
 release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in artifacts/release (needs the verbs headers)
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
 	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
@@ -298,8 +298,19 @@ release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in arti
 image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
 
-test-deploy: release ## run the package, image, chart and examples in containers (needs Debian and root)
+test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)
 	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
+
+CSI_SANITY     = github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
+CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SANITY))
+
+$(CSI_SANITY_BIN)/csi-sanity:
+	GOBIN=$(@D) $(GO) install $(CSI_SANITY)
+
+test-kubernetes: build $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
+	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
+	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
+		$(TEST_FLAGS) ./internal/test/kubernetes
 
 test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)
 	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm

@@ -49,3 +49,14 @@ func TestCompose(t *testing.T) {
 	})
 	requireRead(t, client, "greeting", "hello", "shm")
 }
+
+// requireRead runs kvctl get in container c and checks the value and the transport that it used.
+func requireRead(t *testing.T, c *container, args, want, transport string) {
+	t.Helper()
+	require.Equal(t, want, await(t, c.sh("kvctl get "+args)...))
+	explain := "kvctl get -v " + args + " 2>&1 >/dev/null"
+	require.Contains(t, run(t, c.sh(explain)...), "node is read over "+transport)
+	// kvctl reports the path of a small stored value in one way, and that of chunks in another.
+	oneSided := "^served via " + transport + "|^data: .* 0 B over gRPC"
+	await(t, c.sh(explain+" | grep -E '"+oneSided+"'")...)
+}

@@ -98,8 +98,8 @@ func newNetwork(t *testing.T) *network {
 
 var lastHost = 1 // host number of the last IP address assigned; 1 is the bridge
 
-// attach creates a network namespace with a new IP address, as a recreated pod would get, and makes
-// the given DNS name resolve to that address. The address also serves as the namespace's name.
+// attach creates a network namespace with a new IP address, and makes the given DNS name resolve to
+// that address. The address also serves as the namespace's name.
 func (n *network) attach(name string) (ip string) {
 	lastHost++
 	ip = fmt.Sprintf("10.74.0.%d", lastHost)
@@ -214,9 +214,3 @@ func (c *container) runc(args ...string) []string {
 
 // sh returns a command line that runs script in the container.
 func (c *container) sh(script string) []string { return c.runc("exec", c.id, "sh", "-ec", script) }
-
-// stop requires the container to exit cleanly on SIGTERM.
-func (c *container) stop(t *testing.T) {
-	run(t, c.runc("kill", c.id, "TERM")...)
-	require.NoError(t, c.process.Wait())
-}

@@ -40,29 +40,31 @@ start_control_plane() {
 	ip link add hosts up address 02:00:00:00:74:01 type bridge
 	ip address add 10.74.0.1/24 dev hosts
 
-	kvctl cert node --dir "$dir/certs" 10.74.0.1 10.96.0.1 kubernetes.default.svc{,.cluster.local} >/dev/null
-	openssl genrsa -out "$dir/certs/accounts.key" 2048 2>/dev/null
+	# One key serves as the CA, for the API server and for the tokens of service accounts.
+	local cert=$dir/tls.crt key=$dir/tls.key
+	openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=kubernetes -out "$cert" -keyout "$key" \
+		-addext subjectAltName=IP:10.74.0.1,IP:10.96.0.1,DNS:kubernetes.default.svc 2>/dev/null
 	echo secret,admin,admin,system:masters >"$dir/tokens"
 	cat >"$KUBECONFIG" <<-END
 		current-context: test
 		contexts: [{name: test, context: {cluster: test, user: admin}}]
-		clusters: [{name: test, cluster: {server: "https://10.74.0.1:6443", certificate-authority: certs/ca.crt}}]
+		clusters: [{name: test, cluster: {server: "https://10.74.0.1:6443", certificate-authority: tls.crt}}]
 		users: [{name: admin, user: {token: secret}}]
 	END
 
 	start etcd --data-dir /run/etcd
 	# The feature gate gives pods their node's zone as a label. It is on by default from version 1.35.
 	start kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=10.74.0.1 \
-		--tls-cert-file "$dir/certs/node/tls.crt" --tls-private-key-file "$dir/certs/node/tls.key" \
+		--tls-cert-file "$cert" --tls-private-key-file "$key" \
 		--token-auth-file "$dir/tokens" --authorization-mode=RBAC --allow-privileged \
 		--service-account-issuer=https://kubernetes.default.svc.cluster.local \
-		--service-account-key-file "$dir/certs/accounts.key" --service-account-signing-key-file "$dir/certs/accounts.key" \
+		--service-account-key-file "$key" --service-account-signing-key-file "$key" \
 		--service-cluster-ip-range=10.96.0.0/16 --kubelet-preferred-address-types=InternalIP \
 		--feature-gates=PodTopologyLabelsAdmission=true
 	await kubectl get --raw /readyz
 	local component=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port=0)
 	start kube-controller-manager "${component[@]}" --flex-volume-plugin-dir /run/flex \
-		--root-ca-file "$dir/certs/ca.crt" --service-account-private-key-file "$dir/certs/accounts.key"
+		--root-ca-file "$cert" --service-account-private-key-file "$key"
 	start kube-scheduler "${component[@]}"
 
 	cat >"$dir/Corefile" <<-END
@@ -129,6 +131,9 @@ run_node() {
 		{"cniVersion": "1.0.0", "name": "pods", "plugins": [
 		{"type": "bridge", "isDefaultGateway": true, "ipam": {"type": "host-local", "subnet": "10.244.$1.0/24"}}]}
 	END
+	# Clients take nodes with their own boot ID to be on their host, so each host's containers get another.
+	cat /proc/sys/kernel/random/uuid >/run/boot_id
+	local hook='{"path": "/bin/mount", "args": ["mount", "--bind", "/run/boot_id", "proc/sys/kernel/random/boot_id"]}'
 	cat >/run/containerd.toml <<-END
 		version = 2
 		[plugins."io.containerd.grpc.v1.cri"]
@@ -137,6 +142,7 @@ run_node() {
 		disable_apparmor = true
 		restrict_oom_score_adj = true
 		cni = { bin_dir = "/usr/lib/cni", conf_dir = "/run/cni.d" }
+		containerd.runtimes.runc = { runtime_type = "io.containerd.runc.v2", base_runtime_spec = "/run/spec.json" }
 	END
 	cat >/run/kubelet.yaml <<-END
 		apiVersion: kubelet.config.k8s.io/v1beta1
@@ -156,11 +162,17 @@ run_node() {
 		imageGCHighThresholdPercent: 100
 	END
 
+	# Only a running containerd prints its default specification.
+	start containerd
+	await ctr version
+	ctr oci spec | sed "1a \"hooks\": {\"createContainer\": [$hook]}," >/run/spec.json
+	kill $! && wait $!
 	start containerd --config /run/containerd.toml
 	await ctr version
 	for path in "$dir"/images/*.tar; do
 		ctr -n k8s.io images import "$path" >/dev/null
 	done
+	ctr -n k8s.io images tag registry.example.com/kvd:v{1,2} >/dev/null
 	start kubelet --config /run/kubelet.yaml --kubeconfig "$KUBECONFIG" --node-ip "10.74.0.1$1" \
 		--node-labels "topology.kubernetes.io/zone=zone$1"
 	start kube-proxy --kubeconfig "$KUBECONFIG" --cluster-cidr 10.244.0.0/16 --oom-score-adj=0 \

@@ -7,9 +7,10 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/kvd
 
 . "$root/internal/test/deploy/images.sh"
 trap prune_images EXIT
-build_kvd "$root"/bin/{kvd,kvctl,kvd-s3}
+build_kvd "$root"/bin/{kvd,kvctl,kvd-csi,kvd-s3}
 build pause "$here/testdata/pause.Dockerfile" "$here/testdata"
-build trainer "$here/testdata/trainer.Dockerfile" "$root/python/src"
+import package "$root/python/src/kvd" /usr/lib/python3/dist-packages/kvd
+build trainer "$here/testdata/trainer.Dockerfile" "$here/testdata"
 
 rm -rf "$KVD_TEST_CLUSTER/images"
 mkdir "$KVD_TEST_CLUSTER/images"

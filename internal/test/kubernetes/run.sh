@@ -2,8 +2,8 @@
 # Runs a command beside a new three-node Kubernetes, whose nodes have the images of this checkout.
 # Nothing but the tools and image layers in the cache outlives it.
 #
-# To keep one cluster for several attempts, run "run.sh bash", and in that shell
-# "go test -tags kubernetes ./internal/test/kubernetes".
+# "run.sh bash" keeps the cluster until that shell exits, to try things by hand or to run
+# "go test -tags kubernetes" and inspect what a failure has left.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$here/../../..
@@ -47,7 +47,6 @@ for tool in coredns:coredns etcd:etcd helm:kubernetes-helm minio:minio-server \
 	path=$("$root/internal/tools/conda-bin.sh" "${tool%:*}" ${tool#*:})
 	PATH=$(dirname "$path"):$PATH
 done
-PATH=$root/bin:$PATH
 
 # The cluster gets a cgroup of its own, two levels deep so that it inherits no controller.
 cgroup=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)

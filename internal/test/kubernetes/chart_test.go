@@ -1,0 +1,72 @@
+//go:build kubernetes
+
+package kubernetes
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+const template = "helm template kvd deploy/helm/kvd --set image=kvd "
+
+func TestChartRejectsBadValues(t *testing.T) {
+	sh := newShell(t)
+	for values, setting := range map[string]string{
+		"image=":                     "image",
+		"servers.replicas=0":         "replicas",
+		"servers.replicas=2":         "replicas",
+		"replicaCount=5":             "replicaCount",
+		"cache.memory=256Mi":         "cache.memory",
+		"servers.memory=8m":          "memory",
+		"servers.cpu=1.2.3":          "cpu",
+		"servers.storage.size=100Mi": "storage.size",
+		"cache.drives={nvme0}":       "drives",
+		"rdma.resource=hca":          "resource",
+		"stores.A=s3://b":            "stores",
+		`stores.a=s3://b/x\,y`:       "stores",
+		"stores.a=bucket":            "stores",
+		"stores.a=file:///a":         "extraVolumes",
+		"state=a/state":              "state",
+		"namespaces.n.origin=a/n":    "namespaces.n.origin",
+		"grants.trainer={n:read}":    "trainer",
+		"grants.team/trainer={n}":    "grants",
+		"extraArgs={--join=a}":       "extraArgs",
+
+		"stores.a=file:///a,extraVolumeMounts[0].mountPath=/ab": "extraVolumes",
+		"hostNetwork=true,servers.antiAffinity=preferred":       "antiAffinity",
+		"credentialsSecret=a,certManager.issuerRef.name=b":      "credentialsSecret",
+	} {
+		out, err := sh.try(template + "--set '" + values + "'")
+		assert.Error(t, err, values)
+		assert.Contains(t, out, setting, values)
+	}
+	for _, name := range []string{"my.kvd", "1kvd", strings.Repeat("a", 53)} {
+		out, _ := sh.try("helm template " + name + " deploy/helm/kvd --set image=kvd")
+		assert.Contains(t, out, "release name", name)
+	}
+}
+
+// TestChartOptions covers the settings whose pods this cluster cannot run.
+func TestChartOptions(t *testing.T) {
+	sh := newShell(t)
+	sh.run(t, "helm lint --strict deploy/helm/kvd --set image=kvd,podMonitor.enabled=true,podMonitor.labels.a=b")
+
+	const rdma = template + "-f testdata/rdma-values.yaml "
+	sh.run(t, rdma+"| kubectl apply --dry-run=server -f -")
+	servers := sh.run(t, rdma+"-s templates/servers.yaml")
+	require.Contains(t, servers, "rdma/hca: 1")
+	require.Contains(t, servers, "--require-rdma")
+	scaled := sh.run(t, rdma+"-s templates/servers.yaml --set servers.replicas=7")
+	require.Equal(t, strings.Replace(servers, "replicas: 5", "replicas: 7", 1), scaled, "scaling must restart no pod")
+
+	idle := sh.run(t, template+"-s templates/servers.yaml --set maintenance=true")
+	require.NotContains(t, idle, "args:")
+	require.NotContains(t, idle, "livenessProbe", "a failing probe would interrupt the recovery")
+
+	managed := sh.run(t, template+"--set certManager.issuerRef.name=ca")
+	require.Contains(t, managed, "secretName: kvd-tls")
+	require.NotContains(t, managed, "tls.key: ")
+}
