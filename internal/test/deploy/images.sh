@@ -12,6 +12,8 @@ driver = "$driver"
 graphroot = "$cache/containers"
 runroot = "$cache/containers-run"
 END
+export CONTAINERS_CONF=$cache/containers.conf
+printf '[network]\nnetwork_config_dir = "%s"\n' "$cache/networks" >"$CONTAINERS_CONF"
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' >"$cache/policy.json"
 buildah_options=(--quiet --signature-policy "$cache/policy.json")
 

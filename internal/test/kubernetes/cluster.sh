@@ -163,7 +163,8 @@ run_node() {
 	END
 
 	# Only a running containerd prints its default specification.
-	start containerd
+	printf 'version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n' >/run/bare.toml
+	start containerd --config /run/bare.toml
 	await ctr version
 	ctr oci spec | sed "1a \"hooks\": {\"createContainer\": [$hook]}," >/run/spec.json
 	kill $! && wait $!

@@ -69,7 +69,8 @@ clean_up() {
 }
 trap clean_up EXIT
 
-"$here/images.sh"
+# Buildah always writes to /var/lib.
+unshare --mount sh -ec 'mount -t tmpfs tmpfs /var/lib && exec "$0"' "$here/images.sh"
 mkdir "$cgroup/cluster"
 (
 	echo "$BASHPID" >"$cgroup/cluster/cgroup.procs"
