@@ -18,7 +18,8 @@ done
 . "$root/internal/test/deploy/images.sh"
 trap prune_images EXIT
 release=$root/artifacts/release
-build_kvd "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3
+build_kvd "$release"/kvd_linux_*/kvd "$release"/kvctl_linux_*/kvctl "$release"/kvd-s3_linux_*/kvd-s3 \
+	"$release"/kvd-csi_linux_*/kvd-csi
 build host "$root/internal/test/deploy/testdata/host.Dockerfile" "$release"
 build tutorial "$root/internal/test/deploy/testdata/tutorial.Dockerfile" "$release"
 
