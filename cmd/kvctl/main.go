@@ -215,7 +215,8 @@ Exit codes:
 	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), newJobs(s))
 	cliflags.GroupCommands(root, "Manage a dataset's revisions", newRefresh(s), newRevisions(s), newTag(s), newDiff(s))
 	cliflags.GroupCommands(root, "Write back to an origin", newFlush(s), newResolve(s))
-	cliflags.GroupCommands(root, "Set up namespaces and access", newNamespace(s), newToken(s), newGrant(s), newCert(s))
+	cliflags.GroupCommands(root, "Set up namespaces and access",
+		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",
 		newCluster(s), newStatus(s), newShards(s), newExplain(s), newDoctor(s), newBench(s))
 	cliflags.GroupCommands(root, "Maintain nodes",

@@ -1,0 +1,158 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+)
+
+func newApply(s *settings) *cobra.Command {
+	return &cobra.Command{
+		Use:   "apply FILE",
+		Short: "Set up namespaces and grants from a file",
+		Long: `Create the namespaces in a YAML file, or - for standard input, and set the grants of Kubernetes
+service accounts. The Helm chart runs this command with its values.
+
+  namespaces:
+    runs: {origin: bucket/runs, writable: true}
+  grants:
+    team/trainer: ["runs:read,write"]
+
+No namespace is changed or dropped, and the exit code is 4 if one exists with other settings.
+If the file has "grants", all other grants of service accounts are revoked.`,
+		Example: `  kvctl apply setup.yaml`,
+		Args:    exactArgs("FILE"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			in := cmd.InOrStdin()
+			if args[0] != "-" {
+				file, err := os.Open(args[0])
+				if err != nil {
+					return usageError{err}
+				}
+				defer func() { _ = file.Close() }()
+				in = file
+			}
+			want, err := readSetup(in)
+			if err != nil {
+				return err
+			}
+			return s.withAdmin(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				// A wrong namespace must not delay a revocation.
+				if err := errors.Join(want.createNamespaces(ctx, a), want.setGrants(ctx, a)); err != nil {
+					return err
+				}
+				return s.printResult(cmd, map[string]any{"applied": true}, "the cluster matches the file")
+			})
+		},
+	}
+}
+
+// A setup is the contents of the file of kvctl apply.
+type setup struct {
+	namespaces []admin.NamespaceSpec
+	grants     map[string][]admin.Grant // by service account; nil leaves all grants as they are
+}
+
+func readSetup(in io.Reader) (setup, error) {
+	var file struct {
+		Namespaces map[string]struct {
+			Origin   string
+			Writable bool
+		}
+		Grants map[string][]string
+	}
+	decoder := yaml.NewDecoder(in)
+	decoder.KnownFields(true)
+	if err := decoder.Decode(&file); err != nil {
+		return setup{}, usagef("read the namespaces and grants: %w", err)
+	}
+	var s setup
+	for _, name := range slices.Sorted(maps.Keys(file.Namespaces)) {
+		ns := file.Namespaces[name]
+		s.namespaces = append(s.namespaces, admin.NamespaceSpec{Name: name, Origin: ns.Origin, Writable: ns.Writable})
+	}
+	if file.Grants != nil {
+		s.grants = map[string][]admin.Grant{}
+	}
+	for account, texts := range file.Grants {
+		for _, text := range texts {
+			grant, err := parseGrant(text)
+			if err != nil {
+				return setup{}, err
+			}
+			if hasGrantOn(s.grants[account], grant.Namespace) {
+				return setup{}, usagef("%s has two grants on %s; write one, as in %[2]s:read,write", account, grant.Namespace)
+			}
+			s.grants[account] = append(s.grants[account], grant)
+		}
+	}
+	return s, nil
+}
+
+func hasGrantOn(grants []admin.Grant, namespace string) bool {
+	return slices.ContainsFunc(grants, func(g admin.Grant) bool { return g.Namespace == namespace })
+}
+
+func (s setup) createNamespaces(ctx context.Context, a *admin.Client) error {
+	existing, err := a.Namespaces(ctx)
+	if err != nil {
+		return err
+	}
+	for _, want := range s.namespaces {
+		i := slices.IndexFunc(existing, func(ns admin.Namespace) bool { return ns.Name == want.Name })
+		if i < 0 {
+			if _, err := a.CreateNamespace(ctx, want); err != nil {
+				return err
+			}
+			continue
+		}
+		if have := existing[i]; have.Origin != want.Origin || have.Writable != want.Writable {
+			return fmt.Errorf("%w: namespace %s has origin %q and writable %t, which cannot change; "+
+				"choose another name, or drop it with kvctl namespace drop",
+				client.ErrConflict, have.Name, have.Origin, have.Writable)
+		}
+	}
+	return nil
+}
+
+func (s setup) setGrants(ctx context.Context, a *admin.Client) error {
+	tokens, err := a.Tokens(ctx)
+	if err != nil {
+		return err
+	}
+	changes := s.grantChanges(tokens)
+	for _, account := range slices.Sorted(maps.Keys(changes)) {
+		if _, err := a.GrantAccount(ctx, account, changes[account]...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// grantChanges returns what to pass to GrantAccount for each service account, given the cluster's tokens.
+func (s setup) grantChanges(tokens []admin.Token) map[string][]admin.Grant {
+	if s.grants == nil {
+		return nil
+	}
+	changes := maps.Clone(s.grants)
+	for _, token := range tokens {
+		isAccount := strings.Contains(token.Name, "/")
+		for _, g := range token.Grants {
+			if isAccount && !hasGrantOn(s.grants[token.Name], g.Namespace) {
+				changes[token.Name] = append(changes[token.Name], admin.Grant{Namespace: g.Namespace})
+			}
+		}
+	}
+	return changes
+}
