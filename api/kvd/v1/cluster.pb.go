@@ -894,7 +894,8 @@ type StatusResponse struct {
 	// tokens other than the root token.
 	TokensTrustedUntilUnixMs int64 `protobuf:"varint,71,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
 	// Why the node cannot fetch the keys with which Kubernetes signs the tokens of service accounts.
-	IssuerFault   string `protobuf:"bytes,90,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
+	IssuerFault   string       `protobuf:"bytes,90,opt,name=issuer_fault,json=issuerFault,proto3" json:"issuer_fault,omitempty"`
+	State         *StateStatus `protobuf:"bytes,27,opt,name=state,proto3" json:"state,omitempty"` // Unset if the cluster keeps no state.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1144,6 +1145,13 @@ func (x *StatusResponse) GetIssuerFault() string {
 		return x.IssuerFault
 	}
 	return ""
+}
+
+func (x *StatusResponse) GetState() *StateStatus {
+	if x != nil {
+		return x.State
+	}
+	return nil
 }
 
 // OriginFault describes an origin that a node cannot use at present.
@@ -3009,7 +3017,7 @@ var File_kvd_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
+	"\x14kvd/v1/cluster.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x15kvd/v1/operator.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfd\x03\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -3069,7 +3077,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x0f\n" +
-	"\rStatusRequest\"\xb6\n" +
+	"\rStatusRequest\"\xe1\n" +
 	"\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
@@ -3107,7 +3115,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x04role\x18\x13 \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12.\n" +
 	"\x13read_without_quorum\x18F \x03(\tR\x11readWithoutQuorum\x12>\n" +
 	"\x1ctokens_trusted_until_unix_ms\x18G \x01(\x03R\x18tokensTrustedUntilUnixMs\x12!\n" +
-	"\fissuer_fault\x18Z \x01(\tR\vissuerFault\x1aA\n" +
+	"\fissuer_fault\x18Z \x01(\tR\vissuerFault\x12)\n" +
+	"\x05state\x18\x1b \x01(\v2\x13.kvd.v1.StateStatusR\x05state\x1aA\n" +
 	"\x13SharedSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"z\n" +
@@ -3345,8 +3354,9 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(Role)(0),                       // 46: kvd.v1.Role
 	(*Member)(nil),                  // 47: kvd.v1.Member
 	(*ShardReplica)(nil),            // 48: kvd.v1.ShardReplica
-	(*NamespaceInfo)(nil),           // 49: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                 // 50: kvd.v1.Backlog
+	(*StateStatus)(nil),             // 49: kvd.v1.StateStatus
+	(*NamespaceInfo)(nil),           // 50: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                 // 51: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
@@ -3362,56 +3372,57 @@ var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	16, // 10: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
 	14, // 11: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
 	46, // 12: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	45, // 13: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	49, // 14: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	49, // 15: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	26, // 16: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	27, // 17: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
-	50, // 18: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	49, // 19: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	32, // 20: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	32, // 21: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	33, // 22: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	32, // 23: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	33, // 24: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	33, // 25: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	12, // 26: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	18, // 27: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	28, // 28: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	20, // 29: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	22, // 30: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	24, // 31: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	30, // 32: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	34, // 33: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	36, // 34: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	38, // 35: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	40, // 36: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	42, // 37: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	2,  // 38: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	5,  // 39: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	7,  // 40: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	9,  // 41: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	13, // 42: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	19, // 43: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	29, // 44: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	21, // 45: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	23, // 46: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	25, // 47: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	31, // 48: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	35, // 49: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	37, // 50: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	39, // 51: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	41, // 52: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	43, // 53: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	3,  // 54: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	6,  // 55: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	8,  // 56: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	10, // 57: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	42, // [42:58] is the sub-list for method output_type
-	26, // [26:42] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	49, // 13: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	45, // 14: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	50, // 15: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	50, // 16: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	26, // 17: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	27, // 18: kvd.v1.NamespaceUsage.listings:type_name -> kvd.v1.ListingStatus
+	51, // 19: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	50, // 20: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	32, // 21: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	32, // 22: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	33, // 23: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	32, // 24: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	33, // 25: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	33, // 26: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	12, // 27: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	18, // 28: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	28, // 29: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	20, // 30: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	22, // 31: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	24, // 32: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	30, // 33: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	34, // 34: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	36, // 35: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	38, // 36: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	40, // 37: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	42, // 38: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	2,  // 39: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	5,  // 40: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	7,  // 41: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	9,  // 42: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	13, // 43: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	19, // 44: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	29, // 45: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	21, // 46: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	23, // 47: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	25, // 48: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	31, // 49: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	35, // 50: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	37, // 51: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	39, // 52: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	41, // 53: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	43, // 54: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	3,  // 55: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	6,  // 56: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	8,  // 57: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	10, // 58: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	43, // [43:59] is the sub-list for method output_type
+	27, // [27:43] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_cluster_proto_init() }
@@ -3421,6 +3432,7 @@ func file_kvd_v1_cluster_proto_init() {
 	}
 	file_kvd_v1_access_proto_init()
 	file_kvd_v1_operator_proto_init()
+	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[3].OneofWrappers = []any{}
 	file_kvd_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}

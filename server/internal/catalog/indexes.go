@@ -27,7 +27,7 @@ const (
 	recentChunks = 4
 )
 
-// PutIndex stores an index as a chunked value. A running job must name its ID.
+// PutIndex stores an index as a chunked value. A running job or a restore must name its ID.
 func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data *io.SectionReader) error {
 	key := layout.IndexKey(namespace, id)
 	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
@@ -91,10 +91,14 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 	return err
 }
 
-// OpenIndex returns a stored index. If the index or one of its chunks is missing or
-// corrupt, the file's errors wrap index.ErrDamaged.
+// OpenIndex returns a stored index, which it reads from the archive if the replicas fail. If the index
+// or one of its chunks is missing or corrupt, the file's errors wrap index.ErrDamaged.
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
-	return &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
+	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
+	if archived := s.Archive.OpenIndex(id); archived != nil {
+		return archivedFile{replicas: replicas, archive: archived, detour: &s.detour}
+	}
+	return replicas
 }
 
 // indexFile reads whole chunks, since a node mostly scans indexes.
@@ -104,7 +108,7 @@ type indexFile struct {
 	id        uint64
 
 	mu       sync.Mutex
-	manifest layout.Manifest // set by Size
+	manifest layout.Manifest // zero until it has been read
 	recent   []storedChunk   // least recently used first
 }
 
@@ -114,23 +118,34 @@ type storedChunk struct {
 }
 
 func (s *indexFile) Size(ctx context.Context) (int64, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := s.loadManifestLocked(ctx)
+	return s.manifest.Size, err
+}
+
+func (s *indexFile) loadManifestLocked(ctx context.Context) error {
+	if s.manifest.Size > 0 {
+		return nil
+	}
 	resp, err := s.get(ctx, layout.IndexKey(s.namespace, s.id))
 	if err != nil {
-		return 0, err
+		return err
 	}
 	m, err := layout.DecodeManifest(resp.GetManifest())
 	if err != nil {
-		return 0, fmt.Errorf("%w: %w", index.ErrDamaged, err)
+		return fmt.Errorf("%w: %w", index.ErrDamaged, err)
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.manifest = m
-	return m.Size, nil
+	return nil
 }
 
 func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if err := s.loadManifestLocked(ctx); err != nil {
+		return err
+	}
 	for _, read := range reads {
 		dst := read.Dst
 		for span := range s.manifest.Spans(read.Offset, int64(len(dst))) {

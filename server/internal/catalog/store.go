@@ -39,9 +39,12 @@ type Store struct {
 	Local     Records
 	Router    *router.Router
 	Chunks    *chunks.Reader
+	Archive   Archive
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
 	Copies    *Copies
+
+	detour detour
 }
 
 // Leads reports whether this node leads the shard of a namespace's catalog.

@@ -23,6 +23,22 @@ const (
 	maxSourceVersionBytes = 1 << 10
 )
 
+// acknowledge returns the outcome of a write. The permit that admitted it may have ended before the commit,
+// and a successor would then not know that the write can be lost.
+func (s *Service) acknowledge(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse, err error,
+) (*kvdv1.WriteResponse, error) {
+	if err != nil || !ns.GetWritable() {
+		return resp, err
+	}
+	if err := s.cfg.AwaitWritable(ctx, ns.GetId()); err != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
+	}
+	s.noteObstacle(ns, resp)
+	return resp, nil
+}
+
 // checkWrittenKey validates a layout.WrittenKey that a client wants to change.
 func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WrittenKey(ns.GetId(), nil)) {
@@ -117,7 +133,7 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest) error {
 		return nil
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
-		"a piece of the value has lost a copy, which has not been replaced yet; run kvctl health")
+		"a piece of the value has lost a copy, which has not been replaced yet; run kvctl cluster health")
 }
 
 // checkSource authorizes and validates a put that takes its value from a source.
