@@ -155,7 +155,7 @@ func requireProgress(job *process) {
 
 // startWriter starts a job that has half written a file, and finishes it once release exists.
 func startWriter(p *pod, name, release string) *process {
-	job := p.start(fmt.Sprintf(`exec python3 -c '
+	job := p.start(fmt.Sprintf(`exec python3 -I -c '
 import os, time
 with open("%s", "w") as f:
     f.write("new"); f.flush(); print("open", flush=True)

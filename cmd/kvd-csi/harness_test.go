@@ -148,7 +148,7 @@ func (h *host) install(name, contents string) {
 
 func (h *host) env() []string {
 	return []string{
-		"PATH=" + h.path("bin") + ":" + os.Getenv("PATH"),
+		"PATH=" + h.path("bin") + ":/usr/bin:/bin",
 		"KVD_ENDPOINTS=" + strings.Join(h.cluster.Endpoints(), ","),
 		"KVD_CA=" + h.creds.CAFile(),
 	}
