@@ -59,6 +59,9 @@ func (d *dispatcher) handle(request, buf []byte) int {
 		status := d.fs.status("change a file", d.fs.inodes.get(in.NodeId), errLockOrphaned)
 		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
 	}
+	if hasCaller(in.Opcode) {
+		d.fs.adopt(&in.Owner)
+	}
 	n, status := d.protocol.HandleRequest([][]byte{request}, [][]byte{buf})
 	if !status.Ok() {
 		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -39,6 +40,7 @@ type fileSystem struct {
 	baseID    uint64        // inodes with lower IDs come from earlier serving processes
 	kernel    *conn
 	logBudget *rate.Limiter
+	owner     atomic.Pointer[fuse.Owner] // of all files
 
 	files   fileTable
 	handles registry[handle]
@@ -61,6 +63,7 @@ func newFileSystem(cfg Config) *fileSystem {
 		immutable:     cfg.Client.Revision() != "",
 		logBudget:     rate.NewLimiter(1, 100),
 	}
+	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
 	fs.follows = cfg.Client.Writable() && !fs.immutable
 	if fs.immutable {
 		fs.cfg.TTL = forever
@@ -210,7 +213,7 @@ func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
 		Blocks:  uint64(n.size+511) / 512,
 		Blksize: preferredIO,
 		Mode:    modeOf(n.attr),
-		Owner:   fuse.Owner{Uid: fs.cfg.UID, Gid: fs.cfg.GID},
+		Owner:   *fs.owner.Load(),
 	}
 	// For a directory, one link tells programs such as find that the count is unknown.
 	if !n.unlinked {
@@ -218,6 +221,14 @@ func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
 	}
 	t := time.UnixMilli(n.modTime)
 	out.SetTimes(&t, &t, &t)
+}
+
+// adopt makes a caller the owner of all files, if the mount has no fixed one. The kernel lets only the
+// owner set an access control list, as cp -p does. Root needs no ownership, and its agents poll the mount.
+func (fs *fileSystem) adopt(caller *fuse.Owner) {
+	if fs.cfg.AnyOwner && !fs.cfg.ReadOnly && caller.Uid != 0 && *caller != *fs.owner.Load() {
+		fs.owner.Store(new(*caller))
+	}
 }
 
 func modeOf(a attr) uint32 {

@@ -77,7 +77,8 @@ type Config struct {
 	// AllowOther.
 	UID, GID   uint32
 	AllowOther bool
-	// AnyOwner gives every user with access the rights of the owner.
+	// AnyOwner gives every user with access the rights of the owner. Unless the mount is read-only, files
+	// appear to belong to its latest user.
 	AnyOwner bool
 
 	Logger *slog.Logger

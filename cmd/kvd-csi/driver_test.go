@@ -40,7 +40,7 @@ func TestVolumes(t *testing.T) {
 	require.Equal(t, "firstsecond", first.run("cat a b"))
 	require.Contains(t, first.fail("touch c"), "Read-only file system")
 	writer := h.runPod(trainer, runs)
-	writer.run("mkdir d; printf saved > d/tmp; cp -p d/tmp d/copy; test -w d; mv d/tmp d/model")
+	writer.run("mkdir d; printf saved > d/tmp; cp -p d/tmp d/copy; test -w d -a -O d; mv d/tmp d/model")
 	require.Equal(t, "saved", h.stored("d/model"))
 
 	// Only read-only volumes of one account and revision share a mount.
