@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/health"
@@ -112,6 +113,22 @@ func TestCacheNodeChecksTokens(t *testing.T) {
 	})
 }
 
+// The services of a cache node are those of a server, so each must cope with the lack of replicas.
+func TestCacheNodeAnswersEveryMethod(t *testing.T) {
+	withCache(t, 1, func(t *testing.T, c *cacheFixture) {
+		i := c.addCacheNodes(1)[0]
+		for method := range allowedCallers {
+			ctx, cancel := context.WithTimeout(c.ctx, time.Second)
+			err := c.conns[i].Invoke(ctx, method, &emptypb.Empty{}, &emptypb.Empty{})
+			cancel()
+			require.NotContains(t, fmt.Sprint(err), "panic", method)
+		}
+		_, err := c.nodes[i].metrics.registry.Gather()
+		require.NoError(t, err)
+		require.NoError(t, c.nodes[i].life.Err())
+	})
+}
+
 func TestGrowingWithCacheNodesMovesNoReplica(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
@@ -149,6 +166,7 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
 		require.NotZero(t, c.nodes[i].diskCache.Stats().Entries)
+		c.epoch(c.sdk, keys...)
 		restart := func(wantID uint64) {
 			c.mustStart(i)
 			c.awaitListed(i)
@@ -157,6 +175,8 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 			stats := c.epoch(c.dial("data"), keys...)
 			require.Zero(t, stats.Origin)
 			require.NotZero(t, stats.Disk)
+			time.Sleep(5 * time.Second)
+			require.Zero(t, c.epoch(c.sdk, keys...).Origin, "a client that has seen the node go uses it again")
 		}
 
 		c.stopNode(i)

@@ -137,7 +137,7 @@ const (
 	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
 	WriteBackOp_ACTION_SEAL          WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
-	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 40 // Discard all queued changes, if none is older than the index.
+	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 11 // Discard all queued changes, if none is older than the index.
 )
 
 // Enum value maps for WriteBackOp_Action.
@@ -154,7 +154,7 @@ var (
 		8:  "ACTION_EVICT",
 		9:  "ACTION_FORGET",
 		10: "ACTION_SEAL",
-		40: "ACTION_ROLLBACK",
+		11: "ACTION_ROLLBACK",
 	}
 	WriteBackOp_Action_value = map[string]int32{
 		"ACTION_UNSPECIFIED":   0,
@@ -168,7 +168,7 @@ var (
 		"ACTION_EVICT":         8,
 		"ACTION_FORGET":        9,
 		"ACTION_SEAL":          10,
-		"ACTION_ROLLBACK":      40,
+		"ACTION_ROLLBACK":      11,
 	}
 )
 
@@ -292,9 +292,9 @@ type Backlog struct {
 	OpenBytes      int64      `protobuf:"varint,22,opt,name=open_bytes,json=openBytes,proto3" json:"open_bytes,omitempty"`                // Reserved by uploads that have not been committed.
 	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
 	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
-	LostChanges int64 `protobuf:"varint,40,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
+	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
 	// The pieces that the changes need, grouped by their holders. It is unset until the leader has looked.
-	Pieces        *DirtyPieces `protobuf:"bytes,41,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	Pieces        *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -954,7 +954,9 @@ func (x *ReconcileResponse) GetRemoved() []bool {
 type EvictRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	KeepBytes     int64                  `protobuf:"varint,2,opt,name=keep_bytes,json=keepBytes,proto3" json:"keep_bytes,omitempty"` // The size of the clean values that may remain.
+	KeepBytes     int64                  `protobuf:"varint,2,opt,name=keep_bytes,json=keepBytes,proto3" json:"keep_bytes,omitempty"` // How much of the node's disks the clean values may take.
+	NodeId        uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	HasReplica    bool                   `protobuf:"varint,4,opt,name=has_replica,json=hasReplica,proto3" json:"has_replica,omitempty"` // The node stores the inline values, besides its copies of pieces.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1001,6 +1003,20 @@ func (x *EvictRequest) GetKeepBytes() int64 {
 		return x.KeepBytes
 	}
 	return 0
+}
+
+func (x *EvictRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *EvictRequest) GetHasReplica() bool {
+	if x != nil {
+		return x.HasReplica
+	}
+	return false
 }
 
 type EvictResponse struct {
@@ -2139,8 +2155,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\n" +
 	"open_bytes\x18\x16 \x01(\x03R\topenBytes\x12%\n" +
 	"\x04loss\x18\x17 \x01(\v2\x11.kvd.v1.ItemErrorR\x04loss\x12!\n" +
-	"\flost_changes\x18( \x01(\x03R\vlostChanges\x12+\n" +
-	"\x06pieces\x18) \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xbc\x01\n" +
+	"\flost_changes\x18\x18 \x01(\x03R\vlostChanges\x12+\n" +
+	"\x06pieces\x18\x19 \x01(\v2\x13.kvd.v1.DirtyPiecesR\x06pieces\"\xbc\x01\n" +
 	"\vDirtyPieces\x121\n" +
 	"\x06groups\x18\x01 \x03(\v2\x19.kvd.v1.DirtyPieces.GroupR\x06groups\x12%\n" +
 	"\x0elacking_copies\x18\x02 \x01(\x03R\rlackingCopies\x12\x18\n" +
@@ -2190,11 +2206,14 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12%\n" +
 	"\x0eorigin_version\x18\x03 \x01(\fR\roriginVersion\"-\n" +
 	"\x11ReconcileResponse\x12\x18\n" +
-	"\aremoved\x18\x01 \x03(\bR\aremoved\"P\n" +
+	"\aremoved\x18\x01 \x03(\bR\aremoved\"\x8a\x01\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +
-	"keep_bytes\x18\x02 \x01(\x03R\tkeepBytes\"\x0f\n" +
+	"keep_bytes\x18\x02 \x01(\x03R\tkeepBytes\x12\x17\n" +
+	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x1f\n" +
+	"\vhas_replica\x18\x04 \x01(\bR\n" +
+	"hasReplica\"\x0f\n" +
 	"\rEvictResponse\"\xaf\x01\n" +
 	"\x0fSendPartRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2283,7 +2302,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FORGET\x10\t\x12\x0f\n" +
 	"\vACTION_SEAL\x10\n" +
 	"\x12\x13\n" +
-	"\x0fACTION_ROLLBACK\x10(\"5\n" +
+	"\x0fACTION_ROLLBACK\x10\v\"5\n" +
 	"\aArrival\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06commit\x18\x02 \x01(\x04R\x06commit2\xe8\x03\n" +
