@@ -10,7 +10,7 @@ spec:
   csi:
     driver: csi.kvd.io
     volumeHandle: imagenet-v1 # any name that no other volume has
-    volumeAttributes: { namespace: imagenet, revision: v1 }
+    volumeAttributes: { namespace: imagenet, prefix: train/, revision: v1 }
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

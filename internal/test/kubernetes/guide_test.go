@@ -127,7 +127,7 @@ func (s *story) runExamples(t *testing.T) {
 	for _, name := range []string{"claim.yaml", "python.yaml", "s3.yaml"} {
 		s.applyExample(t, name)
 	}
-	require.Equal(t, "train", s.awaitSuccess(t, "pod/claim"))
+	require.Len(t, strings.Fields(s.awaitSuccess(t, "pod/claim")), samples)
 	require.Contains(t, s.awaitSuccess(t, "pod/python"), "transport='shm'")
 	require.Contains(t, s.awaitSuccess(t, "pod/s3"), "train/00")
 	s.run(t, "kubectl -n team delete pod claim python s3")
