@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"log"
 	"net"
 	"net/http"
 	"net/http/httputil"
@@ -163,6 +164,7 @@ func startBucket(t *testing.T) *bucket {
 	b.env = fmt.Sprintf("AWS_ENDPOINT_URL=http://%s\nAWS_REGION=us-east-1\n", listener.Addr()) +
 		fmt.Sprintf("AWS_ACCESS_KEY_ID=%s\nAWS_SECRET_ACCESS_KEY=%s\n", minio.AccessKey, minio.SecretKey)
 	proxy := httputil.NewSingleHostReverseProxy(target)
+	proxy.ErrorLog = log.New(io.Discard, "", 0) // nodes cancel uploads
 	front := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		uploads := r.Method == http.MethodPut || r.Method == http.MethodPost
 		if uploads && strings.Contains(r.URL.Path, "/runs/") && b.refusesRuns.Load() {
