@@ -307,3 +307,32 @@ func TestServiceAccountsThroughOutages(t *testing.T) {
 	require.Equal(t, "second", whole.run("cat train/b"))
 	requireProgress(reader)
 }
+
+func TestGrantsOutliveTheCluster(t *testing.T) {
+	testutil.Slow(t)
+	h := startHost(t, 1, "--state=states/main")
+	running := h.runPod(trainer, dataset)
+	h.kvctl("grant", "team/late", "data:read")
+	h.kvctl("grant", "team/gone", "data:read")
+	h.kvctl("grant", "team/gone", "data:none")
+	node := h.cluster.Node(1)
+	require.NoError(t, node.Kill())
+	require.NoError(t, os.RemoveAll(node.DataDir))
+	require.NoError(t, node.Start())
+
+	require.Equal(t, "second", running.run("cat b"))
+	require.Equal(t, "first", h.runPod("team/late", dataset).run("cat a"))
+	require.Equal(t, codes.PermissionDenied, status.Code(h.newPod("team/gone", dataset).publish()))
+}
+
+func TestCacheNodeAcceptsServiceAccounts(t *testing.T) {
+	testutil.Slow(t)
+	h := startHost(t, 1)
+	added, err := h.cluster.JoinCache(t.Context(), 1)
+	require.NoError(t, err)
+	get := "KVD_TOKEN_FILE=token kvctl -n data get train/a --endpoints " + added[0].Address
+	p := h.runPod("team/late", attributes{"client": "true"})
+	require.Contains(t, p.fail(get), "team/late has no grants")
+	h.kvctl("grant", "team/late", "data:read")
+	testutil.Eventually(t, "the cache node has the grant", func() bool { return p.start(get).wait() == 0 })
+}

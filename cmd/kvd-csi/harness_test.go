@@ -75,7 +75,7 @@ type host struct {
 	plugin, mounter *process
 }
 
-func startHost(t *testing.T, nodes int) *host {
+func startHost(t *testing.T, nodes int, args ...string) *host {
 	t.Parallel()
 	dir, err := os.MkdirTemp("", "csi")
 	require.NoError(t, err)
@@ -89,6 +89,7 @@ func startHost(t *testing.T, nodes int) *host {
 	for _, name := range []string{"kvd", "kvctl"} {
 		h.install(name, readFile(t, filepath.Join(binDir, name)))
 	}
+	writeFile(t, h.path("states/README"), "an origin must not be empty")
 	writeFile(t, h.path("origin/train/a"), "first")
 	writeFile(t, h.path("origin/train/b"), "second")
 
@@ -103,7 +104,8 @@ func startHost(t *testing.T, nodes int) *host {
 		Args: slices.Concat(h.creds.NodeArgs(), h.issuer.NodeArgs(), []string{
 			"--arena-size=256MiB", "--min-free-disk=16MiB", "--shm-dir", h.path("shm"), "--shm-uids=any",
 			"--replication", fmt.Sprint(nodes), "--store=files=file://" + h.path("origin"),
-		}),
+			"--store=states=file://" + h.path("states"),
+		}, args),
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = h.cluster.Kill() })
