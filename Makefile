@@ -54,9 +54,9 @@ help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 .PHONY: build
-build: ## bin/kvd, bin/kvctl and bin/kvd-s3
+build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3
+	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
 .PHONY: demo
 demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
@@ -83,7 +83,7 @@ lint: ## run static checks
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
 
 vulncheck: ## look for calls into known vulnerabilities (downloads Go's database)
-	$(GO) run golang.org/x/vuln/cmd/govulncheck@latest ./cmd/... ./cmd/kvd-s3
+	$(GO) run golang.org/x/vuln/cmd/govulncheck@latest ./cmd/... ./cmd/kvd-s3 ./cmd/kvd-csi
 
 tidy: ## update every module's go.mod and go.sum
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy; done
@@ -157,15 +157,15 @@ test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against k
 	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
-mount-smoke: build ## test kvd mount through the kernel, with faults (needs root and fuse3)
-	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount
+mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
+	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
 	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
-	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount
+	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
@@ -297,7 +297,7 @@ RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION
 IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
-.PHONY: release image test-release test-deploy test-slurm
+.PHONY: release image test-release test-deploy test-kubernetes test-slurm
 release: build | $(VENV)/uv ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
 	@GO='$(GO)' UV=$(VENV)/uv PYTHON=$(VENV)/python RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) \
 		internal/tools/release.sh
@@ -309,8 +309,19 @@ test-release: release ## check the files of a release, and run the arm64 program
 	@actionlint=$$(internal/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
 	@$(GOTEST) -tags release -count=1 $(TEST_FLAGS) ./internal/test/release
 
-test-deploy: release ## run the package, image, chart and examples in containers (needs Debian and root)
+test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)
 	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
+
+CSI_SANITY     = github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
+CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SANITY))
+
+$(CSI_SANITY_BIN)/csi-sanity:
+	GOBIN=$(@D) $(GO) install $(CSI_SANITY)
+
+test-kubernetes: build $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
+	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
+	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
+		$(TEST_FLAGS) ./internal/test/kubernetes
 
 test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)
 	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm

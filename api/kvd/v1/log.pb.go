@@ -1018,7 +1018,8 @@ type TokenOp struct {
 	Create *TokenRecord           `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"`
 	Revoke string                 `protobuf:"bytes,2,opt,name=revoke,proto3" json:"revoke,omitempty"` // Token ID.
 	// Tokens to delete if they have expired as of Command.leader_unix_ms.
-	Expire        *TokenExpiry `protobuf:"bytes,3,opt,name=expire,proto3" json:"expire,omitempty"`
+	Expire        *TokenExpiry         `protobuf:"bytes,3,opt,name=expire,proto3" json:"expire,omitempty"`
+	Grant         *GrantAccountRequest `protobuf:"bytes,4,opt,name=grant,proto3" json:"grant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1074,11 +1075,18 @@ func (x *TokenOp) GetExpire() *TokenExpiry {
 	return nil
 }
 
+func (x *TokenOp) GetGrant() *GrantAccountRequest {
+	if x != nil {
+		return x.Grant
+	}
+	return nil
+}
+
 // TokenRecord is the replicated form of a token. Only the secret's hash is stored.
 type TokenRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Info          *TokenInfo             `protobuf:"bytes,1,opt,name=info,proto3" json:"info,omitempty"`
-	SecretSha256  []byte                 `protobuf:"bytes,2,opt,name=secret_sha256,json=secretSha256,proto3" json:"secret_sha256,omitempty"`
+	SecretSha256  []byte                 `protobuf:"bytes,2,opt,name=secret_sha256,json=secretSha256,proto3" json:"secret_sha256,omitempty"` // Empty for a service account.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1753,11 +1761,12 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\adropped\x18\x04 \x03(\rR\adropped\x12*\n" +
 	"\x11last_namespace_id\x18\x05 \x01(\rR\x0flastNamespaceId\x12%\n" +
 	"\x0ereplace_tokens\x18\x06 \x01(\bR\rreplaceTokens\x12+\n" +
-	"\x06tokens\x18\a \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\"{\n" +
+	"\x06tokens\x18\a \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\"\xae\x01\n" +
 	"\aTokenOp\x12+\n" +
 	"\x06create\x18\x01 \x01(\v2\x13.kvd.v1.TokenRecordR\x06create\x12\x16\n" +
 	"\x06revoke\x18\x02 \x01(\tR\x06revoke\x12+\n" +
-	"\x06expire\x18\x03 \x01(\v2\x13.kvd.v1.TokenExpiryR\x06expire\"Y\n" +
+	"\x06expire\x18\x03 \x01(\v2\x13.kvd.v1.TokenExpiryR\x06expire\x121\n" +
+	"\x05grant\x18\x04 \x01(\v2\x1b.kvd.v1.GrantAccountRequestR\x05grant\"Y\n" +
 	"\vTokenRecord\x12%\n" +
 	"\x04info\x18\x01 \x01(\v2\x11.kvd.v1.TokenInfoR\x04info\x12#\n" +
 	"\rsecret_sha256\x18\x02 \x01(\fR\fsecretSha256\"\x1f\n" +
@@ -1841,9 +1850,10 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
 	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
 	(*StateLink)(nil),              // 32: kvd.v1.StateLink
-	(*TokenInfo)(nil),              // 33: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 34: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 35: kvd.v1.NodeState
+	(*GrantAccountRequest)(nil),    // 33: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 34: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 35: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 36: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
 	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
@@ -1880,20 +1890,21 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	10, // 31: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
 	10, // 32: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
 	11, // 33: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	33, // 34: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	34, // 35: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	34, // 36: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	13, // 37: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	35, // 38: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	15, // 39: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	16, // 40: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	15, // 41: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	16, // 42: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	33, // 34: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	34, // 35: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	35, // 36: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	35, // 37: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	13, // 38: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	36, // 39: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	15, // 40: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	16, // 41: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	15, // 42: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	16, // 43: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
