@@ -10,7 +10,7 @@ if [ "$(id -u)" -ne 0 ] || ! hash buildah debootstrap ip runc; then
 	echo "the deployment tests need root and: apt-get install buildah debootstrap iproute2 runc" >&2
 	exit 1
 fi
-for tool in actionlint:actionlint docker-compose:docker-compose; do
+for tool in docker-compose:docker-compose; do
 	path=$("$root/internal/tools/conda-bin.sh" "${tool%:*}" "${tool#*:}")
 	PATH=$PATH:$(dirname "$path")
 done
