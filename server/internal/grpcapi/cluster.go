@@ -125,14 +125,23 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 func (s clusterService) RevokeToken(
 	ctx context.Context, req *kvdv1.RevokeTokenRequest,
 ) (*kvdv1.RevokeTokenResponse, error) {
-	if err := s.backend().Meta.RevokeToken(ctx, req); err != nil {
+	if err := s.backend().State.CheckRevocation(); err != nil {
+		return nil, err
+	}
+	err := s.backend().Meta.RevokeToken(ctx, req)
+	// An earlier attempt may have revoked the token, so a client that retries takes its absence for success.
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN && s.awaitSaved(ctx) != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
+			"no token has ID %q, but the cluster's state may still have it, and a successor would then accept it; "+
+				"see kvctl token ls and kvctl cluster health", req.GetId())
+	}
+	if err != nil {
 		return nil, err
 	}
 	if err := s.backend().Sessions.AwaitOwner(ctx, req.GetId()); err != nil {
 		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"the token is revoked, but this node is still closing its sessions")
 	}
-	// A token is revoked even in a cluster that does not hold its state.
 	return &kvdv1.RevokeTokenResponse{}, s.awaitSaved(ctx)
 }
 
