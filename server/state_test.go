@@ -56,7 +56,7 @@ type hookedStore struct {
 
 func (s *hookedStore) define(name, dir string) origin.Store {
 	s.dir.Store(&dir)
-	return origin.Store{Name: name, Open: func(path string) (origin.Driver, error) {
+	return origin.Store{Name: name, URL: "file://" + dir + "/", Open: func(path string) (origin.Driver, error) {
 		return hookedDriver{store: s, path: path}, nil
 	}}
 }
@@ -747,6 +747,8 @@ func TestInvalidStateIsRefused(t *testing.T) {
 		})
 		requireRefused("cannot create an object atomically", func() { removeAll("") },
 			func(c *stateCluster) { c.states[0].ignoresConditions.Store(true) })
+		requireRefused("--store now leads to s3://other/data/", func() {},
+			func(c *stateCluster) { c.cfgs[0].Stores[0].URL = "s3://other/" })
 		requireRefused("has no state", func() {}, func(c *stateCluster) {
 			c.cfgs[0].State = ""
 			c.cfgs[0].StateFrom = "states/main/blobs"

@@ -16,7 +16,7 @@ import (
 // releaseFixture holds what a node of version 0.1 left when it was killed: its data directory, its bucket with
 // a state, and a backup. Every 0.1 release must read them, so never replace the file once one is published.
 // Until then, KVD_UPDATE_FIXTURE=1 does.
-const releaseFixture = "testdata/v0.1.tar.gz"
+var releaseFixture, _ = filepath.Abs("testdata/v0.1.tar.gz")
 
 // largeValue needs chunks, but compresses to almost nothing.
 var largeValue = strings.Repeat("0123456789abcdef", 150_000)
@@ -28,7 +28,9 @@ type fixtureNode struct {
 }
 
 func startFixtureNode(t *testing.T, dir string, args ...string) fixtureNode {
-	args = append(args, "--store=bucket=file://"+dir+"/bucket", "--store=runs=file://"+dir+"/runs")
+	// A state records the URLs of its stores, so those must not depend on the directory.
+	t.Chdir(dir)
+	args = append(args, "--store=bucket=file:///proc/self/cwd/bucket", "--store=runs=file:///proc/self/cwd/runs")
 	return fixtureNode{newClusterWith(t, dir, nil, devcluster.Config{Nodes: 1, Args: args}), t}
 }
 

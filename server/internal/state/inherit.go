@@ -76,7 +76,7 @@ func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if err != nil {
 		return err
 	}
-	if _, err := own.verify(ctx, r); err != nil {
+	if err := s.verify(ctx, own, r); err != nil {
 		return err
 	}
 	if r.GetSnapshot() == nil {
@@ -116,8 +116,26 @@ func (s Settings) inheritShared(ctx context.Context, spec *kvdv1.ClusterSpec) er
 		return err
 	}
 	spec.StateFrom = s.From
-	_, err = shared.verify(ctx, r)
-	return err
+	return s.verify(ctx, shared, r)
+}
+
+// verify checks that a record's snapshot is intact, and describes the data that this node's stores have. A
+// listing of another place would pass for a smaller dataset, or be served from surviving drives. A writable
+// namespace starts without a listing.
+func (s Settings) verify(ctx context.Context, st *store, r *kvdv1.StateRecord) error {
+	snapshot, err := st.verify(ctx, r)
+	if err != nil {
+		return err
+	}
+	for _, ns := range snapshot.GetCluster().GetNamespaces() {
+		saved := snapshot.GetUrls()[ns.GetId()]
+		now := origin.URL(s.Stores, ns.GetOrigin())
+		if !ns.GetWritable() && saved != "" && now != "" && saved != now {
+			return st.invalid("it has the listing of %s for namespace %s, but --store now leads to %s; "+
+				"restore that setting, or use another state", saved, ns.GetName(), now)
+		}
+	}
+	return nil
 }
 
 func (s *store) newestToCopy(ctx context.Context) (*kvdv1.StateRecord, error) {

@@ -304,6 +304,10 @@ func (t *tenure) takeSnapshot(ctx context.Context, demanded bool, result saveRes
 		Cluster:  &kvdv1.BackupCluster{Namespaces: namespaces, Tokens: all.Tokens, LastNamespaceId: all.LastNamespaceId},
 		Catalogs: map[uint32]*kvdv1.Catalog{},
 		Indexes:  map[uint64]*kvdv1.StateBlob{},
+		Urls:     map[uint32]string{},
+	}
+	for _, ns := range namespaces {
+		snapshot.Urls[ns.GetId()] = origin.URL(t.cfg.Settings.Stores, ns.GetOrigin())
 	}
 	catalogs := make([]*kvdv1.Catalog, len(namespaces))
 	errs := make([]error, len(namespaces))
