@@ -22,6 +22,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
@@ -29,6 +30,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/admission"
 	"github.com/kvd-io/kvd/server/internal/auth"
 	"github.com/kvd-io/kvd/server/internal/chunks"
@@ -66,6 +68,7 @@ type Service struct {
 	cfg      Config
 	buffer   *writeBuffer
 	received *prometheus.CounterVec
+	writes   activity // the requests with chunks, from writers or first holders
 
 	departing atomic.Bool
 
@@ -115,6 +118,16 @@ func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 		drives = append(drives, drive)
 	}
 	return drives
+}
+
+// commitTime is about how long writers need the network after their last chunks, to seal and commit them.
+const commitTime = 200 * time.Millisecond
+
+// AwaitWriters returns once no writer is waiting for this node, or ctx is done.
+func (s *Service) AwaitWriters(ctx context.Context) {
+	if s.writes.awaitIdle(ctx) {
+		syncutil.Sleep(ctx, commitTime)
+	}
 }
 
 // parse returns the name of an assigned copy.
