@@ -1,7 +1,7 @@
 """Renders the benchmark results in docs/performance/*.json.
 
-It writes a chart next to each result and the summary chart that README.md shows, and replaces the
-marked regions of docs/performance.md. The output depends only on the results, whose format is
+It writes a chart next to each result and a summary chart, and replaces the marked regions of
+docs/performance.md and README.md. The output depends only on the results, whose format is
 runReport in bench/run.go.
 """
 
@@ -52,6 +52,16 @@ CHECKPOINT = {  # label: section and name of the result
 }
 BUCKET_LINKS = "slow", "fast"
 HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
+HEADLINE_TASKS = [  # those that README.md shows
+    "first epoch",
+    "later epoch",
+    "later epoch with the local sampler",
+    "cold model",
+    "cached model",
+    "save",
+    "save and flush",
+    "restore",
+]
 CPU_BOUND = 10  # percent of idle CPU time
 FASTER, SLOWER, FLOOR = "kvd is faster", "kvd is slower", "floor, without kvd"
 COLORS = {FASTER: "#2b7bba", SLOWER: "#e08214", FLOOR: "#aaaaaa"}
@@ -146,14 +156,7 @@ def render_section(section, report):
         chart(ratios).savefig(image, metadata={"Date": None})
         yield f"![{SECTIONS[section]}: throughput ratios](performance/{image.name})"
     yield bullets(f"**Failed:** {failure}" for failure in report["failures"])
-    yield "Settings: " + "; ".join(f"{k} `{v}`" for k, v in report["settings"].items()) + "."
-    yield "<details><summary>All measurements</summary>"
-    rows = [(r["name"], describe(r), spread(r)) for r in report["results"] or []]
-    yield table(["Measurement", "Result", "Range of rounds"], rows)
-    if report["rows"]:
-        yield table(report["columns"], report["rows"])
-    yield bullets(report["notes"])
-    yield "</details>"
+    yield f"[{section}.json](performance/{section}.json) has the settings and every measurement."
 
 
 def render_runs(reports):
@@ -173,8 +176,8 @@ def render_losses(reports):
     return table(["Section", "Measurement", "Result", "Range of rounds"], rows)
 
 
-def render_hosts(report):
-    """Return a table of kvd's ratios with one row per task, and the bucket's links side by side."""
+def render_hosts(report, tasks, systems):
+    """Return a table of kvd's ratios for some tasks or all, with the bucket's links side by side."""
     ratios = {(r["name"], r["unit"]): r["value"] for r in speed_ratios(report)}
     idle = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
 
@@ -185,9 +188,9 @@ def render_hosts(report):
         cpu_bound = min(idle[task, link, "kvd"], idle[task, link, system]) < CPU_BOUND
         return f"{cell(value)}{TIMES}" + (" \N{DAGGER}" if cpu_bound else "")
 
-    columns = [(link, system) for link in BUCKET_LINKS for system in HOSTS_BASELINES]
+    columns = [(link, system) for link in BUCKET_LINKS for system in systems]
     headings = [f"{link.capitalize()} bucket: {HOSTS_BASELINES[s]}" for link, s in columns]
-    tasks = dict.fromkeys(task for task, _, _ in idle)
+    tasks = tasks or dict.fromkeys(task for task, _, _ in idle)
     rows = [(task.capitalize(), *(ratio(task, *column) for column in columns)) for task in tasks]
     return table(["Task", *headings], rows)
 
@@ -237,11 +240,13 @@ def main():
     reports = {section: load(section) for section in SECTIONS}
     regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
     regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}
-    regions["links"] = render_hosts(reports["hosts"])
+    regions["links"] = render_hosts(reports["hosts"], None, HOSTS_BASELINES)
     regions["checkpoint"] = render_checkpoint(reports)
     summary = summarize(reports)
     regions["summary"] = render_summary(summary)
     replace_regions(ROOT / "docs/performance.md", regions)
+    regions["headline"] = render_hosts(reports["hosts"], HEADLINE_TASKS, ["s3"])
+    replace_regions(ROOT / "README.md", regions)
     failed = [section for section, r in reports.items() if not r or r["failures"]]
     failed += [label for label in SUMMARY if label not in summary]
     if failed:
