@@ -177,7 +177,7 @@ def render_losses(reports):
 
 
 def render_hosts(report, tasks, systems):
-    """Return a table of kvd's ratios for some tasks or all, with the bucket's links side by side."""
+    """Return a table of kvd's ratios for some tasks or all, and for both of the bucket's links."""
     ratios = {(r["name"], r["unit"]): r["value"] for r in speed_ratios(report)}
     idle = {tuple(row[:3]): row[-1] for row in report.get("rows", [])}  # by task, link and system
 
