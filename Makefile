@@ -54,15 +54,17 @@ help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 .PHONY: build
-build: ## bin/kvd, bin/kvctl and bin/kvd-s3
+build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3
+	$(GO) build -trimpath -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi
 
 .PHONY: demo
-demo: build ## cache files from a slow bucket, save a checkpoint to it and kill a node
+demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
+	@GO='$(GO)' rdma/verbs/ibv/probe.sh
+	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd
 	$(GO) run ./demo $(DEMO_ARGS)
 
-.PHONY: test check check-full
+.PHONY: test check check-full check-jepsen
 test: ## tier 1: fast tests with fixed seeds
 	@$(GOTEST) -short $(TEST_FLAGS) $(PKGS)
 
@@ -72,10 +74,16 @@ check: ## tier 2: what CI runs; installs missing Debian packages
 check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
 
-.PHONY: lint tidy generate clean
+check-jepsen: ## an hour of Jepsen; installs missing Debian packages
+	@.ci/run jepsen
+
+.PHONY: lint vulncheck tidy generate clean
 lint: ## run static checks
 	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run $(MODULES:%=%/...)
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
+
+vulncheck: ## look for calls into known vulnerabilities (downloads Go's database)
+	$(GO) run golang.org/x/vuln/cmd/govulncheck@latest ./cmd/... ./cmd/kvd-s3 ./cmd/kvd-csi
 
 tidy: ## update every module's go.mod and go.sum
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy; done
@@ -85,7 +93,7 @@ generate: ## regenerate the protobuf code and docs/reference
 	KVD_UPDATE_DOCS=1 $(GO) test -count=1 -run '^TestReference' ./cmd/... ./cmd/kvd-s3 ./server
 
 clean: ## remove binaries and test artifacts
-	rm -rf bin artifacts python/.venv python/src/kvd/kvd-agent rdma/verbs/ibv/probe.h
+	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent} rdma/verbs/ibv/probe.h
 
 .PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos replay model-check model
 test-full: ## run fast and slow tests with random seeds
@@ -149,15 +157,15 @@ test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against k
 	done; cd python && $(VENV)/pytest s3clients $(PYTEST_FLAGS)
 
 .PHONY: mount-smoke test-mount
-mount-smoke: build ## test kvd mount through the kernel, with faults (needs root and fuse3)
-	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount
+mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
+	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
 	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
-	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount
+	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
@@ -186,7 +194,7 @@ $(VENV)/uv:
 
 python-env-%: build | $(VENV)/uv
 	$(GO) build -buildvcs=false -o bin/ ./internal/tools/s3test
-	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd .
+	cd python && $(VENV)/uv pip install --python $(VENV)/python --group $* --reinstall-package kvd-cache .
 
 .PHONY: demo-train python-smoke training-smoke test-python bench-python
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
@@ -289,20 +297,31 @@ RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION
 IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
-.PHONY: release image test-deploy test-slurm
-release: | $(VENV)/uv ## build an archive, a .deb, a wheel and checksums in artifacts/release (needs the verbs headers)
-	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	@goreleaser=$$(internal/tools/conda-bin.sh goreleaser goreleaser=2) && \
-		RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) "$$goreleaser" release --snapshot --clean
-	GO='$(GO)' RELEASE_VERSION=$(RELEASE_VERSION) \
-		$(VENV)/uv build --wheel --python $(VENV)/python --out-dir artifacts/release python
-	cd artifacts/release && sha256sum *.whl >>SHA256SUMS
+.PHONY: release image test-release test-deploy test-kubernetes test-slurm
+release: build | $(VENV)/uv ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
+	@GO='$(GO)' UV=$(VENV)/uv PYTHON=$(VENV)/python RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) \
+		internal/tools/release.sh
 
 image: ## build the container image and tag it IMAGE
 	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
 
-test-deploy: release ## run the package, image, chart and examples in containers (needs Debian and root)
+test-release: release ## check the files of a release, and run the arm64 programs under QEMU
+	@actionlint=$$(internal/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
+	@$(GOTEST) -tags release -count=1 $(TEST_FLAGS) ./internal/test/release
+
+test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)
 	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
+
+CSI_SANITY     = github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
+CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SANITY))
+
+$(CSI_SANITY_BIN)/csi-sanity:
+	GOBIN=$(@D) $(GO) install $(CSI_SANITY)
+
+test-kubernetes: build $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
+	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
+	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
+		$(TEST_FLAGS) ./internal/test/kubernetes
 
 test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)
 	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm

@@ -1,20 +1,31 @@
-"""Sets the wheel's version, and compiles the Go agent into it."""
+"""Sets the wheel's version, and compiles the Go programs into it."""
 
 import os
-import platform
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+PROGRAMS = ["kvd-agent", "kvd"]  # the second serves URLs if there is no cluster
 
 
 def package_version():
     """Return the version of `make release`, in which what git adds to a tag is a local version."""
     release = os.environ.get("RELEASE_VERSION", "0.0.0")
     return re.sub(r"-(?=\d+-g|g|dirty)", "+", release, count=1)
+
+
+def platform_tag(programs, goarch):
+    """Return the wheel tag for programs that need no library but glibc (PEP 600)."""
+    needed = re.findall(rb"\0GLIBC_2\.(\d+)", b"".join(p.read_bytes() for p in programs))
+    oldest_for_all_machines = 17
+    minor = max([oldest_for_all_machines, *map(int, needed)])
+    machine = {"amd64": "x86_64", "arm64": "aarch64"}.get(goarch, goarch)
+    return f"manylinux_2_{minor}_{machine}"
 
 
 class AgentHook(BuildHookInterface):
@@ -28,9 +39,26 @@ class AgentHook(BuildHookInterface):
         if not shutil.which(go):
             sys.exit("building kvd requires Go (https://go.dev/dl); installing a wheel does not")
 
-        agent = "src/kvd/kvd-agent"
-        flags = ["-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", Path(self.root, agent)]
-        subprocess.run([repository / "rdma/verbs/ibv/probe.sh"], check=True)
-        subprocess.run([go, "build", *flags, "./cmd/kvd-agent"], cwd=repository, check=True)
-        build_data["artifacts"].append(agent)
-        build_data.update(pure_python=False, tag=f"py3-none-linux_{platform.machine()}")
+        def run(*command):
+            return subprocess.check_output(command, cwd=repository)
+
+        # A wheel may be for another architecture, so its programs stay out of the source tree.
+        self.scratch = tempfile.TemporaryDirectory()
+        editable = version == "editable"
+        out = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
+        notices = Path(self.scratch.name, "NOTICES")
+        packages = [f"./cmd/{program}" for program in PROGRAMS]
+        run("rdma/verbs/ibv/probe.sh")
+        run(go, "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", out, *packages)
+        notices.write_bytes(run("internal/tools/notices.sh", *packages))
+        goarch = run(go, "env", "GOARCH").decode().strip()
+
+        if not editable:
+            build_data["force_include"].update({str(out / p): f"kvd/{p}" for p in PROGRAMS})
+        build_data["extra_metadata"][str(notices)] = "NOTICES"
+        build_data["extra_metadata"][str(repository / "LICENSE")] = "LICENSE"
+        tag = platform_tag([out / program for program in PROGRAMS], goarch)
+        build_data.update(pure_python=False, tag=f"py3-none-{tag}")
+
+    def finalize(self, version, build_data, artifact_path):
+        self.scratch.cleanup()

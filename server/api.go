@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/holder"
 	"github.com/kvd-io/kvd/server/internal/kv"
+	"github.com/kvd-io/kvd/server/internal/locate"
 	"github.com/kvd-io/kvd/server/internal/membership"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/pieces"
@@ -77,6 +78,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 			Tokens:        n.tokens,
 			PeerHosts:     n.members.Hosts,
 			Unjoined:      func() bool { return n.members.Identity() == nil },
+			Issuer:        n.issuer,
 			TokensCurrent: func(id string) bool { return n.state.Restored() && n.wouldKnowToken(id) },
 			Trust:         n.trust,
 			Life:          n.life,
@@ -161,6 +163,12 @@ func (n *Node) openClusterServices() {
 			}
 			return n.cache.CheckOrigin(ctx, ns)
 		},
+		CheckApart: func(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
+			if n.cfg.WriteThroughNamespace != "" { // a private node, which uses one of its namespaces at a time
+				return nil
+			}
+			return locate.CheckApart(n.cfg.Stores, all, ns)
+		},
 		MarkOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 			if err := n.cache.MarkOrigin(ctx, ns); err != nil {
 				return err
@@ -210,6 +218,7 @@ func (n *Node) openDataServices() {
 		MaxNameSize: maxNameSize,
 		Members:     n.members,
 		Namespaces:  n.metaClient,
+		URLs:        &locate.Finder{Stores: n.cfg.Stores, Namespaces: n.metaClient.LatestList, Create: n.api.CreateNamespace},
 		Exporter:    n.export,
 		Topology:    n.topology,
 		Life:        n.life,
@@ -357,6 +366,7 @@ func (n *Node) openDataServices() {
 		MemoryBytes:     n.cfg.Memory.OriginWrites(),
 		Condition:       n.keeper.Condition,
 		Alone:           func() bool { return len(n.members.Peers()) == 0 },
+		HandsOver:       n.cfg.isCache(),
 		Namespaces:      n.namespaces,
 		Directory:       n.metaClient,
 		Shards:          n.kv,
@@ -429,6 +439,9 @@ func (n *Node) connectedNodes() []uint64 {
 //
 // Stop does not wait for origins, so call Flush first if the cluster may not come back.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	if n.cfg.isCache() { // which, unlike a server, is not expected back
+		n.holder.Depart()
+	}
 	return n.writeBack.Flush(ctx, progress)
 }
 

@@ -34,6 +34,9 @@ const (
 )
 
 func main() {
+	if len(os.Args) > 1 && os.Args[1] == "agent" { // only the Python package runs this
+		os.Exit(runAgent())
+	}
 	signals := stopSignals()
 	if !signal.Ignored(syscall.SIGHUP) { // respect nohup
 		signals = append(signals, syscall.SIGHUP) // lets "kvd dev" stop its nodes when the terminal closes
@@ -113,6 +116,6 @@ Exit codes:
 	}
 	root.SetUsageFunc(cliflags.Usage)
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return flagError(err) })
-	root.AddCommand(newStart(), newDev(), newMount(), newRecover(), newVersion())
+	root.AddCommand(newStart(), newDev(), newMount(), newStandIn(), newRecover(), newVersion())
 	return root
 }

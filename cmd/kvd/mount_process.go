@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/coreos/go-systemd/v22/daemon"
+	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/client"
@@ -40,13 +41,12 @@ func notifyHangup(c chan<- os.Signal) {
 	signal.Notify(c, syscall.SIGHUP)
 }
 
-// supervise keeps a mount on dir alive until it ends. It calls ready once programs can use it.
-func supervise(ctx context.Context, dir string, ready func()) error {
+// supervise keeps a mount alive until it ends. It calls ready once programs can use it.
+func supervise(ctx context.Context, ready func()) error {
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
 	}
-	device := mount.InheritedDevice(dir)
 	state, err := mount.NewState()
 	if err != nil {
 		return err
@@ -58,7 +58,6 @@ func supervise(ctx context.Context, dir string, ready func()) error {
 	supervisor := mount.Supervisor{
 		Executable: self,
 		Args:       os.Args,
-		Device:     device,
 		State:      state,
 		Signals:    signals,
 		Logger:     log,
@@ -70,6 +69,14 @@ func supervise(ctx context.Context, dir string, ready func()) error {
 		}),
 	}
 	return supervisor.Run(ctx)
+}
+
+func newStandIn() *cobra.Command {
+	return &cobra.Command{
+		Use:    mount.StandInCommand,
+		Hidden: true,
+		RunE:   func(*cobra.Command, []string) error { return mount.StandIn(mountLogger()) },
+	}
 }
 
 // A servingProcess answers a mount's requests for a time.

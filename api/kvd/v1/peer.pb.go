@@ -2331,6 +2331,7 @@ type ReplicaStats struct {
 	IsLeader      bool                   `protobuf:"varint,2,opt,name=is_leader,json=isLeader,proto3" json:"is_leader,omitempty"`                                                        // Whether the replica is serving as leader.
 	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`                                                                              // Total size of keys and values.
 	Copies        map[uint64]uint64      `protobuf:"bytes,4,rep,name=copies,proto3" json:"copies,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // The number of copies that the shard's pieces have, by node.
+	Lagging       []uint64               `protobuf:"varint,5,rep,packed,name=lagging,proto3" json:"lagging,omitempty"`                                                                   // The followers that have not caught up. Set only on the leader.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2389,6 +2390,13 @@ func (x *ReplicaStats) GetBytes() uint64 {
 func (x *ReplicaStats) GetCopies() map[uint64]uint64 {
 	if x != nil {
 		return x.Copies
+	}
+	return nil
+}
+
+func (x *ReplicaStats) GetLagging() []uint64 {
+	if x != nil {
+		return x.Lagging
 	}
 	return nil
 }
@@ -2740,12 +2748,13 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05shard\x18\x03 \x01(\rR\x05shard\"j\n" +
 	"\x15ConfigurationResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12+\n" +
-	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\xe3\x01\n" +
+	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\"\xfd\x01\n" +
 	"\fReplicaStats\x12+\n" +
 	"\x06report\x18\x01 \x01(\v2\x13.kvd.v1.ShardReportR\x06report\x12\x1b\n" +
 	"\tis_leader\x18\x02 \x01(\bR\bisLeader\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x128\n" +
-	"\x06copies\x18\x04 \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x1a9\n" +
+	"\x06copies\x18\x04 \x03(\v2 .kvd.v1.ReplicaStats.CopiesEntryR\x06copies\x12\x18\n" +
+	"\alagging\x18\x05 \x03(\x04R\alagging\x1a9\n" +
 	"\vCopiesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x01\n" +

@@ -67,6 +67,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.ReadWithoutQuorum = s.backend().Revisions.ReadWithoutQuorum()
 	if a := s.cfg.Auth; a.Config.Mode == auth.ModeTokens {
 		resp.TokensTrustedUntilUnixMs = a.Trust.Deadline()
+		resp.IssuerFault = a.Issuer.Fault()
 	}
 	resp.State = s.backend().State.Status()
 	resp.ShardCount = spec.GetShards()
@@ -180,6 +181,13 @@ func (s clusterService) CreateNamespace(
 	return change(ctx, s.Server, req.GetOrigin() != "", req, s.backend().Meta.CreateNamespace)
 }
 
+// CreateNamespace creates a namespace as a part of another request, whose caller must be an operator.
+func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRequest) error {
+	_, err := clusterService{Server: s}.CreateNamespace(ctx, req)
+	s.audit(ctx, auth.FromContext(ctx), kvdv1.Cluster_CreateNamespace_FullMethodName, req, err)
+	return err
+}
+
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {
@@ -207,6 +215,12 @@ func (s clusterService) ListTokens(
 	ctx context.Context, req *kvdv1.ListTokensRequest,
 ) (*kvdv1.ListTokensResponse, error) {
 	return s.backend().Meta.ListTokens(ctx, req)
+}
+
+func (s clusterService) GrantAccount(
+	ctx context.Context, req *kvdv1.GrantAccountRequest,
+) (*kvdv1.GrantAccountResponse, error) {
+	return change(ctx, s.Server, true, req, s.backend().Meta.GrantAccount)
 }
 
 func (s clusterService) RotateKeys(
