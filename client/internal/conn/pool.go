@@ -25,7 +25,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/protoalias"
-	"github.com/kvd-io/kvd/internal/rawio"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -173,7 +172,7 @@ func (p *Pool) options() []grpc.DialOption {
 		creds = credentials.NewTLS(p.cfg.TLS)
 	}
 	opts := []grpc.DialOption{
-		grpc.WithTransportCredentials(rawio.ClientCredentials(creds)),
+		grpc.WithTransportCredentials(creds),
 		grpc.WithContextDialer(p.dial),
 		grpc.WithUserAgent("kvd-go"),
 		// Only the caller knows which requests are safe to retry.

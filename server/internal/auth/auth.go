@@ -28,7 +28,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/internal/rawio"
 	"github.com/kvd-io/kvd/server/internal/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
@@ -78,8 +77,7 @@ func (c Credentials) DialOptions() []grpc.DialOption {
 	if c.TLS == nil {
 		proof = peerProof(c.PeerProof)
 	}
-	transport := rawio.ClientCredentials(c.Transport())
-	return []grpc.DialOption{grpc.WithTransportCredentials(transport), grpc.WithPerRPCCredentials(proof)}
+	return []grpc.DialOption{grpc.WithTransportCredentials(c.Transport()), grpc.WithPerRPCCredentials(proof)}
 }
 
 // peerProof implements credentials.PerRPCCredentials.

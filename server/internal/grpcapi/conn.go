@@ -13,7 +13,6 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/internal/connlimit"
-	"github.com/kvd-io/kvd/internal/rawio"
 	"github.com/kvd-io/kvd/server/internal/auth"
 )
 
@@ -59,7 +58,6 @@ type connCredentials struct {
 }
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	raw = rawio.Wrap(raw)
 	c := &conn{
 		Conn:            raw,
 		in:              readBuffer{source: raw},
@@ -135,7 +133,7 @@ func (c *conn) Read(p []byte) (int, error) {
 
 // CloseWrite lets a failed TLS handshake deliver its alert before the connection is closed.
 func (c *conn) CloseWrite() error {
-	if tcp, ok := c.Conn.(interface{ CloseWrite() error }); ok {
+	if tcp, ok := c.Conn.(*net.TCPConn); ok {
 		return tcp.CloseWrite()
 	}
 	return errors.ErrUnsupported

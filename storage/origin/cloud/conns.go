@@ -14,8 +14,6 @@ import (
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/kvd-io/kvd/internal/rawio"
 )
 
 const (
@@ -111,7 +109,6 @@ func (p *connPool) dial(ctx context.Context, u *url.URL) (*pooledConn, error) {
 	if err != nil {
 		return nil, err
 	}
-	conn = rawio.Wrap(conn)
 	if u.Scheme == "https" {
 		config := cmp.Or(p.transport.TLSClientConfig.Clone(), &tls.Config{})
 		config.ServerName = cmp.Or(config.ServerName, u.Hostname())
