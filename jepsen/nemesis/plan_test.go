@@ -26,7 +26,7 @@ func TestSeedsGiveTheSamePlan(t *testing.T) {
 }
 
 func TestPlanCoversEveryKind(t *testing.T) {
-	lanes := Plan(7, Kinds(), 8*time.Minute, 5, 1)
+	lanes := Plan(7, append(Kinds(), lossKinds...), 8*time.Minute, 5, 1)
 	require.NotEmpty(t, lanes[0])
 	require.NotEmpty(t, lanes[1])
 	require.NotEmpty(t, lanes[2])

@@ -28,6 +28,7 @@ var layers = map[string][]string{
 		"catalog", "cache", "revision", "writeback", "state",
 		"sweeper", "quota", "controller", "grpcapi",
 	},
+	"cmd/kvd-csi": {"link", "mounter", "plugin"},
 	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",
 		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }

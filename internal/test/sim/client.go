@@ -24,7 +24,7 @@ const (
 	// These timeouts are not whole milliseconds, so they never expire at the same instant as
 	// another timer. The runtime fires simultaneous timers in random order.
 	callTimeout    = 80*time.Millisecond + 137*time.Microsecond // per operation
-	writeTimeout   = 3 * callTimeout                            // in a writable namespace, where a write takes more requests
+	writeTimeout   = 3 * callTimeout                            // a writable namespace takes more requests
 	connectTimeout = 15*time.Millisecond + 311*time.Microsecond
 )
 
