@@ -2,6 +2,7 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -289,16 +290,17 @@ func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
 		Logger:     n.log,
 	})
 	n.integrity, err = integrity.Open(integrity.Config{
-		FS:       n.cfg.FS,
-		Dir:      n.cfg.DataDir,
-		Engine:   n.engine,
-		Alarm:    n.corruption,
-		Members:  n.members,
-		Replicas: n.replicas,
-		Dial:     n.peers.ConnTo,
-		Life:     n.life,
-		Logger:   n.log,
-		Metrics:  n.metrics.registry,
+		FS:          n.cfg.FS,
+		Dir:         n.cfg.DataDir,
+		Engine:      n.engine,
+		ScrubPieces: func(ctx context.Context) (int, error) { return n.pieces.Scrub(ctx, nil) },
+		Alarm:       n.corruption,
+		Members:     n.members,
+		Replicas:    n.replicas,
+		Dial:        n.peers.ConnTo,
+		Life:        n.life,
+		Logger:      n.log,
+		Metrics:     n.metrics.registry,
 	})
 	return err
 }

@@ -179,7 +179,10 @@ func (c *Core) RepairPieces(ctx context.Context) error { return c.n.keeper.Repai
 func (c *Core) SweepCopies(ctx context.Context) error { return c.n.holder.Sweep(ctx) }
 
 // ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
-func (c *Core) ScrubCopies(ctx context.Context) error { return c.n.pieces.Scrub(ctx, nil) }
+func (c *Core) ScrubCopies(ctx context.Context) error {
+	_, err := c.n.pieces.Scrub(ctx, nil)
+	return err
+}
 
 // Pieces returns the records of all pieces in the local replica of a shard, which must exist.
 func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {

@@ -209,6 +209,23 @@ func TestDamagedCopiesYieldAnIntactOne(t *testing.T) {
 	})
 }
 
+func TestVerifyFindsADamagedCopy(t *testing.T) {
+	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
+		w.writeFrom(0, "k", randomValue(smallPiece))
+		path := w.copyFiles(0)[0]
+		data, err := os.ReadFile(path)
+		require.NoError(t, err)
+		data[5000] ^= 1
+		require.NoError(t, os.WriteFile(path, data, 0o600))
+
+		verification, err := w.admin.Verify(w.ctx)
+		require.NoError(t, err)
+		require.NotEmpty(t, verification.Findings)
+		require.Contains(t, fmt.Sprint(verification.Findings), "damaged copies of pieces: 1")
+		within(t, 2*time.Minute, "the copy to be replaced", func() bool { return !slices.Contains(w.copyFiles(0), path) })
+	})
+}
+
 func TestOnlyTheWriterAddsChunks(t *testing.T) {
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		writer, err := w.dialFrom(0).Create(w.ctx, []byte("k"))

@@ -211,7 +211,8 @@ func TestTwoDamagedCopiesMakeAnIntactOne(t *testing.T) {
 			require.NoError(t, err)
 			data[i*(len(data)-1)] ^= 1 // in the first chunk, or the last
 			require.NoError(t, os.WriteFile(path, data, 0o600))
-			require.NoError(t, w.nodes[i].pieces.Scrub(w.ctx, nil))
+			_, scrubErr := w.nodes[i].pieces.Scrub(w.ctx, nil)
+			require.NoError(t, scrubErr)
 		}
 		within(t, time.Minute, "new copies", func() bool {
 			p := w.records()[0]

@@ -211,9 +211,9 @@ func (s *Store) verify(ctx context.Context, e *entry, contents Contents, pace fu
 	return nil
 }
 
-// Scrub verifies all sealed copies. Confirm fails for those that are damaged. pace, if not nil, is called
-// with the size in bytes of each read. Scrub returns an error only if ctx is done.
-func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) error {
+// Scrub verifies all sealed copies, and counts those that are damaged. Confirm fails for them. pace, if not
+// nil, is called with the size in bytes of each read. Scrub returns an error only if ctx is done.
+func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int, err error) {
 	for _, f := range s.Files() {
 		e := s.entry(f.ID)
 		if e == nil || !f.Sealed() {
@@ -221,11 +221,15 @@ func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) error {
 		}
 		err := s.verify(ctx, e, f.Contents, pace)
 		if ctx.Err() != nil {
-			return ctx.Err()
+			return damaged, ctx.Err()
 		}
-		if err != nil && !errors.Is(err, errStalled) {
-			s.suspect(e, err)
+		if err == nil || errors.Is(err, errStalled) {
+			continue
+		}
+		s.suspect(e, err)
+		if e.suspect.Load() { // otherwise it has just been removed
+			damaged++
 		}
 	}
-	return nil
+	return damaged, nil
 }

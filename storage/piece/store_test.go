@@ -211,7 +211,8 @@ func TestDamage(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, damage(slices.Clone(intact)), 0o600))
 
 		before := s.Generation()
-		require.NoError(t, s.Scrub(t.Context(), nil))
+		_, scrubErr := s.Scrub(t.Context(), nil)
+		require.NoError(t, scrubErr)
 		require.NotEqual(t, before, s.Generation(), name)
 		require.ErrorIs(t, s.confirm(p), ErrDamaged, name)
 		require.ErrorIs(t, s.read(p, 1, 0, layout.ChunkSize), ErrDamaged, name)

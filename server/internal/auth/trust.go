@@ -55,9 +55,9 @@ func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
 func (t *Trust) Holds() bool { return t.now() < t.deadline() || t.confirm() }
 
 // Deadline returns when the node stops accepting its tokens, in Unix milliseconds. It returns zero if
-// they are current.
+// they are current, or if the node is new and has none yet.
 func (t *Trust) Deadline() int64 {
-	if t.confirm() {
+	if t.confirm() || t.confirmed.Load() == 0 {
 		return 0
 	}
 	return t.deadline()

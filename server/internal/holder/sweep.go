@@ -59,7 +59,8 @@ func (s *Service) RunScrubber(ctx context.Context) {
 	pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes)*time.Second/scrubRate) }
 	for {
 		start := time.Now()
-		if s.cfg.Store.Scrub(ctx, pace) != nil || !syncutil.Sleep(ctx, scrubInterval-time.Since(start)) {
+		_, err := s.cfg.Store.Scrub(ctx, pace) // the store logs damage, and repair replaces it
+		if err != nil || !syncutil.Sleep(ctx, scrubInterval-time.Since(start)) {
 			return
 		}
 	}

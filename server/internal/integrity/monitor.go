@@ -55,16 +55,18 @@ type Replicas interface {
 
 // Config configures a Monitor.
 type Config struct {
-	FS       vfs.FS
-	Dir      string // the data directory
-	Engine   *engine.Engine
-	Alarm    *Alarm
-	Members  Members
-	Replicas Replicas
-	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
-	Life     *lifecycle.State
-	Logger   *slog.Logger
-	Metrics  prometheus.Registerer
+	FS     vfs.FS
+	Dir    string // the data directory
+	Engine *engine.Engine
+	// ScrubPieces verifies the node's copies of pieces and counts the damaged ones.
+	ScrubPieces func(context.Context) (int, error)
+	Alarm       *Alarm
+	Members     Members
+	Replicas    Replicas
+	Dial        func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Life        *lifecycle.State
+	Logger      *slog.Logger
+	Metrics     prometheus.Registerer
 }
 
 // Monitor implements kvdv1.IntegrityServer. It is safe for concurrent use.

@@ -3,6 +3,7 @@ package integrity
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -27,7 +28,12 @@ func (m *Monitor) Scrub(ctx context.Context, _ *kvdv1.ScrubRequest) (*kvdv1.Scru
 	case err != nil:
 		return nil, rpcerr.FromEngine(err)
 	}
-	return &kvdv1.ScrubResponse{}, nil
+	damaged, err := m.cfg.ScrubPieces(ctx)
+	if err != nil || damaged == 0 {
+		return &kvdv1.ScrubResponse{}, err
+	}
+	damage := fmt.Sprintf("damaged copies of pieces: %d; each is being replaced if another copy is intact", damaged)
+	return &kvdv1.ScrubResponse{Damage: damage}, nil
 }
 
 // PrepareHash implements kvdv1.IntegrityServer.

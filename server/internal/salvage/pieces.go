@@ -72,7 +72,7 @@ func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	defer store.Close()
-	if err := store.Scrub(ctx, nil); err != nil {
+	if _, err := store.Scrub(ctx, nil); err != nil {
 		return nil, 0, err
 	}
 	for _, f := range files {

@@ -97,7 +97,7 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
 		"namespace %s has lost %s: the origin does not have the data yet, and no node that answers has all of it; "+
-			"later changes are held back and new ones refused; start the nodes that are down, or stop the jobs and run "+
+			"later changes are held back and new ones refused; start any nodes that are down, or stop the jobs and run "+
 			"kvctl -n %[1]s resolve --rollback to return to what the origin has", u.name, keys)
 }
 
