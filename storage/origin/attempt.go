@@ -107,7 +107,10 @@ func (o *Origin) retry(ctx context.Context, op, probe operation) error {
 
 // jitter returns a number in [0, 1). It is seeded with the time, whose nanoseconds differ between callers
 // unless the clock is simulated, so that a simulation can be replayed.
-func jitter() float64 { return rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0)).Float64() }
+func jitter() float64 {
+	seed := uint64(time.Now().Nanosecond())
+	return rand.New(rand.NewPCG(seed, 0)).Float64()
+}
 
 // repeat makes attempts, with jittered exponential backoff, for as long as they fail with
 // ErrUnavailable and no outage has begun. It never repeats a write whose outcome is unknown.

@@ -11,7 +11,6 @@ import (
 	"unsafe"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/dustin/go-humanize"
 
 	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/fsutil"
@@ -129,8 +128,8 @@ func (s *Store) reserve(d *drive, id ID, w *writer) (*entry, error) {
 	case s.copies[id] != nil:
 		return nil, fs.ErrExist
 	case room < w.reserved:
-		return nil, fmt.Errorf("it has %s left beyond what is reserved, but a piece needs %s",
-			humanize.IBytes(uint64(max(room, 0))), humanize.IBytes(uint64(w.reserved)))
+		return nil, fmt.Errorf("it has %d bytes left beyond what is reserved, but a piece needs %d",
+			max(room, 0), w.reserved)
 	}
 	d.reserved.Add(w.reserved)
 	e := s.addLocked(id, d)

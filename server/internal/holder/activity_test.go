@@ -3,14 +3,15 @@ package holder
 import (
 	"context"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 func TestAwaitIdle(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
 		var a activity
 		wait := func() time.Duration {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

@@ -1,0 +1,391 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/app/health"
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func neverAnswer(ctx context.Context, _ string) error {
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+func failWith(err error) requestHook {
+	return func(context.Context, string) error { return origin.Answered(err) }
+}
+
+// A hookedStore is one node's way to a directory.
+type hookedStore struct {
+	dir  atomic.Pointer[string]
+	hook atomic.Pointer[requestHook]
+	// ignoresConditions makes exclusive writes replace what they find.
+	ignoresConditions atomic.Bool
+}
+
+func (s *hookedStore) define(name, dir string) origin.Store {
+	s.dir.Store(&dir)
+	return origin.Store{Name: name, URL: "file://" + dir + "/", Open: func(path string) (origin.Driver, error) {
+		return hookedDriver{store: s, path: path}, nil
+	}}
+}
+
+// hookedDriver implements what states and small uploads need, and the start of large ones.
+type hookedDriver struct {
+	origin.ReadOnly
+	store *hookedStore
+	path  string
+}
+
+func (d hookedDriver) begin(ctx context.Context, op string) (origin.Driver, error) {
+	if hook := d.store.hook.Load(); hook != nil && *hook != nil {
+		if err := (*hook)(ctx, op); err != nil {
+			return nil, err
+		}
+	}
+	return origin.DirStore("", *d.store.dir.Load()).Open(d.path)
+}
+
+func (hookedDriver) Close() error { return nil }
+
+func (d hookedDriver) Prepare(ctx context.Context) error {
+	dir, err := d.begin(ctx, "prepare")
+	if err != nil {
+		return err
+	}
+	return dir.Prepare(ctx)
+}
+
+func (d hookedDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	obj, _, err := d.Inspect(ctx, key)
+	return obj, err
+}
+
+func (d hookedDriver) Inspect(ctx context.Context, key string) (origin.Object, string, error) {
+	dir, err := d.begin(ctx, "stat "+key)
+	if err != nil {
+		return origin.Object{}, "", err
+	}
+	return dir.Inspect(ctx, key)
+}
+
+func (d hookedDriver) Read(ctx context.Context, r origin.Range) (origin.Object, io.ReadCloser, error) {
+	dir, err := d.begin(ctx, "read "+r.Key)
+	if err != nil {
+		return origin.Object{}, nil, err
+	}
+	return dir.Read(ctx, r)
+}
+
+func (d hookedDriver) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	dir, err := d.begin(ctx, "list "+d.path)
+	if err != nil {
+		return origin.Page{}, err
+	}
+	return dir.List(ctx, q)
+}
+
+func (d hookedDriver) Put(ctx context.Context, w origin.Write, data *origin.Payload) (string, error) {
+	dir, err := d.begin(ctx, "put "+w.Key)
+	if err != nil {
+		return "", err
+	}
+	if d.store.ignoresConditions.Load() {
+		current, _ := dir.Stat(ctx, w.Key)
+		w.Exclusive = false
+		w.Replaces = current.Version
+	}
+	// A request that has been sent arrives, however late.
+	return dir.Put(context.WithoutCancel(ctx), w, data)
+}
+
+func (d hookedDriver) Delete(ctx context.Context, key, version string) error {
+	dir, err := d.begin(ctx, "delete "+key)
+	if err != nil {
+		return err
+	}
+	return dir.Delete(ctx, key, version)
+}
+
+func (d hookedDriver) CreateUpload(ctx context.Context, w origin.Write) (string, error) {
+	dir, err := d.begin(ctx, "create "+w.Key)
+	if err != nil {
+		return "", err
+	}
+	return dir.CreateUpload(ctx, w)
+}
+
+func (d hookedDriver) PutPart(
+	ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload,
+) (string, error) {
+	dir, err := d.begin(ctx, "part "+u.Key)
+	if err != nil {
+		return "", err
+	}
+	return dir.PutPart(ctx, u, p, data)
+}
+
+// A site has the directories that outlive clusters: the store "files" with the origins "data" and "runs",
+// and the store "states".
+type site struct {
+	t             *testing.T
+	files, states string
+}
+
+func withSite(t *testing.T, f func(*testing.T, *site)) {
+	virtual(t, func(t *testing.T) {
+		s := &site{t: t, files: t.TempDir(), states: t.TempDir()}
+		for i := range 20 {
+			s.write(fmt.Sprint("data/train/", i), "sample")
+		}
+		f(t, s)
+	})
+}
+
+func (s *site) write(name, contents string) {
+	path := filepath.Join(s.files, name)
+	require.NoError(s.t, os.MkdirAll(filepath.Dir(path), 0o700))
+	require.NoError(s.t, os.WriteFile(path, []byte(contents), 0o600))
+}
+
+func (s *site) has(name string) bool {
+	_, err := os.Stat(filepath.Join(s.files, name))
+	return err == nil
+}
+
+// objects returns the paths of the files in a directory of the state "main", sorted.
+func (s *site) objects(dir string) []string {
+	paths, err := filepath.Glob(filepath.Join(s.states, "main", dir, "*"))
+	require.NoError(s.t, err)
+	return paths
+}
+
+// contents returns the visible files of all states.
+func (s *site) contents() map[string]string {
+	files := map[string]string{}
+	require.NoError(s.t, filepath.WalkDir(s.states, func(path string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() || strings.Contains(path, origin.UploadDir) {
+			return err
+		}
+		data, err := os.ReadFile(path)
+		files[path] = string(data)
+		return err
+	}))
+	return files
+}
+
+// stateCluster is a cluster of a site that requires tokens. By default it keeps the state "main".
+type stateCluster struct {
+	*testCluster
+	ctx           context.Context
+	files, states []hookedStore // by node
+	cfg           client.Config
+	admin         *admin.Client
+}
+
+// configure returns a cluster that has not been started.
+func (s *site) configure(nodes int, change ...func(*Config)) *stateCluster {
+	c := &stateCluster{
+		testCluster: newTestCluster(s.t, testConfigs(s.t, nodes, 2)),
+		ctx:         s.t.Context(),
+		files:       make([]hookedStore, nodes),
+		states:      make([]hookedStore, nodes),
+	}
+	auth := AuthConfig{
+		Mode:           AuthTokens,
+		RootTokenFile:  secretFile(s.t, writableRoot),
+		PeerSecretFile: secretFile(s.t, peerSecret),
+		AllowPlaintext: true,
+	}
+	c.cfg = client.Config{
+		Dialer:              testDial,
+		Transport:           client.TransportGRPC,
+		TokenFile:           auth.RootTokenFile,
+		AllowPlaintextToken: true,
+	}
+	for i := range c.cfgs {
+		cfg := &c.cfgs[i]
+		cfg.Auth = auth
+		cfg.DisableBalancing = true
+		cfg.State = "states/main"
+		cfg.Stores = []origin.Store{c.files[i].define("files", s.files), c.states[i].define("states", s.states)}
+		for _, f := range change {
+			f(cfg)
+		}
+		c.cfg.Endpoints = append(c.cfg.Endpoints, cfg.ListenAddr)
+	}
+	return c
+}
+
+func (s *site) start(nodes int, change ...func(*Config)) *stateCluster {
+	c := s.configure(nodes, change...)
+	c.run()
+	return c
+}
+
+// startFirst starts a cluster with the namespaces "data", whose head is tagged "v1", and "runs".
+func (s *site) startFirst(nodes int, change ...func(*Config)) *stateCluster {
+	c := s.start(nodes, change...)
+	c.create(admin.NamespaceSpec{Name: "data", Origin: "files/data"})
+	c.create(admin.NamespaceSpec{Name: "runs", Origin: "files/runs", Writable: true})
+	c.refreshAndTag("v1")
+	return c
+}
+
+func (c *stateCluster) run() {
+	c.t.Helper()
+	var all []int
+	for i := range c.states {
+		all = append(all, i)
+	}
+	c.mustStart(all...)
+	a, err := admin.Dial(c.cfg)
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { require.NoError(c.t, a.Close()) })
+	c.admin = a
+}
+
+func (c *stateCluster) create(spec admin.NamespaceSpec) {
+	c.t.Helper()
+	_, err := c.admin.CreateNamespace(c.ctx, spec)
+	require.NoError(c.t, err)
+}
+
+func (c *stateCluster) dialAs(namespace, token string) (*client.Client, error) {
+	cfg := c.cfg
+	cfg.Namespace = namespace
+	cfg.TokenFile = secretFile(c.t, token)
+	cl, err := client.Dial(c.ctx, cfg)
+	if err == nil {
+		c.t.Cleanup(func() { require.NoError(c.t, cl.Close()) })
+	}
+	return cl, err
+}
+
+func (c *stateCluster) dial(namespace string) *client.Client {
+	c.t.Helper()
+	cl, err := c.dialAs(namespace, writableRoot)
+	require.NoError(c.t, err)
+	return cl
+}
+
+func (c *stateCluster) refreshAndTag(tag string) (revision string) {
+	c.t.Helper()
+	data := c.dial("data")
+	_, err := data.Refresh(c.ctx, nil, client.RefreshOptions{})
+	require.NoError(c.t, err)
+	revision, err = data.Tag(c.ctx, tag, "")
+	require.NoError(c.t, err)
+	return revision
+}
+
+// requireSamples reads all of a revision of "data", and returns its ID.
+func (c *stateCluster) requireSamples(name string, count int) (revision string) {
+	c.t.Helper()
+	at, err := c.dial("data").At(c.ctx, name)
+	require.NoError(c.t, err)
+	c.requireEpoch(at, count)
+	return at.Revision()
+}
+
+func (c *stateCluster) requireEpoch(at *client.Client, count int) {
+	c.t.Helper()
+	for item, err := range at.List(c.ctx, nil) {
+		require.NoError(c.t, err)
+		require.Equal(c.t, "sample", string(item.Value))
+		count--
+	}
+	require.Zero(c.t, count)
+}
+
+func (c *stateCluster) save(runs *client.Client, key string) error {
+	_, err := runs.Put(c.ctx, []byte(key), []byte("checkpoint"))
+	return err
+}
+
+func (c *stateCluster) flush(runs *client.Client, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(c.ctx, limit)
+	defer cancel()
+	return runs.Flush(ctx, nil, nil)
+}
+
+// kill stops all nodes without any of the steps of a shutdown.
+func (c *stateCluster) kill() {
+	for i, n := range c.nodes {
+		if n != nil {
+			n.stopOnce.Do(func() {
+				n.life.StopStreams()
+				require.NoError(c.t, n.release())
+			})
+		}
+		c.stopNode(i)
+	}
+}
+
+// terminate stops all nodes at once, as a signal to a job does.
+func (c *stateCluster) terminate() {
+	var wg sync.WaitGroup
+	for i, n := range c.nodes {
+		wg.Go(func() {
+			assert.Empty(c.t, n.Flush(c.ctx, func(*kvdv1.Backlog) {}))
+			c.stopNode(i)
+		})
+	}
+	wg.Wait()
+}
+
+func setHook(stores []hookedStore, hook requestHook) {
+	for i := range stores {
+		stores[i].hook.Store(&hook)
+	}
+}
+
+func (c *stateCluster) reasons() (codes []health.Code, text string) {
+	report, err := c.admin.Report(c.ctx)
+	require.NoError(c.t, err)
+	for _, r := range health.Check(report, health.Limits{}).Reasons {
+		switch r.Code {
+		case health.StateFailing, health.AwaitingLease, health.Replaced, health.PossibleLoss:
+			codes = append(codes, r.Code)
+			text += r.Text + "\n"
+		}
+	}
+	slices.Sort(codes)
+	return codes, text
+}
+
+// awaitReasons waits until health reports exactly the given reasons about the state, in alphabetical order.
+func (c *stateCluster) awaitReasons(want ...health.Code) (text string) {
+	c.t.Helper()
+	var codes []health.Code
+	for range 100 {
+		if codes, text = c.reasons(); slices.Equal(codes, want) {
+			return text
+		}
+		time.Sleep(500 * time.Millisecond)
+	}
+	require.Equal(c.t, want, codes, text)
+	return text
+}
+
+func (c *stateCluster) holds() bool {
+	return c.nodes[0].link.Get().GetStanding() == kvdv1.StateLink_STANDING_HOLDER
+}
