@@ -261,15 +261,17 @@ bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 
 # bench ignores the status of each section, so that a failure does not lose the other results.
 # report.py fails if the results are incomplete.
-BENCH_SECTIONS ?= hosts ops load epoch s3 mount python
+BENCH_SECTIONS ?= hosts ops save load epoch s3 mount python
 BENCH_TIMEOUT  ?= 30m
+LOAD_SCENARIOS ?= samples,floor,large,reclaim,read,rename,memory,logs
 BENCH_RUN       = timeout --foreground --signal INT $(BENCH_TIMEOUT)
 # In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
 BENCH_UNSHARE   = $(if $(filter 0,$(shell id -u)),unshare --mount)
 BENCH_GO        = $(BENCH_RUN) bin/bench $1 --kvd-bin bin/kvd -o json $2 >docs/performance/$1.json
 bench_hosts     = $(call BENCH_GO,hosts,$(HOSTS_ARGS))
 bench_ops       = $(call BENCH_GO,ops,$(OPS_ARGS))
-bench_load      = $(call BENCH_GO,load,$(LOAD_ARGS))
+bench_save      = $(BENCH_RUN) bin/bench load --kvd-bin bin/kvd -o json --scenarios checkpoint >docs/performance/save.json
+bench_load      = $(call BENCH_GO,load,--scenarios $(LOAD_SCENARIOS) $(LOAD_ARGS))
 bench_epoch     = $(call BENCH_GO,epoch,$(EPOCH_ARGS))
 bench_s3        = $(call BENCH_GO,s3,$(S3_ARGS))
 bench_mount     = $(BENCH_UNSHARE) $(call BENCH_GO,mount,$(MOUNT_ARGS))

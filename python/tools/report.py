@@ -22,6 +22,7 @@ SECTIONS = {
     "python": "Python",
     "mount": "Mount",
     "s3": "S3 endpoint",
+    "save": "Checkpoints on one host",
     "load": "Bulk data",
     "ops": "Small operations",
 }
@@ -34,9 +35,9 @@ SUMMARY = {  # label: section, name and baseline of the result
     "Data 4 times memory, shared memory": ("epoch", "direct: larger than memory, shm", DIRECT),
     "Data 4 times memory, TCP": ("epoch", "direct: larger than memory, TCP", DIRECT),
     "Load a model, first time": ("epoch", "cold object through Python's open", DOWNLOAD),
-    "Load a checkpoint after a restart": ("load", "read a checkpoint back", DOWNLOAD),
-    "Save a checkpoint": ("load", "save a checkpoint from Python", UPLOAD),
-    "Save it and wait for the bucket": ("load", "save and flush a checkpoint", UPLOAD),
+    "Load a checkpoint after a restart": ("save", "read a checkpoint back", DOWNLOAD),
+    "Save a checkpoint": ("save", "save a checkpoint from Python", UPLOAD),
+    "Save it and wait for the bucket": ("save", "save and flush a checkpoint", UPLOAD),
     "Cached epoch, shared memory": ("epoch", "resident epoch over shm", "the page cache"),
     "Cached epoch, TCP": ("epoch", "resident epoch over TCP", "Valkey"),
 }
@@ -45,10 +46,10 @@ CHECKPOINT = {  # label: section and name of the result
     "All hosts save: time": ("hosts", "save, slow bucket: time"),
     "All hosts save: throughput": ("hosts", "save, slow bucket"),
     "Restore: bytes between hosts": ("hosts", "restore, slow bucket: bytes between hosts"),
-    "One host saves: throughput": ("load", "save a checkpoint from Python"),
-    "One host saves: what its disk allows": ("load", "floor: two copies on the disk"),
-    "One host saves: CPU of the nodes": ("load", "save a checkpoint: CPU, all nodes"),
-    "One host flushes: throughput": ("load", "flush a checkpoint"),
+    "One host saves: throughput": ("save", "save a checkpoint from Python"),
+    "One host saves: what its disk allows": ("save", "floor: two copies on the disk"),
+    "One host saves: CPU of the nodes": ("save", "save a checkpoint: CPU, all nodes"),
+    "One host flushes: throughput": ("save", "flush a checkpoint"),
 }
 BUCKET_LINKS = "slow", "fast"
 HOSTS_BASELINES = {"s3": "direct S3", "rclone": "rclone mount"}
