@@ -122,7 +122,8 @@ func testRefusals(t *testing.T, h *host) {
 func testClientVolume(t *testing.T, h *host) {
 	p := h.runPod(trainer, attributes{"client": "true"})
 	const kvctl = "KVD_CA=ca.crt KVD_TOKEN_FILE=token kvctl --transport shm "
-	require.Equal(t, "saved", p.run("test -S shm/*.sock; "+kvctl+"-n runs get d/model"))
+	// A fallback to another transport would print a warning.
+	require.Equal(t, "saved", p.run(kvctl+"-n runs get d/model"))
 	require.Contains(t, p.fail(kvctl+"-n default get x"), "service account team/trainer lacks")
 	p.renew(2 * time.Hour)
 	require.NoError(t, p.publish())

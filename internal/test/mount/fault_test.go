@@ -253,7 +253,10 @@ func TestBackground(t *testing.T) {
 	ns.put("f", "value")
 	dir := tempDir(t)
 	mount := func(source, dir string, args ...string) (string, error) {
-		cmd := exec.Command(kvdBin, append([]string{"mount", source, dir, ns.endpoints(), "--background"}, args...)...)
+		if !strings.Contains(source, "://") {
+			args = append(args, ns.endpoints())
+		}
+		cmd := exec.Command(kvdBin, append([]string{"mount", source, dir, "--background"}, args...)...)
 		cmd.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := cmd.CombinedOutput()
 		return string(out), err
