@@ -91,9 +91,13 @@ type embeddedNode struct {
 func (e *embeddedSettings) startForMount(
 	ctx context.Context, url string, point mount.Point, fs *mount.Config,
 ) (*embeddedNode, error) {
-	if dir, err := e.dataDir(url); err == nil && point.Covers(dir) {
+	s, err := e.nodeSettings(url) // which creates the directory, as Covers requires
+	if err != nil {
+		return nil, err
+	}
+	if point.Covers(s.DataDir) {
 		return nil, usageError{
-			fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", dir),
+			fmt.Errorf("open the cache in %s: it is inside the mount point; choose another with --cache-dir", s.DataDir),
 		}
 	}
 	// The kernel caches what the client has cached, so each gets half of the time.
