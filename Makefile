@@ -35,7 +35,7 @@ PKGS        ?= work
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
 # These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
 RACE_LARGE  ?= ./server ./server/internal/writeback ./storage/arena ./storage/engine ./storage/origin/cloud
-RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|Readers|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring)
+RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring)
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
 RDMA_PKGS   ?= ./rdma/verbs/... ./app/doctor ./internal/test/e2e
