@@ -31,7 +31,11 @@ func (r *run) mountOrigin() error {
 	}
 	r.origins = map[uint64]*s3test.Server{}
 	for _, n := range r.env.Nodes {
-		dir, err := r.origin().Mount(n.ID)
+		mount := n.ID
+		if r.losesNodes() { // a successor refuses a state whose origins are at other paths
+			mount = 1
+		}
+		dir, err := r.origin().Mount(mount)
 		if err != nil {
 			return err
 		}
