@@ -238,6 +238,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cluster_DropNamespace_FullMethodName:   operators,
 	kvdv1.Cluster_TransferLeader_FullMethodName:  operators,
 	kvdv1.Cluster_CreateToken_FullMethodName:     operators,
+	kvdv1.Cluster_GrantAccount_FullMethodName:    operators,
 	kvdv1.Cluster_ListTokens_FullMethodName:      operators,
 	kvdv1.Cluster_RevokeToken_FullMethodName:     operators,
 	kvdv1.Cluster_Members_FullMethodName:         operators,
@@ -541,6 +542,8 @@ func callMethod(
 		_, err = cluster.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 99, ToNode: 1})
 	case kvdv1.Cluster_CreateToken_FullMethodName:
 		_, err = cluster.CreateToken(ctx, &kvdv1.CreateTokenRequest{Name: "x"})
+	case kvdv1.Cluster_GrantAccount_FullMethodName:
+		_, err = cluster.GrantAccount(ctx, &kvdv1.GrantAccountRequest{})
 	case kvdv1.Cluster_ListTokens_FullMethodName:
 		_, err = cluster.ListTokens(ctx, &kvdv1.ListTokensRequest{})
 	case kvdv1.Cluster_RevokeToken_FullMethodName:

@@ -246,6 +246,7 @@ func TestReplacedClusterUploadsNothing(t *testing.T) {
 func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
+		time.Sleep(2 * time.Minute) // it saves when its tokens were current
 		old.kill()
 		s.start(1).awaitReasons()
 		old.run()
