@@ -19,7 +19,7 @@ from urllib.request import Request, urlopen
 
 TUTORIAL = Path(__file__).resolve().parents[2] / "docs/guides/tutorial.md"
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-DIRECTORY_URL = "file://$PWD/bucket"
+SET_BUCKET = "export BUCKET=file://$PWD/bucket\n"
 # Omissions, revision IDs, losses, sizes and the reader's home directory.
 VARIES = re.compile(r"\s*\.\.\.|\b[0-9a-f]{16}\b|(?<=loss )[\d.]+|\d+(?= KiB)|/home/ada")
 TIMEOUT_SECONDS = 180
@@ -111,8 +111,8 @@ def main():
     args = parser.parse_args()
     blocks = BLOCK.findall(TUTORIAL.read_text())
     # Otherwise a change of the tutorial's form could leave nothing to run, or no use for --s3.
-    if not any(language == "console" and DIRECTORY_URL in block for _, language, block in blocks):
-        sys.exit(f"{TUTORIAL} has no console block that names {DIRECTORY_URL}")
+    if not any(SET_BUCKET in block for _, _, block in blocks):
+        sys.exit(f"{TUTORIAL} has no block with the line {SET_BUCKET}")
     for name in list(os.environ):
         if name.startswith(("KVD_", "AWS_", "XDG_")) or name.upper().endswith("_PROXY"):
             del os.environ[name]
@@ -121,6 +121,7 @@ def main():
         os.environ["HOME"] = home
         os.chdir(home)
         bucket = Bucket(stack, args.s3) if args.s3 else None
+        os.environ["BUCKET"] = bucket.URL if bucket else f"file://{home}/bucket"
         for marker, language, block in blocks:
             if marker.startswith("file: "):
                 Path(marker.removeprefix("file: ")).write_text(block)
@@ -129,7 +130,6 @@ def main():
             for command, shown in steps(block):
                 if bucket:
                     bucket.sync()
-                    command = command.replace(DIRECTORY_URL, bucket.URL)
                 if marker == "test: background":
                     stack.enter_context(in_background(command, shown))
                 else:
