@@ -36,7 +36,9 @@ func TestServiceAccount(t *testing.T) {
 
 	testutil.ReplaceFile(t, c.config.TokenFile, []byte(c.issuer.Token("team/job", time.Now().Add(-time.Hour))))
 	testutil.Eventually(t, "the gateway uses the new token", func() bool {
-		return sidecar.put("store", "key", nil) != nil
+		// A put would use the open stream, which outlives its token.
+		_, err := sidecar.ListObjectsV2(t.Context(), &s3.ListObjectsV2Input{Bucket: aws.String("store")})
+		return err != nil
 	})
 }
 

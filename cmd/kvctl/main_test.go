@@ -95,7 +95,11 @@ func newFakeNode(t *testing.T) *fakeNode {
 }
 
 func injectedError(code codes.Code, why kvdv1.ErrorDetail_Reason) error {
-	st, err := status.New(code, "injected failure").WithDetails(&kvdv1.ErrorDetail{Reason: why})
+	return errorWith(code, &kvdv1.ErrorDetail{Reason: why})
+}
+
+func errorWith(code codes.Code, detail *kvdv1.ErrorDetail) error {
+	st, err := status.New(code, "injected failure").WithDetails(detail)
 	if err != nil {
 		panic(err)
 	}
@@ -197,7 +201,8 @@ func (n *fakeNode) Import(_ context.Context, req *kvdv1.ImportRequest) (*kvdv1.I
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.diskFull {
-		return nil, injectedError(codes.ResourceExhausted, kvdv1.ErrorDetail_REASON_READ_ONLY)
+		detail := &kvdv1.ErrorDetail{Reason: kvdv1.ErrorDetail_REASON_READ_ONLY, RetryAfterMs: 100}
+		return nil, errorWith(codes.ResourceExhausted, detail)
 	}
 	if n.failImportAt == 1 {
 		return nil, injectedError(codes.InvalidArgument, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT)
