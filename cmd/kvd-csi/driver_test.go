@@ -106,6 +106,7 @@ func testRefusals(t *testing.T, h *host) {
 		{trainer, attributes{"namespace": "file:///etc"}, codes.InvalidArgument, "invalid namespace"},
 		{trainer, attributes{"namespace": "runs", "prefix": "a://b"}, codes.InvalidArgument, "invalid prefix"},
 		{trainer, attributes{"namespace": "runs", "client": "true"}, codes.InvalidArgument, "second volume"},
+		{trainer, attributes{"client": "true"}, codes.InvalidArgument, "set readOnly: true"},
 		{trainer, nil, codes.InvalidArgument, `"namespace" is missing`},
 	} {
 		err := h.newPod(c.account, c.attributes).publish()
@@ -120,7 +121,7 @@ func testRefusals(t *testing.T, h *host) {
 }
 
 func testClientVolume(t *testing.T, h *host) {
-	p := h.runPod(trainer, attributes{"client": "true"})
+	p := h.runClientPod(trainer)
 	const kvctl = "KVD_CA=ca.crt KVD_TOKEN_FILE=token kvctl --transport shm "
 	// A fallback to another transport would print a warning.
 	require.Equal(t, "saved", p.run(kvctl+"-n runs get d/model"))
@@ -332,7 +333,7 @@ func TestCacheNodeAcceptsServiceAccounts(t *testing.T) {
 	added, err := h.cluster.JoinCache(t.Context(), 1)
 	require.NoError(t, err)
 	get := "KVD_TOKEN_FILE=token kvctl -n data get train/a --endpoints " + added[0].Address
-	p := h.runPod("team/late", attributes{"client": "true"})
+	p := h.runClientPod("team/late")
 	require.Contains(t, p.fail(get), "team/late has no grants")
 	h.kvctl("grant", "team/late", "data:read")
 	testutil.Eventually(t, "the cache node has the grant", func() bool { return p.start(get).wait() == 0 })

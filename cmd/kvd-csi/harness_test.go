@@ -289,6 +289,14 @@ func (h *host) runPod(account string, a attributes) *pod {
 	return p
 }
 
+func (h *host) runClientPod(account string) *pod {
+	h.t.Helper()
+	p := h.newPod(account, attributes{"client": "true"})
+	p.readOnly = true
+	require.NoError(h.t, p.publish())
+	return p
+}
+
 func (p *pod) renew(lifetime time.Duration) {
 	p.expires = time.Now().Add(lifetime)
 	p.token = p.h.issuer.Token(p.account, p.expires)

@@ -32,4 +32,5 @@ spec:
     - name: kvd
       csi:
         driver: csi.kvd.io
+        readOnly: true
         volumeAttributes: { client: "true" }

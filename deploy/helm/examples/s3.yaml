@@ -47,6 +47,7 @@ spec:
     - name: kvd
       csi:
         driver: csi.kvd.io
+        readOnly: true
         volumeAttributes: { client: "true" }
     - name: kvd-s3
       emptyDir: { medium: Memory }

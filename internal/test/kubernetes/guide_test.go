@@ -148,7 +148,13 @@ func (s *story) refusePods(t *testing.T) {
 	// The socket of a node is no way around the grants.
 	s.await(t, "kubectl -n team get pod python -o jsonpath={.status.phase}", "Failed")
 	require.Contains(t, s.run(t, "kubectl -n team logs python"), "DeniedError")
-	s.run(t, "kubectl -n team delete job/stranger job/typo pod/python --cascade=foreground")
+
+	// Nor can the user who owns the sockets replace one, although subPath makes a writable bind mount.
+	s.applyExample(t, "python.yaml", "name: python\n", "name: intruder\n", "runAsUser: 1000", "runAsUser: 7400",
+		"/run/kvd }", "/run/kvd, subPath: shm }", "import kvd", `open("/run/kvd/forged.sock", "w")`)
+	s.await(t, "kubectl -n team get pod intruder -o jsonpath={.status.phase}", "Failed")
+	require.Contains(t, s.run(t, "kubectl -n team logs intruder"), "Read-only file system")
+	s.run(t, "kubectl -n team delete job/stranger job/typo pod/python pod/intruder --cascade=foreground")
 }
 
 // runSanity skips the cases that create volumes, which a driver without a controller cannot.

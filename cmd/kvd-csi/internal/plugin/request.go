@@ -75,11 +75,17 @@ func parseRequest(req *csi.NodePublishVolumeRequest, audience string) (volume, e
 	if err := v.setAttributes(attributes); err != nil {
 		return volume{}, err
 	}
+	// A container's mount is read-only only if the kubelet asks for that: subPath and runc 1.2 both clear the
+	// flag of a bind mount. A pod could then replace a node's socket, or plant a link where the plugin writes.
+	// A mount of files is safe, because its file system is read-only too.
+	if v.Client && !req.GetReadonly() {
+		return volume{}, errors.New(`the attribute "client" needs a read-only volume; set readOnly: true on the volume`)
+	}
 	switch capability.GetAccessMode().GetMode() {
 	case csi.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY, csi.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY:
 		v.Spec.ReadOnly = true
 	default:
-		v.Spec.ReadOnly = req.GetReadonly() || v.Spec.Revision != "" || v.Client
+		v.Spec.ReadOnly = req.GetReadonly() || v.Spec.Revision != ""
 	}
 	return v, nil
 }
