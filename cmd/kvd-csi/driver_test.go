@@ -227,6 +227,26 @@ func TestUpgradeOfBoth(t *testing.T) {
 	require.Equal(t, "new", idle.run("cat model"))
 }
 
+func TestStoppingMounterServesWithoutPlugin(t *testing.T) {
+	testutil.Slow(t)
+	h := startHost(t, 1)
+	h.runPod(trainer, runs) // this idle mount shows when the mounter gives up its first attempt to exit
+	writing := h.runPod(trainer, runs)
+	writer := startWriter(writing, "model", h.path("release"))
+	h.mounter.signal(syscall.SIGTERM)
+	h.mounter.awaitLog("msg=resumed")
+	h.plugin.kill()
+
+	writeFile(t, h.path("release"), "")
+	require.Zero(t, writer.wait(), writer.log())
+	testutil.Eventually(t, "the writer's mount is served again", func() bool {
+		return strings.Count(h.mounter.log(), "msg=resumed") == 2
+	})
+	require.Equal(t, "new", writing.run("cat model"))
+	h.startPlugin()
+	require.Zero(t, h.mounter.wait())
+}
+
 func TestPodCanAlwaysBeDeleted(t *testing.T) {
 	testutil.Slow(t)
 	h := startHost(t, 1)

@@ -252,27 +252,41 @@ func (m *mounter) endLocked(e *entry, cause error) {
 }
 
 // handOver returns once all mounts are paused and the plugin holds them. A program that keeps a file open
-// for writing postpones that, and all mounts are served in the meantime.
+// for writing postpones that, as does the lack of a plugin, and all mounts are served in the meantime.
 func (m *mounter) handOver() {
-	forever := context.Background()
 	for {
 		m.cfg.Logger.Info("stopping once the plugin holds all mounts, and no file is being written")
-		m.await(forever, m.heldLocked)
 		// Only writable mounts can be slow to pause, so the others need not wait for them.
-		writable := func(e *entry) bool { return !e.spec.ReadOnly }
-		if m.pause(writable) && m.pause(anyMount) && m.exit() {
+		if m.held() && m.pause(writableMount) && m.pause(anyMount) && m.exit() {
 			return
 		}
 		var busy []*entry
 		m.update(func() { busy = m.resumeLocked() })
-		m.await(forever, func() bool {
-			free := func(e *entry) bool { return e.paused || e.ctx.Err() != nil }
-			return len(busy) == 0 || slices.ContainsFunc(busy, free)
-		})
+		m.await(context.Background(), func() bool { return m.mayRetryLocked(busy) })
 	}
 }
 
+// mayRetryLocked reports whether it is time for the next attempt to exit. A busy mount pauses whenever it
+// can, and must then be served again even if there is no plugin.
+func (m *mounter) mayRetryLocked(busy []*entry) bool {
+	if len(busy) == 0 {
+		return m.heldLocked()
+	}
+	return slices.ContainsFunc(busy, func(e *entry) bool {
+		ended := m.mounts[e.id] != e
+		return e.paused || ended
+	})
+}
+
+func writableMount(e *entry) bool { return !e.spec.ReadOnly }
+
 func anyMount(*entry) bool { return true }
+
+func (m *mounter) held() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.heldLocked()
+}
 
 // heldLocked reports whether every mount would outlive this process.
 func (m *mounter) heldLocked() bool {
