@@ -42,11 +42,12 @@ spec:
       automountServiceAccountToken: false
       # A mount must see a writer's process to tell whether it finished or was killed.
       hostPID: true
-      # On SIGTERM, each waits until the other holds the mounts.
-      terminationGracePeriodSeconds: 600
+      # On SIGTERM, each waits until the other holds the mounts, and the mounter until no file is being written.
+      # Killing it would fail the host's jobs, so a week allows for a long job, or an image that cannot be pulled.
+      terminationGracePeriodSeconds: 604800
       containers:
         - name: {{ $component }}
-          image: {{ quote $.Values.image }}
+          image: {{ include "kvd.image" $ }}
           command:
             - kvd-csi
             - {{ $component }}
