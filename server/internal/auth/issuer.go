@@ -209,7 +209,9 @@ func (i *Issuer) get(ctx context.Context, path string, document any) error {
 		trust.RootCAs.AppendCertsFromPEM([]byte(ca))
 	}
 	// Unlike a client, a transport follows no redirect, which could lead to plain HTTP.
-	resp, err := (&http.Transport{TLSClientConfig: trust, DisableKeepAlives: true}).RoundTrip(req)
+	transport := &http.Transport{TLSClientConfig: trust, DisableKeepAlives: true}
+	defer transport.CloseIdleConnections() // a handshake would otherwise outlast its request
+	resp, err := transport.RoundTrip(req)
 	if err != nil {
 		return fmt.Errorf("get %s: %w", url, err)
 	}

@@ -1,8 +1,11 @@
 package auth
 
 import (
+	"context"
 	"encoding/base64"
+	"io"
 	"log/slog"
+	"net"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +17,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/issuer"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/rpcerr"
 )
 
@@ -133,4 +137,34 @@ func TestIssuerOutlastsOutageAndRestart(t *testing.T) {
 
 	// The saved keys are not those of another cluster.
 	requireReason(t, loadIssuer(issuer.Start(t), disk), known, tryAgain)
+}
+
+func TestIssuerOutlastsHungServer(t *testing.T) {
+	s := issuer.Start(t)
+	i := loadIssuer(s, vfs.NewMem())
+	require.NoError(t, i.refresh(t.Context()))
+	hung, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer func() { _ = hung.Close() }()
+	i.cfg.URL = "https://" + hung.Addr().String()
+
+	ctx, giveUp := context.WithCancel(t.Context())
+	defer giveUp()
+	result := make(chan error, 1)
+	go func() { result <- i.refresh(ctx) }()
+	conn, err := hung.Accept()
+	require.NoError(t, err)
+	defer func() { _ = conn.Close() }()
+
+	expiry := time.Now().Add(time.Hour)
+	requireAccepted(t, i, s.Token("team/trainer", expiry))
+	s.AddKey()
+	requireReason(t, i, s.Token("team/trainer", expiry), tryAgain)
+
+	giveUp()
+	require.Error(t, <-result)
+	require.NotEmpty(t, i.Fault())
+	require.NoError(t, conn.SetDeadline(time.Now().Add(testutil.WaitTimeout)))
+	_, err = io.Copy(io.Discard, conn)
+	require.NoError(t, err, "each attempt must close its connection")
 }
