@@ -70,7 +70,7 @@ func readSetup(in io.Reader) (setup, error) {
 			Origin   string
 			Writable bool
 		}
-		Grants map[string][]string
+		Grants yaml.Node // unlike a map, it tells an empty "grants:" from none
 	}
 	decoder := yaml.NewDecoder(in)
 	decoder.KnownFields(true)
@@ -82,10 +82,15 @@ func readSetup(in io.Reader) (setup, error) {
 		ns := file.Namespaces[name]
 		s.namespaces = append(s.namespaces, admin.NamespaceSpec{Name: name, Origin: ns.Origin, Writable: ns.Writable})
 	}
-	if file.Grants != nil {
-		s.grants = map[string][]admin.Grant{}
+	if file.Grants.IsZero() {
+		return s, nil
 	}
-	for account, texts := range file.Grants {
+	var byAccount map[string][]string
+	if err := file.Grants.Decode(&byAccount); err != nil {
+		return setup{}, usagef("read the grants: %w", err)
+	}
+	s.grants = map[string][]admin.Grant{}
+	for account, texts := range byAccount {
 		for _, text := range texts {
 			grant, err := parseGrant(text)
 			if err != nil {
@@ -132,12 +137,14 @@ func (s setup) setGrants(ctx context.Context, a *admin.Client) error {
 		return err
 	}
 	changes := s.grantChanges(tokens)
+	// A mistake in one account must not delay the revocations of the others.
+	var errs []error
 	for _, account := range slices.Sorted(maps.Keys(changes)) {
 		if _, err := a.GrantAccount(ctx, account, changes[account]...); err != nil {
-			return err
+			errs = append(errs, fmt.Errorf("set the grants of %s: %w", account, err))
 		}
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
 // grantChanges returns what to pass to GrantAccount for each service account, given the cluster's tokens.

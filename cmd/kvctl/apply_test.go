@@ -20,6 +20,7 @@ func TestApplyRevokesOnlyUnlistedGrantsOfAccounts(t *testing.T) {
 	for file, want := range map[string]map[string][]admin.Grant{
 		`namespaces: {}`:               nil,
 		`grants: {}`:                   {"team/x": {{Namespace: "a"}, {Namespace: "b"}}, "team/y": {{Namespace: "b"}}},
+		`grants:`:                      {"team/x": {{Namespace: "a"}, {Namespace: "b"}}, "team/y": {{Namespace: "b"}}},
 		`grants: {team/x: ["a:read"]}`: {"team/x": {readA, {Namespace: "b"}}, "team/y": {{Namespace: "b"}}},
 	} {
 		s, err := readSetup(strings.NewReader(file))
@@ -33,6 +34,7 @@ func TestApplyRejectsBadFiles(t *testing.T) {
 		``,
 		`grant: {}`,
 		`namespaces: {a: {writeable: true}}`,
+		`grants: [team/x]`,
 		`grants: {team/x: ["a"]}`,
 		`grants: {team/x: ["a:read", "a:write"]}`,
 	} {

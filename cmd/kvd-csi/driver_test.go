@@ -73,8 +73,11 @@ func TestVolumes(t *testing.T) {
 	require.Equal(t, "a\nb\n", first.run("ls"))
 	require.Equal(t, "a\nb\nc\n", later.run("ls"))
 
-	// No pod joins a mount after a revocation.
-	h.kvctl("grant", "other/trainer", "data:none")
+	// No pod joins a mount after a revocation, which a mistake elsewhere in the file does not prevent.
+	writeFile(t, h.path("setup.yaml"), `grants: {Invalid: ["data:read"], team/trainer: ["data:read", "runs:read,write"]}`)
+	out, err := h.tryKvctl("apply", h.path("setup.yaml"))
+	require.Error(t, err)
+	require.Contains(t, out, "set the grants of Invalid")
 	require.Equal(t, codes.PermissionDenied, status.Code(h.newPod("other/trainer", later.attributes).publish()))
 
 	for _, p := range []*pod{first, first, writer, tenant, otherWriter, later} {
