@@ -1,6 +1,7 @@
 # docs/guides/kubernetes.md explains the usual settings.
 
-# Required: an image built from deploy/Dockerfile, such as registry.example.com/kvd:v1.
+# An image built from deploy/Dockerfile, such as registry.example.com/kvd:v1. A released chart defaults to the
+# image of its release. A clone of the repository has no default.
 image: ""
 imagePullSecrets: []
 

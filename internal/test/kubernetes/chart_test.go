@@ -66,6 +66,9 @@ func TestChartOptions(t *testing.T) {
 	require.NotContains(t, idle, "args:")
 	require.NotContains(t, idle, "livenessProbe", "a failing probe would interrupt the recovery")
 
+	sh.run(t, "helm package deploy/helm/kvd --version 1.2.3 --app-version 1.2.3")
+	require.Contains(t, sh.run(t, "helm template kvd kvd-1.2.3.tgz"), `image: "ghcr.io/kvd-io/kvd:1.2.3"`)
+
 	managed := sh.run(t, template+"--set certManager.issuerRef.name=ca")
 	require.Contains(t, managed, "secretName: kvd-tls")
 	require.NotContains(t, managed, "tls.key: ")

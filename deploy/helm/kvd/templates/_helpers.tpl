@@ -20,6 +20,11 @@ labels:
   helm.sh/chart: {{ $.Chart.Name }}-{{ $.Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{/* Only a released chart has an appVersion, and so an image of its own. */}}
+{{- define "kvd.image" -}}
+{{ .Values.image | default (print "ghcr.io/kvd-io/kvd:" .Chart.AppVersion) | quote }}
+{{- end }}
+
 {{/* The name of the servers' service. All nodes are verified under it, because the address of a cache
 node changes with its pod. */}}
 {{- define "kvd.serverName" -}}

@@ -25,7 +25,7 @@ securityContext:
 initContainers:
   # The kubelet creates a host's directories as root and does not apply fsGroup to them.
   - name: chown
-    image: {{ quote $.Values.image }}
+    image: {{ include "kvd.image" $ }}
     command: [chown, "7400:7400"{{ range $hostMounts }}, {{ .mountPath }}{{ end }}]
     securityContext:
       runAsNonRoot: false
@@ -36,7 +36,7 @@ initContainers:
     volumeMounts: {{ toJson $hostMounts }}
 containers:
   - name: kvd
-    image: {{ quote $.Values.image }}
+    image: {{ include "kvd.image" $ }}
     {{- if .idle }}
     command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
     {{- else }}

@@ -22,7 +22,7 @@ spec:
         {{- include "kvd.unprivilegedPod" $ | nindent 8 }}
       containers:
         - name: setup
-          image: {{ quote .Values.image }}
+          image: {{ include "kvd.image" $ }}
           command:
             - sh
             - -c

@@ -5,7 +5,7 @@
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $.Release.Name) }}
   {{- fail "the release name must start with a letter and have at most 52 letters, digits and hyphens" }}
 {{- end }}
-{{- if not .image }}
+{{- if not (or .image $.Chart.AppVersion) }}
   {{- fail "image is required: build deploy/Dockerfile, push it, and pass --set image=REGISTRY/kvd:TAG" }}
 {{- end }}
 {{- if and .credentialsSecret .certManager.issuerRef }}
