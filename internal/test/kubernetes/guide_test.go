@@ -194,6 +194,7 @@ func (s *story) killMounter(t *testing.T) {
 func (s *story) upgrade(t *testing.T) {
 	const secrets = "kubectl -n kvd get secret kvd-tls kvd-root -o jsonpath={..data}"
 	before := s.run(t, secrets)
+	s.run(t, "sed -i s/kvd:v1/kvd:v2/ values.yaml")
 	s.run(t, small+guide(t, "upgrade"))
 	images := s.run(t, "kubectl -n kvd get pods -l 'app.kubernetes.io/component!=setup' -o jsonpath={..spec..image}")
 	require.NotContains(t, images, ":v1")
