@@ -73,8 +73,11 @@ func TestVolumes(t *testing.T) {
 	require.Equal(t, "a\nb\n", first.run("ls"))
 	require.Equal(t, "a\nb\nc\n", later.run("ls"))
 
-	// No pod joins a mount after a revocation.
-	h.kvctl("grant", "other/trainer", "data:none")
+	// No pod joins a mount after a revocation, which a mistake elsewhere in the file does not prevent.
+	writeFile(t, h.path("setup.yaml"), `grants: {Invalid: ["data:read"], team/trainer: ["data:read", "runs:read,write"]}`)
+	out, err := h.tryKvctl("apply", h.path("setup.yaml"))
+	require.Error(t, err)
+	require.Contains(t, out, "set the grants of Invalid")
 	require.Equal(t, codes.PermissionDenied, status.Code(h.newPod("other/trainer", later.attributes).publish()))
 
 	for _, p := range []*pod{first, first, writer, tenant, otherWriter, later} {
@@ -106,6 +109,7 @@ func testRefusals(t *testing.T, h *host) {
 		{trainer, attributes{"namespace": "file:///etc"}, codes.InvalidArgument, "invalid namespace"},
 		{trainer, attributes{"namespace": "runs", "prefix": "a://b"}, codes.InvalidArgument, "invalid prefix"},
 		{trainer, attributes{"namespace": "runs", "client": "true"}, codes.InvalidArgument, "second volume"},
+		{trainer, attributes{"client": "true"}, codes.InvalidArgument, "set readOnly: true"},
 		{trainer, nil, codes.InvalidArgument, `"namespace" is missing`},
 	} {
 		err := h.newPod(c.account, c.attributes).publish()
@@ -120,7 +124,7 @@ func testRefusals(t *testing.T, h *host) {
 }
 
 func testClientVolume(t *testing.T, h *host) {
-	p := h.runPod(trainer, attributes{"client": "true"})
+	p := h.runClientPod(trainer)
 	const kvctl = "KVD_CA=ca.crt KVD_TOKEN_FILE=token kvctl --transport shm "
 	// A fallback to another transport would print a warning.
 	require.Equal(t, "saved", p.run(kvctl+"-n runs get d/model"))
@@ -224,6 +228,26 @@ func TestUpgradeOfBoth(t *testing.T) {
 	require.Zero(t, h.plugin.wait())
 	requireProgress(reader)
 	require.Equal(t, "new", idle.run("cat model"))
+}
+
+func TestStoppingMounterServesWithoutPlugin(t *testing.T) {
+	testutil.Slow(t)
+	h := startHost(t, 1)
+	h.runPod(trainer, runs) // this idle mount shows when the mounter gives up its first attempt to exit
+	writing := h.runPod(trainer, runs)
+	writer := startWriter(writing, "model", h.path("release"))
+	h.mounter.signal(syscall.SIGTERM)
+	h.mounter.awaitLog("msg=resumed")
+	h.plugin.kill()
+
+	writeFile(t, h.path("release"), "")
+	require.Zero(t, writer.wait(), writer.log())
+	testutil.Eventually(t, "the writer's mount is served again", func() bool {
+		return strings.Count(h.mounter.log(), "msg=resumed") == 2
+	})
+	require.Equal(t, "new", writing.run("cat model"))
+	h.startPlugin()
+	require.Zero(t, h.mounter.wait())
 }
 
 func TestPodCanAlwaysBeDeleted(t *testing.T) {
@@ -332,7 +356,7 @@ func TestCacheNodeAcceptsServiceAccounts(t *testing.T) {
 	added, err := h.cluster.JoinCache(t.Context(), 1)
 	require.NoError(t, err)
 	get := "KVD_TOKEN_FILE=token kvctl -n data get train/a --endpoints " + added[0].Address
-	p := h.runPod("team/late", attributes{"client": "true"})
+	p := h.runClientPod("team/late")
 	require.Contains(t, p.fail(get), "team/late has no grants")
 	h.kvctl("grant", "team/late", "data:read")
 	testutil.Eventually(t, "the cache node has the grant", func() bool { return p.start(get).wait() == 0 })
