@@ -299,8 +299,11 @@ RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION
 IMAGE  ?= kvd:$(VERSION)
 DOCKER ?= docker
 
-.PHONY: release image test-release test-deploy test-kubernetes test-slurm
-release: build | $(VENV)/uv ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
+.PHONY: bin/NOTICES release image test-release test-deploy test-kubernetes test-slurm
+bin/NOTICES: build
+	GO='$(GO)' internal/tools/notices.sh ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 ./cmd/kvd-csi >$@
+
+release: bin/NOTICES | $(VENV)/uv ## build archives, packages, wheels and the chart in artifacts/release (needs a cross compiler)
 	@GO='$(GO)' UV=$(VENV)/uv PYTHON=$(VENV)/python RELEASE_VERSION=$(RELEASE_VERSION) COMMIT=$(COMMIT) \
 		internal/tools/release.sh
 
@@ -320,7 +323,7 @@ CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SA
 $(CSI_SANITY_BIN)/csi-sanity:
 	GOBIN=$(@D) $(GO) install $(CSI_SANITY)
 
-test-kubernetes: build $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
+test-kubernetes: bin/NOTICES $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
 	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
 		$(TEST_FLAGS) ./internal/test/kubernetes

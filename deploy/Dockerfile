@@ -1,6 +1,6 @@
 # Build from the repository root: docker build -f deploy/Dockerfile -t kvd .
 ARG BASE=docker.io/library/debian:bookworm-slim
-# BINARIES names the build stage or image that provides the programs in /src/bin.
+# BINARIES names the build stage or image that provides the programs and their NOTICES in /src/bin.
 ARG BINARIES=build
 
 FROM docker.io/library/golang:1.26-bookworm AS build
@@ -11,7 +11,7 @@ RUN go mod download
 COPY . .
 ARG VERSION=dev
 ARG COMMIT=unknown
-RUN make build
+RUN make build bin/NOTICES
 
 FROM ${BINARIES} AS binaries
 
@@ -22,6 +22,7 @@ RUN apt-get update \
     && useradd --uid 7400 --user-group --home-dir /var/lib/kvd kvd \
     && install -d -o kvd -g kvd /var/lib/kvd /run/kvd
 COPY --from=binaries /src/bin/kvd /src/bin/kvctl /src/bin/kvd-s3 /src/bin/kvd-csi /usr/bin/
+COPY --from=binaries /src/bin/NOTICES /usr/share/doc/kvd/
 LABEL org.opencontainers.image.source=https://github.com/kvd-io/kvd org.opencontainers.image.licenses=Apache-2.0
 # Kubernetes can enforce runAsNonRoot only for a numeric user.
 USER 7400:7400

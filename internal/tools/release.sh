@@ -29,7 +29,7 @@ for program in kvd kvctl kvd-s3; do
 	"bin/$program" completion zsh >"$work/completions/zsh/_$program"
 	"bin/$program" completion fish >"$work/completions/fish/$program.fish"
 done
-internal/tools/notices.sh ./cmd/kvd ./cmd/kvctl ./cmd/kvd-s3 >"$work/NOTICES"
+cp bin/NOTICES "$work"
 
 SYFT_CHECK_FOR_APP_UPDATE=false goreleaser release --snapshot
 cp "$work"/dist/*.{tar.gz,deb,sbom.json} "$out"

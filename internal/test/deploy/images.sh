@@ -33,7 +33,7 @@ build() {
 
 # build_kvd PROGRAM... builds deploy/Dockerfile as the image "kvd", with programs that are already compiled.
 build_kvd() {
-	import binaries "$@" /src/bin/
+	import binaries "$@" "$root/bin/NOTICES" /src/bin/
 	build kvd "$root/deploy/Dockerfile" \
 		--build-arg BASE=localhost/base --build-arg BINARIES=localhost/binaries "$root/deploy"
 }
