@@ -5,8 +5,12 @@ import (
 	"fmt"
 	"net/url"
 	"path"
+	"path/filepath"
 	"strings"
 )
+
+var errParameters = errors.New(
+	"the URL has parameters or credentials, which a cluster takes only from its --store; remove them")
 
 // ParseURL returns the canonical form of the URL of a bucket, a prefix or a directory. That form ends in a
 // slash and has no parameters, so one URL contains another exactly if it is a prefix of it. Errors never
@@ -17,6 +21,9 @@ func ParseURL(raw string) (string, error) {
 		if !path.IsAbs(rest) {
 			return "", errors.New("the URL of a directory starts with file:///")
 		}
+		if strings.HasSuffix(rest, "?strict=true") {
+			return "", errParameters
+		}
 		return dirURL(rest), nil
 	}
 	u, err := url.Parse(raw)
@@ -24,8 +31,7 @@ func ParseURL(raw string) (string, error) {
 		return "", errors.New("invalid URL; use one such as s3://bucket/prefix or file:///absolute/path")
 	}
 	if _, hasPassword := u.User.Password(); hasPassword || u.RawQuery != "" {
-		return "", errors.New("the URL has parameters or credentials, which a cluster takes only from its --store; " +
-			"remove them")
+		return "", errParameters
 	}
 	inside := u.Host + u.Path
 	switch u.Scheme {
@@ -90,6 +96,39 @@ func NameOf(stores []Store, canonical string) (string, error) {
 			"with --store NAME=%[1]s", canonical)
 	}
 	return path.Join(best.Name, strings.TrimPrefix(canonical, best.URL)), nil
+}
+
+// FollowLinks returns a canonical URL with its symbolic links replaced by their targets, as far as the
+// directories exist and a store contains both ends. It blocks if the file system does.
+func FollowLinks(stores []Store, canonical string) string {
+	dir, isDir := strings.CutPrefix(canonical, "file://")
+	if !isDir {
+		return canonical
+	}
+	target := dirURL(evalExisting(filepath.Clean(dir)))
+	for _, s := range stores {
+		if s.URL == "" || !strings.HasPrefix(canonical, s.URL) {
+			continue
+		}
+		// The store keeps its spelling, which is that of its namespaces.
+		root := dirURL(evalExisting(filepath.Clean(strings.TrimPrefix(s.URL, "file://"))))
+		if inside, ok := strings.CutPrefix(target, root); ok {
+			return s.URL + inside
+		}
+	}
+	return canonical
+}
+
+// evalExisting is like filepath.EvalSymlinks, but keeps the elements that it cannot evaluate.
+func evalExisting(dir string) string {
+	if target, err := filepath.EvalSymlinks(dir); err == nil {
+		return target
+	}
+	parent := filepath.Dir(dir)
+	if parent == dir {
+		return dir
+	}
+	return filepath.Join(evalExisting(parent), filepath.Base(dir))
 }
 
 // Overlap reports whether one of two origins contains the other. It does not follow symbolic links.

@@ -21,7 +21,9 @@ func TestParseURL(t *testing.T) {
 		require.NoError(t, err, raw)
 		require.Equal(t, want, got)
 	}
-	for _, raw := range []string{"file://a", "s3://b/../c", "s3://b//c", "s3://b?secret", "s3://id:secret@b", "bucket"} {
+	for _, raw := range []string{
+		"file://a", "file:///a?strict=true", "s3://b/../c", "s3://b//c", "s3://b?secret", "s3://id:secret@b", "bucket",
+	} {
 		_, err := ParseURL(raw)
 		require.Error(t, err, raw)
 		require.NotContains(t, err.Error(), "secret")

@@ -25,7 +25,9 @@ import (
 const (
 	// createTimeout bounds the creation of a namespace, which outlives a client's attempt to connect.
 	createTimeout = 20 * time.Second
-	maxURLBytes   = 2048
+	// linkTimeout bounds the wait for a file system whose cached data could be served without it.
+	linkTimeout = 500 * time.Millisecond
+	maxURLBytes = 2048
 )
 
 // A Place is where the objects under a URL are.
@@ -42,12 +44,13 @@ type Finder struct {
 	// Create creates a namespace on behalf of the caller.
 	Create func(context.Context, *kvdv1.CreateNamespaceRequest) error
 
-	creating singleflight.Group // by name
+	creating  singleflight.Group // by name
+	following singleflight.Group // by URL
 }
 
 // Find returns the place of a URL: in the writable namespace that covers it, or else in the narrowest one
 // that the caller may use. If there is none, or none that is writable although the caller asks for that, it
-// creates one for an operator. The caller's rights in the result remain to be checked.
+// creates one for an operator. The caller's right to read the result remains to be checked.
 func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place, error) {
 	if len(rawURL) > maxURLBytes {
 		return Place{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), maxURLBytes)
@@ -56,27 +59,62 @@ func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place,
 	if err != nil {
 		return Place{}, rpcerr.Invalid("%v", err)
 	}
-	originName, err := origin.NameOf(f.Stores, url)
-	if err != nil {
+	if _, err := origin.NameOf(f.Stores, url); err != nil {
 		return Place{}, rpcerr.Invalid("%v", err)
 	}
 	caller := auth.FromContext(ctx)
-	ns, err := f.cover(f.Namespaces(ctx), url, caller)
+	all := f.Namespaces(ctx)
+	url, err = f.spelling(ctx, all, url, writable)
 	if err != nil {
 		return Place{}, err
 	}
-	if ns != nil && (ns.GetWritable() || !writable) && (ns.GetWritable() || mayUse(caller, ns)) {
-		return Place{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}, nil
+	ns, err := f.cover(all, url, caller)
+	switch {
+	case err != nil:
+		return Place{}, err
+	case !suits(ns, writable):
+		return f.create(ctx, url, writable)
+	case writable: // a job should not learn of this at its first checkpoint
+		return f.placeIn(ns, url), caller.Require(meta.RightWrite, ns.GetName())
 	}
-	if ns != nil && !writable { // the remedy is a grant, not another namespace
-		return Place{}, caller.Require(meta.RightRead, ns.GetName())
-	}
+	return f.placeIn(ns, url), nil
+}
 
-	req := &kvdv1.CreateNamespaceRequest{Name: nameFor(url, writable), Origin: originName, Writable: writable}
-	if !caller.IsOperator() {
-		return Place{}, errUncovered(url, req)
+// suits reports whether a namespace, which may be nil, has the kind that a caller has asked for.
+func suits(ns *kvdv1.NamespaceInfo, writable bool) bool {
+	return ns != nil && (ns.GetWritable() || !writable)
+}
+
+func (f *Finder) placeIn(ns *kvdv1.NamespaceInfo, url string) Place {
+	return Place{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}
+}
+
+// spelling chooses between a URL and the target of its symbolic links. It prefers the one that a writable
+// namespace covers. New namespaces are for the target, so that all paths to a directory share one.
+func (f *Finder) spelling(ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool) (string, error) {
+	caller := auth.FromContext(ctx)
+	ns, err := f.cover(all, url, caller)
+	if err != nil || ns.GetWritable() {
+		return url, err
 	}
-	return Place{Namespace: req.GetName()}, f.create(ctx, url, req)
+	var giveUp <-chan time.Time
+	if suits(ns, writable) {
+		giveUp = time.After(linkTimeout)
+	}
+	var target string
+	select {
+	case r := <-f.following.DoChan(url, func() (any, error) { return origin.FollowLinks(f.Stores, url), nil }):
+		target = r.Val.(string)
+	case <-giveUp:
+		return url, nil
+	case <-ctx.Done():
+		return "", ctx.Err()
+	}
+	other, err := f.cover(all, target, caller)
+	if suits(ns, writable) && !other.GetWritable() {
+		return url, err
+	}
+	return target, err
 }
 
 func (f *Finder) urlOf(ns *kvdv1.NamespaceInfo) string { return origin.URL(f.Stores, ns.GetOrigin()) }
@@ -115,28 +153,47 @@ func (f *Finder) isBetter(ns, best *kvdv1.NamespaceInfo, caller auth.Principal) 
 	return len(f.urlOf(ns)) > len(f.urlOf(best))
 }
 
-// create creates a namespace, unless another client has just done so.
-func (f *Finder) create(ctx context.Context, url string, req *kvdv1.CreateNamespaceRequest) error {
+// create creates a namespace for a URL, unless another client has just created one that suits.
+func (f *Finder) create(ctx context.Context, url string, writable bool) (Place, error) {
+	originName, err := origin.NameOf(f.Stores, url)
+	if err != nil {
+		return Place{}, rpcerr.Invalid("%v", err)
+	}
+	req := &kvdv1.CreateNamespaceRequest{Name: nameFor(url, writable), Origin: originName, Writable: writable}
+	caller := auth.FromContext(ctx)
+	if !caller.IsOperator() {
+		return Place{}, errUncovered(url, req)
+	}
 	result := f.creating.DoChan(req.GetName(), func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
 		defer cancel()
-		err := f.Create(ctx, req)
-		reason := rpcerr.ReasonOf(err)
-		if reason != kvdv1.ErrorDetail_REASON_ALREADY_EXISTS && reason != kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
-			return nil, err
-		}
-		for _, ns := range f.Namespaces(ctx) {
-			if ns.GetName() == req.GetName() && f.urlOf(ns) == url && ns.GetWritable() == req.GetWritable() {
-				return nil, nil
-			}
-		}
-		return nil, err
+		return nil, f.Create(ctx, req)
 	})
 	select {
 	case r := <-result:
-		return r.Err
+		err = r.Err
 	case <-ctx.Done():
-		return ctx.Err()
+		return Place{}, ctx.Err()
+	}
+	if err == nil {
+		return Place{Namespace: req.GetName()}, nil
+	}
+	if mayHaveLostRace(err) {
+		if ns, _ := f.cover(f.Namespaces(ctx), url, caller); suits(ns, writable) {
+			return f.placeIn(ns, url), nil
+		}
+	}
+	return Place{}, err
+}
+
+// mayHaveLostRace reports whether a creation could have failed because of an equal or overlapping one.
+func mayHaveLostRace(err error) bool {
+	switch rpcerr.ReasonOf(err) {
+	case kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+		kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
+		return true
+	default:
+		return false
 	}
 }
 
