@@ -78,9 +78,10 @@ type Config struct {
 	// It can also be a URL such as s3://bucket/prefix, and keys are then relative to that. The Client uses
 	// the writable namespace that covers the URL, or else the narrowest one. If there is none, Dial creates
 	// one, or returns ErrUnknownNamespace if the token does not allow that. It returns ErrInvalid for a URL
-	// that is outside the cluster's stores, or that contains a writable namespace.
+	// that is outside the cluster's stores, contains a writable namespace, or names an object.
 	Namespace string
-	// Writable makes Dial consider and create only a writable namespace for a URL.
+	// Writable makes Dial consider and create only a writable namespace for a URL, and fail unless the token
+	// may write to it.
 	Writable bool
 	// ClusterID is the ID of the expected cluster. By default it is learned from the endpoints.
 	// Nodes of any other cluster reject requests with ErrWrongCluster. See [Dial] for successors.

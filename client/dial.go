@@ -59,5 +59,9 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 		Locks:     c.locks,
 	})
 	c.hiddenLayers = stack.Hide(stack.Layers{Cluster: cluster, Records: c.records, Chunks: c.chunks, Objects: c.objects})
+	if err := c.checkNotObject(ctx); err != nil {
+		_ = c.Close()
+		return nil, err
+	}
 	return c, nil
 }

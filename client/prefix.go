@@ -2,8 +2,15 @@ package client
 
 import (
 	"bytes"
+	"context"
+	"fmt"
 	"slices"
+	"strings"
+	"time"
 )
+
+// objectCheckTimeout keeps an outage of the origin from delaying Dial for long.
+const objectCheckTimeout = time.Second
 
 // Namespace returns the name of the Client's namespace.
 func (c *Client) Namespace() string { return c.cluster.Namespace().Name }
@@ -12,8 +19,26 @@ func (c *Client) Namespace() string { return c.cluster.Namespace().Name }
 // the namespace's origin, and then ends in a slash.
 //
 // Errors, and descriptions of the whole namespace such as a [Job], a [Backlog] or a [RevisionInfo], have keys
-// with the prefix. So do the keys for [Client.Resolve].
+// with the prefix.
 func (c *Client) Prefix() string { return string(c.prefix) }
+
+// checkNotObject fails if the Client's URL is known to name an object, which would otherwise pass for an empty
+// directory with nothing to flush.
+func (c *Client) checkNotObject(ctx context.Context) error {
+	url := c.cfg.Namespace
+	if len(c.prefix) == 0 || strings.HasSuffix(url, "/") {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, objectCheckTimeout)
+	defer cancel()
+	whole := *c
+	whole.prefix = nil
+	if _, err := whole.Stat(ctx, bytes.TrimSuffix(c.prefix, []byte("/"))); err == nil {
+		return fmt.Errorf("%w: %s names an object; use the URL of its directory, or add a slash if you mean a prefix",
+			ErrInvalid, url)
+	}
+	return nil
+}
 
 // fullPrefix returns a prefix of the caller's keys as one of the namespace's. It does not allocate unless
 // the Client has a prefix.

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"fmt"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client/internal/conn"
@@ -88,7 +89,14 @@ const (
 
 // Resolve unblocks a key that [Backlog] reports, even while the origin is down. It returns [ErrNotFound] if
 // the key has no dirty change, and requires admin permission on the namespace.
+//
+// It returns [ErrInvalid] if the Client has a [Client.Prefix]: a Backlog's keys include that and other keys do
+// not, and a mix-up would discard another key's writes.
 func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
+	if len(c.prefix) > 0 {
+		return fmt.Errorf("resolve: %w: the URL is only a part of namespace %s; select that by name, and give the whole key",
+			ErrInvalid, c.Namespace())
+	}
 	return c.objects.Resolve(ctx, key, kvdv1.ResolveRequest_Resolution(r))
 }
 

@@ -89,6 +89,8 @@ func TestURLChoosesItsNamespace(t *testing.T) {
 		require.ErrorContains(t, err, "outside the cluster's stores")
 		_, err = u.open("out/a", false, "narrow")
 		require.ErrorIs(t, err, client.ErrDenied, "the read-only namespace lacks the writes")
+		_, err = u.open("out/a", true, "out")
+		require.ErrorIs(t, err, client.ErrDenied, "the token can only read")
 		_, err = u.open("data", false, "train")
 		require.ErrorIs(t, err, client.ErrDenied)
 		require.ErrorIs(t, u.define("inside", "all/out/b", true), client.ErrInvalid)
@@ -131,5 +133,39 @@ func TestURLCreatesOneNamespace(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, writer.Flush(u.ctx, nil, nil))
 		require.FileExists(t, u.root+"/out/a/model")
+	})
+}
+
+func TestURLFollowsSymbolicLinks(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, os.Symlink("out", u.root+"/link"))
+		writer, err := u.open("link/new", true)
+		require.NoError(t, err)
+		require.Equal(t, "out/new", writer.Origin())
+		require.Equal(t, writer.Namespace()+":", u.place("out/new"))
+
+		require.NoError(t, u.define("everything", "all", false))
+		require.Equal(t, writer.Namespace()+":1/", u.place("link/new/1"))
+		require.Equal(t, "everything:link/a/", u.place("link/a"))
+		_, err = u.open("link", false)
+		require.ErrorIs(t, err, client.ErrInvalid, "the target spans a writable namespace")
+	})
+}
+
+func TestURLInsideANamespace(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, u.define("out", "out", true))
+		run, err := u.open("out/a", true)
+		require.NoError(t, err)
+		_, err = run.Put(u.ctx, []byte("model"), []byte("weights"))
+		require.NoError(t, err)
+
+		for _, object := range []string{"out/a/0", "out/a/model"} {
+			_, err = u.open(object, false)
+			require.ErrorIs(t, err, client.ErrInvalid)
+			require.ErrorContains(t, err, "names an object")
+		}
+		require.Equal(t, "out:a/model/", u.place("out/a/model/"))
+		require.ErrorIs(t, run.Resolve(u.ctx, []byte("model"), client.Discard), client.ErrInvalid)
 	})
 }
