@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -42,7 +41,7 @@ func (s *settings) onPrefix(
 // prefixArgument returns the command's first argument. A URL instead selects the namespace, and leaves no prefix.
 func (s *settings) prefixArgument(cmd *cobra.Command) (string, error) {
 	arg := cmd.Flags().Arg(0)
-	if !strings.Contains(arg, "://") || cmd.Flags().Changed("namespace") {
+	if !isURL(arg) || cmd.Flags().Changed("namespace") {
 		return arg, nil
 	}
 	if s.mountNode != nil {

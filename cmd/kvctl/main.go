@@ -176,6 +176,9 @@ Exit codes:
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			s.waits.out = cmd.ErrOrStderr()
 			s.waits.command = strings.TrimPrefix(cmd.CommandPath(), "kvctl ")
+			if err := rejectURLs(cmd); err != nil {
+				return err
+			}
 			if err := s.findMount(cmd); err != nil {
 				return err
 			}
@@ -267,6 +270,29 @@ func (s *settings) check(warn io.Writer) error {
 		return usagef("--connect-timeout %v: must be positive", s.connectTimeout)
 	}
 	s.warnings = newWarningLogger(warn)
+	return nil
+}
+
+// keyArguments holds the number of leading arguments that are keys or prefixes, for the commands that take no URL.
+var keyArguments = map[string]int{
+	"kvctl get": 1, "kvctl put": 1, "kvctl del": 1, "kvctl stat": 1, "kvctl explain": 1, "kvctl dump": 1,
+	"kvctl cp": 2, "kvctl mv": 2,
+}
+
+// rejectURLs keeps a URL from passing for a key of the default namespace, where a put would never reach the bucket.
+func rejectURLs(cmd *cobra.Command) error {
+	flags := cmd.Flags()
+	if flags.Changed("namespace") {
+		return nil
+	}
+	keys := slices.Clone(flags.Args()[:min(flags.NArg(), keyArguments[cmd.CommandPath()])])
+	if prefix := flags.Lookup("prefix"); prefix != nil {
+		keys = append(keys, prefix.Value.String())
+	}
+	if slices.ContainsFunc(keys, isURL) {
+		return usagef("%s takes keys, not URLs; pass the directory with -n, as in kvctl -n s3://bucket/dir get file, "+
+			"or pass -n default if the key only looks like a URL", cmd.Name())
+	}
 	return nil
 }
 

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -376,4 +377,12 @@ func TestConnectTimeout(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	_, _, err = n.run(t, nil, "--connect-timeout", "0s", "status")
 	require.ErrorContains(t, err, "--connect-timeout")
+}
+
+func TestURLIsNotAKey(t *testing.T) {
+	for _, line := range []string{"put s3://b/k v", "get s3://b/k", "cp k s3://b/k", "load . --prefix s3://b/"} {
+		root := newRoot()
+		root.SetArgs(strings.Fields(line))
+		require.ErrorContains(t, execute(t.Context(), root), "takes keys, not URLs", line)
+	}
 }
