@@ -34,9 +34,6 @@ func (s settings) dialEmbedded(
 	if embed == nil {
 		return nil, nil, errMalformed
 	}
-	if s.RequireRDMA || s.ClusterID != "" {
-		return nil, nil, fmt.Errorf("%w: require_rdma and cluster_id need a cluster; set KVD_ENDPOINTS", client.ErrInvalid)
-	}
 	cfg, stop, err := embed(ctx, s.Namespace, s.Writable)
 	if err != nil {
 		return nil, nil, err

@@ -23,6 +23,7 @@ func Main(embed Embed) int {
 	// to save a checkpoint. The agent exits by itself once its last client is gone. Go programs
 	// already ignore SIGUSR1, SIGUSR2 and SIGXCPU.
 	signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM)
+	signal.Ignore(syscall.SIGPIPE) // the same signal may end the reader of standard error
 
 	err := errors.New("the last arguments must be start SOCKET")
 	if last := len(os.Args) - 1; last >= 2 {

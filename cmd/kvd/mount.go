@@ -200,10 +200,13 @@ func (s *mountSettings) chooseNode(fs *pflag.FlagSet, source string) error {
 	if !isURL(source) {
 		return nil
 	}
-	if s.embedded.dir != "" && fs.Changed("endpoints") {
-		return usageError{errors.New("--cache-dir selects an embedded node, so it cannot be used with --endpoints")}
+	needsCluster := fs.Changed("endpoints") || s.cluster.ClusterID != "" || s.cluster.RequireRDMA
+	if s.embedded.dir != "" && needsCluster {
+		return usageError{errors.New(
+			"--cache-dir selects an embedded node, so it cannot be used with --endpoints, --cluster-id or --require-rdma")}
 	}
-	configured := fs.Changed("endpoints") || os.Getenv("KVD_ENDPOINTS") != ""
+	// Credentials without endpoints are for the node on this host, even while that is down.
+	configured := needsCluster || os.Getenv("KVD_ENDPOINTS") != "" || s.credentials.Given()
 	if !configured && s.embedded.dir == "" && !mount.IsServing() && mayBeListening(s.cluster.Endpoints[0]) {
 		configured = true
 		if err := os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0]); err != nil {

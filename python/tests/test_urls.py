@@ -42,6 +42,12 @@ def test_unreachable_cluster_is_an_error(origin, monkeypatch):
         kvd.Client(f"file://{origin}")
 
 
+@pytest.mark.parametrize("demand", [{"token": "t"}, {"cluster_id": "c"}, {"require_rdma": True}])
+def test_settings_of_a_cluster_rule_out_an_embedded_node(no_cluster, origin, demand):
+    with pytest.raises(kvd.UnavailableError):
+        kvd.Client(f"file://{origin}", timeout=1, **demand)
+
+
 def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
     write({"config": b"old"})
     directory = origin / key
@@ -73,6 +79,20 @@ def test_ranks_share_an_embedded_node(no_cluster, origin, key, write):
     fork = multiprocessing.get_context("fork")
     with kvd.Client(f"file://{origin}/{key}") as client, fork.Pool(1) as pool:
         assert pool.apply(agent_of_rank, [pickle.dumps(client)]) == client.stats().agent_pid
+
+
+def test_client_keeps_its_node_if_variables_change(no_cluster, origin, key, write, monkeypatch):
+    write({"a": b"1"})
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+        with pickle.loads(pickle.dumps(client)) as worker:
+            assert worker.stats().agent_pid == client.stats().agent_pid
+
+
+def test_shared_agent_does_not_hold_the_output_of_a_job(no_cluster, origin, key, write):
+    write({"a": b"1"})
+    with kvd.Client(f"file://{origin}/{key}") as client:
+        assert Path(f"/proc/{client.stats().agent_pid}/fd/2").readlink().name == "embedded.log"
 
 
 def has_exited(pid):

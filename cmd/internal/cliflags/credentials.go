@@ -56,6 +56,11 @@ func (c *Credentials) Define(fs *pflag.FlagSet) {
 	c.token = os.Getenv("KVD_TOKEN")
 }
 
+// Given reports whether a flag or variable has set a token or asked for TLS.
+func (c *Credentials) Given() bool {
+	return c.token != "" || c.tokenFile != "" || c.tls || c.requireTLS || c.files != (client.TLSFiles{})
+}
+
 // Load reads the TLS files and warns about insecure file modes. A token file overrides KVD_TOKEN.
 func (c *Credentials) Load(log *slog.Logger) error {
 	if c.tokenFile != "" {

@@ -6,6 +6,7 @@ import socket
 import struct
 import subprocess
 import tempfile
+from contextlib import nullcontext
 from pathlib import Path
 
 from ._errors import AgentError
@@ -17,17 +18,32 @@ _NODE_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_", "HF_", "HUGGING_FACE_", "STORAGE
 _CREDENTIALS = struct.Struct("iII")  # struct ucred
 
 
-def connect(sock: socket.socket, embedded: bool) -> None:
+def node_environment() -> str:
+    """Return a digest of the variables that an embedded node would start with."""
+    variables = sorted(item for item in os.environ.items() if item[0].startswith(_NODE_VARIABLES))
+    return hashlib.sha256(repr(variables).encode()).hexdigest()
+
+
+def connect(sock: socket.socket, environment: str | None) -> None:
     """Connect `sock` to an agent, starting it if necessary.
 
     Each process group has its own. One that runs embedded nodes instead serves all of the user's
-    processes that have the same credentials, so that ranks share its cache.
+    processes that have the same credentials, so that ranks share its cache. A client selects that
+    by the `node_environment` of its creation, and so keeps its node if the variables change.
     """
-    command = [str(_SERVER), "agent"] if embedded else [str(_EXECUTABLE)]
-    group = _credentials() if embedded else os.getpgrp()
     directory = Path(tempfile.gettempdir(), f"kvd-agent-{os.geteuid()}")
+    groups: list[object]
+    if environment is None:
+        command = [str(_EXECUTABLE)]
+        groups = [os.getpgrp()]
+        log = None
+    else:
+        command = [str(_SERVER), "agent"]
+        groups = [environment, node_environment()]
+        # The agent may outlive this job, and whoever reads the job's output would wait for it.
+        log = directory / "embedded.log"
     try:
-        _connect(sock, directory, _socket_name(command[0], group), command)
+        _connect(sock, directory, [_socket_name(command[0], g) for g in groups], command, log)
     except OSError as error:
         raise AgentError(f"failed to connect to the agent in {directory}: {error}") from error
     peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
@@ -36,34 +52,35 @@ def connect(sock: socket.socket, embedded: bool) -> None:
         raise AgentError(f"the agent in {directory} runs as another user ({uid})")
 
 
-def _connect(sock: socket.socket, directory: Path, name: str, command: list[str]) -> None:
+def _connect(
+    sock: socket.socket, directory: Path, names: list[str], command: list[str], log: Path | None
+) -> None:
+    """Connect to the first of the named agents that is running, or else start the last."""
     directory.mkdir(mode=0o700, exist_ok=True)
     fd = os.open(directory, os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         status = os.fstat(fd)
         if status.st_uid != os.geteuid() or status.st_mode & 0o077:
             raise PermissionError("other users can access the directory; remove it or set TMPDIR")
-        address = f"/proc/self/fd/{fd}/{name}"  # socket addresses are limited to 107 bytes
-        if sock.connect_ex(address) != 0:
-            _start([*command, "start", str(directory / name)])
-            sock.connect(address)
+        # Socket addresses are limited to 107 bytes.
+        addresses = [f"/proc/self/fd/{fd}/{name}" for name in names]
+        if all(sock.connect_ex(address) != 0 for address in addresses):
+            _start([*command, "start", str(directory / names[-1])], log)
+            sock.connect(addresses[-1])
     finally:
         os.close(fd)
 
 
-def _start(command: list[str]) -> None:
+def _start(command: list[str], log: Path | None) -> None:
     # Capture the output in a file. With a pipe, a child forked by another thread could inherit the
     # write end, and reading would never reach EOF.
-    with tempfile.TemporaryFile() as output:
-        if status := subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output):
+    with tempfile.TemporaryFile() as output, log.open("ab") if log else nullcontext() as errors:
+        status = subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors)
+        if status:
             output.seek(0)
             raise OSError(
                 f"kvd-agent exited with status {status}: {output.read().decode().strip()}"
             )
-
-
-def _credentials() -> list[tuple[str, str]]:
-    return sorted(item for item in os.environ.items() if item[0].startswith(_NODE_VARIABLES))
 
 
 def _socket_name(program: str, group: object) -> str:

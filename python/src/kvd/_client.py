@@ -68,7 +68,7 @@ class Client:
     Args:
         namespace: A URL such as "s3://bucket/prefix", to which keys are then relative, or the name
             of a namespace. A cluster serves a URL through the namespace that covers it, and creates
-            one if the token allows that. If no endpoints are given and `kvd dev` is not running, an
+            one if the token allows that. Without endpoints, credentials or a running `kvd dev`, an
             embedded node caches the URL on this host, and each write waits for the bucket.
         writable: Fail unless the URL can be written, and create its namespace as writable.
         endpoints: `host:port` of one or more nodes (KVD_ENDPOINTS, or else 127.0.0.1:7400).
@@ -131,30 +131,34 @@ class Client:
             raise InvalidError("writable=True applies only to a URL, not to a namespace's name")
         if endpoints is None:
             endpoints = os.getenv("KVD_ENDPOINTS") or None
-        embedded = is_url and endpoints is None and not _dev_cluster_may_be_running()
-        if endpoints is None:
-            endpoints = "" if embedded else ":".join(map(str, _DEV_ADDRESS))
         if token is None and token_file is None:
             token_file = os.getenv("KVD_TOKEN_FILE")
             token = None if token_file else os.getenv("KVD_TOKEN")
-        settings = {
-            "namespace": namespace,
-            "writable": writable,
-            "embedded": embedded,
-            "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
-            "timeout": encode_duration("timeout", timeout),
-            "transport": transport,
+        demands = {  # on a cluster, which is therefore meant even if its default address is down
             "require_rdma": require_rdma,
             "cluster_id": cluster_id,
             "token": token,
             "token_file": _absolute(token_file),
-            "allow_plaintext_token": allow_plaintext_token,
             "tls": os.getenv("KVD_TLS") == "1" if tls is None else tls,
             "ca": _absolute(ca or os.getenv("KVD_CA")),
             "cert": _absolute(cert or os.getenv("KVD_CERT")),
             "key": _absolute(key or os.getenv("KVD_KEY")),
             "server_name": server_name or os.getenv("KVD_SERVER_NAME"),
             "require_tls": require_tls,
+        }
+        configured = endpoints is not None or any(demands.values())
+        embedded = is_url and not configured and not _dev_cluster_may_be_running()
+        if endpoints is None:
+            endpoints = "" if embedded else ":".join(map(str, _DEV_ADDRESS))
+        settings = {
+            **demands,
+            "namespace": namespace,
+            "writable": writable,
+            "embedded": embedded,
+            "endpoints": endpoints if isinstance(endpoints, str) else ",".join(endpoints),
+            "timeout": encode_duration("timeout", timeout),
+            "transport": transport,
+            "allow_plaintext_token": allow_plaintext_token,
             "allow_plaintext_reads": allow_plaintext_reads,
         }
         flags = ("tls", "require_", "allow_", "writable", "embedded")

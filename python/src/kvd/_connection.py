@@ -98,8 +98,8 @@ class Connection:
     """Whether a request may be sent. It stays false after an interrupted call, so that a late
     response can never be mistaken for that of another request."""
 
-    def __init__(self, timeout_ns: int, embedded: bool = False) -> None:
-        self._embedded = embedded
+    def __init__(self, timeout_ns: int, environment: str | None = None) -> None:
+        self._environment = environment  # see _agent.connect
         self._timeout_ns = timeout_ns
         self._timeout = math.ceil(timeout_ns / 1e9)  # whole seconds tolerate scheduling delays
         self._socket = _new_socket(self._timeout)
@@ -111,7 +111,7 @@ class Connection:
         self._close_socket = weakref.finalize(self, self._socket.close)
         self._close_socket.atexit = False  # atexit handlers may still need the socket
         _connections.add(self)
-        _agent.connect(self._socket, embedded)
+        _agent.connect(self._socket, environment)
 
     def __del__(self) -> None:
         # The finalizer of a file in the same reference cycle may return this connection to its
@@ -226,7 +226,7 @@ class Connection:
         """Raise `AgentError` unless the agent closes an empty connection within the timeout."""
         try:
             with _new_socket(self._timeout) as probe:
-                _agent.connect(probe, self._embedded)
+                _agent.connect(probe, self._environment)
                 probe.shutdown(socket.SHUT_WR)
                 probe.recv(1)
         except BlockingIOError:
@@ -279,6 +279,7 @@ class Pool:
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = settings
+        self._environment = _agent.node_environment() if settings["embedded"] else None
         self._id = os.urandom(16).hex()
         self.timeout_ns: int = settings["timeout"]
         self.cluster = ""  # the cluster's ID
@@ -379,7 +380,7 @@ class Pool:
         name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
         hello = {"settings": self._settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"
-        connection = Connection(self.timeout_ns, self._settings["embedded"])
+        connection = Connection(self.timeout_ns, self._environment)
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
         except BaseException:
