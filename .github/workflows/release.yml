@@ -11,6 +11,8 @@ permissions:
 
 env:
   IMAGE: ghcr.io/${{ github.repository }}
+  # git describe could choose another tag of the commit, such as that of a release candidate.
+  MAKE_VERSION: ${{ github.ref_type == 'tag' && format('VERSION={0}', github.ref_name) || '' }}
 
 jobs:
   check:
@@ -29,13 +31,14 @@ jobs:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }
       - uses: actions/setup-go@v6
-        with: { go-version-file: go.mod }
+        # go.mod names the oldest release, which lacks the fixes that govulncheck has seen.
+        with: { go-version: "1.26", check-latest: true }
       - uses: mamba-org/setup-micromamba@v2
         with: { init-shell: none }
       - run: |
           sudo apt-get update
-          sudo apt-get install -y gcc-aarch64-linux-gnu libibverbs-dev librdmacm-dev python3-venv
-      - run: make release
+          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross libibverbs-dev librdmacm-dev python3-venv
+      - run: make release ${MAKE_VERSION:+"$MAKE_VERSION"}
       - uses: actions/upload-artifact@v4
         with: { name: files, path: artifacts/release }
 
@@ -50,13 +53,13 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }
-      - run: make image IMAGE=kvd:${{ matrix.arch }}
+      - run: make image IMAGE=kvd:${{ matrix.arch }} ${MAKE_VERSION:+"$MAKE_VERSION"}
       - run: docker save --output image-${{ matrix.arch }}.tar kvd:${{ matrix.arch }}
       - uses: actions/upload-artifact@v4
         with: { name: "image-${{ matrix.arch }}", path: "image-${{ matrix.arch }}.tar" }
 
   publish:
-    if: github.ref_type == 'tag'
+    if: github.event_name == 'push'
     needs: [check, files, image]
     runs-on: ubuntu-latest
     environment: release
@@ -82,4 +85,7 @@ jobs:
           helm push "files/kvd-$version.tgz" "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
       - run: mkdir dist && cp files/*.whl dist
       - uses: pypa/gh-action-pypi-publish@release/v1
-      - run: gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md files/*
+        with: { skip-existing: true } # so that the job can be repeated if its last step fails
+      - run: gh release create "$GITHUB_REF_NAME" --prerelease="$PRERELEASE" --notes-file CHANGELOG.md files/*
+        env:
+          PRERELEASE: ${{ contains(github.ref_name, '-') }}
