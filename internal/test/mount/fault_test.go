@@ -256,8 +256,8 @@ func TestBackground(t *testing.T) {
 		if !strings.Contains(source, "://") {
 			args = append(args, ns.endpoints())
 		}
-		cmd := exec.Command(kvdBin, append([]string{"mount", source, dir, "--background"}, args...)...)
-		cmd.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
+		cmd := kvdCommand(append([]string{"mount", source, dir, "--background"}, args...)...)
+		cmd.Env = append(cmd.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}

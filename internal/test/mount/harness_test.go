@@ -74,6 +74,16 @@ func createCredentials() (err error) {
 	return os.Unsetenv("KVD_TOKEN_FILE") // which would take precedence
 }
 
+// kvdCommand returns a command that runs kvd. Unless that is given a cluster's address, it does not get the
+// credentials either, which would rule out an embedded node.
+func kvdCommand(args ...string) *exec.Cmd {
+	cmd := exec.Command(kvdBin, args...)
+	if os.Getenv("KVD_ENDPOINTS") == "" && !strings.Contains(strings.Join(args, " "), "--endpoints") {
+		cmd.Env = append(os.Environ(), "KVD_TOKEN=", "KVD_CA=")
+	}
+	return cmd
+}
+
 // runIsolated runs the tests again as the first process of new mount and PID namespaces. When that
 // process ends, so does everything that it started and mounted.
 func runIsolated() error {
@@ -290,7 +300,7 @@ func start(t testing.TB, dir string, user *syscall.Credential, source string, ar
 	log, err := os.Create(m.logFile)
 	require.NoError(t, err)
 	defer func() { _ = log.Close() }()
-	m.cmd = exec.Command(kvdBin, append([]string{"mount", source, dir}, args...)...)
+	m.cmd = kvdCommand(append([]string{"mount", source, dir}, args...)...)
 	m.cmd.Stderr = log
 	m.cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}
 	require.NoError(t, m.cmd.Start())

@@ -52,7 +52,7 @@ func TestHubURL(t *testing.T) {
 	requireSame(t, weights, readFile(t, m.path("onnx/weights")))
 	require.Zero(t, hub.TakeStats().Requests[hubtest.Download], "an unchanged file stays cached")
 
-	writable := exec.Command(kvdBin, "mount", "hf://org/model", tempDir(t), "--memory=512MiB", "--writable")
+	writable := kvdCommand("mount", "hf://org/model", tempDir(t), "--memory=512MiB", "--writable")
 	out, err := writable.CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), "can only read")

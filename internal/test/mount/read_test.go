@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -158,7 +157,7 @@ func TestRevision(t *testing.T) {
 	revision, err := ns.At(t.Context(), "")
 	require.NoError(t, err)
 	for _, source := range []string{ns.name + "/unlisted", ns.name} {
-		unlisted := exec.Command(kvdBin, "mount", source, tempDir(t), ns.endpoints(),
+		unlisted := kvdCommand("mount", source, tempDir(t), ns.endpoints(),
 			"--revision", revision.Revision(), "--background")
 		unlisted.Env = append(os.Environ(), "XDG_CACHE_HOME="+tempDir(t))
 		out, err := unlisted.CombinedOutput()

@@ -547,7 +547,7 @@ func TestJobCannotWriteBeneathStoppedMount(t *testing.T) {
 	_, err := os.ReadDir(m.dir)
 	requireDisconnected(t, err)
 
-	failed := exec.Command(kvdBin, "mount", "no-such-namespace", m.dir, ns.endpoints())
+	failed := kvdCommand("mount", "no-such-namespace", m.dir, ns.endpoints())
 	require.Error(t, failed.Run())
 	require.Error(t, save("step-2"))
 
@@ -559,7 +559,7 @@ func TestJobCannotWriteBeneathStoppedMount(t *testing.T) {
 	require.NoError(t, syscall.Unmount(m.dir, 0))
 	<-m.exited
 	require.NoError(t, save("step-3"))
-	out, err := exec.Command(kvdBin, m.cmd.Args[1:]...).CombinedOutput()
+	out, err := kvdCommand(m.cmd.Args[1:]...).CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), `would hide "step-3"`)
 }

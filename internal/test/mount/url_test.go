@@ -85,7 +85,7 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	require.Equal(t, "weights", readFile(t, c.origin+"/runs/1/model"))
 
 	refused := func(url string) string {
-		out, err := exec.Command(kvdBin, "mount", url, tempDir(t)).CombinedOutput()
+		out, err := kvdCommand("mount", url, tempDir(t)).CombinedOutput()
 		require.Error(t, err)
 		return string(out)
 	}
@@ -353,7 +353,7 @@ func TestLeftoverUploadsAreFound(t *testing.T) {
 		overlapping.log())
 	require.NotNil(t, remedy, overlapping.log())
 	elsewhere := append([]string{"mount", b.url("/other"), tempDir(t), "--writable"}, strings.Fields(remedy[1])...)
-	out, err := exec.Command(kvdBin, elsewhere...).CombinedOutput()
+	out, err := kvdCommand(elsewhere...).CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), "may hold uploads for s3://bucket/runs/")
 
@@ -428,7 +428,7 @@ func TestURLOfDemandingBucket(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	url := "s3://bucket?endpoint=" + b.server.URL
 	for _, missing := range []string{"requester_pays=true", "sse=aws:kms"} {
-		out, err := exec.Command(kvdBin, "mount", url, tempDir(t), "--memory=512MiB", "--writable").CombinedOutput()
+		out, err := kvdCommand("mount", url, tempDir(t), "--memory=512MiB", "--writable").CombinedOutput()
 		require.Error(t, err)
 		require.Contains(t, string(out), missing)
 		url += "&" + missing
