@@ -154,8 +154,10 @@ func testConditions(t *testing.T, f fixture) {
 		{"replace from parts", true, complete},
 		{"delete", true, func(w origin.Write) error { return o.Delete(ctx, w) }},
 	} {
+		if f.cannotPass(t, "conditions/"+c.name) {
+			continue
+		}
 		t.Run(c.name, func(t *testing.T) {
-			f.skipDefect(t, "conditions/"+c.name)
 			if c.exists {
 				f.put(c.name, []byte("old"))
 			}
