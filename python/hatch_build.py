@@ -49,7 +49,8 @@ class AgentHook(BuildHookInterface):
         notices = Path(self.scratch.name, "NOTICES")
         packages = [f"./cmd/{program}" for program in PROGRAMS]
         run("rdma/verbs/ibv/probe.sh")
-        run(go, "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", out, *packages)
+        ldflags = f"-ldflags=-s -w -X main.version={os.environ.get('RELEASE_VERSION', 'dev')}"
+        run(go, "build", "-trimpath", "-buildvcs=false", ldflags, "-o", out, *packages)
         notices.write_bytes(run("internal/tools/notices.sh", *packages))
         goarch = run(go, "env", "GOARCH").decode().strip()
 
