@@ -28,7 +28,9 @@ func (s *settings) onPrefix(
 		if err != nil {
 			return err
 		}
-		return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+		ctx, cancel := s.waitContext(cmd)
+		defer cancel()
+		return s.withStreamingClient(ctx, func(ctx context.Context, c *client.Client) error {
 			if c.Origin() == "" {
 				return usagef("%s: namespace %s has no origin; name a URL such as s3://bucket/prefix, "+
 					"or select a cache namespace with -n", cmd.Name(), s.namespace)

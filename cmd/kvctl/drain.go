@@ -33,7 +33,7 @@ member but is assigned nothing until --undo. Use --leaders-only before a restart
 			if d.node, err = parseNode(args[0]); err != nil {
 				return err
 			}
-			if err := d.check(); err != nil {
+			if err := d.check(cmd); err != nil {
 				return err
 			}
 			question := fmt.Sprintf("move all leaders and replicas off node %d", d.node)
@@ -91,7 +91,7 @@ under a new ID with an empty data directory.` + waitHelp,
 			if d.node, err = parseNode(args[0]); err != nil {
 				return err
 			}
-			if err := d.check(); err != nil {
+			if err := d.check(cmd); err != nil {
 				return err
 			}
 			if err := confirm(cmd, d.yes, fmt.Sprintf("permanently remove node %d from the cluster", d.node)); err != nil {
@@ -126,8 +126,8 @@ under a new ID with an empty data directory.` + waitHelp,
 // waitHelp is the help text shared by drain and decommission.
 const waitHelp = `
 
-The exit code is 4 if too few nodes would remain for the replicas, and 5 if --wait expires. After
-a timeout the operation continues; follow it with kvctl members. Requires an operator token.`
+The exit code is 4 if too few nodes would remain for the replicas, and 5 if --wait or --timeout
+expires. The operation then continues; follow it with kvctl members. Requires an operator token.`
 
 // errNotSafe indicates that a drain has finished but stopping the node would lose a quorum.
 var errNotSafe = errors.New("it is not safe")
@@ -149,8 +149,11 @@ func (d *drainRun) define(cmd *cobra.Command) {
 	cmd.Flags().BoolVarP(&d.yes, "yes", "y", false, "skip the confirmation prompt")
 }
 
-// check validates --wait and treats 0 as --no-wait.
-func (d *drainRun) check() error {
+// check validates --wait, treats 0 as --no-wait, and applies --timeout.
+func (d *drainRun) check(cmd *cobra.Command) error {
+	if timeoutLimitsWait(cmd) {
+		d.wait = d.s.timeout
+	}
 	if d.wait < 0 {
 		return usagef("--wait %v: must not be negative", d.wait)
 	}

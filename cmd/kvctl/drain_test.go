@@ -212,11 +212,22 @@ func TestDrainProgressUnknown(t *testing.T) {
 	}
 	root := newRoot()
 	root.SetErr(stderr)
-	root.SetArgs([]string{"--endpoints", n.addr, "decommission", "1", "--yes", "--timeout", "1s"})
+	root.SetArgs([]string{"--endpoints", n.addr, "decommission", "1", "--yes", "--timeout", "1s", "--wait", "1h"})
 	err := root.ExecuteContext(ctx)
 	require.ErrorIs(t, err, errInterrupted)
 	require.ErrorContains(t, err, "node 1")
 	require.Equal(t, exitFailed, exitCode(err))
+}
+
+func TestTimeoutEndsADrain(t *testing.T) {
+	t.Parallel()
+	n := newFakeNode(t)
+	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	_, _, err := n.runFrom(ctx, nil, "decommission", "1", "--yes", "--timeout", "2s")
+	require.ErrorContains(t, err, "the drain continues")
+	require.Equal(t, exitUnavailable, exitCode(err))
 }
 
 // A meta group voter that is connected but unresponsive does not count toward the quorum.

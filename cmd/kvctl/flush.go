@@ -27,9 +27,9 @@ func newFlush(s *settings) *cobra.Command {
 upload them whether or not this command runs, so interrupting it loses nothing.
 
 The command waits through an outage of the origin. It fails if the origin has a conflicting change
-(exit code 4), denies access (6) or is full (8), and if --wait expires (5). It also fails (1) if
-a write has lost its data (see kvctl resolve --rollback), and if a recovery or restore may have
-lost writes, until you run kvctl namespace acknowledge-loss.`,
+(exit code 4), denies access (6) or is full (8), and if --wait or --timeout expires (5). It also
+fails (1) if a write has lost its data (see kvctl resolve --rollback), and if a recovery or restore
+may have lost writes, until you run kvctl namespace acknowledge-loss.`,
 		Example: `  kvctl flush s3://bucket/runs
   kvctl -n runs flush run-42/ --wait 10m`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
@@ -46,7 +46,7 @@ lost writes, until you run kvctl namespace acknowledge-loss.`,
 		}
 		return s.flush(ctx, cmd, c, prefix)
 	})
-	cmd.Flags().DurationVar(&wait, "wait", 0, "how long to wait (default: no limit)")
+	cmd.Flags().DurationVar(&wait, "wait", 0, "how long to wait (default: --timeout if given, or no limit)")
 	return cmd
 }
 
@@ -60,7 +60,7 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *client.Clie
 			// The request that the deadline cut short says nothing about its node.
 			err = fmt.Errorf("origin %s is slow or does not answer", c.Origin())
 		}
-		err = fmt.Errorf("%w: --wait expired: %v", client.ErrUnavailable, err) // whatever the origin's last error was
+		err = fmt.Errorf("%w: timed out: %v", client.ErrUnavailable, err) // whatever the origin's last error was
 	}
 	if err != nil && p.left.Changes > 0 && !errors.Is(err, client.ErrValueLost) {
 		return fmt.Errorf("%w; the cluster keeps the %s that the origin lacks", err, backlogText(p.left))
@@ -213,7 +213,9 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *client.C
 	if plan.Earlier > 0 {
 		fmt.Fprintf(out, "waiting until origin %s has %s\n", c.Origin(), plural(uint64(plan.Earlier), "earlier change"))
 	}
-	if err := c.RollBack(cmd.Context(), plan); err != nil {
+	waiting, cancel := s.waitContext(cmd)
+	defer cancel()
+	if err := c.RollBack(waiting, plan); err != nil {
 		return err
 	}
 	return s.printResult(cmd, plan, "discarded %s; namespace %s has what origin %s has", amount, s.namespace, c.Origin())

@@ -205,7 +205,8 @@ Exit codes:
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
-		"timeout for the whole command; when transferring data or listing keys, for each request")
+		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
+			"The default does not limit the wait for a flush, job, drain or verification")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -332,6 +333,20 @@ func (s *settings) config() client.Config {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}
 	return cfg
+}
+
+// timeoutLimitsWait reports whether --timeout applies to the whole of a command that waits for work of
+// unknown length. Its default suits only single requests, and --wait is more specific.
+func timeoutLimitsWait(cmd *cobra.Command) bool {
+	return cmd.Flags().Changed("timeout") && !cmd.Flags().Changed("wait")
+}
+
+// waitContext returns the context for a command that waits for work of unknown length.
+func (s *settings) waitContext(cmd *cobra.Command) (context.Context, context.CancelFunc) {
+	if timeoutLimitsWait(cmd) {
+		return context.WithTimeout(cmd.Context(), s.timeout)
+	}
+	return context.WithCancel(cmd.Context())
 }
 
 // withClient calls f with a client and a context bounded by --timeout.

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -376,4 +377,23 @@ func TestConnectTimeout(t *testing.T) {
 	require.ErrorIs(t, err, client.ErrUnavailable)
 	_, _, err = n.run(t, nil, "--connect-timeout", "0s", "status")
 	require.ErrorContains(t, err, "--connect-timeout")
+}
+
+func TestWaitContext(t *testing.T) {
+	for args, limited := range map[string]bool{
+		"flush":                        false,
+		"flush --timeout 10s":          true,
+		"flush --timeout 1s --wait 1h": false,
+		"warm":                         false,
+		"--timeout 1h warm":            true,
+	} {
+		cmd, flags, err := newRoot().Find(strings.Fields(args))
+		require.NoError(t, err)
+		require.NoError(t, cmd.ParseFlags(flags))
+		cmd.SetContext(context.Background())
+		ctx, cancel := (&settings{timeout: time.Hour}).waitContext(cmd)
+		_, hasDeadline := ctx.Deadline()
+		cancel()
+		require.Equal(t, limited, hasDeadline, args)
+	}
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 
@@ -16,8 +17,8 @@ func newVerify(s *settings) *cobra.Command {
 		Use:   "verify",
 		Short: "Check stored checksums and compare replicas",
 		Long: `Verify the checksums of all replicated data on every node, then compare the replicas of
-each shard at one log index. The cluster keeps serving. All data is read twice, so --timeout
-does not limit the total duration. Requires an operator token.
+each shard at one log index. The cluster keeps serving. All data is read twice, so there is no
+time limit unless you give --timeout. Requires an operator token.
 
 A corrupt node is rebuilt from its peers. A replica that differs from the others is halted.
 The exit code is 10 if anything is damaged or could not be checked.
@@ -26,8 +27,12 @@ See docs/guides/integrity.md.`,
 		Args: exactArgs(),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return s.withAdmin(cmd.Context(), func(_ context.Context, a *admin.Client) error {
-				v, err := a.Verify(cmd.Context())
+				ctx, cancel := s.waitContext(cmd)
+				defer cancel()
+				v, err := a.Verify(ctx)
 				switch {
+				case errors.Is(err, context.DeadlineExceeded):
+					err = fmt.Errorf("verify: %w; raise or omit --timeout", err)
 				case err != nil:
 				case s.output == "json":
 					err = printJSON(cmd.OutOrStdout(), v)

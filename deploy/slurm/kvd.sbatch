@@ -234,7 +234,7 @@ ensure_namespace() {
 
 list_checkpoints() {
 	local output
-	output=$(kvctl --timeout 2m -n checkpoints refresh 2>&1) || die "$output"
+	output=$(kvctl --timeout 10m -n checkpoints refresh 2>&1) || die "$output"
 }
 
 # flush waits for the uploads. Once they are done, the cluster is no longer needed.

@@ -53,6 +53,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	origin.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
 	run("put", "b", "two")
 	try("flush", "--wait=1s").failed(t, 5, "2 changes")
+	try("flush", "--timeout=3s").failed(t, 5, "timed out", "2 changes")
 	origin.SetFaults(s3test.Faults{})
 	run("flush")
 	require.Equal(t, "one two", stored("a")+" "+stored("b"))
@@ -94,6 +95,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	origin.SetFaults(s3test.Faults{Latency: 4 * time.Second})
 	run("put", "slow", "x")
 	try("flush", "--wait=1s").failed(t, 5, "origin s3/runs", "1 change")
+	try("refresh", "--timeout=3s").failed(t, 5, "the job continues")
 	origin.SetFaults(s3test.Faults{})
 	run("flush")
 
