@@ -295,7 +295,9 @@ func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
 
 func (s *Store) confirm(e *entry, c Contents) error {
 	s.mu.Lock()
-	current, w, failure := e.contents, e.writer, e.failure
+	current := e.contents
+	w := e.writer
+	failure := e.failure
 	s.mu.Unlock()
 	switch {
 	case failure != nil:

@@ -193,7 +193,9 @@ func (m *mounter) addLocked(message link.Message) {
 // serveLocked starts to supervise a mount that no process serves.
 func (m *mounter) serveLocked(e *entry) {
 	stay, leave := context.WithCancel(context.Background())
-	e.leave, e.leaving, e.paused = leave, false, false
+	e.leave = leave
+	e.leaving = false
+	e.paused = false
 	s := &mount.Supervisor{
 		Executable: m.cfg.Program,
 		Fallback:   e.files.Executable(),

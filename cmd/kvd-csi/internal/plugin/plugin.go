@@ -177,7 +177,9 @@ func (n *node) NodePublishVolume(
 	case known && earlier.Account != v.Account:
 		return nil, status.Errorf(codes.AlreadyExists, "%s has a volume of service account %s", v.Target, earlier.Account)
 	case known:
-		v.Client, v.Spec, v.ID = earlier.Client, earlier.Spec, earlier.ID
+		v.Client = earlier.Client
+		v.Spec = earlier.Spec
+		v.ID = earlier.ID
 	case !v.Client:
 		spec, err := resolve(ctx, cluster, v)
 		if err != nil {
