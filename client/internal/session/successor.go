@@ -1,7 +1,6 @@
 package session
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -34,14 +33,9 @@ func (l *lineage) note(o *kvdv1.SessionOpened) {
 	}
 }
 
-// succeeds reports whether next has the same namespace as previous, in a later cluster.
-func succeeds(next, previous *kvdv1.SessionOpened) bool {
-	order := cmp.Or(
-		cmp.Compare(next.GetGeneration(), previous.GetGeneration()),
-		cmp.Compare(next.GetClusterCreatedUnixMs(), previous.GetClusterCreatedUnixMs()))
-	return order > 0 &&
-		next.GetHashSeed() == previous.GetHashSeed() &&
-		next.GetShards() == previous.GetShards() &&
+// sameNamespace reports whether the sessions, which are with related clusters, have the same namespace.
+func sameNamespace(next, previous *kvdv1.SessionOpened) bool {
+	return next.GetShards() == previous.GetShards() &&
 		next.GetNamespaceId() == previous.GetNamespaceId() &&
 		next.GetOrigin() == previous.GetOrigin() &&
 		next.GetWritable() == previous.GetWritable()
@@ -98,7 +92,7 @@ func (c *connector) followSuccessor(ctx context.Context, r *conn.Remote, rejecti
 func (l *lineage) advance(o *kvdv1.SessionOpened) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.unrelated = !succeeds(o, l.current)
+	l.unrelated = !o.Ancestry().Succeeds(l.current.Ancestry()) || !sameNamespace(o, l.current)
 	if !l.unrelated {
 		l.current = o
 	}

@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,7 +55,7 @@ func (r *Registrar) Rejoin(ctx context.Context) error {
 		case resp.GetSpec().GetClusterId() == m.ClusterID():
 			m.Update(resp.GetNodesIndex(), resp.GetNodes())
 			return nil
-		case resp.GetSpec() != nil && m.isJoinSeed(s) && !precedes(resp.GetSpec(), m.Spec()):
+		case resp.GetSpec() != nil && m.isJoinSeed(s) && !m.Spec().Ancestry().Succeeds(resp.GetSpec().Ancestry()):
 			successor = resp.GetSpec()
 		}
 	}
@@ -75,14 +74,6 @@ func (m *Manager) isJoinSeed(s seed) bool {
 		host, port, _ := SplitJoinAddress(name)
 		return net.JoinHostPort(host, port) == s.authority
 	})
-}
-
-// precedes reports whether cluster b descends from a, through their state or kvd recover.
-func precedes(a, b *kvdv1.ClusterSpec) bool {
-	order := cmp.Or(
-		cmp.Compare(a.GetGeneration(), b.GetGeneration()),
-		cmp.Compare(a.GetCreatedUnixMs(), b.GetCreatedUnixMs()))
-	return a.GetHashSeed() == b.GetHashSeed() && order < 0
 }
 
 // forget releases what this node keeps about a cache node that is not among the given members anymore.
