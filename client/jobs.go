@@ -104,6 +104,8 @@ type RefreshOptions struct {
 // a whole whatever the prefix, so that each revision is of one commit.
 //
 // It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
+// If the cluster cannot save the revision in its state, Refresh succeeds and logs a warning. To be sure
+// that a revision outlives the cluster, call [Client.Tag], which returns [ErrNotSaved] instead.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
 	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: c.fullPrefix(prefix), Force: opts.Force}
 	job, err := c.runJob(ctx, "refresh", want, opts.Progress)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -297,6 +298,25 @@ func TestUnreachableState(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRefreshWarnsIfItIsNotSaved(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		var log syncBuffer
+		c.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		data := c.dial("data")
+		_, err := data.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.NotContains(t, log.String(), "not saved")
+
+		setHook(c.states, failWith(origin.ErrUnavailable))
+		s.write("data/train/new", "sample")
+		_, err = data.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Regexp(t, "WARN.*not saved.*state states/main does not have it", log.String())
+		c.requireSamples("", 21)
+	})
 }
 
 func TestSlowState(t *testing.T) {

@@ -76,7 +76,8 @@ func (x *RunJobRequest) GetJob() *Job {
 type RunJobResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Done          bool                   `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
-	Job           *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"` // Unset until the job has started.
+	Job           *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`                           // Unset until the job has started.
+	NotSaved      string                 `protobuf:"bytes,3,opt,name=not_saved,json=notSaved,proto3" json:"not_saved,omitempty"` // If the cluster's state lacks the result of a refresh that is done, says why.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -123,6 +124,13 @@ func (x *RunJobResponse) GetJob() *Job {
 		return x.Job
 	}
 	return nil
+}
+
+func (x *RunJobResponse) GetNotSaved() string {
+	if x != nil {
+		return x.NotSaved
+	}
+	return ""
 }
 
 type CancelJobRequest struct {
@@ -690,10 +698,11 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x16kvd/v1/revisions.proto\x12\x06kvd.v1\x1a\x14kvd/v1/catalog.proto\"Q\n" +
 	"\rRunJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
-	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\"C\n" +
+	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\"`\n" +
 	"\x0eRunJobResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x1d\n" +
-	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\"E\n" +
+	"\x03job\x18\x02 \x01(\v2\v.kvd.v1.JobR\x03job\x12\x1b\n" +
+	"\tnot_saved\x18\x03 \x01(\tR\bnotSaved\"E\n" +
 	"\x10CancelJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\"\x13\n" +

@@ -115,20 +115,19 @@ func (c *CacheCall) ReadIndex(req *kvdv1.ReadIndexRequest) (*kvdv1.ReadIndexResp
 	return resp, err
 }
 
-// RunJob passes each state of a job, including the final one, to progress.
-func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) error {
+// RunJob passes each state of a job, including the final one, to progress. It returns the last response.
+func (c *CacheCall) RunJob(req *kvdv1.RunJobRequest, progress func(*kvdv1.Job)) (*kvdv1.RunJobResponse, error) {
 	stream, err := c.revisions.RunJob(c.ctx, req)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	_, err = receive(c, func() (*kvdv1.RunJobResponse, error) {
+	return receive(c, func() (*kvdv1.RunJobResponse, error) {
 		resp, err := stream.Recv()
 		if resp.GetJob() != nil {
 			progress(resp.GetJob())
 		}
 		return resp, err
 	})
-	return err
 }
 
 // Revisions makes a unary request to the node's Revisions service.

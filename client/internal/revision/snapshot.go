@@ -102,12 +102,16 @@ func (s *Store) RunJob(ctx context.Context, op string, want *kvdv1.Job, progress
 	for {
 		heartbeats := latest.GetHeartbeats()
 		err := owner.Call(ctx, s.cluster, op, want.Prefix, func(call *conn.CacheCall) error {
-			err := call.RunJob(req, func(j *kvdv1.Job) {
+			resp, err := call.RunJob(req, func(j *kvdv1.Job) {
 				latest = j
 				if progress != nil {
 					progress(j)
 				}
 			})
+			if cause := resp.GetNotSaved(); cause != "" {
+				cfg := s.cluster.Config()
+				cfg.Logger.Warn("the refresh is not saved yet", "namespace", cfg.Namespace, "cause", cause)
+			}
 			if err != nil || latest.GetProgress().GetRevision() != "" || !errors.Is(JobError(latest), conn.ErrOrigin) {
 				return err
 			}

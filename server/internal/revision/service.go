@@ -181,22 +181,24 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return &kvdv1.RunJobResponse{Job: latest}
 	}
 	var finished *kvdv1.Job
+	var saveErr error
 	cache.WithHeartbeats(stream, heartbeat, func() {
 		finished, err = s.await(ctx, ns, want, func(j *kvdv1.Job) {
 			mu.Lock()
 			defer mu.Unlock()
 			latest = j
 		})
-		// The new index is then there for a tag. A failure is left to health checks, since the refresh has
-		// happened. Other jobs are part of reading, which never waits for the state.
+		// The new index is then there for a tag. A failure is only a warning, because a training job that
+		// begins with a refresh must not depend on the state. Other jobs are part of reading, which never
+		// waits for it.
 		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
-			_ = s.cfg.State.AwaitSaved(ctx, ns.GetId())
+			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
 		}
 	})
 	if err != nil {
 		return err
 	}
-	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished})
+	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished, NotSaved: rpcerr.Item(saveErr).GetMessage()})
 }
 
 // rightFor returns the permission that starting a job requires.
