@@ -79,6 +79,12 @@ var (
 	// ErrNotSaved means that a change of a tag, namespace or token is in effect, but is not in the state
 	// that the cluster keeps with kvd start --state. The cluster keeps trying to save it.
 	ErrNotSaved = conn.ErrNotSaved
+	// ErrAwaitingLease means that a change had no effect, because the cluster does not hold the lease on
+	// its state yet. It wraps ErrExhausted.
+	ErrAwaitingLease = conn.ErrAwaitingLease
+	// ErrReplaced means that a cluster refuses changes for good, because a successor has taken its state
+	// over. It wraps ErrReadOnly.
+	ErrReplaced = conn.ErrReplaced
 	// ErrPossibleLoss means that writes may have been lost before they reached the origin, as in a
 	// recovery from quorum loss. It lasts until an operator runs kvctl namespace acknowledge-loss.
 	ErrPossibleLoss = conn.ErrPossibleLoss
@@ -119,7 +125,7 @@ var (
 	ErrCorrupt = conn.ErrCorrupt
 	// ErrReadOnly means that the shard's leader rejects writes because its disk is full or failing.
 	// If the shard has other replicas, a write first waits up to ten seconds for one to take over.
-	// It wraps ErrUnavailable.
+	// It wraps ErrUnavailable. See also ErrReplaced.
 	ErrReadOnly = conn.ErrReadOnly
 	// ErrNoLeader means that an admin request reached a node but the shard had no responsive
 	// leader. It wraps ErrUnavailable.

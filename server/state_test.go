@@ -160,7 +160,7 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		require.Contains(t, second.awaitReasons(health.AwaitingLease), "is running")
 		require.ErrorContains(t, second.save(second.dial("runs"), "refused"), "only serves reads")
 		_, err := second.admin.CreateNamespace(second.ctx, admin.NamespaceSpec{Name: "refused"})
-		require.ErrorContains(t, err, "only serves reads")
+		require.ErrorIs(t, err, client.ErrAwaitingLease)
 
 		s.write("data/train/new", "sample")
 		ctx, cancel := context.WithTimeout(second.ctx, testLease)
@@ -224,10 +224,12 @@ func TestReplacedClusterUploadsNothing(t *testing.T) {
 		time.Sleep(testLease)
 		close(resume)
 		require.Contains(t, old.awaitReasons(health.Replaced), next.nodes[0].ClusterID())
-		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReadOnly)
+		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReplaced)
 		require.ErrorContains(t, old.flush(runs, time.Minute), "was replaced")
 		_, err := old.dial("data").Tag(old.ctx, "refused", "")
-		require.ErrorContains(t, err, "was replaced")
+		require.ErrorIs(t, err, client.ErrReplaced)
+		_, err = old.admin.CreateNamespace(old.ctx, admin.NamespaceSpec{Name: "refused"})
+		require.ErrorIs(t, err, client.ErrReplaced)
 		old.requireSamples("v1", 20)
 		require.NoError(t, next.save(next.dial("runs"), "accepted"))
 
@@ -251,7 +253,7 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 		old.kill()
 		s.start(1).awaitReasons()
 		old.run()
-		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReadOnly)
+		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReplaced)
 		old.awaitReasons(health.Replaced)
 		require.NotZero(t, old.nodes[0].trust.Deadline(), "revocations go to the successor")
 	})
@@ -608,7 +610,7 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 		setHook(old.states, nil)
 		old.awaitReasons(health.Replaced)
 		_, err = runs.Put(old.ctx, []byte("refused"), large)
-		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorIs(t, err, client.ErrReplaced)
 		time.Sleep(testLease)
 		require.Equal(t, sent, fromServer.Load()+fromHolders.Load())
 	})
@@ -688,7 +690,7 @@ func TestOneClusterUploadsAtATime(t *testing.T) {
 						return
 					case <-time.After(700 * time.Millisecond):
 					}
-					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), client.ErrReadOnly) {
+					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), client.ErrReplaced) {
 						return
 					}
 				}

@@ -102,10 +102,13 @@ func exitCode(err error) int {
 		errors.Is(err, client.ErrMassRemoval),
 		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
 		return exitConflict
-	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied), errors.Is(err, client.ErrWrongCluster):
+	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied),
+		errors.Is(err, client.ErrWrongCluster), errors.Is(err, client.ErrReplaced):
 		return exitDenied
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return exitUnknown
+	case errors.Is(err, client.ErrAwaitingLease):
+		return exitUnavailable
 	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded),
 		errors.Is(err, client.ErrOriginFull):
 		return exitExhausted

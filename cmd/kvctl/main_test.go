@@ -397,3 +397,20 @@ func TestWaitContext(t *testing.T) {
 		require.Equal(t, limited, hasDeadline, args)
 	}
 }
+
+// A cluster that does not hold its state's lease is not out of space.
+func TestExitCodeOfRefusals(t *testing.T) {
+	t.Parallel()
+	for reason, want := range map[kvdv1.ErrorDetail_Reason]int{
+		kvdv1.ErrorDetail_REASON_REPLACED:       exitDenied,
+		kvdv1.ErrorDetail_REASON_AWAITING_LEASE: exitUnavailable,
+		kvdv1.ErrorDetail_REASON_READ_ONLY:      exitExhausted,
+	} {
+		n := newFakeNode(t)
+		n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
+		n.drainErr = injectedError(codes.FailedPrecondition, reason)
+		_, _, err := n.run(t, nil, "decommission", "1", "--yes")
+		require.ErrorContains(t, err, "injected failure")
+		require.Equal(t, want, exitCode(err), reason)
+	}
+}

@@ -183,6 +183,7 @@ const (
 	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 80 // No node has a piece of a written value any longer.
 	ErrorDetail_REASON_NOT_SAVED            ErrorDetail_Reason = 81 // The cluster has made the change, but its state does not have it.
 	ErrorDetail_REASON_AWAITING_LEASE       ErrorDetail_Reason = 82 // The cluster does not hold its state's lease yet; back off and retry.
+	ErrorDetail_REASON_REPLACED             ErrorDetail_Reason = 83 // A successor has taken the cluster's state over, so it refuses changes.
 )
 
 // Enum value maps for ErrorDetail_Reason.
@@ -228,6 +229,7 @@ var (
 		80: "REASON_VALUE_LOST",
 		81: "REASON_NOT_SAVED",
 		82: "REASON_AWAITING_LEASE",
+		83: "REASON_REPLACED",
 	}
 	ErrorDetail_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -270,6 +272,7 @@ var (
 		"REASON_VALUE_LOST":           80,
 		"REASON_NOT_SAVED":            81,
 		"REASON_AWAITING_LEASE":       82,
+		"REASON_REPLACED":             83,
 	}
 )
 
@@ -2026,12 +2029,12 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x11OpenWriterRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\"1\n" +
 	"\x12OpenWriterResponse\x12\x1b\n" +
-	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\x8b\t\n" +
+	"\twriter_id\x18\x01 \x01(\x04R\bwriterId\"\xa0\t\n" +
 	"\vErrorDetail\x122\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1a.kvd.v1.ErrorDetail.ReasonR\x06reason\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
 	"leaderNode\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x80\b\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x95\b\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11REASON_NOT_LEADER\x10\x01\x12\x1c\n" +
@@ -2073,7 +2076,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x14REASON_POSSIBLE_LOSS\x10O\x12\x15\n" +
 	"\x11REASON_VALUE_LOST\x10P\x12\x14\n" +
 	"\x10REASON_NOT_SAVED\x10Q\x12\x19\n" +
-	"\x15REASON_AWAITING_LEASE\x10R*_\n" +
+	"\x15REASON_AWAITING_LEASE\x10R\x12\x13\n" +
+	"\x0fREASON_REPLACED\x10S*_\n" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +

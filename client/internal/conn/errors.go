@@ -27,7 +27,7 @@ var (
 	ErrReadOnly         = fmt.Errorf("read only: %w", ErrUnavailable)
 	ErrNoLeader         = fmt.Errorf("no leader: %w", ErrUnavailable)
 	ErrNoRDMA           = fmt.Errorf("RDMA is required: %w", ErrUnavailable)
-	ErrReplaced         = fmt.Errorf("%w: the cluster was replaced by a successor; start the write again", ErrUnavailable)
+	ErrWriterLost       = fmt.Errorf("%w: the cluster was replaced by a successor; start the write again", ErrUnavailable)
 	ErrClosed           = errors.New("client closed")
 
 	ErrTooSmall          = errors.New("buffer too small")
@@ -41,6 +41,8 @@ var (
 	ErrDirtyLimit        = fmt.Errorf("%w: dirty limit", ErrExhausted)
 	ErrDirty             = errors.New("the origin lacks some writes")
 	ErrNotSaved          = errors.New("not saved")
+	ErrAwaitingLease     = fmt.Errorf("%w: awaiting the lease", ErrExhausted)
+	ErrReplaced          = fmt.Errorf("cluster replaced: %w", ErrReadOnly)
 	ErrPossibleLoss      = errors.New("writes may have been lost")
 	ErrValueLost         = fmt.Errorf("%w: the value was lost", ErrCorrupt)
 	ErrInvalidKey        = fmt.Errorf("%w key", ErrInvalid)
@@ -134,7 +136,7 @@ func MayHaveApplied(err error) bool {
 func Permanent(err error) bool {
 	for _, class := range []error{
 		ErrInvalid, ErrDenied, ErrUnknownNamespace, ErrWrongCluster, ErrIncompatible, ErrCorrupt, ErrAlreadyExists,
-		ErrQuotaExceeded, ErrDirty, ErrReplaced, ErrNotSaved,
+		ErrQuotaExceeded, ErrDirty, ErrWriterLost, ErrNotSaved,
 	} {
 		if errors.Is(err, class) {
 			return true

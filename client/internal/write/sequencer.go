@@ -28,7 +28,7 @@ type Sequencer struct {
 // and could answer with the result of one of its writes.
 func (w *Sequencer) check(r *conn.Remote) error {
 	if r.Succession != w.succession {
-		return conn.ErrReplaced
+		return conn.ErrWriterLost
 	}
 	return nil
 }

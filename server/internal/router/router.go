@@ -116,7 +116,8 @@ func (r *Router) retries(route Route, err error) bool {
 		return status.Code(err) == codes.Unavailable
 	}
 	switch rpcerr.ReasonOf(err) {
-	case kvdv1.ErrorDetail_REASON_READ_ONLY, kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
+	case kvdv1.ErrorDetail_REASON_READ_ONLY, kvdv1.ErrorDetail_REASON_REPLACED,
+		kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
 		return false
 	case kvdv1.ErrorDetail_REASON_CORRUPT:
 		return len(r.Voters(route.Shard)) > 1 // another replica can answer

@@ -32,6 +32,7 @@ var codeOf = map[kvdv1.ErrorDetail_Reason]codes.Code{
 	kvdv1.ErrorDetail_REASON_DIRTY:                codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_NOT_SAVED:            codes.FailedPrecondition,
 	kvdv1.ErrorDetail_REASON_AWAITING_LEASE:       codes.ResourceExhausted,
+	kvdv1.ErrorDetail_REASON_REPLACED:             codes.FailedPrecondition,
 
 	kvdv1.ErrorDetail_REASON_UNKNOWN_REVISION: codes.NotFound,
 	kvdv1.ErrorDetail_REASON_INVALID_TAG:      codes.InvalidArgument,

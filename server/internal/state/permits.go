@@ -78,7 +78,7 @@ func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
 			err = a.err
 		}
 		switch {
-		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_READ_ONLY:
+		case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_REPLACED:
 			return fmt.Errorf("%w: %s", origin.ErrDenied, rpcerr.Item(err).GetMessage())
 		case err != nil:
 			return fmt.Errorf("%w: uploads wait for the lease on state %s: %s",
@@ -90,7 +90,7 @@ func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
 
 func isRefusal(err error) bool {
 	reason := rpcerr.ReasonOf(err)
-	return reason == kvdv1.ErrorDetail_REASON_READ_ONLY || reason == kvdv1.ErrorDetail_REASON_AWAITING_LEASE
+	return reason == kvdv1.ErrorDetail_REASON_REPLACED || reason == kvdv1.ErrorDetail_REASON_AWAITING_LEASE
 }
 
 // current returns the latest answer, and asks for the next one ahead of time.

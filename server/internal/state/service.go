@@ -99,7 +99,7 @@ func (c *Config) checkHolder() error {
 }
 
 func errReplaced(name, other string) error {
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_REPLACED,
 		"this cluster was replaced by %s, which now holds state %s; use that cluster, and stop this one", other, name)
 }
 
