@@ -17,7 +17,14 @@ func (c Config) stateSettings() state.Settings {
 
 // inherit implements membership.Config.Inherit.
 func (c Config) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
-	return refuseInvalidState(c.stateSettings().Inherit(ctx, spec))
+	if err := c.stateSettings().Inherit(ctx, spec); err != nil {
+		return refuseInvalidState(err)
+	}
+	if spec.GetGeneration() == 1 { // a first start and a mistyped name look the same
+		c.Logger.Warn("no cluster has used this state before; if this one should be a successor, "+
+			"correct --state and start the servers again with empty data directories", "state", c.State)
+	}
+	return nil
 }
 
 func refuseInvalidState(err error) error {

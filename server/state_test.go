@@ -575,6 +575,36 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 	})
 }
 
+func TestMistypedState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		grants := []admin.Grant{{Namespace: "data", Read: true}}
+		token, _, err := c.admin.CreateToken(c.ctx, admin.TokenSpec{Name: "job", Grants: grants})
+		require.NoError(t, err)
+		running, err := c.dialAs("data", token)
+		require.NoError(t, err)
+		c.requireEpoch(running, 20)
+		startEmpty := func(state string) string {
+			var log syncBuffer
+			c.kill()
+			c.cfgs[0].DataDir = t.TempDir()
+			c.cfgs[0].State = state
+			c.cfgs[0].Logger = slog.New(slog.NewTextHandler(&log, nil))
+			c.mustStart(0)
+			time.Sleep(5 * time.Second)
+			return log.String()
+		}
+
+		require.Regexp(t, "WARN.*no cluster has used this state.*states/typo", startEmpty("states/typo"))
+		_, err = running.Get(c.ctx, []byte("train/unread"))
+		require.ErrorIs(t, err, client.ErrWrongCluster)
+		require.ErrorContains(t, err, "began with an empty --state")
+
+		require.NotContains(t, startEmpty("states/main"), "no cluster has used this state")
+		c.requireEpoch(running, 20)
+	})
+}
+
 func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)

@@ -46,13 +46,24 @@ func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, erro
 		case err != nil || r.audience == anyone || r.audience == joiners:
 			// Reveal this cluster's ID only to authenticated callers.
 			return p, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
-				"wrong cluster: node does not belong to cluster %.64s", want)
+				"wrong cluster: node does not belong to cluster %.64s%s", want, s.stateHint())
 		default:
 			return p, rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
-				"wrong cluster: node belongs to cluster %s, expected %.64s", id, want)
+				"wrong cluster: node belongs to cluster %s, expected %.64s%s", id, want, s.stateHint())
 		}
 	}
 	return p, err
+}
+
+// stateHint returns a remedy for the clients of another cluster, if a mistyped --state may be why this one is
+// not its successor. It does not name the state, because their tokens are unknown here.
+func (s *Server) stateHint() string {
+	spec := s.cfg.Members.Spec()
+	if spec.GetState() == "" || spec.GetGeneration() > 1 {
+		return ""
+	}
+	return "; the node's cluster began with an empty --state, so if it should be a successor, " +
+		"correct that flag and start the servers again with empty data directories"
 }
 
 // identify determines the caller from the connection and the headers. A joining node can be
