@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -159,7 +160,7 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		require.Contains(t, second.awaitReasons(health.AwaitingLease), "is running")
 		require.ErrorContains(t, second.save(second.dial("runs"), "refused"), "only serves reads")
 		_, err := second.admin.CreateNamespace(second.ctx, admin.NamespaceSpec{Name: "refused"})
-		require.ErrorContains(t, err, "only serves reads")
+		require.ErrorIs(t, err, client.ErrAwaitingLease)
 
 		s.write("data/train/new", "sample")
 		ctx, cancel := context.WithTimeout(second.ctx, testLease)
@@ -223,10 +224,12 @@ func TestReplacedClusterUploadsNothing(t *testing.T) {
 		time.Sleep(testLease)
 		close(resume)
 		require.Contains(t, old.awaitReasons(health.Replaced), next.nodes[0].ClusterID())
-		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReadOnly)
+		require.ErrorIs(t, old.save(runs, "refused"), client.ErrReplaced)
 		require.ErrorContains(t, old.flush(runs, time.Minute), "was replaced")
 		_, err := old.dial("data").Tag(old.ctx, "refused", "")
-		require.ErrorContains(t, err, "was replaced")
+		require.ErrorIs(t, err, client.ErrReplaced)
+		_, err = old.admin.CreateNamespace(old.ctx, admin.NamespaceSpec{Name: "refused"})
+		require.ErrorIs(t, err, client.ErrReplaced)
 		old.requireSamples("v1", 20)
 		require.NoError(t, next.save(next.dial("runs"), "accepted"))
 
@@ -250,7 +253,7 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 		old.kill()
 		s.start(1).awaitReasons()
 		old.run()
-		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReadOnly)
+		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReplaced)
 		old.awaitReasons(health.Replaced)
 		require.NotZero(t, old.nodes[0].trust.Deadline(), "revocations go to the successor")
 	})
@@ -297,6 +300,25 @@ func TestUnreachableState(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRefreshWarnsIfItIsNotSaved(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		var log syncBuffer
+		c.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		data := c.dial("data")
+		_, err := data.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.NotContains(t, log.String(), "not saved")
+
+		setHook(c.states, failWith(origin.ErrUnavailable))
+		s.write("data/train/new", "sample")
+		_, err = data.Refresh(c.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Regexp(t, "WARN.*not saved.*state states/main does not have it", log.String())
+		c.requireSamples("", 21)
+	})
 }
 
 func TestSlowState(t *testing.T) {
@@ -553,6 +575,36 @@ func TestJobsOutliveTheirCluster(t *testing.T) {
 	})
 }
 
+func TestMistypedState(t *testing.T) {
+	withSite(t, func(t *testing.T, s *site) {
+		c := s.startFirst(1)
+		grants := []admin.Grant{{Namespace: "data", Read: true}}
+		token, _, err := c.admin.CreateToken(c.ctx, admin.TokenSpec{Name: "job", Grants: grants})
+		require.NoError(t, err)
+		running, err := c.dialAs("data", token)
+		require.NoError(t, err)
+		c.requireEpoch(running, 20)
+		startEmpty := func(state string) string {
+			var log syncBuffer
+			c.kill()
+			c.cfgs[0].DataDir = t.TempDir()
+			c.cfgs[0].State = state
+			c.cfgs[0].Logger = slog.New(slog.NewTextHandler(&log, nil))
+			c.mustStart(0)
+			time.Sleep(5 * time.Second)
+			return log.String()
+		}
+
+		require.Regexp(t, "WARN.*no cluster has used this state.*states/typo", startEmpty("states/typo"))
+		_, err = running.Get(c.ctx, []byte("train/unread"))
+		require.ErrorIs(t, err, client.ErrWrongCluster)
+		require.ErrorContains(t, err, "began with an empty --state")
+
+		require.NotContains(t, startEmpty("states/main"), "no cluster has used this state")
+		c.requireEpoch(running, 20)
+	})
+}
+
 func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		old := s.startFirst(1)
@@ -588,7 +640,7 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 		setHook(old.states, nil)
 		old.awaitReasons(health.Replaced)
 		_, err = runs.Put(old.ctx, []byte("refused"), large)
-		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.ErrorIs(t, err, client.ErrReplaced)
 		time.Sleep(testLease)
 		require.Equal(t, sent, fromServer.Load()+fromHolders.Load())
 	})
@@ -668,7 +720,7 @@ func TestOneClusterUploadsAtATime(t *testing.T) {
 						return
 					case <-time.After(700 * time.Millisecond):
 					}
-					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), client.ErrReadOnly) {
+					if errors.Is(c.save(runs, fmt.Sprint("step-", name, i)), client.ErrReplaced) {
 						return
 					}
 				}

@@ -102,10 +102,13 @@ func exitCode(err error) int {
 		errors.Is(err, client.ErrMassRemoval),
 		errors.Is(err, client.ErrOriginConflict), errors.Is(err, client.ErrDirty):
 		return exitConflict
-	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied), errors.Is(err, client.ErrWrongCluster):
+	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied),
+		errors.Is(err, client.ErrWrongCluster), errors.Is(err, client.ErrReplaced):
 		return exitDenied
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return exitUnknown
+	case errors.Is(err, client.ErrAwaitingLease):
+		return exitUnavailable
 	case errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrQuotaExceeded),
 		errors.Is(err, client.ErrOriginFull):
 		return exitExhausted
@@ -208,7 +211,8 @@ Exit codes:
 	fs.StringVar(&s.transport, "transport", "auto", "read transport: "+strings.Join(transports, ", "))
 	fs.BoolVar(&s.rdma, "require-rdma", false, "fail unless every reachable node can be read over RDMA")
 	fs.DurationVar(&s.timeout, "timeout", 10*time.Second,
-		"timeout for the whole command; when transferring data or listing keys, for each request")
+		"timeout for the whole command; when transferring data, listing keys or given --wait, for each request. "+
+			"The default does not limit the wait for a flush, job, drain or verification")
 	fs.DurationVar(&s.connectTimeout, "connect-timeout", 2*time.Second, "timeout for each connection attempt")
 	fs.StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cliflags.Group(fs, "Security", func() { s.credentials.Define(fs) })
@@ -358,6 +362,20 @@ func (s *settings) config() client.Config {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}
 	return cfg
+}
+
+// timeoutLimitsWait reports whether --timeout applies to the whole of a command that waits for work of
+// unknown length. Its default suits only single requests, and --wait is more specific.
+func timeoutLimitsWait(cmd *cobra.Command) bool {
+	return cmd.Flags().Changed("timeout") && !cmd.Flags().Changed("wait")
+}
+
+// waitContext returns the context for a command that waits for work of unknown length.
+func (s *settings) waitContext(cmd *cobra.Command) (context.Context, context.CancelFunc) {
+	if timeoutLimitsWait(cmd) {
+		return context.WithTimeout(cmd.Context(), s.timeout)
+	}
+	return context.WithCancel(cmd.Context())
 }
 
 // withClient calls f with a client and a context bounded by --timeout.

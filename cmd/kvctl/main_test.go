@@ -391,3 +391,39 @@ func TestURLIsNotAKey(t *testing.T) {
 		require.ErrorContains(t, execute(t.Context(), root), "takes keys, not URLs", line)
 	}
 }
+
+func TestWaitContext(t *testing.T) {
+	for args, limited := range map[string]bool{
+		"flush":                        false,
+		"flush --timeout 10s":          true,
+		"flush --timeout 1s --wait 1h": false,
+		"warm":                         false,
+		"--timeout 1h warm":            true,
+	} {
+		cmd, flags, err := newRoot().Find(strings.Fields(args))
+		require.NoError(t, err)
+		require.NoError(t, cmd.ParseFlags(flags))
+		cmd.SetContext(context.Background())
+		ctx, cancel := (&settings{timeout: time.Hour}).waitContext(cmd)
+		_, hasDeadline := ctx.Deadline()
+		cancel()
+		require.Equal(t, limited, hasDeadline, args)
+	}
+}
+
+// A cluster that does not hold its state's lease is not out of space.
+func TestExitCodeOfRefusals(t *testing.T) {
+	t.Parallel()
+	for reason, want := range map[kvdv1.ErrorDetail_Reason]int{
+		kvdv1.ErrorDetail_REASON_REPLACED:       exitDenied,
+		kvdv1.ErrorDetail_REASON_AWAITING_LEASE: exitUnavailable,
+		kvdv1.ErrorDetail_REASON_READ_ONLY:      exitExhausted,
+	} {
+		n := newFakeNode(t)
+		n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
+		n.drainErr = injectedError(codes.FailedPrecondition, reason)
+		_, _, err := n.run(t, nil, "decommission", "1", "--yes")
+		require.ErrorContains(t, err, "injected failure")
+		require.Equal(t, want, exitCode(err), reason)
+	}
+}
