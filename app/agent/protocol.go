@@ -214,6 +214,7 @@ var exceptions = []struct {
 	{client.ErrChanged, "ChangedError"},
 	{client.ErrUnknownNamespace, "UnknownNamespaceError"},
 	{client.ErrWrongCluster, "WrongClusterError"},
+	{client.ErrReplaced, "WrongClusterError"},
 	{client.ErrDenied, "DeniedError"},
 	{client.ErrInvalid, "InvalidError"},
 	{client.ErrIncompatible, "IncompatibleError"},

@@ -21,6 +21,8 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.ESTALE
 	case errors.Is(err, client.ErrLocked):
 		return syscall.EBUSY
+	case errors.Is(err, client.ErrReplaced):
+		return syscall.EROFS
 	case errors.Is(err, client.ErrQuotaExceeded):
 		return syscall.EDQUOT
 	case errors.Is(err, client.ErrReadOnly), errors.Is(err, client.ErrExhausted), errors.Is(err, client.ErrOriginFull):

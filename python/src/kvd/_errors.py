@@ -93,7 +93,7 @@ class UnknownNamespaceError(Error):
 
 
 class WrongClusterError(Error):
-    """A node belongs to a different cluster than the one the client is bound to."""
+    """A node belongs to another cluster than the client's, or to one that a successor replaced."""
 
 
 class IncompatibleError(Error):
