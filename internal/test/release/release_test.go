@@ -47,7 +47,9 @@ func file(t *testing.T, format string, args ...any) string {
 
 func run(t *testing.T, program string, args ...string) string {
 	t.Helper()
-	out, err := exec.CommandContext(t.Context(), program, args...).CombinedOutput()
+	cmd := exec.CommandContext(t.Context(), program, args...)
+	cmd.Stderr = t.Output()
+	out, err := cmd.Output()
 	require.NoError(t, err, "%s %v: %s", program, args, out)
 	return string(out)
 }
