@@ -154,7 +154,8 @@ func TestArm64(t *testing.T) {
 	armClient := emulated(t, dir+"/kvctl", arm64)
 	run(t, armClient, "--timeout", "1m", "namespace", "create", "data", "--origin", "data", "--writable")
 	for i, kvctl := range []string{armClient, unpack(t, amd64) + "/kvctl"} {
-		for _, transport := range []string{"shm", "tcp"} {
+		// Shared memory needs robust futexes, which QEMU does not emulate.
+		for _, transport := range []string{"grpc", "tcp"} {
 			do := func(args ...string) string {
 				return run(t, kvctl, append([]string{"--timeout", "1m", "-n", "data", "--transport", transport}, args...)...)
 			}
