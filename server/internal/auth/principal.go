@@ -105,8 +105,8 @@ type Namespaces interface {
 	NamespaceByName(ctx context.Context, name string) (*kvdv1.NamespaceInfo, error)
 }
 
-// AuthorizeID returns the namespace with the given ID if p may access it. A denial reveals neither
-// the namespace's name nor whether it exists.
+// AuthorizeID returns the namespace with the given ID if p may access it. Unless p has another right
+// there, a denial reveals neither the namespace's name nor whether it exists.
 func (p Principal) AuthorizeID(
 	ctx context.Context, all Namespaces, want meta.Right, id uint32,
 ) (*kvdv1.NamespaceInfo, error) {
@@ -117,6 +117,8 @@ func (p Principal) AuthorizeID(
 		}
 	} else if p.Allows(want, ns.GetName()) {
 		return ns, p.CheckTLS(ns)
+	} else if p.Allows(meta.RightRead|meta.RightWrite, ns.GetName()) {
+		return nil, p.Require(want, ns.GetName())
 	}
 	return nil, denied("%v lacks %v permission on the namespace with ID %d", p, want, id)
 }

@@ -125,7 +125,7 @@ func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
 
 // cover returns the best namespace that contains a URL, or nil if none does.
 func (f *Finder) cover(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
-	var best *kvdv1.NamespaceInfo
+	var best, spanned *kvdv1.NamespaceInfo
 	for _, ns := range all {
 		root := f.urlOf(ns)
 		covers := root != "" && strings.HasPrefix(url, root)
@@ -133,13 +133,26 @@ func (f *Finder) cover(all []*kvdv1.NamespaceInfo, url string, caller auth.Princ
 		case ns.GetWritable() && covers:
 			return ns, nil
 		case ns.GetWritable() && strings.HasPrefix(root, url):
-			return nil, rpcerr.Invalid("%s contains %s, which has writes that only its own namespace shows; "+
-				"use a URL inside it or beside it", url, root)
+			spanned = ns
 		case covers && f.isBetter(ns, best, caller):
 			best = ns
 		}
 	}
+	if spanned != nil {
+		return nil, f.errSpans(url, spanned, best, caller)
+	}
 	return best, nil
+}
+
+// errSpans refuses a URL that contains a writable namespace. The read-only one that covers it may be nil.
+func (f *Finder) errSpans(url string, writable, readOnly *kvdv1.NamespaceInfo, caller auth.Principal) error {
+	byName := ""
+	if readOnly != nil && mayUse(caller, readOnly) {
+		byName = fmt.Sprintf(", or the name %s to read %s without those writes", readOnly.GetName(), f.urlOf(readOnly))
+	}
+	return rpcerr.Invalid("%s contains %s, which has writes that only its own namespace shows; "+
+		"use a URL inside it or beside it%s; once no job writes there, an operator can undo this with "+
+		"kvctl -n %s flush and kvctl namespace drop %[4]s", url, f.urlOf(writable), byName, writable.GetName())
 }
 
 // isBetter compares two read-only namespaces that cover the same URL. The second may be nil.
