@@ -39,6 +39,9 @@ type Job struct {
 	Changed int64 `json:"changed"`
 	Removed int64 `json:"removed"`
 
+	// Overlaps lists the other namespaces in which a refresh or an eviction has succeeded.
+	Overlaps []Overlap `json:"overlaps,omitempty"`
+
 	// The remaining fields describe a warm-up. While it lists the origin, only TotalObjects is set.
 	TotalObjects int64 `json:"total_objects"`
 	TotalBytes   int64 `json:"total_bytes"`
@@ -103,10 +106,13 @@ type RefreshOptions struct {
 // writes and deletes keep hiding what the origin has. A repository of the Hugging Face Hub is listed as
 // a whole whatever the prefix, so that each revision is of one commit.
 //
+// If Config.Namespace is a URL, Refresh does the same in every [Overlap], and fails if any of them does.
+// Each namespace changes on its own, so some may have been refreshed despite an error.
+//
 // It requires write permission. Without Force it returns [ErrMassRemoval] if most objects are gone.
 func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions) (Job, error) {
 	want := &kvdv1.Job{Kind: kvdv1.Job_KIND_REFRESH, Prefix: c.fullPrefix(prefix), Force: opts.Force}
-	job, err := c.runJob(ctx, "refresh", want, opts.Progress)
+	job, err := c.runJobEverywhere(ctx, "refresh", want, opts.Progress)
 	if err != nil {
 		return job, err
 	}
@@ -115,9 +121,10 @@ func (c *Client) Refresh(ctx context.Context, prefix []byte, opts RefreshOptions
 
 // Evict removes the listed objects under a prefix of a cache namespace from memory and disk. It also
 // removes the listings at or under the prefix from the current revision, unless a shorter prefix is
-// listed. It does not contact the origin. It requires write permission.
+// listed. It does not contact the origin. It requires write permission. Like [Client.Refresh], it
+// extends to every [Overlap].
 func (c *Client) Evict(ctx context.Context, prefix []byte) (Job, error) {
-	return c.runJob(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)}, nil)
+	return c.runJobEverywhere(ctx, "evict", &kvdv1.Job{Kind: kvdv1.Job_KIND_EVICT, Prefix: c.fullPrefix(prefix)}, nil)
 }
 
 // WarmOptions configures [Client.Warm].

@@ -39,7 +39,7 @@ func (c *Client) At(ctx context.Context, name string, opts ...ReadOption) (*Clie
 	if name == "" {
 		consistency = c.readOptions(opts).Consistency
 	}
-	snapshot, err := origin.Open(ctx, name, consistency)
+	snapshot, err := c.openRevision(ctx, origin, name, consistency)
 	if err != nil {
 		return nil, err
 	}
@@ -169,11 +169,11 @@ func (c *Client) diff(ctx context.Context, from, to, prefix string, yield func(C
 		return err
 	}
 	consistency := c.readOptions(nil).Consistency
-	older, err := origin.Open(ctx, from, consistency)
+	older, err := c.openRevision(ctx, origin, from, consistency)
 	if err != nil {
 		return err
 	}
-	newer, err := origin.Open(ctx, to, consistency)
+	newer, err := c.openRevision(ctx, origin, to, consistency)
 	if err != nil {
 		return err
 	}

@@ -350,6 +350,7 @@ func (n *Node) openDataServices() {
 		FollowsOrigins: n.cfg.OriginTTL > 0,
 		Namespaces:     n.namespaces,
 		Directory:      n.metaClient,
+		Stores:         n.cfg.Stores,
 		Catalogs:       n.catalogs,
 		Cache:          n.cache,
 		State:          n.state,

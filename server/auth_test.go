@@ -205,6 +205,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Revisions_DeleteTag_FullMethodName: writers,
 	kvdv1.Revisions_Lease_FullMethodName:     readers,
 
+	kvdv1.Revisions_FindOverlaps_FullMethodName:     append([]string{whoWrites}, readers...),
 	kvdv1.Revisions_GetCatalog_FullMethodName:       readers,
 	kvdv1.Revisions_ReadIndex_FullMethodName:        readers,
 	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {whoNode},
@@ -449,7 +450,7 @@ func callMethod(
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
 		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_Reconcile_FullMethodName,
 		kvdv1.WriteBack_Rollback_FullMethodName, kvdv1.Pieces_Open_FullMethodName, kvdv1.Pieces_Seal_FullMethodName,
-		kvdv1.Pieces_Locate_FullMethodName:
+		kvdv1.Pieces_Locate_FullMethodName, kvdv1.Revisions_FindOverlaps_FullMethodName:
 		// LeaseRequest can stand in for all of these request types, because each has the namespace
 		// ID in protobuf field 1.
 		err = conn.Invoke(ctx, method, &kvdv1.LeaseRequest{NamespaceId: namespace}, &kvdv1.LeaseResponse{})

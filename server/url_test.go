@@ -85,6 +85,8 @@ func TestURLChoosesItsNamespace(t *testing.T) {
 
 		_, err := u.open("", false)
 		require.ErrorIs(t, err, client.ErrInvalid, "the URL spans a writable namespace")
+		require.ErrorContains(t, err, "kvctl -n out flush and kvctl namespace drop out")
+		require.ErrorContains(t, err, "the name everything")
 		_, err = u.open("..", false)
 		require.ErrorContains(t, err, "outside the cluster's stores")
 		_, err = u.open("out/a", false, "narrow")
@@ -167,5 +169,106 @@ func TestURLInsideANamespace(t *testing.T) {
 		}
 		require.Equal(t, "out:a/model/", u.place("out/a/model/"))
 		require.ErrorIs(t, run.Resolve(u.ctx, []byte("model"), client.Discard), client.ErrInvalid)
+	})
+}
+
+func (u urlFixture) mustOpen(path string) *client.Client {
+	u.t.Helper()
+	c, err := u.open(path, false)
+	require.NoError(u.t, err)
+	return c
+}
+
+// count returns the number of objects that a new job finds under a path.
+func (u urlFixture) count(path string) int {
+	u.t.Helper()
+	listing, err := u.mustOpen(path).Listing(u.ctx, nil)
+	require.NoError(u.t, err)
+	return int(listing.Len())
+}
+
+func TestURLRefreshesNestedNamespaces(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		add := func(name string) { require.NoError(t, os.WriteFile(u.root+"/data/train/cats/"+name, nil, 0o600)) }
+		require.Equal(t, 1, u.count("data/train"))
+		require.Equal(t, 1, u.count("data2"))
+		child := u.mustOpen("data/train")
+		parent := u.mustOpen("data")
+
+		add("1")
+		job, err := parent.Refresh(u.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Equal(t, 2, u.count("data/train"))
+		require.Len(t, job.Overlaps, 1)
+		require.Equal(t, child.Namespace(), job.Overlaps[0].Namespace)
+
+		add("2")
+		job, err = child.Refresh(u.ctx, []byte("cats/"), client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Equal(t, 3, u.count("data"))
+		require.Equal(t, "train/cats/", job.Overlaps[0].Job.Prefix)
+
+		add("3")
+		_, err = parent.Evict(u.ctx, nil)
+		require.NoError(t, err)
+		require.Equal(t, 4, u.count("data/train"))
+	})
+}
+
+func TestURLRefreshesUnlistedObjects(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		read := func() string {
+			item, err := u.mustOpen("data/train").Get(u.ctx, []byte("cats/0"))
+			require.NoError(t, err)
+			return string(item.Data)
+		}
+		require.Equal(t, "data/train/cats/0", read())
+		require.NoError(t, os.WriteFile(u.root+"/data/train/cats/0", []byte("new"), 0o600))
+		_, err := u.mustOpen("data").Refresh(u.ctx, nil, client.RefreshOptions{})
+		require.NoError(t, err)
+		require.Equal(t, "new", read())
+	})
+}
+
+func TestURLRefreshFailsIfAnOverlapDoes(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, u.define("wide", "all/data", false))
+		require.NoError(t, u.define("train", "all/data/train", false))
+		grants := []admin.Grant{{Namespace: "wide", Read: true}, {Namespace: "train", Read: true, Write: true}}
+		token, _, err := u.admin.CreateToken(u.ctx, admin.TokenSpec{Name: "job", Grants: grants})
+		require.NoError(t, err)
+		refresh := func(namespace string) error {
+			cfg := u.cfg
+			cfg.Namespace = namespace
+			cfg.Token = token
+			cfg.TokenFile = ""
+			c, err := client.Dial(u.ctx, cfg)
+			require.NoError(t, err)
+			defer c.Close()
+			_, err = c.Refresh(u.ctx, nil, client.RefreshOptions{})
+			return err
+		}
+		err = refresh("file://" + u.root + "/data/train")
+		require.ErrorIs(t, err, client.ErrDenied)
+		require.ErrorContains(t, err, "lacks write permission on namespace wide")
+		require.ErrorContains(t, err, "namespace train is done")
+		require.NoError(t, refresh("train"))
+	})
+}
+
+func TestURLSaysWhereATagIs(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		child := u.mustOpen("data/train")
+		require.Equal(t, 1, u.count("data"))
+		parent := u.mustOpen("data")
+		_, err := parent.Tag(u.ctx, "v1", "")
+		require.NoError(t, err)
+
+		_, err = child.At(u.ctx, "v1")
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorContains(t, err, "belongs to file://"+u.root+"/data/ (namespace "+parent.Namespace()+")")
+		_, err = child.At(u.ctx, "v2")
+		require.ErrorIs(t, err, client.ErrUnknownRevision)
+		require.ErrorContains(t, err, "kvctl -n file://"+u.root+"/data/train revisions")
 	})
 }

@@ -167,13 +167,21 @@ func newRefresh(s *settings) *cobra.Command {
 		Short: "List the origin again and create a revision",
 		Long: `List the origin under PREFIX again. If objects were added, replaced or deleted, the result becomes
 the current revision, all at once. Readers of an earlier revision are not affected. Unchanged objects
-stay cached, and no data is fetched. Requires write permission.`,
-		Example: `  kvctl -n imagenet refresh train/`,
+stay cached, and no data is fetched. Requires write permission.
+
+With a URL, every read-only namespace that overlaps it is refreshed too, and the command fails if one
+cannot be. With a namespace's name, only that one is.`,
+		Example: `  kvctl refresh s3://bucket/imagenet
+  kvctl -n imagenet refresh train/`,
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		bar := newProgress(cmd.ErrOrStderr(), "refresh")
 		opts.Progress = func(j client.Job) { bar.note("listed %s", plural(uint64(j.Objects), "object")) }
 		j, err := c.Refresh(ctx, prefix, opts)
 		bar.finish()
+		for _, o := range j.Overlaps {
+			fmt.Fprintf(cmd.ErrOrStderr(), "also refreshed %s%s in namespace %s: %s\n",
+				o.URL, o.Job.Prefix, o.Namespace, changesText(o.Job))
+		}
 		if err != nil {
 			return explainJob(j, err)
 		}
@@ -182,12 +190,16 @@ stay cached, and no data is fetched. Requires write permission.`,
 			fmt.Fprintf(cmd.ErrOrStderr(), "warning: origin %s has no objects with prefix %q\n",
 				c.Origin(), c.Prefix()+string(prefix))
 		}
-		return s.printResult(cmd, j, "listed %s: %s added, %s changed, %s removed\nrevision %s",
-			plural(uint64(j.Objects), "object"),
-			humanize.Comma(j.Added), humanize.Comma(j.Changed), humanize.Comma(j.Removed), cmp.Or(j.Revision, "none"))
+		return s.printResult(cmd, j, "listed %s: %s\nrevision %s",
+			plural(uint64(j.Objects), "object"), changesText(j), cmp.Or(j.Revision, "none"))
 	})
 	cmd.Flags().BoolVar(&opts.Force, "force", false, "proceed even if more than half of the objects are gone")
 	return cmd
+}
+
+func changesText(j client.Job) string {
+	return fmt.Sprintf("%s added, %s changed, %s removed",
+		humanize.Comma(j.Added), humanize.Comma(j.Changed), humanize.Comma(j.Removed))
 }
 
 func newEvict(s *settings) *cobra.Command {
@@ -196,16 +208,24 @@ func newEvict(s *settings) *cobra.Command {
 		Short: "Remove objects from the cache",
 		Long: `Remove the listed objects under PREFIX from memory and disk. Also remove their listing from the
 current revision, unless a shorter prefix is listed. The origin is not changed,
-and the next read fetches from it again. Requires write permission.`,
+and the next read fetches from it again. Requires write permission.
+
+With a URL, the objects are also evicted from every read-only namespace that overlaps it.`,
 		Example: `  kvctl -n imagenet evict train/
   kvctl -n imagenet evict ""   # everything`,
 		Args: exactArgs("PREFIX"),
 	}, func(ctx context.Context, cmd *cobra.Command, c *client.Client, prefix []byte) error {
 		r, err := c.Evict(ctx, prefix)
+		total := r.Objects
+		for _, o := range r.Overlaps {
+			total += o.Job.Objects
+			fmt.Fprintf(cmd.ErrOrStderr(), "also evicted %s of %s%s from namespace %s\n",
+				plural(uint64(o.Job.Objects), "object"), o.URL, o.Job.Prefix, o.Namespace)
+		}
 		if err != nil {
 			return explainJob(r, err)
 		}
-		if r.Objects == 0 {
+		if total == 0 {
 			fmt.Fprintf(cmd.ErrOrStderr(), "no listed object starts with %q; to evict objects that were read "+
 				"without a listing, run kvctl refresh %[1]q and evict again\n", prefix)
 		}

@@ -6,8 +6,12 @@ import (
 	"net/url"
 	"path"
 	"path/filepath"
+	"slices"
 	"strings"
 )
+
+// Schemes lists the schemes that the canonical URL of a store can have.
+var Schemes = []string{"az", "file", "gs", "hf", "s3"}
 
 var errParameters = errors.New(
 	"the URL has parameters or credentials, which a cluster takes only from its --store; remove them")
@@ -91,6 +95,9 @@ func NameOf(stores []Store, canonical string) (string, error) {
 			best = s
 		}
 	}
+	if scheme, _, _ := strings.Cut(canonical, "://"); best.URL == "" && !slices.Contains(Schemes, scheme) {
+		return "", fmt.Errorf("%s:// is not supported; use one of %s://", scheme, strings.Join(Schemes, "://, "))
+	}
 	if best.URL == "" {
 		return "", fmt.Errorf("%s is outside the cluster's stores; an operator can allow it by starting every node "+
 			"with --store NAME=%[1]s", canonical)
@@ -136,6 +143,17 @@ func Overlap(stores []Store, a, b string) bool {
 	first := place(stores, a)
 	second := place(stores, b)
 	return strings.HasPrefix(first, second) || strings.HasPrefix(second, first)
+}
+
+// Intersect returns the prefix that the objects under a prefix of origin a have in origin b, and whether b can
+// have any of them. It does not follow symbolic links.
+func Intersect(stores []Store, a, prefix, b string) (string, bool) {
+	part := place(stores, a) + prefix
+	root := place(stores, b)
+	if inside, ok := strings.CutPrefix(part, root); ok {
+		return inside, true
+	}
+	return "", strings.HasPrefix(root, part)
 }
 
 // place returns a path that ends in a slash, and is the same under every name of an origin.

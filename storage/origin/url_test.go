@@ -30,6 +30,25 @@ func TestParseURL(t *testing.T) {
 	}
 }
 
+func TestIntersect(t *testing.T) {
+	stores := []Store{{Name: "all", URL: "s3://"}, {Name: "minio", URL: "s3://b/", Service: "http://minio"}}
+	for _, c := range []struct {
+		a, prefix, b, want string
+		overlaps           bool
+	}{
+		{"all/b/t/train", "cats/", "all/b/t", "train/cats/", true},
+		{"all/b/t", "train/cats/", "all/b/t/train", "cats/", true},
+		{"all/b/t", "tr", "all/b/t/train", "", true},
+		{"all/b/t", "val/", "all/b/t/train", "", false},
+		{"all/b/t", "", "all/b/t2", "", false},
+		{"all/b", "", "minio", "", false},
+	} {
+		prefix, overlaps := Intersect(stores, c.a, c.prefix, c.b)
+		require.Equal(t, c.want, prefix, c)
+		require.Equal(t, c.overlaps, overlaps, c)
+	}
+}
+
 func TestNameOf(t *testing.T) {
 	stores := []Store{
 		{Name: "all", URL: "s3://"},
@@ -46,6 +65,8 @@ func TestNameOf(t *testing.T) {
 	require.ErrorContains(t, err, "different services")
 	_, err = NameOf(stores, "gs://b/")
 	require.ErrorContains(t, err, "--store")
+	_, err = NameOf(stores, "s3a://b/")
+	require.EqualError(t, err, "s3a:// is not supported; use one of az://, file://, gs://, hf://, s3://")
 
 	require.True(t, Overlap(stores, "all/b", "runs/1"))
 	require.False(t, Overlap(stores, "all/b/runs2", "runs"))

@@ -213,6 +213,187 @@ func (*CancelJobResponse) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{3}
 }
 
+type FindOverlapsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // An ID or a tag to look for, if not empty.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindOverlapsRequest) Reset() {
+	*x = FindOverlapsRequest{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindOverlapsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindOverlapsRequest) ProtoMessage() {}
+
+func (x *FindOverlapsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindOverlapsRequest.ProtoReflect.Descriptor instead.
+func (*FindOverlapsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *FindOverlapsRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *FindOverlapsRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *FindOverlapsRequest) GetRevision() string {
+	if x != nil {
+		return x.Revision
+	}
+	return ""
+}
+
+type FindOverlapsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Overlaps      []*Overlap             `protobuf:"bytes,1,rep,name=overlaps,proto3" json:"overlaps,omitempty"` // In order of creation.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindOverlapsResponse) Reset() {
+	*x = FindOverlapsResponse{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindOverlapsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindOverlapsResponse) ProtoMessage() {}
+
+func (x *FindOverlapsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindOverlapsResponse.ProtoReflect.Descriptor instead.
+func (*FindOverlapsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *FindOverlapsResponse) GetOverlaps() []*Overlap {
+	if x != nil {
+		return x.Overlaps
+	}
+	return nil
+}
+
+// Overlap is the part of a namespace that has the same objects as a part of another.
+type Overlap struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Url           string                 `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`                                     // Of the namespace's origin.
+	Prefix        []byte                 `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`                               // Of the shared objects' keys in this namespace.
+	HasRevision   bool                   `protobuf:"varint,5,opt,name=has_revision,json=hasRevision,proto3" json:"has_revision,omitempty"` // Never set if the caller may not read the namespace.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Overlap) Reset() {
+	*x = Overlap{}
+	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Overlap) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Overlap) ProtoMessage() {}
+
+func (x *Overlap) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Overlap.ProtoReflect.Descriptor instead.
+func (*Overlap) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Overlap) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *Overlap) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
+func (x *Overlap) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *Overlap) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *Overlap) GetHasRevision() bool {
+	if x != nil {
+		return x.HasRevision
+	}
+	return false
+}
+
 type TagRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -224,7 +405,7 @@ type TagRequest struct {
 
 func (x *TagRequest) Reset() {
 	*x = TagRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -236,7 +417,7 @@ func (x *TagRequest) String() string {
 func (*TagRequest) ProtoMessage() {}
 
 func (x *TagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[4]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -249,7 +430,7 @@ func (x *TagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TagRequest.ProtoReflect.Descriptor instead.
 func (*TagRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TagRequest) GetNamespaceId() uint32 {
@@ -282,7 +463,7 @@ type TagResponse struct {
 
 func (x *TagResponse) Reset() {
 	*x = TagResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -294,7 +475,7 @@ func (x *TagResponse) String() string {
 func (*TagResponse) ProtoMessage() {}
 
 func (x *TagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[5]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -307,7 +488,7 @@ func (x *TagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TagResponse.ProtoReflect.Descriptor instead.
 func (*TagResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TagResponse) GetRevision() string {
@@ -327,7 +508,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -339,7 +520,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[6]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -352,7 +533,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LeaseRequest) GetNamespaceId() uint32 {
@@ -377,7 +558,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -389,7 +570,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[7]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -402,7 +583,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
 }
 
 type GetCatalogRequest struct {
@@ -415,7 +596,7 @@ type GetCatalogRequest struct {
 
 func (x *GetCatalogRequest) Reset() {
 	*x = GetCatalogRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -427,7 +608,7 @@ func (x *GetCatalogRequest) String() string {
 func (*GetCatalogRequest) ProtoMessage() {}
 
 func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[8]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -440,7 +621,7 @@ func (x *GetCatalogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCatalogRequest.ProtoReflect.Descriptor instead.
 func (*GetCatalogRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetCatalogRequest) GetNamespaceId() uint32 {
@@ -466,7 +647,7 @@ type GetCatalogResponse struct {
 
 func (x *GetCatalogResponse) Reset() {
 	*x = GetCatalogResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -478,7 +659,7 @@ func (x *GetCatalogResponse) String() string {
 func (*GetCatalogResponse) ProtoMessage() {}
 
 func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[9]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -491,7 +672,7 @@ func (x *GetCatalogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCatalogResponse.ProtoReflect.Descriptor instead.
 func (*GetCatalogResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetCatalogResponse) GetCatalog() *Catalog {
@@ -513,7 +694,7 @@ type CatalogCopies struct {
 
 func (x *CatalogCopies) Reset() {
 	*x = CatalogCopies{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -525,7 +706,7 @@ func (x *CatalogCopies) String() string {
 func (*CatalogCopies) ProtoMessage() {}
 
 func (x *CatalogCopies) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[10]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -538,7 +719,7 @@ func (x *CatalogCopies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogCopies.ProtoReflect.Descriptor instead.
 func (*CatalogCopies) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CatalogCopies) GetCatalogs() map[uint32]*Catalog {
@@ -567,7 +748,7 @@ type ReadIndexRequest struct {
 
 func (x *ReadIndexRequest) Reset() {
 	*x = ReadIndexRequest{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +760,7 @@ func (x *ReadIndexRequest) String() string {
 func (*ReadIndexRequest) ProtoMessage() {}
 
 func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[11]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +773,7 @@ func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadIndexRequest.ProtoReflect.Descriptor instead.
 func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReadIndexRequest) GetNamespaceId() uint32 {
@@ -634,7 +815,7 @@ type ReadIndexResponse struct {
 
 func (x *ReadIndexResponse) Reset() {
 	*x = ReadIndexResponse{}
-	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -646,7 +827,7 @@ func (x *ReadIndexResponse) String() string {
 func (*ReadIndexResponse) ProtoMessage() {}
 
 func (x *ReadIndexResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_revisions_proto_msgTypes[12]
+	mi := &file_kvd_v1_revisions_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -659,7 +840,7 @@ func (x *ReadIndexResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadIndexResponse.ProtoReflect.Descriptor instead.
 func (*ReadIndexResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReadIndexResponse) GetDone() bool {
@@ -697,7 +878,19 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x10CancelJobRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x06R\x02id\"\x13\n" +
-	"\x11CancelJobResponse\"_\n" +
+	"\x11CancelJobResponse\"l\n" +
+	"\x13FindOverlapsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\"C\n" +
+	"\x14FindOverlapsResponse\x12+\n" +
+	"\boverlaps\x18\x01 \x03(\v2\x0f.kvd.v1.OverlapR\boverlaps\"\x97\x01\n" +
+	"\aOverlap\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1c\n" +
+	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x10\n" +
+	"\x03url\x18\x03 \x01(\tR\x03url\x12\x16\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12!\n" +
+	"\fhas_revision\x18\x05 \x01(\bR\vhasRevision\"_\n" +
 	"\n" +
 	"TagRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
@@ -732,9 +925,10 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x11ReadIndexResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x12\n" +
-	"\x04data\x18\x03 \x01(\fR\x04data2\xef\x03\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data2\xba\x04\n" +
 	"\tRevisions\x129\n" +
-	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12@\n" +
+	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12I\n" +
+	"\fFindOverlaps\x12\x1b.kvd.v1.FindOverlapsRequest\x1a\x1c.kvd.v1.FindOverlapsResponse\x12@\n" +
 	"\tCancelJob\x12\x18.kvd.v1.CancelJobRequest\x1a\x19.kvd.v1.CancelJobResponse\x12.\n" +
 	"\x03Tag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
 	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
@@ -756,54 +950,60 @@ func file_kvd_v1_revisions_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_revisions_proto_rawDescData
 }
 
-var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_kvd_v1_revisions_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_kvd_v1_revisions_proto_goTypes = []any{
-	(*RunJobRequest)(nil),      // 0: kvd.v1.RunJobRequest
-	(*RunJobResponse)(nil),     // 1: kvd.v1.RunJobResponse
-	(*CancelJobRequest)(nil),   // 2: kvd.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),  // 3: kvd.v1.CancelJobResponse
-	(*TagRequest)(nil),         // 4: kvd.v1.TagRequest
-	(*TagResponse)(nil),        // 5: kvd.v1.TagResponse
-	(*LeaseRequest)(nil),       // 6: kvd.v1.LeaseRequest
-	(*LeaseResponse)(nil),      // 7: kvd.v1.LeaseResponse
-	(*GetCatalogRequest)(nil),  // 8: kvd.v1.GetCatalogRequest
-	(*GetCatalogResponse)(nil), // 9: kvd.v1.GetCatalogResponse
-	(*CatalogCopies)(nil),      // 10: kvd.v1.CatalogCopies
-	(*ReadIndexRequest)(nil),   // 11: kvd.v1.ReadIndexRequest
-	(*ReadIndexResponse)(nil),  // 12: kvd.v1.ReadIndexResponse
-	nil,                        // 13: kvd.v1.CatalogCopies.CatalogsEntry
-	nil,                        // 14: kvd.v1.CatalogCopies.WantedEntry
-	(*Job)(nil),                // 15: kvd.v1.Job
-	(*Catalog)(nil),            // 16: kvd.v1.Catalog
+	(*RunJobRequest)(nil),        // 0: kvd.v1.RunJobRequest
+	(*RunJobResponse)(nil),       // 1: kvd.v1.RunJobResponse
+	(*CancelJobRequest)(nil),     // 2: kvd.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),    // 3: kvd.v1.CancelJobResponse
+	(*FindOverlapsRequest)(nil),  // 4: kvd.v1.FindOverlapsRequest
+	(*FindOverlapsResponse)(nil), // 5: kvd.v1.FindOverlapsResponse
+	(*Overlap)(nil),              // 6: kvd.v1.Overlap
+	(*TagRequest)(nil),           // 7: kvd.v1.TagRequest
+	(*TagResponse)(nil),          // 8: kvd.v1.TagResponse
+	(*LeaseRequest)(nil),         // 9: kvd.v1.LeaseRequest
+	(*LeaseResponse)(nil),        // 10: kvd.v1.LeaseResponse
+	(*GetCatalogRequest)(nil),    // 11: kvd.v1.GetCatalogRequest
+	(*GetCatalogResponse)(nil),   // 12: kvd.v1.GetCatalogResponse
+	(*CatalogCopies)(nil),        // 13: kvd.v1.CatalogCopies
+	(*ReadIndexRequest)(nil),     // 14: kvd.v1.ReadIndexRequest
+	(*ReadIndexResponse)(nil),    // 15: kvd.v1.ReadIndexResponse
+	nil,                          // 16: kvd.v1.CatalogCopies.CatalogsEntry
+	nil,                          // 17: kvd.v1.CatalogCopies.WantedEntry
+	(*Job)(nil),                  // 18: kvd.v1.Job
+	(*Catalog)(nil),              // 19: kvd.v1.Catalog
 }
 var file_kvd_v1_revisions_proto_depIdxs = []int32{
-	15, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
-	15, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
-	16, // 2: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
-	13, // 3: kvd.v1.CatalogCopies.catalogs:type_name -> kvd.v1.CatalogCopies.CatalogsEntry
-	14, // 4: kvd.v1.CatalogCopies.wanted:type_name -> kvd.v1.CatalogCopies.WantedEntry
-	16, // 5: kvd.v1.CatalogCopies.CatalogsEntry.value:type_name -> kvd.v1.Catalog
-	0,  // 6: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
-	2,  // 7: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
-	4,  // 8: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
-	4,  // 9: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
-	6,  // 10: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
-	8,  // 11: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
-	10, // 12: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogCopies
-	11, // 13: kvd.v1.Revisions.ReadIndex:input_type -> kvd.v1.ReadIndexRequest
-	1,  // 14: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
-	3,  // 15: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
-	5,  // 16: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
-	5,  // 17: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
-	7,  // 18: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
-	9,  // 19: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
-	10, // 20: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogCopies
-	12, // 21: kvd.v1.Revisions.ReadIndex:output_type -> kvd.v1.ReadIndexResponse
-	14, // [14:22] is the sub-list for method output_type
-	6,  // [6:14] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	18, // 0: kvd.v1.RunJobRequest.job:type_name -> kvd.v1.Job
+	18, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
+	6,  // 2: kvd.v1.FindOverlapsResponse.overlaps:type_name -> kvd.v1.Overlap
+	19, // 3: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
+	16, // 4: kvd.v1.CatalogCopies.catalogs:type_name -> kvd.v1.CatalogCopies.CatalogsEntry
+	17, // 5: kvd.v1.CatalogCopies.wanted:type_name -> kvd.v1.CatalogCopies.WantedEntry
+	19, // 6: kvd.v1.CatalogCopies.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	0,  // 7: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
+	4,  // 8: kvd.v1.Revisions.FindOverlaps:input_type -> kvd.v1.FindOverlapsRequest
+	2,  // 9: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
+	7,  // 10: kvd.v1.Revisions.Tag:input_type -> kvd.v1.TagRequest
+	7,  // 11: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
+	9,  // 12: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
+	11, // 13: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
+	13, // 14: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogCopies
+	14, // 15: kvd.v1.Revisions.ReadIndex:input_type -> kvd.v1.ReadIndexRequest
+	1,  // 16: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
+	5,  // 17: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
+	3,  // 18: kvd.v1.Revisions.CancelJob:output_type -> kvd.v1.CancelJobResponse
+	8,  // 19: kvd.v1.Revisions.Tag:output_type -> kvd.v1.TagResponse
+	8,  // 20: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
+	10, // 21: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
+	12, // 22: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
+	13, // 23: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogCopies
+	15, // 24: kvd.v1.Revisions.ReadIndex:output_type -> kvd.v1.ReadIndexResponse
+	16, // [16:25] is the sub-list for method output_type
+	7,  // [7:16] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_revisions_proto_init() }
@@ -818,7 +1018,7 @@ func file_kvd_v1_revisions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_revisions_proto_rawDesc), len(file_kvd_v1_revisions_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

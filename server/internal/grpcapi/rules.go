@@ -89,6 +89,7 @@ var rules = map[string]rule{
 	kvdv1.Revisions_DeleteTag_FullMethodName: {audience: clients, audited: true},
 	kvdv1.Revisions_Lease_FullMethodName:     {audience: clients},
 
+	kvdv1.Revisions_FindOverlaps_FullMethodName:     {audience: clients},
 	kvdv1.Revisions_GetCatalog_FullMethodName:       {audience: clients},
 	kvdv1.Revisions_ReadIndex_FullMethodName:        {audience: clients, unaryLike: true},
 	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {audience: peers},

@@ -60,6 +60,12 @@ type State interface {
 	AwaitSaved(ctx context.Context, namespace uint32) error
 }
 
+// Directory knows the cluster's namespaces. meta.Client implements it.
+type Directory interface {
+	auth.Namespaces
+	ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error)
+}
+
 // Config configures a Service. All fields except Metrics are required.
 type Config struct {
 	NodeID uint64
@@ -69,7 +75,8 @@ type Config struct {
 	FollowsOrigins bool
 
 	Namespaces *meta.Namespaces
-	Directory  auth.Namespaces
+	Directory  Directory
+	Stores     []origin.Store
 	Catalogs   *catalog.Store
 	Cache      Cache
 	State      State

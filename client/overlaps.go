@@ -1,0 +1,114 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/client/internal/object"
+	"github.com/kvd-io/kvd/client/internal/read"
+	"github.com/kvd-io/kvd/client/internal/revision"
+	"github.com/kvd-io/kvd/client/internal/session"
+)
+
+const (
+	// maxOverlapJobs limits the listings that one refresh of a wide URL runs at once, and so the nodes' memory.
+	maxOverlapJobs = 16
+	// revisionSearchTimeout bounds a request that only improves an error message.
+	revisionSearchTimeout = time.Second
+)
+
+// An Overlap is another read-only namespace whose origin contains, or lies inside, a part of the Client's
+// URL. It has its own revisions and cached data, which clients with other URLs or permissions read.
+type Overlap struct {
+	Namespace string `json:"namespace"`
+	URL       string `json:"url"` // of its origin
+	Job       Job    `json:"job"` // what was done in it
+}
+
+// runJobEverywhere is like runJob, but a Client of a URL also runs the job in each overlap. It does so
+// whether or not the overlap has listed the prefix, because objects are also cached without a listing.
+//
+// The jobs start together, so that they continue if the caller stops waiting.
+func (c *Client) runJobEverywhere(ctx context.Context, op string, want *kvdv1.Job, progress func(Job)) (Job, error) {
+	if !session.IsURL(c.cfg.Namespace) {
+		return c.runJob(ctx, op, want, progress)
+	}
+	origin, err := c.objects.Origin(op)
+	if err != nil {
+		return Job{}, err
+	}
+	overlaps, err := origin.Overlaps(ctx, op, want.GetPrefix(), "")
+	if err != nil {
+		return Job{}, err
+	}
+	var done []Overlap
+	var overlapErr error
+	var others sync.WaitGroup
+	others.Go(func() { done, overlapErr = runInOverlaps(ctx, origin, op, want, overlaps) })
+	job, err := c.runJob(ctx, op, want, progress)
+	others.Wait()
+	job.Overlaps = done
+	if err == nil && overlapErr != nil {
+		return job, fmt.Errorf("%w\nnamespace %s is done; to %s only that one, use its name instead of the URL",
+			overlapErr, c.Namespace(), op)
+	}
+	return job, errors.Join(err, overlapErr)
+}
+
+// runInOverlaps runs a job like want in each overlap. It returns those that succeeded, and the others' errors.
+func runInOverlaps(
+	ctx context.Context, origin object.Origin, op string, want *kvdv1.Job, overlaps []*kvdv1.Overlap,
+) ([]Overlap, error) {
+	jobs := make([]*kvdv1.Job, len(overlaps))
+	errs := make([]error, len(overlaps))
+	var running errgroup.Group
+	running.SetLimit(maxOverlapJobs)
+	for i, o := range overlaps {
+		running.Go(func() error {
+			same := &kvdv1.Job{Kind: want.GetKind(), Prefix: o.GetPrefix(), Force: want.GetForce()}
+			jobs[i], errs[i] = origin.RunJobIn(ctx, op, o.GetNamespaceId(), same, nil)
+			return nil
+		})
+	}
+	_ = running.Wait() // the errors are in errs
+	var done []Overlap
+	var failures []error
+	for i, o := range overlaps {
+		if errs[i] != nil {
+			failures = append(failures,
+				fmt.Errorf("namespace %s, which caches %s, may be out of date: %w", o.GetNamespace(), o.GetUrl(), errs[i]))
+			continue
+		}
+		done = append(done, Overlap{Namespace: o.GetNamespace(), URL: o.GetUrl(), Job: jobOf(jobs[i])})
+	}
+	return done, errors.Join(failures...)
+}
+
+// openRevision opens the revision with an ID or a tag. If there is none, it tells a Client of a URL where to
+// look, since its user may not know that nested URLs can have different namespaces.
+func (c *Client) openRevision(
+	ctx context.Context, origin object.Origin, name string, consistency read.Consistency,
+) (*revision.Snapshot, error) {
+	snapshot, err := origin.Open(ctx, name, consistency)
+	if !errors.Is(err, ErrUnknownRevision) || name == "" || !session.IsURL(c.cfg.Namespace) {
+		return snapshot, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, revisionSearchTimeout)
+	defer cancel()
+	overlaps, _ := origin.Overlaps(ctx, "find revision", c.prefix, name) // without them, the hint is general
+	for _, o := range overlaps {
+		if o.GetHasRevision() {
+			return nil, fmt.Errorf("%w %.80q: it belongs to %s (namespace %s), but %s is served by namespace %s, "+
+				"which has its own revisions; use the former URL or namespace",
+				ErrUnknownRevision, name, o.GetUrl(), o.GetNamespace(), c.cfg.Namespace, c.Namespace())
+		}
+	}
+	return nil, fmt.Errorf("%w %.80q: it does not exist, has been collected, or was made for another URL; "+
+		"see kvctl -n %s revisions", ErrUnknownRevision, name, c.cfg.Namespace)
+}

@@ -1,0 +1,18 @@
+package cloud
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func TestOriginKnowsEveryScheme(t *testing.T) {
+	for scheme := range schemes {
+		canonical, err := origin.ParseURL(scheme + "://")
+		require.NoError(t, err)
+		require.Contains(t, origin.Schemes, strings.TrimSuffix(canonical, "://"))
+	}
+}
