@@ -287,13 +287,45 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if kept := p.keptRevision(point, cfg); kept != "" {
 		cfg.Client, err = p.reopenRevision(ctx, c, kept, point)
 	} else {
-		cfg.Client, err = s.view(ctx, c, cfg.Prefix, s.embeds)
+		cfg.Client, err = s.view(ctx, c, cfg.Source, cfg.Prefix)
 		err = explainRevision(err, source, s.revision)
 	}
 	if err != nil {
 		return err
 	}
+	// Creating a namespace checks its origin, but nothing has checked a URL inside one. A writable one may
+	// start empty, and a mount that is in use must come back whatever has happened to its objects.
+	isNew := !p.started && !p.session.Resumed()
+	if isNew && c.Prefix() != "" && !c.Writable() && isKnownEmpty(ctx, cfg.Client) {
+		return s.errEmpty(cfg.Source)
+	}
 	return p.serve(ctx, point, cfg, nodeFailed)
+}
+
+// emptyCheckTimeout keeps an outage of the origin from delaying a mount for long.
+const emptyCheckTimeout = 2 * time.Second
+
+// isKnownEmpty reports whether the top directory has no entries. An error is no answer, so that cached
+// objects can be mounted during an outage.
+func isKnownEmpty(ctx context.Context, c *client.Client) bool {
+	ctx, cancel := context.WithTimeout(ctx, emptyCheckTimeout)
+	defer cancel()
+	for range c.List(ctx, nil, client.Delimiter([]byte("/")), client.Limit(1), client.KeysOnly()) {
+		return false
+	}
+	return true
+}
+
+// errEmpty refuses a source that has no objects.
+func (s *mountSettings) errEmpty(source string) error {
+	switch {
+	case s.revision != "":
+		return fmt.Errorf("%s has no objects in revision %s; check the spelling", source, s.revision)
+	case s.embeds:
+		return fmt.Errorf("%s has no objects; check the spelling", source)
+	}
+	return fmt.Errorf("%s has no objects; check the spelling, or run kvctl refresh if they were added "+
+		"after the origin was listed", source)
 }
 
 // explainRevision replaces the error for an unknown --revision of a Hub repository, whose own libraries
@@ -324,11 +356,9 @@ func splitSource(source string) (namespace, prefix string) {
 	return namespace, prefix
 }
 
-// view returns the client that the mount reads. With refresh, a snapshot lists the origin even if it
+// view returns the client that the mount reads. On an embedded node, a snapshot lists the origin even if it
 // has been listed before.
-func (s *mountSettings) view(
-	ctx context.Context, c *client.Client, prefix string, refresh bool,
-) (*client.Client, error) {
+func (s *mountSettings) view(ctx context.Context, c *client.Client, source, prefix string) (*client.Client, error) {
 	switch {
 	case !s.snapshot && s.revision == "":
 		return c, nil
@@ -338,7 +368,7 @@ func (s *mountSettings) view(
 		}
 	case s.revision != "":
 		return openRevision(ctx, c, s.revision)
-	case refresh:
+	case s.embeds:
 		if _, err := c.Refresh(ctx, []byte(prefix), client.RefreshOptions{Force: true}); err != nil {
 			return nil, err
 		}
@@ -348,7 +378,7 @@ func (s *mountSettings) view(
 		return nil, err
 	}
 	if listing.Len() == 0 {
-		return nil, fmt.Errorf("take a snapshot: the origin has no objects with the prefix %q", prefix)
+		return nil, fmt.Errorf("take a snapshot: %w", s.errEmpty(source))
 	}
 	return c.At(ctx, listing.Revision())
 }

@@ -71,6 +71,30 @@ func (m *mounted) kvctl(args ...string) (output string, err error) {
 	return string(out), err
 }
 
+func TestURLMountInsideANamespace(t *testing.T) {
+	c := ownCluster(t, 1)
+	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
+	url := "file://" + c.origin + "/set"
+	kvctl := func(args ...string) string {
+		out, err := exec.Command(kvctlBin, args...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		return string(out)
+	}
+	writeFile(t, c.origin+"/set/train/0", "old")
+	writeFile(t, c.origin+"/set/val/0", "old")
+	kvctl("warm", url+"/train")
+	writeFile(t, c.origin+"/set/train/0", "newer")
+	require.Contains(t, kvctl("refresh", url), "also refreshed "+url+"/train/")
+	require.Equal(t, "newer", readFile(t, start(t, tempDir(t), nil, url+"/train", "--snapshot").path("0")))
+	require.Equal(t, "old", readFile(t, start(t, tempDir(t), nil, url+"/val").path("0")))
+
+	for _, flag := range []string{"--snapshot=false", "--snapshot"} {
+		out, err := exec.Command(kvdBin, "mount", url+"/typo", tempDir(t), flag).CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), url+"/typo has no objects")
+	}
+}
+
 func TestURLMountUsesTheCluster(t *testing.T) {
 	c := ownCluster(t, 1)
 	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
