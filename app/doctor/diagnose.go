@@ -326,12 +326,12 @@ func isBenign(reason string) bool {
 
 func (out *findings) cluster(h Host, v verbs.Report, c *Cluster, req Requirements) {
 	if c.Error != "" {
-		advice := "check that the nodes are running and that --endpoints and --ca are correct; " +
-			"use --local to skip the cluster"
+		advice := "check that the nodes are running and that --endpoints and --ca are correct"
 		if c.Denied {
-			advice = "pass a token with read permission (--token-file) or the cluster's CA (--ca); " +
-				"use --local to skip the cluster"
+			advice = "select a namespace that your token can read (--namespace), " +
+				"or pass another token (--token-file) or the cluster's CA (--ca)"
 		}
+		advice += "; kvctl doctor --local checks this host without a cluster"
 		out.add(Problem, "cluster", advice, "failed to connect to the cluster: %s", c.Error)
 	}
 	if c.Token && !c.TLS && slices.ContainsFunc(c.Nodes, func(n Node) bool { return !loopback(n.Address) }) {

@@ -4,6 +4,7 @@ package report
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -49,9 +50,18 @@ func Examine(ctx context.Context, cfg Config) Host {
 	var h Host
 	h.Name, _ = os.Hostname() // the name is only a label
 	if err := h.examine(ctx, cfg); err != nil {
-		h.Error = err.Error()
+		h.Error = explain(err)
 	}
 	return h
+}
+
+// explain returns an error's message, with a remedy if the caller lacks permission.
+func explain(err error) string {
+	if !errors.Is(err, client.ErrDenied) {
+		return err.Error()
+	}
+	return err.Error() + "; the test needs read and write permission on a namespace without an origin: " +
+		"select one with --namespace, or run kvctl report --hosts HOST,..., which needs no cluster or token"
 }
 
 func (h *Host) examine(ctx context.Context, cfg Config) error {

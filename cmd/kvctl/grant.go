@@ -48,7 +48,7 @@ kvctl token revoke removes all grants of one.`,
 }
 
 func parseAccountGrant(s string) (admin.Grant, error) {
-	if namespace, ok := strings.CutSuffix(s, ":none"); ok {
+	if namespace, ok := strings.CutSuffix(s, ":none"); ok && !isURL(namespace) {
 		return admin.Grant{Namespace: namespace}, nil
 	}
 	return parseGrant(s)

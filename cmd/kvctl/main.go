@@ -218,11 +218,11 @@ Exit codes:
 	}
 	complete("transport", transports...)
 	complete("output", "table", "json")
-	cliflags.GroupCommands(root, "Read and write keys",
-		newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s))
 	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), newJobs(s))
 	cliflags.GroupCommands(root, "Manage a dataset's revisions", newRefresh(s), newRevisions(s), newTag(s), newDiff(s))
 	cliflags.GroupCommands(root, "Write back to an origin", newFlush(s), newResolve(s))
+	cliflags.GroupCommands(root, "Read and write keys",
+		newGet(s), newPut(s), newDel(s), newCp(s), newMv(s), newLs(s), newStat(s), newLoad(s), newDump(s))
 	cliflags.GroupCommands(root, "Set up namespaces and access",
 		newNamespace(s), newToken(s), newGrant(s), newApply(s), newCert(s))
 	cliflags.GroupCommands(root, "Check and diagnose",

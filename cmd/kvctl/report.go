@@ -33,7 +33,8 @@ that are being overwritten.
 With --hosts, no cluster is needed. The command starts a temporary node on each host, tests one host
 at a time, and removes the nodes. They hold only test data, and have no authentication. The hosts need
 kvd and kvctl in their PATH, or in the same directory as here. Without --hosts, it tests this host
-against the cluster in --endpoints, where it writes about 10 MiB and deletes them.
+against the cluster in --endpoints, where it writes about 10 MiB and deletes them. That takes read and
+write permission on --namespace, which must have no origin.
 
 The file describes the hosts and holds their names and addresses, but no keys, values or credentials.
 The exit code is 9 if there are problems.`,

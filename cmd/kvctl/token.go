@@ -127,6 +127,10 @@ func parseGrant(s string) (admin.Grant, error) {
 	bad := func(why string) (admin.Grant, error) {
 		return admin.Grant{}, usagef("grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
 	}
+	if isURL(s) {
+		return admin.Grant{}, usagef("grant %q: a grant takes the name of a namespace, not a URL; "+
+			"find the name with kvctl namespace ls, or create one with kvctl namespace create", s)
+	}
 	namespace, rights, ok := strings.Cut(s, ":")
 	if !ok || namespace == "" {
 		return bad("missing namespace")

@@ -14,3 +14,10 @@ func TestRevokeUnknownTokenWhileElecting(t *testing.T) {
 	out, _, err := n.run(t, nil, "--connect-timeout", "300ms", "token", "revoke", "0123456789abcdef")
 	require.ErrorIs(t, err, client.ErrNotFound, string(out))
 }
+
+func TestGrantRefusesURL(t *testing.T) {
+	for _, grant := range []string{"s3://bucket/ds:read", "s3://bucket/ds:none"} {
+		_, err := parseAccountGrant(grant)
+		require.ErrorContains(t, err, "kvctl namespace ls", grant)
+	}
+}

@@ -1,0 +1,15 @@
+package report
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func TestDenialHasARemedy(t *testing.T) {
+	require.Contains(t, explain(fmt.Errorf("check reads: %w", client.ErrDenied)), "--namespace")
+	require.NotContains(t, explain(client.ErrUnavailable), "--namespace")
+}
