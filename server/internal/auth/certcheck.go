@@ -41,7 +41,8 @@ func (m *tlsMaterial) checkHost(host string) error {
 		names = append(names, ip.String())
 	}
 	return fmt.Errorf("%w: it covers [%s] but not the advertised host %s; "+
-		"change --advertise or add the host with kvctl cert node --renew HOST",
+		"pass --advertise with the name in that list that belongs to this host, "+
+		"or add the host with kvctl cert node --renew %[3]s",
 		errUnusableCert, strings.Join(names, ", "), host)
 }
 

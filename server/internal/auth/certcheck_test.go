@@ -39,6 +39,9 @@ func TestUnusableCertificate(t *testing.T) {
 		require.ErrorIs(t, err, errUnusableCert, name)
 		require.Equal(t, "good", running.material().leaf.Subject.CommonName, "%s: must not be reloaded", name)
 	}
+	_, err = start(must(pki.Issue(ca, "bad", time.Hour, "kvd2")))
+	require.ErrorContains(t, err, "pass --advertise")
+	require.ErrorContains(t, err, "--renew kvd1")
 	_, err = start(must(pki.Issue(must(pki.NewCA()), "other CA", time.Hour, "kvd1")))
 	require.ErrorIs(t, err, errUnusableCert)
 }
