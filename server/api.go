@@ -445,6 +445,13 @@ func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left [
 	return n.writeBack.Flush(ctx, progress)
 }
 
+// BeginWriteThrough discards the unacknowledged changes that an earlier process has left in
+// [Config.WriteThroughNamespace], and returns their number. It must succeed once, before any client writes
+// there. That namespace uploads nothing until then.
+func (n *Node) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
+	return n.writeBack.BeginWriteThrough(ctx)
+}
+
 // ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly
 // rejects large requests. Call it when the process is about to exceed its memory limit.
 func (n *Node) ShedLoad() { n.api.ShedLoad() }

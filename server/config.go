@@ -141,6 +141,7 @@ type Config struct {
 	OriginTTL time.Duration
 	// WriteThroughNamespace, if set, names a namespace whose client awaits each upload, and itself discards
 	// and reports the changes that the origin refuses. The node does not call for an operator about those.
+	// See [Node.BeginWriteThrough].
 	WriteThroughNamespace string
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.

@@ -75,12 +75,17 @@ func (n *embeddedNode) refreshOnce(ctx context.Context, c *client.Client, prefix
 // settle returns the outcome of a change of a key, given the error of making it. For an embedded node, it
 // waits until the origin has the change or has refused it.
 func (b *backend) settle(ctx context.Context, key []byte, began time.Time, err error) error {
-	if err != nil || b.node == nil {
+	switch {
+	case b.node == nil:
+		return err
+	case errors.Is(err, client.ErrOutcomeUnknown):
+		return errors.Join(err, b.node.through.Withdraw(ctx, string(key)))
+	case err != nil:
 		return err
 	}
 	err = b.node.through.Await(ctx, string(key), began, func() {})
 	if err != nil && ctx.Err() != nil {
-		return fmt.Errorf("%w: the upload has not finished: %v", client.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w: the upload did not finish in time: %v", client.ErrOutcomeUnknown, err)
 	}
 	return err
 }

@@ -24,7 +24,11 @@ func (t tree) upload(key string, since time.Time) error {
 // change calls write, which changes a key, and then waits as upload does.
 func (t tree) change(key string, write func() error) error {
 	began := time.Now()
-	if err := write(); err != nil {
+	err := write()
+	if t.through != nil && errors.Is(err, client.ErrOutcomeUnknown) {
+		return errors.Join(err, t.through.Withdraw(context.Background(), key))
+	}
+	if err != nil {
 		return err
 	}
 	return t.upload(key, began)

@@ -6,18 +6,23 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
 
+// withdrawTimeout limits a withdrawal, which does not depend on the origin.
+const withdrawTimeout = 10 * time.Second
+
+var errWithdrawn = fmt.Errorf("%w: the upload was canceled with another change of the key", client.ErrOutcomeUnknown)
+
 // A Waiter makes changes wait for the origin. It is safe for concurrent use.
 //
-// A change that the origin refuses is discarded: its program gets an error, so it must have no effect,
-// and it would block all later ones. That is safe only if no queued change has been acknowledged, and if
-// none depends on an earlier one. All changes in the namespace must therefore be awaited one by one.
+// A change that the origin refuses, or does not take in time, is discarded: its program gets an error, so it
+// must not take effect later, and it would block all later ones. That is safe only if no queued change has been
+// acknowledged, and if none depends on an earlier one. All changes in the namespace must therefore be awaited
+// one by one.
 type Waiter struct {
 	client *client.Client
 
@@ -36,29 +41,11 @@ func New(c *client.Client) *Waiter {
 	return &Waiter{client: c, refused: map[string]refusal{}}
 }
 
-// Finish uploads the changes that an earlier Waiter was waiting for when its process
-// ended, and discards those that the origin refuses.
-func Finish(ctx context.Context, c *client.Client, log *slog.Logger) error {
-	left, err := c.Backlog(ctx)
-	if err == nil && left.Changes > 0 {
-		log.Info("finishing the uploads of an earlier process", "changes", left.Changes, "bytes", left.Bytes)
-		w := New(c)
-		err = w.drain(ctx, "", func() {})
-		for key, r := range w.refused {
-			log.Warn("discarded an earlier process's change that the origin refused", "key", key, "err", r.err)
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("finish the uploads of an earlier process: %w", err)
-	}
-	return nil
-}
-
 // Await waits until the origin has the changes of a key that began at since or later, or has refused one.
-// It calls advanced whenever uploads make progress.
+// It calls advanced whenever uploads make progress. If ctx is done first, it withdraws the changes.
 func (w *Waiter) Await(ctx context.Context, key string, since time.Time, advanced func()) error {
 	if err := w.drain(ctx, key, advanced); err != nil {
-		return err
+		return errors.Join(err, w.Withdraw(ctx, key))
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -67,6 +54,24 @@ func (w *Waiter) Await(ctx context.Context, key string, since time.Time, advance
 		return nil
 	}
 	return r.err
+}
+
+// Withdraw discards the queued changes of a key, even if ctx is done. The origin may already have them.
+func (w *Waiter) Withdraw(ctx context.Context, key string) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), withdrawTimeout)
+	defer cancel()
+	var err error
+	for err == nil { // a discard can leave the later changes
+		err = w.client.Resolve(ctx, []byte(key), client.Discard)
+	}
+	// Even a request that failed may have discarded a change that someone else awaits.
+	w.refused[key] = refusal{errWithdrawn, time.Now()}
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
+	return fmt.Errorf("cancel the upload: %w", err)
 }
 
 // drain waits until the changes under a prefix have been uploaded or discarded.

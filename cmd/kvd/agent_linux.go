@@ -35,7 +35,7 @@ func embedForAgent(ctx context.Context, url string, writable bool) (client.Confi
 		if err != nil {
 			return client.Config{}, nil, err
 		}
-		// No write that was acknowledged is left, and the next node finishes any other.
+		// No write that was acknowledged is left, and the next node discards any other.
 		return node.client, func() { _ = node.stop(agentStopTimeout) }, nil
 	}
 }

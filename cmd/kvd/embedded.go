@@ -18,7 +18,6 @@ import (
 	"github.com/kvd-io/kvd/app/mount"
 	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/app/web"
-	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/memory"
@@ -84,7 +83,7 @@ type embeddedNode struct {
 	web     *web.Server // may be nil
 
 	note     uploadNote
-	noteLock *os.File // nil unless the mount accepts writes
+	noteLock *os.File // nil unless the mount writes back
 }
 
 // startForMount is like start, and adapts the configuration of a mount to the node.
@@ -127,7 +126,7 @@ func (e *embeddedSettings) start(
 	n := &embeddedNode{
 		dir:  s.DataDir,
 		out:  out,
-		note: uploadNote{location: locationOf(url), URL: url, WriteBack: e.writeBack},
+		note: uploadNote{location: locationOf(url), URL: url},
 	}
 	if earlier, left := readNote(n.dir); left && earlier.Path != n.note.Path {
 		return nil, fmt.Errorf(
@@ -167,7 +166,7 @@ func (e *embeddedSettings) start(
 	n.client = client.Config{Endpoints: []string{n.Address()}, Dialer: address.Dial, Namespace: address.Namespace}
 	err = n.createNamespace(ctx, url, e.acceptsWrites())
 	if err == nil && e.acceptsWrites() {
-		err = n.takeOver(ctx)
+		err = n.takeOver(ctx, e.writeBack)
 	}
 	if err == nil {
 		n.web, err = s.serveHTTP(cfg)
@@ -209,33 +208,39 @@ func (n *embeddedNode) logger(level slog.Level) *slog.Logger {
 	return slog.New(slog.NewTextHandler(n.out, &slog.HandlerOptions{Level: level, ReplaceAttr: plainErrors}))
 }
 
-// takeOver prepares the node for writes. It first finishes an earlier mount's uploads, which could
-// overtake its own. Only a write-back mount can leave those of its kind to the background.
-func (n *embeddedNode) takeOver(ctx context.Context) error {
+// takeOverTimeout limits the wait for a node that has just started to discard changes.
+const takeOverTimeout = time.Minute
+
+// takeOver prepares the node for writes. It discards the earlier changes that were never acknowledged, and
+// finishes the others, which could overtake its own. Only a write-back mount can leave those to the background.
+func (n *embeddedNode) takeOver(ctx context.Context, writeBack bool) error {
 	log := n.logger(slog.LevelInfo)
-	err := n.ifExists(ctx, writeThroughNamespace, func(c *client.Client) error {
-		return writethrough.Finish(ctx, c, log)
-	})
-	if err == nil && !n.note.WriteBack {
-		err = n.ifExists(ctx, writeBackNamespace, func(c *client.Client) error { return n.finishWriteBack(ctx, c) })
-	}
+	beginning, cancel := context.WithTimeout(ctx, takeOverTimeout)
+	defer cancel()
+	discarded, err := n.BeginWriteThrough(beginning)
 	if err != nil {
-		return err
+		return fmt.Errorf("discard the unfinished writes of an earlier process: %w", err)
+	}
+	if discarded > 0 {
+		log.Info("discarded the writes that an earlier process never acknowledged", "changes", discarded)
+	}
+	if !writeBack {
+		return n.finishWriteBack(ctx)
 	}
 	n.noteLock, err = n.note.write(n.dir)
 	if err != nil {
 		return fmt.Errorf("open the cache in %s: %w", n.dir, err)
 	}
-	if err := publishDir(n.dir); err != nil && n.note.WriteBack {
+	if err := publishDir(n.dir); err != nil {
 		log.Warn("only mounts with the same --cache-dir will find unfinished uploads", "err", err)
 	}
 	return nil
 }
 
-// ifExists calls f with a client of a namespace, unless no mount has created that.
-func (n *embeddedNode) ifExists(ctx context.Context, namespace string, f func(*client.Client) error) error {
+// finishWriteBack uploads what a write-back mount has left, if any, and removes its note.
+func (n *embeddedNode) finishWriteBack(ctx context.Context) error {
 	cfg := n.client
-	cfg.Namespace = namespace
+	cfg.Namespace = writeBackNamespace
 	c, err := client.Dial(ctx, cfg)
 	if errors.Is(err, client.ErrUnknownNamespace) {
 		return nil
@@ -244,28 +249,22 @@ func (n *embeddedNode) ifExists(ctx context.Context, namespace string, f func(*c
 		return err
 	}
 	defer func() { _ = c.Close() }()
-	return f(c)
-}
-
-func (n *embeddedNode) finishWriteBack(ctx context.Context, c *client.Client) error {
 	left, err := c.Backlog(ctx)
-	if err != nil || left.Changes == 0 {
+	if err != nil {
 		return err
 	}
-	cfg := n.client
-	cfg.Namespace = writeBackNamespace
-	if err := flushNamespace(ctx, cfg, left, n.out); err != nil {
-		return fmt.Errorf("finish the uploads of an earlier mount: %w", n.explainLeftovers(err, true))
+	if left.Changes > 0 {
+		if err := flushNamespace(ctx, cfg, left, n.out); err != nil {
+			return fmt.Errorf("finish the uploads of an earlier mount: %w", n.explainLeftovers(err))
+		}
 	}
-	return nil
+	return removeNote(n.dir)
 }
 
 // explainLeftovers adds a remedy to a failure to flush. Any kvctl command in it needs a running mount.
-func (n *embeddedNode) explainLeftovers(err error, writeBack bool) error {
-	note := n.note
-	note.WriteBack = writeBack
+func (n *embeddedNode) explainLeftovers(err error) error {
 	return fmt.Errorf("%s\nThe data is kept in %s. To continue the upload, or to use kvctl, run %s",
-		control.Readdress(err.Error(), "DIRECTORY"), n.dir, note.remedy(n.dir))
+		control.Readdress(err.Error(), "DIRECTORY"), n.dir, n.note.remedy(n.dir))
 }
 
 // startWhenUnlocked gives an earlier mount time to stop its node, which umount does not wait for.
@@ -340,16 +339,16 @@ func (n *embeddedNode) createNamespace(ctx context.Context, url string, writable
 	return err
 }
 
-// flush waits for the origin to have what this mount or an earlier one has written. Call it after the
-// mount has committed its last file.
+// flush waits for the origin to have what this mount or an earlier one has acknowledged. Call it after
+// the mount has committed its last file.
 func (n *embeddedNode) flush(running context.Context) error {
 	if n.noteLock == nil {
 		return nil
 	}
 	if err := flushCluster(running, n.client, n.out); err != nil {
-		return n.explainLeftovers(err, n.note.WriteBack)
+		return n.explainLeftovers(err)
 	}
-	return os.Remove(filepath.Join(n.dir, noteName))
+	return removeNote(n.dir)
 }
 
 func (n *embeddedNode) stop(timeout time.Duration) error {

@@ -63,13 +63,11 @@ func fileName(s string) string {
 // noteName is the file that holds an uploadNote in a node's directory.
 const noteName = "uploads.json"
 
-// An uploadNote says that a node's directory may hold writes that the origin lacks. A writable mount
-// writes it before it accepts any, locks it while it runs, and removes it after its last upload.
+// An uploadNote says that a node's directory may hold acknowledged writes that the origin lacks. A write-back
+// mount writes it before it accepts any, locks it while it runs, and removes it after its last upload.
 type uploadNote struct {
 	location
 	URL string `json:"url"`
-	// WriteBack means that programs were told that those writes had succeeded.
-	WriteBack bool `json:"write_back"`
 }
 
 // readNote returns the note in dir, and whether there is one that no running mount holds.
@@ -105,13 +103,19 @@ func (n uploadNote) write(dir string) (*os.File, error) {
 	return f, nil
 }
 
+// removeNote removes the note in dir, if there is one.
+func removeNote(dir string) error { return removeIfExists(filepath.Join(dir, noteName)) }
+
+func removeIfExists(path string) error {
+	if err := os.Remove(path); !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
 // remedy returns the command that uploads what the note in dir stands for.
 func (n uploadNote) remedy(dir string) string {
-	mode := "--writable"
-	if n.WriteBack {
-		mode = "--write-back"
-	}
-	return fmt.Sprintf("kvd mount %s DIRECTORY %s --cache-dir %s", control.Quote(n.URL), mode, control.Quote(dir))
+	return fmt.Sprintf("kvd mount %s DIRECTORY --write-back --cache-dir %s", control.Quote(n.URL), control.Quote(dir))
 }
 
 // writableHome returns the directory that has an entry for each of this user's writable mounts: the node's
@@ -157,7 +161,7 @@ func (e *embeddedSettings) warnOfLeftovers(url string, out io.Writer) {
 		if err != nil || dir == continued {
 			continue
 		}
-		if note, left := readNote(dir); left && note.WriteBack && note.overlaps(locationOf(url)) {
+		if note, left := readNote(dir); left && note.overlaps(locationOf(url)) {
 			fmt.Fprintf(out, "warning: an earlier mount of %s ended before it had uploaded everything, so files may be "+
 				"missing or outdated here; to upload them, run %s\n", note.Path, note.remedy(dir))
 		}

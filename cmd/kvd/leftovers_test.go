@@ -32,7 +32,7 @@ func TestWarningOfLeftovers(t *testing.T) {
 	t.Setenv("XDG_DATA_HOME", t.TempDir())
 	dir := t.TempDir()
 	require.NoError(t, publishDir(dir))
-	held, err := uploadNote{location: locationOf("s3://b/runs"), URL: "s3://b/runs", WriteBack: true}.write(dir)
+	held, err := uploadNote{location: locationOf("s3://b/runs"), URL: "s3://b/runs"}.write(dir)
 	require.NoError(t, err)
 	warning := func(e embeddedSettings, url string) string {
 		var out strings.Builder

@@ -335,6 +335,41 @@ func TestURLMountLocksNames(t *testing.T) {
 	}
 }
 
+func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {
+	b := newBucket(t)
+	m := b.mount("", "--writable", "--timeout=2s")
+	// fail opens a file, and returns a channel for the result of closing it during an outage.
+	fail := func(name string) <-chan error {
+		writeFile(t, m.path(name), "old")
+		f := m.create(name, "failed")
+		b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+		closed := make(chan error, 1)
+		go func() { closed <- f.Close() }()
+		return closed
+	}
+	// Uploads are in order, so a later write would have to follow the failed one.
+	requireKept := func(name string) {
+		b.Put(name, []byte("newer"))
+		b.server.SetFaults(s3test.Faults{})
+		testutil.Eventually(t, "a later write", func() bool { return os.WriteFile(m.path("later"), nil, 0o644) == nil })
+		require.Equal(t, "newer", b.objects()[name])
+		require.Equal(t, "newer", readFile(t, m.path(name)))
+	}
+
+	require.ErrorIs(t, <-fail("timed-out"), syscall.EIO)
+	requireKept("timed-out")
+
+	closed := fail("crashed")
+	testutil.Eventually(t, "the change is queued", func() bool {
+		out, _ := m.kvctl("get", "crashed")
+		return out == "failed"
+	})
+	m.crash()
+	require.Error(t, <-closed)
+	require.Contains(t, m.log(), "never acknowledged")
+	requireKept("crashed")
+}
+
 // strand leaves an acknowledged file in a write-back mount that has been killed.
 func (b *bucket) strand(path, name string) {
 	m := b.mount(path, "--write-back")

@@ -159,7 +159,7 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 				Lost:   lost,
 			})
 		}
-		if c.UploadId != "" || c.Attempts > 0 {
+		if hasBegun(c) {
 			begun = append(begun, c)
 		}
 		return true
@@ -169,6 +169,9 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 	}
 	return plan, begun, nil
 }
+
+// hasBegun reports whether the origin has had requests for a change.
+func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
 
 // cleanUp aborts the multipart uploads of changes, and returns steps that discard them with what the origin
 // has now, because a request may have taken effect without an answer. It does not depend on the origin.

@@ -101,6 +101,7 @@ type Config struct {
 	// FollowsOrigins means that clients read what the origin has now instead of the current revision.
 	FollowsOrigins bool
 	// WriteThrough names a namespace whose client deals with the changes that the origin refuses, if any.
+	// Its uploads wait for BeginWriteThrough.
 	WriteThrough string
 
 	Namespaces *meta.Namespaces
@@ -158,6 +159,8 @@ type Service struct {
 	// obstacles describes the blocked namespaces by ID. It is nil until Run is called.
 	obstacles atomic.Pointer[map[uint32]obstacle]
 
+	throughBegun chan struct{} // closed by BeginWriteThrough
+
 	running sync.WaitGroup
 	// accepting is done once this node takes no more parts from others.
 	accepting     context.Context
@@ -169,8 +172,9 @@ func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
-		cfg:    cfg,
-		memory: origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
+		cfg:          cfg,
+		throughBegun: make(chan struct{}),
+		memory:       origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
 		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_writeback_uploaded_bytes_total",
 			Help: "Size of the writes that reached the origin while this node led their queue.",
@@ -285,6 +289,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		log:           s.cfg.Logger.With("namespace", ns.GetName()),
 		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()),
 		writeThrough:  ns.GetName() == s.cfg.WriteThrough,
+		throughBegun:  s.throughBegun,
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -79,6 +79,8 @@ type uploaderConfig struct {
 	log     *slog.Logger
 	// writeThrough means that the client discards and reports a refused change, so no operator is needed.
 	writeThrough bool
+	// throughBegun is closed once a write-through queue has no changes of an earlier process.
+	throughBegun <-chan struct{}
 
 	uploadedBytes prometheus.Counter
 }
@@ -152,6 +154,12 @@ func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
 
 // dispatch starts the tasks of the queued changes, and of those that follow, until ctx is done.
 func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
+	if u.writeThrough {
+		select {
+		case <-u.throughBegun:
+		case <-ctx.Done():
+		}
+	}
 	var turns order
 	slots := semaphore.NewWeighted(maxTasks)
 	for next := uint64(0); ctx.Err() == nil; {
@@ -309,8 +317,9 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	}
 	u.abortDiscarded(asking, changes[0])
 	// The changes that remain must not take what the origin has now for the version that their writers saw.
+	// A client that has given up on the origin must not wait for it again, and revalidates what it reads.
 	var current *kvdv1.OriginState
-	if len(changes) == len(queued) {
+	if len(changes) == len(queued) && !u.isWithdrawn(changes[0]) {
 		current = u.inspectDiscarded(asking, key)
 	}
 	var steps []*kvdv1.WriteBackOp_Step
