@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/app/devcluster"
+	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
@@ -119,6 +120,13 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 			err = errors.Join(err, os.RemoveAll(dir))
 		}
 	}()
+	undoNote := func() error { return nil }
+	if s.servesURLsByDefault() {
+		undoNote, err = writeDevNote(dir, s.restartRemedy(dir))
+		if err != nil {
+			return fmt.Errorf("record that the cluster is running: %w; set XDG_DATA_HOME to a writable directory", err)
+		}
+	}
 	// Writing to a closed pipe must not kill this process before it has stopped its nodes.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	start, cancel := context.WithTimeout(ctx, devStartTimeout)
@@ -137,10 +145,10 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		}, s.nodeArgs...),
 	})
 	if errors.Is(err, syscall.EADDRINUSE) {
-		return usageError{fmt.Errorf("%w; %s", err, secondClusterRemedy)}
+		err = usageError{fmt.Errorf("%w; %s", err, secondClusterRemedy)}
 	}
 	if err != nil {
-		return err
+		return errors.Join(err, undoNote())
 	}
 	defer func() {
 		stop, cancel := context.WithTimeout(context.Background(), 20*time.Second)
@@ -154,6 +162,9 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 		case err == nil: // otherwise the flush has said so
 			discard = false
 			err = s.dataKept(dir, errors.New("some writes arrived too late to be uploaded"))
+		}
+		if err == nil {
+			err = removeDevNote(dir)
 		}
 	}()
 	cluster := client.Config{Endpoints: c.Endpoints()}
@@ -175,8 +186,18 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 
 // dataKept adds the remedy to an error that has left writes in dir.
 func (s *devSettings) dataKept(dir string, err error) error {
-	return fmt.Errorf("%w\nThe data is kept. To continue any uploads, "+
-		"run kvd dev --dir %s --nodes %d with the same --store flags", err, dir, s.nodes)
+	return fmt.Errorf("%w\nThe data is kept. To continue any uploads, %s", err, s.restartRemedy(dir))
+}
+
+func (s *devSettings) restartRemedy(dir string) string {
+	return fmt.Sprintf("run kvd dev --dir %s --nodes %d with the same --store flags", control.Quote(dir), s.nodes)
+}
+
+// servesURLsByDefault reports whether clients that are given no endpoints would write to origins through this
+// cluster. Other clients fail by themselves while it is down.
+func (s *devSettings) servesURLsByDefault() bool {
+	onLoopback := len(s.hosts) == 0 || s.hosts[0] == "127.0.0.1"
+	return len(s.stores) > 0 && s.port == defaultDevPort && onLoopback
 }
 
 // defaultDevStores returns a store for each kind of URL. Azure's needs an account in the environment.

@@ -207,9 +207,15 @@ func (s *mountSettings) chooseNode(fs *pflag.FlagSet, source string) error {
 	}
 	// Credentials without endpoints are for the node on this host, even while that is down.
 	configured := needsCluster || os.Getenv("KVD_ENDPOINTS") != "" || s.credentials.Given()
-	if !configured && s.embedded.dir == "" && !mount.IsServing() && mayBeListening(s.cluster.Endpoints[0]) {
-		configured = true
-		if err := os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0]); err != nil {
+	if !configured && s.embedded.dir == "" && !mount.IsServing() {
+		configured = mayBeListening(s.cluster.Endpoints[0])
+		var err error
+		if configured {
+			err = os.Setenv("KVD_ENDPOINTS", s.cluster.Endpoints[0])
+		} else {
+			err = checkDevNotes()
+		}
+		if err != nil {
 			return err
 		}
 	}

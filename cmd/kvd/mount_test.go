@@ -1,6 +1,7 @@
 package main
 
 import (
+	"os"
 	"testing"
 
 	"github.com/spf13/pflag"
@@ -8,6 +9,7 @@ import (
 )
 
 func TestSettingsOfAClusterRuleOutAnEmbeddedNode(t *testing.T) {
+	t.Setenv("XDG_DATA_HOME", t.TempDir())
 	for flag, embeds := range map[string]bool{
 		"--read-only":     true,
 		"--require-rdma":  false,
@@ -24,4 +26,35 @@ func TestSettingsOfAClusterRuleOutAnEmbeddedNode(t *testing.T) {
 		require.NoError(t, s.chooseNode(fs, "s3://bucket"))
 		require.Equal(t, embeds, s.embeds, flag)
 	}
+}
+
+func TestUnflushedDevClusterRulesOutAnEmbeddedNode(t *testing.T) {
+	t.Setenv("XDG_DATA_HOME", t.TempDir())
+	t.Setenv("KVD_ENDPOINTS", "")
+	choose := func(args ...string) error {
+		s := &mountSettings{}
+		fs := pflag.NewFlagSet("", pflag.ContinueOnError)
+		s.define(fs)
+		require.NoError(t, fs.Parse(args))
+		s.cluster.Endpoints = []string{"127.0.0.1:1"}
+		return s.chooseNode(fs, "s3://bucket")
+	}
+	dir := t.TempDir()
+	start := func() (undo func() error) {
+		undo, err := writeDevNote(dir, "run it again")
+		require.NoError(t, err)
+		return undo
+	}
+
+	require.NoError(t, start()())
+	require.NoError(t, choose(), "the cluster failed to start")
+	start()
+	require.NoError(t, start()())
+	require.ErrorContains(t, choose(), "run it again", "it was killed, and then failed to start")
+	require.NoError(t, choose("--cache-dir", t.TempDir()))
+	require.NoError(t, removeDevNote(dir))
+	require.NoError(t, choose(), "it has stopped cleanly")
+	start()
+	require.NoError(t, os.RemoveAll(dir))
+	require.NoError(t, choose(), "its data was given up")
 }

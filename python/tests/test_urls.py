@@ -48,6 +48,17 @@ def test_settings_of_a_cluster_rule_out_an_embedded_node(no_cluster, origin, dem
         kvd.Client(f"file://{origin}", timeout=1, **demand)
 
 
+def test_unflushed_dev_cluster_is_an_error(no_cluster, origin, tmp_path):
+    note = tmp_path / "unflushed.txt"
+    note.write_text("run kvd dev")
+    (tmp_path / "kvd/unflushed").mkdir(parents=True)
+    (tmp_path / "kvd/unflushed/link").symlink_to(note)
+    with pytest.raises(kvd.UnavailableError, match="run kvd dev"):
+        kvd.Client(f"file://{origin}")
+    note.unlink()
+    kvd.Client(f"file://{origin}").close()
+
+
 def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
     write({"config": b"old"})
     directory = origin / key

@@ -12,11 +12,20 @@ import operator
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from ._batch import RAISE, Fetcher, batched
 from ._connection import MAX_KEYS, Connection, Fields, Op, Pool, Scope
-from ._errors import AgentError, Error, ExhaustedError, InvalidError, NotFoundError, from_failure
+from ._errors import (
+    AgentError,
+    Error,
+    ExhaustedError,
+    InvalidError,
+    NotFoundError,
+    UnavailableError,
+    from_failure,
+)
 from ._files import Reader, Writer, describe
 from ._into import IntoFetcher, Tensor, writable_bytes
 from ._log import log
@@ -93,7 +102,7 @@ class Client:
         allow_plaintext_reads: Exempt RDMA and TCP reads from `require_tls`.
 
     Raises:
-        UnavailableError: No node could be reached.
+        UnavailableError: No node could be reached, or a stopped `kvd dev` may hold writes.
         DeniedError: The token was rejected.
         UnknownNamespaceError: The namespace does not exist.
         UnknownRevisionError: The revision does not exist.
@@ -148,6 +157,8 @@ class Client:
         }
         configured = endpoints is not None or any(demands.values())
         embedded = is_url and not configured and not _dev_cluster_may_be_running()
+        if embedded:
+            _check_dev_notes()
         if endpoints is None:
             endpoints = "" if embedded else ":".join(map(str, _DEV_ADDRESS))
         settings = {
@@ -766,6 +777,17 @@ def _dev_cluster_may_be_running() -> bool:
     with socket.socket() as probe:
         probe.settimeout(1)
         return probe.connect_ex(_DEV_ADDRESS) not in (errno.ECONNREFUSED, errno.ENETUNREACH)
+
+
+def _check_dev_notes() -> None:
+    """Raise the note of any `kvd dev` that stopped before it had uploaded all writes."""
+    home = os.getenv("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
+    for link in Path(home, "kvd", "unflushed").glob("*"):
+        try:
+            note = link.read_text(errors="replace")
+        except OSError:  # a cluster that has stopped cleanly leaves only the link
+            continue
+        raise UnavailableError(note)
 
 
 def _unwrap(result: int | Error) -> int:
