@@ -30,6 +30,9 @@ import (
 // embeddedOrigin is the name under which an embedded node knows its only origin.
 const embeddedOrigin = "source"
 
+// embeddedNotice is how a mount tells its user that it has an embedded node.
+const embeddedNotice = "using an embedded node instead of a cluster"
+
 // An embedded node has a namespace for each kind of mount. The writable ones differ in what a program
 // was told: a change that waits in the first has been acknowledged, and one in the second has not.
 const (
@@ -110,7 +113,7 @@ func (e *embeddedSettings) startForMount(
 	fs.WriteThrough = e.namespace() == writeThroughNamespace
 	fs.Control = &n.address
 	fs.Logger = n.logger(slog.LevelInfo)
-	fs.Logger.Info("using an embedded node instead of a cluster", "cache_dir", n.dir, "mode", e.namespace())
+	fs.Logger.Info(embeddedNotice, "cache_dir", n.dir, "mode", e.namespace())
 	return n, nil
 }
 

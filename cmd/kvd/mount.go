@@ -91,7 +91,11 @@ run kvctl --mount DIRECTORY flush first.`,
 			}
 			parent := inheritedStarter()
 			if s.background && parent == nil {
-				return startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
+				err := startInBackground(cmd.Context(), s.logFile, args[1], cmd.ErrOrStderr())
+				if err == nil && s.embeds {
+					fmt.Fprintln(cmd.ErrOrStderr(), embeddedNotice)
+				}
+				return err
 			}
 			err := supervise(cmd.Context(), func() { parent.report(nil) })
 			parent.report(err)

@@ -94,6 +94,14 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	require.Contains(t, refused(url), "check the endpoints")
 }
 
+func TestBackgroundMountAnnouncesItsEmbeddedNode(t *testing.T) {
+	dir := tempDir(t)
+	out, err := exec.Command(kvdBin, "mount", newBucket(t).url(""), dir, "--background", "--memory=512MiB").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH))
+	require.Contains(t, string(out), "using an embedded node")
+}
+
 func TestURLMountFollowsTheBucket(t *testing.T) {
 	b := newBucket(t)
 	for _, key := range []string{"same", "changed", "removed", "dir/removed"} {
