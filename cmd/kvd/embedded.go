@@ -136,7 +136,7 @@ func (e *embeddedSettings) start(
 			"open the cache in %s: it may hold uploads for %s; choose another --cache-dir, or first run %s",
 			n.dir, earlier.Path, earlier.remedy(n.dir))
 	}
-	cfg, err := s.config(n.logger(slog.LevelWarn))
+	cfg, err := s.config(slog.New(unaudited{n.logger(slog.LevelWarn).Handler()}))
 	if err != nil {
 		return nil, err
 	}
@@ -210,6 +210,20 @@ func lockedError(dir string) error {
 func (n *embeddedNode) logger(level slog.Level) *slog.Logger {
 	return slog.New(slog.NewTextHandler(n.out, &slog.HandlerOptions{Level: level, ReplaceAttr: plainErrors}))
 }
+
+// unaudited is a handler that applies its level to audit records too, which a node logs at any level. An embedded
+// node's only administrator is its own process.
+type unaudited struct{ slog.Handler }
+
+func (h unaudited) Handle(ctx context.Context, r slog.Record) error {
+	if !h.Enabled(ctx, r.Level) {
+		return nil
+	}
+	return h.Handler.Handle(ctx, r)
+}
+
+func (h unaudited) WithAttrs(a []slog.Attr) slog.Handler { return unaudited{h.Handler.WithAttrs(a)} }
+func (h unaudited) WithGroup(name string) slog.Handler   { return unaudited{h.Handler.WithGroup(name)} }
 
 // takeOverTimeout limits the wait for a node that has just started to discard changes.
 const takeOverTimeout = time.Minute

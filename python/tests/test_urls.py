@@ -1,6 +1,8 @@
 import multiprocessing
 import os
 import pickle
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -104,6 +106,17 @@ def test_shared_agent_does_not_hold_the_output_of_a_job(no_cluster, origin, key,
     write({"a": b"1"})
     with kvd.Client(f"file://{origin}/{key}") as client:
         assert Path(f"/proc/{client.stats().agent_pid}/fd/2").readlink().name == "embedded.log"
+
+
+def test_job_sees_only_marked_warnings(no_cluster, origin, key, write):
+    write({"a": b"1"})
+    job = (
+        f"import kvd; kvd._client._DEV_ADDRESS = {kvd._client._DEV_ADDRESS};"
+        f"kvd.Client('file://{origin}/{key}', writable=True).put('b', b'2')"
+    )
+    result = subprocess.run([sys.executable, "-c", job], capture_output=True, text=True, check=True)
+    assert "embedded node" in result.stderr
+    assert all(line.startswith("kvd: ") for line in result.stderr.splitlines())
 
 
 def has_exited(pid):

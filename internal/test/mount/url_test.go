@@ -211,6 +211,7 @@ func TestURLMountReportsRefusals(t *testing.T) {
 	want := map[string]string{"dir/model": "old", "lock": "theirs", "log": "theirs", "part": "theirs", "next": "1\n"}
 	require.Equal(t, want, b.objects())
 	require.NotContains(t, m.log(), "kvctl", "a discarded change needs no remedy")
+	require.NotContains(t, m.log(), "msg=audit")
 }
 
 // A change must not derive from a cached version that another host has replaced or removed.
