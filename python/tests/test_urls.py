@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import kvd
-from cluster import eventually, free_port
+from cluster import eventually, free_port, s3_server
 
 
 @pytest.fixture
@@ -80,6 +80,18 @@ def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
             client.put("latest/inside a file", b"")
         client.put("after", b"a refusal blocks nothing")
         assert (directory / "after").exists()
+
+
+def test_failed_write_does_not_replace_a_newer_object(no_cluster):
+    with s3_server("-writable") as s3, kvd.Client(s3.url, writable=True, timeout=3) as client:
+        client.put("latest", b"old")
+        s3.set_faults(Failure="stall")
+        with pytest.raises(kvd.OutcomeUnknownError):
+            client.put("latest", b"failed")
+        s3.set_faults()
+        s3.put("latest", b"newer", {})
+        eventually(lambda: client.put("later", b""), kvd.Error)  # uploads are in order
+        assert client.get("latest") == b"newer"
 
 
 def agent_of_rank(pickled):

@@ -25,21 +25,21 @@ func TestWriteThroughLeftoversAreDiscarded(t *testing.T) {
 		w.elect()
 		w.settle()
 		w.stop()
-		require.Len(t, w.uploads, 1)
+		require.Len(w.t, w.uploads, 1)
 		w.setFault(nil)
 		w.outside("latest", "newer")
 
 		w.throughBegun = make(chan struct{})
 		w.elect()
 		w.settle()
-		discarded, err := w.uploader.discardAll(t.Context())
-		require.NoError(t, err)
-		require.Equal(t, 3, discarded)
+		discarded, err := w.uploader.discardAll(w.t.Context())
+		require.NoError(w.t, err)
+		require.Equal(w.t, 3, discarded)
 		close(w.throughBegun)
 		w.put("next", "1")
 		w.settle()
-		require.Equal(t, map[string]string{"latest": "newer", "removed": "old", "next": "1"}, w.contents())
-		require.Empty(t, w.uploads)
+		require.Equal(w.t, map[string]string{"latest": "newer", "removed": "old", "next": "1"}, w.contents())
+		require.Empty(w.t, w.uploads)
 	})
 }
 
@@ -50,11 +50,11 @@ func TestWithdrawalDoesNotAskTheOrigin(t *testing.T) {
 		w.elect()
 		w.setFault(func(op, _ string) error {
 			if op == "inspect" {
-				t.Error("the discard waits for the origin")
+				w.t.Error("the discard waits for the origin")
 			}
 			return nil
 		})
-		require.NoError(t, w.uploader.discard(t.Context(), written("latest")))
-		require.Zero(t, w.backlog().Changes)
+		require.NoError(w.t, w.uploader.discard(w.t.Context(), written("latest")))
+		require.Zero(w.t, w.backlog().Changes)
 	})
 }
