@@ -96,7 +96,8 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 
 func TestBackgroundMountAnnouncesItsEmbeddedNode(t *testing.T) {
 	dir := tempDir(t)
-	out, err := exec.Command(kvdBin, "mount", newBucket(t).url(""), dir, "--background", "--memory=512MiB").CombinedOutput()
+	b := newBucket(t)
+	out, err := kvdCommand("mount", b.url(""), dir, "--background", "--memory=512MiB").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH))
 	require.Contains(t, string(out), "using an embedded node")

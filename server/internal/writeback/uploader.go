@@ -317,7 +317,7 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	}
 	u.abortDiscarded(asking, changes[0])
 	// The changes that remain must not take what the origin has now for the version that their writers saw.
-	// A client that has given up on the origin must not wait for it again, and revalidates what it reads.
+	// A client that has withdrawn a change must not wait for the origin again, and revalidates what it reads.
 	var current *kvdv1.OriginState
 	if len(changes) == len(queued) && !u.isWithdrawn(changes[0]) {
 		current = u.inspectDiscarded(asking, key)
