@@ -1,12 +1,14 @@
 import multiprocessing
 import os
 import pickle
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import kvd
-from cluster import eventually, free_port
+from cluster import eventually, free_port, s3_server
 
 
 @pytest.fixture
@@ -48,6 +50,17 @@ def test_settings_of_a_cluster_rule_out_an_embedded_node(no_cluster, origin, dem
         kvd.Client(f"file://{origin}", timeout=1, **demand)
 
 
+def test_unflushed_dev_cluster_is_an_error(no_cluster, origin, tmp_path):
+    note = tmp_path / "unflushed.txt"
+    note.write_text("run kvd dev")
+    (tmp_path / "kvd/unflushed").mkdir(parents=True)
+    (tmp_path / "kvd/unflushed/link").symlink_to(note)
+    with pytest.raises(kvd.UnavailableError, match="run kvd dev"):
+        kvd.Client(f"file://{origin}")
+    note.unlink()
+    kvd.Client(f"file://{origin}").close()
+
+
 def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
     write({"config": b"old"})
     directory = origin / key
@@ -67,6 +80,18 @@ def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
             client.put("latest/inside a file", b"")
         client.put("after", b"a refusal blocks nothing")
         assert (directory / "after").exists()
+
+
+def test_failed_write_does_not_replace_a_newer_object(no_cluster):
+    with s3_server("-writable") as s3, kvd.Client(s3.url, writable=True, timeout=3) as client:
+        client.put("latest", b"old")
+        s3.set_faults(Failure="stall")
+        with pytest.raises(kvd.OutcomeUnknownError):
+            client.put("latest", b"failed")
+        s3.set_faults()
+        s3.put("latest", b"newer", {})
+        eventually(lambda: client.put("later", b""), kvd.Error)  # uploads are in order
+        assert client.get("latest") == b"newer"
 
 
 def agent_of_rank(pickled):
@@ -93,6 +118,17 @@ def test_shared_agent_does_not_hold_the_output_of_a_job(no_cluster, origin, key,
     write({"a": b"1"})
     with kvd.Client(f"file://{origin}/{key}") as client:
         assert Path(f"/proc/{client.stats().agent_pid}/fd/2").readlink().name == "embedded.log"
+
+
+def test_job_sees_only_marked_warnings(no_cluster, origin, key, write):
+    write({"a": b"1"})
+    job = (
+        f"import kvd; kvd._client._DEV_ADDRESS = {kvd._client._DEV_ADDRESS};"
+        f"kvd.Client('file://{origin}/{key}', writable=True).put('b', b'2')"
+    )
+    result = subprocess.run([sys.executable, "-c", job], capture_output=True, text=True, check=True)
+    assert "embedded node" in result.stderr
+    assert all(line.startswith("kvd: ") for line in result.stderr.splitlines())
 
 
 def has_exited(pid):

@@ -118,6 +118,15 @@ func TestURLMountUsesTheCluster(t *testing.T) {
 	require.Contains(t, refused(url), "check the endpoints")
 }
 
+func TestBackgroundMountAnnouncesItsEmbeddedNode(t *testing.T) {
+	dir := tempDir(t)
+	b := newBucket(t)
+	out, err := kvdCommand("mount", b.url(""), dir, "--background", "--memory=512MiB").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH))
+	require.Contains(t, string(out), "using an embedded node")
+}
+
 func TestURLMountFollowsTheBucket(t *testing.T) {
 	b := newBucket(t)
 	for _, key := range []string{"same", "changed", "removed", "dir/removed"} {
@@ -227,6 +236,7 @@ func TestURLMountReportsRefusals(t *testing.T) {
 	want := map[string]string{"dir/model": "old", "lock": "theirs", "log": "theirs", "part": "theirs", "next": "1\n"}
 	require.Equal(t, want, b.objects())
 	require.NotContains(t, m.log(), "kvctl", "a discarded change needs no remedy")
+	require.NotContains(t, m.log(), "msg=audit")
 }
 
 // A change must not derive from a cached version that another host has replaced or removed.
@@ -357,6 +367,41 @@ func TestURLMountLocksNames(t *testing.T) {
 			require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))
 		})
 	}
+}
+
+func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {
+	b := newBucket(t)
+	m := b.mount("", "--writable", "--timeout=2s")
+	// fail opens a file, and returns a channel for the result of closing it during an outage.
+	fail := func(name string) <-chan error {
+		writeFile(t, m.path(name), "old")
+		f := m.create(name, "failed")
+		b.server.SetFaults(s3test.Faults{Failure: s3test.Unavailable})
+		closed := make(chan error, 1)
+		go func() { closed <- f.Close() }()
+		return closed
+	}
+	// Uploads are in order, so a later write would have to follow the failed one.
+	requireKept := func(name string) {
+		b.Put(name, []byte("newer"))
+		b.server.SetFaults(s3test.Faults{})
+		testutil.Eventually(t, "a later write", func() bool { return os.WriteFile(m.path("later"), nil, 0o644) == nil })
+		require.Equal(t, "newer", b.objects()[name])
+		require.Equal(t, "newer", readFile(t, m.path(name)))
+	}
+
+	require.ErrorIs(t, <-fail("timed-out"), syscall.EIO)
+	requireKept("timed-out")
+
+	closed := fail("crashed")
+	testutil.Eventually(t, "the change is queued", func() bool {
+		out, _ := m.kvctl("get", "crashed")
+		return out == "failed"
+	})
+	m.crash()
+	require.Error(t, <-closed)
+	require.Contains(t, m.log(), "never acknowledged")
+	requireKept("crashed")
 }
 
 // strand leaves an acknowledged file in a write-back mount that has been killed.
