@@ -99,7 +99,7 @@ func testRefusals(t *testing.T, h *host) {
 	}{
 		{"other/default", dataset, codes.PermissionDenied, "kvctl grant other/default data:read"},
 		{"team/reader", dataset, codes.PermissionDenied, "kvctl grant team/reader data:read"},
-		{"team/reader", runs, codes.PermissionDenied, "readOnly: true on the volume, or run kvctl grant team/reader"},
+		{"team/reader", runs, codes.PermissionDenied, "readOnly: true on the volume, or add runs:read,write"},
 		{"team/reader", attributes{"namespace": "gone"}, codes.NotFound, "kvctl namespace ls"},
 		{trainer, attributes{"namespace": "data", "revision": "v2"}, codes.NotFound, "kvctl revisions -n data"},
 		{trainer, attributes{"namespace": "runs", "revision": "v1"}, codes.NotFound, "with an origin"},
@@ -108,6 +108,7 @@ func testRefusals(t *testing.T, h *host) {
 		{trainer, attributes{"namespace": "data", "revision": ""}, codes.InvalidArgument, "name a tag"},
 		{trainer, attributes{"namespace": "file:///etc"}, codes.InvalidArgument, "invalid namespace"},
 		{trainer, attributes{"namespace": "runs", "prefix": "a://b"}, codes.InvalidArgument, "invalid prefix"},
+		{trainer, attributes{"namespace": "data", "prefix": "../secret"}, codes.InvalidArgument, `attribute "prefix"`},
 		{trainer, attributes{"namespace": "runs", "client": "true"}, codes.InvalidArgument, "second volume"},
 		{trainer, attributes{"client": "true"}, codes.InvalidArgument, "set readOnly: true"},
 		{trainer, nil, codes.InvalidArgument, `"namespace" is missing`},

@@ -74,22 +74,28 @@ func resolve(ctx context.Context, cfg client.Config, v volume) (link.Spec, error
 // explain returns the status for a failure to resolve v. The kubelet shows its message as an event.
 func explain(v volume, audience string, err error) error {
 	namespace := v.Spec.Namespace
-	grant := fmt.Sprintf("kvctl grant %s %s:read", v.Account, namespace)
+	// The chart's next upgrade revokes what its own list lacks.
+	grant := func(rights string) string {
+		return fmt.Sprintf("add %[2]s:%[3]s to the chart's grants, or if it has none, run kvctl grant %[1]s %[2]s:%[3]s",
+			v.Account, namespace, rights)
+	}
 	code, remedy := codes.Unavailable, "see kvctl cluster health"
 	switch {
 	case errors.Is(err, client.ErrDenied) && v.Token.Text == "":
 		code = codes.Unauthenticated
 		remedy = fmt.Sprintf("give the driver KVD_CA, and list the audience %q in the CSIDriver's tokenRequests", audience)
 	case errors.Is(err, errNoWrite):
-		code, remedy = codes.PermissionDenied, "set readOnly: true on the volume, or run "+grant+",write"
+		code, remedy = codes.PermissionDenied, "set readOnly: true on the volume, or "+grant("read,write")
 	case errors.Is(err, client.ErrDenied) && v.Spec.ReadOnly:
-		code, remedy = codes.PermissionDenied, "to allow it, run "+grant
+		code, remedy = codes.PermissionDenied, grant("read")
 	case errors.Is(err, client.ErrDenied):
-		code, remedy = codes.PermissionDenied, "to allow it, run "+grant+",write, or "+grant+" for a read-only volume"
+		code, remedy = codes.PermissionDenied, grant("read,write")+"; a read-only volume needs only read"
 	case errors.Is(err, client.ErrUnknownNamespace):
 		code, remedy = codes.NotFound, `set the attribute "namespace" to a name from kvctl namespace ls`
 	case errors.Is(err, client.ErrUnknownRevision):
 		code, remedy = codes.NotFound, `set the attribute "revision" to a tag or an ID from kvctl revisions -n `+namespace
+	case errors.Is(err, client.ErrInvalidKey):
+		code, remedy = codes.InvalidArgument, `set the attribute "prefix" to a directory within the namespace`
 	case errors.Is(err, errEmptyPrefix), errors.Is(err, client.ErrNotListed):
 		code, remedy = codes.NotFound, `set the attribute "prefix" to a directory from kvctl ls -n `+namespace
 	}
