@@ -97,6 +97,7 @@ func TestUnauthenticatedFlood(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
 				f := newFixture(t, auth.ModeTokens)
 				f.authenticateConn(t)
+				synctest.Wait() // a call can finish before the connection reports that it is ready
 				state := f.conn.GetState()
 				attacker := f.newStalledClient(t)
 				require.False(t, attacker.disconnected())
