@@ -107,6 +107,9 @@ func hasCaller(opcode uint32) bool {
 	return true
 }
 
+// hasReply reports whether the kernel accepts a reply to a request.
+func hasReply(opcode uint32) bool { return opcode != opForget && opcode != opBatchForget }
+
 const (
 	// patience is the age from which a request's caller is checked for a fatal signal.
 	patience = time.Second
@@ -120,6 +123,7 @@ const (
 // A handler answers requests.
 type handler interface {
 	// handle writes the reply to a request into buf, and returns its length. Zero means no reply.
+	// buf is empty for a request that has none.
 	handle(request, buf []byte) int
 	// undo releases what a reply would have given to a kernel that no longer waits for it.
 	undo(opcode uint32, reply []byte)
@@ -329,9 +333,15 @@ func (c *conn) answer(r *call) {
 		return
 	}
 	r.slot.started = 1
-	buf := c.buffers.Get().(*[slotSize]byte)
-	defer c.buffers.Put(buf)
-	reply := buf[:h.handle(r.slot.buffer()[:r.header.Length], buf[:])]
+	// The kernel sends hundreds of FORGET requests at once, and each buffer takes a megabyte.
+	var buf []byte
+	if hasReply(r.header.Opcode) {
+		pooled := c.buffers.Get().(*[slotSize]byte)
+		defer c.buffers.Put(pooled)
+		buf = pooled[:]
+	}
+	length := h.handle(r.slot.buffer()[:r.header.Length], buf)
+	reply := buf[:length]
 	if c.muted.Load() {
 		return
 	}
