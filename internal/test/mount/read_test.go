@@ -229,6 +229,6 @@ func TestMemoryIsBounded(t *testing.T) {
 	require.NoError(t, err)
 	t.Logf("peak memory for %d names: %d MiB", names, peakKiB>>10)
 	// The peak includes the pages of the index that the mount has read from the node's shared memory,
-	// 35 bytes per name. Keeping a name would take over 200.
-	require.Less(t, peakKiB<<10, 150*mib+names*60)
+	// 35 bytes per name, and 50 MiB of the program itself. Keeping a name would take over 200 bytes.
+	require.Less(t, peakKiB<<10, 200*mib+names*60)
 }
