@@ -108,7 +108,7 @@ func testRefusals(t *testing.T, h *host) {
 		{trainer, attributes{"namespace": "data", "revision": ""}, codes.InvalidArgument, "name a tag"},
 		{trainer, attributes{"namespace": "file:///etc"}, codes.InvalidArgument, "invalid namespace"},
 		{trainer, attributes{"namespace": "runs", "prefix": "a://b"}, codes.InvalidArgument, "invalid prefix"},
-		{trainer, attributes{"namespace": "data", "prefix": "../secret"}, codes.InvalidArgument, `attribute "prefix"`},
+		{trainer, attributes{"namespace": "data", "prefix": "../secret"}, codes.InvalidArgument, "invalid prefix"},
 		{trainer, attributes{"namespace": "runs", "client": "true"}, codes.InvalidArgument, "second volume"},
 		{trainer, attributes{"client": "true"}, codes.InvalidArgument, "set readOnly: true"},
 		{trainer, nil, codes.InvalidArgument, `"namespace" is missing`},

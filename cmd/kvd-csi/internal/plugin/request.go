@@ -119,7 +119,8 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 	case !namespaceName.MatchString(spec.Namespace):
 		return fmt.Errorf(`invalid namespace %.100q; use a name from kvctl namespace ls, and put a path in "prefix"`,
 			spec.Namespace)
-	case strings.Contains(spec.Prefix, "//") || len(spec.Prefix) > client.MaxKeySize:
+	case strings.Contains(spec.Prefix, "//"), strings.Contains("/"+spec.Prefix, "/../"),
+		len(spec.Prefix) > client.MaxKeySize:
 		return fmt.Errorf("invalid prefix %.100q; use a directory within the namespace, such as train/images", spec.Prefix)
 	}
 	return nil

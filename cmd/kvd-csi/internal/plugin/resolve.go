@@ -94,8 +94,6 @@ func explain(v volume, audience string, err error) error {
 		code, remedy = codes.NotFound, `set the attribute "namespace" to a name from kvctl namespace ls`
 	case errors.Is(err, client.ErrUnknownRevision):
 		code, remedy = codes.NotFound, `set the attribute "revision" to a tag or an ID from kvctl revisions -n `+namespace
-	case errors.Is(err, client.ErrInvalidKey):
-		code, remedy = codes.InvalidArgument, `set the attribute "prefix" to a directory within the namespace`
 	case errors.Is(err, errEmptyPrefix), errors.Is(err, client.ErrNotListed):
 		code, remedy = codes.NotFound, `set the attribute "prefix" to a directory from kvctl ls -n `+namespace
 	}
