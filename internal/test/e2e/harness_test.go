@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -457,10 +458,14 @@ func kvctlArgs(args []string) []string {
 	return args
 }
 
-// failed asserts that kvctl exited with the given code, wrote nothing to stdout, and wrote a single
-// line to stderr that contains all the given words.
+// progressLine matches what a command reports while it waits, which depends on timing.
+var progressLine = regexp.MustCompile(`(?m)^flush: .*\n`)
+
+// failed asserts that kvctl exited with the given code, wrote nothing to stdout, and, besides its
+// progress, wrote a single line to stderr that contains all the given words.
 func (r result) failed(t testing.TB, code int, words ...string) {
 	t.Helper()
+	r.stderr = progressLine.ReplaceAllString(r.stderr, "")
 	require.Equal(t, code, r.code, "exit code; output:\n%s", r.text())
 	require.Empty(t, r.stdout)
 	require.True(t, strings.HasPrefix(r.stderr, "kvctl: "), r.stderr)
