@@ -781,13 +781,16 @@ func (x *ExpireOp) GetEvict() bool {
 
 // NamespaceOp changes the set of namespaces. Exactly one field is set.
 type NamespaceOp struct {
-	state         protoimpl.MessageState  `protogen:"open.v1"`
-	Create        *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
-	Update        *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
-	Drop          uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
-	ShardLoss     *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state     protoimpl.MessageState  `protogen:"open.v1"`
+	Create    *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
+	Update    *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
+	Drop      uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
+	ShardLoss *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
+	// If set, the creation has no effect if a writable namespace has a higher ID. The proposer has checked
+	// only the others for overlaps, which takes a node's stores and so cannot be done when applying.
+	CheckedThrough uint32 `protobuf:"varint,5,opt,name=checked_through,json=checkedThrough,proto3" json:"checked_through,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NamespaceOp) Reset() {
@@ -846,6 +849,13 @@ func (x *NamespaceOp) GetShardLoss() *ShardLoss {
 		return x.ShardLoss
 	}
 	return nil
+}
+
+func (x *NamespaceOp) GetCheckedThrough() uint32 {
+	if x != nil {
+		return x.CheckedThrough
+	}
+	return 0
 }
 
 // ShardLoss sets possible_loss in the writable namespaces whose upload queues are in some shards.
@@ -1739,13 +1749,14 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x03Key\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\xba\x01\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\xe3\x01\n" +
 	"\vNamespaceOp\x12-\n" +
 	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\x126\n" +
 	"\x06update\x18\x02 \x01(\v2\x1e.kvd.v1.UpdateNamespaceRequestR\x06update\x12\x12\n" +
 	"\x04drop\x18\x03 \x01(\rR\x04drop\x120\n" +
 	"\n" +
-	"shard_loss\x18\x04 \x01(\v2\x11.kvd.v1.ShardLossR\tshardLoss\"w\n" +
+	"shard_loss\x18\x04 \x01(\v2\x11.kvd.v1.ShardLossR\tshardLoss\x12'\n" +
+	"\x0fchecked_through\x18\x05 \x01(\rR\x0echeckedThrough\"w\n" +
 	"\tShardLoss\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +

@@ -71,7 +71,7 @@ type Client struct {
 	Logger *slog.Logger
 
 	lastRead atomic.Pointer[kvdv1.Metadata]
-	creating sync.Mutex // held by the leader from checking a writable namespace until it exists
+	creating sync.Mutex // keeps concurrent creations of writable namespaces from voiding each other's checks
 }
 
 // Barrier waits until this node, which must be the leader, has applied every change that was

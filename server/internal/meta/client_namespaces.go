@@ -159,20 +159,10 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
 			"cluster has reached its limit of %d namespaces", maxNamespaces)
 	}
-	if ns.GetWritable() && c.CheckApart != nil {
-		c.creating.Lock()
-		defer c.creating.Unlock()
-		if err := c.Barrier(ctx); err != nil {
-			return nil, err
-		}
-		if err := c.CheckApart(c.Namespaces.List(), ns); err != nil {
-			return nil, err
-		}
-	}
 	if ns.GetOrigin() != "" {
 		ns.CreatedUnixMs = c.Clock.Now().UnixMilli()
 	}
-	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
+	r, err := c.proposeCreation(ctx, ns)
 	if err != nil {
 		return nil, err
 	}
@@ -181,6 +171,29 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 			"namespace %s already exists (ID %d, immutable %t)", ns.GetName(), r.Info.GetId(), r.Info.GetImmutable())
 	}
 	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
+}
+
+// proposeCreation checks a writable namespace against all that precede it in the log. If one that the check
+// did not see gets there first, it starts over.
+func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
+	if !ns.GetWritable() || c.CheckApart == nil {
+		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
+	}
+	c.creating.Lock()
+	defer c.creating.Unlock()
+	for {
+		if err := c.Barrier(ctx); err != nil {
+			return NamespaceResult{}, err
+		}
+		all := c.Namespaces.List()
+		if err := c.CheckApart(all, ns); err != nil {
+			return NamespaceResult{}, err
+		}
+		r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns, CheckedThrough: highestID(all)})
+		if err != nil || !r.Unchecked {
+			return r, err
+		}
+	}
 }
 
 func (c *Client) proposeNamespace(ctx context.Context, op *kvdv1.NamespaceOp) (NamespaceResult, error) {

@@ -128,26 +128,32 @@ func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 
 // set replaces the namespaces. lastID is a lower bound on the highest ID ever issued.
 func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
-	next := &namespaceSet{byID: map[uint32]*kvdv1.NamespaceInfo{}, byName: map[string]*kvdv1.NamespaceInfo{}}
+	next := &namespaceSet{
+		byID:     map[uint32]*kvdv1.NamespaceInfo{},
+		byName:   map[string]*kvdv1.NamespaceInfo{},
+		replaced: make(chan struct{}),
+	}
 	for _, ns := range all {
 		next.byID[ns.GetId()] = ns
 		next.byName[ns.GetName()] = ns
 		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
 	next.lastID = max(lastID, highestID(all))
-	n.known.Store(next)
+	close(n.known.Swap(next).replaced)
 }
 
 // NamespaceResult is the outcome of a NamespaceOp.
 type NamespaceResult struct {
 	Info    *kvdv1.NamespaceInfo // nil if the namespace does not exist afterwards
 	Existed bool
+	// Unchecked means that a creation had no effect because of NamespaceOp.checked_through.
+	Unchecked bool
 }
 
 func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) {
 	switch {
 	case op.GetCreate() != nil:
-		return n.create(b, op.GetCreate())
+		return n.create(b, op.GetCreate(), op.GetCheckedThrough())
 	case op.GetUpdate() != nil:
 		return n.update(b, op.GetUpdate())
 	case op.GetDrop() != 0:
@@ -158,9 +164,13 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 	return nil, errUnsupported(op)
 }
 
-func (n *Namespaces) create(b *engine.Batch, want *kvdv1.NamespaceInfo) (NamespaceResult, error) {
+func (n *Namespaces) create(b *engine.Batch, want *kvdv1.NamespaceInfo, checkedThrough uint32) (NamespaceResult, error) {
 	if have := n.ByName(want.GetName()); have != nil {
 		return NamespaceResult{Info: have, Existed: true}, nil
+	}
+	unchecked := func(ns *kvdv1.NamespaceInfo) bool { return ns.GetWritable() && ns.GetId() > checkedThrough }
+	if checkedThrough > 0 && slices.ContainsFunc(n.List(), unchecked) {
+		return NamespaceResult{Unchecked: true}, nil
 	}
 	info := proto.CloneOf(want)
 	info.Id = n.known.Load().lastID + 1
