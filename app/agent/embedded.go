@@ -15,8 +15,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Embed starts a node that caches a URL for one client. It returns how to connect, and how to stop the node.
-type Embed func(ctx context.Context, url string, writable bool) (_ client.Config, stop func(), _ error)
+// Embed starts a node that caches a URL for one client, whose log it is given. It returns how to connect, and
+// how to stop the node.
+type Embed func(ctx context.Context, url string, writable bool, log *slog.Logger) (_ client.Config, stop func(), _ error)
 
 // An embeddedNode serves a backend that has no cluster. Other hosts have their own and share only the origin,
 // so changes wait for that.
@@ -34,7 +35,7 @@ func (s settings) dialEmbedded(
 	if embed == nil {
 		return nil, nil, errMalformed
 	}
-	cfg, stop, err := embed(ctx, s.Namespace, s.Writable)
+	cfg, stop, err := embed(ctx, s.Namespace, s.Writable, log)
 	if err != nil {
 		return nil, nil, err
 	}

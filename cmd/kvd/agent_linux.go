@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"time"
 
@@ -20,7 +21,7 @@ func runAgent() int { return agent.Main(embedForAgent) }
 
 // embedForAgent is an agent.Embed. A job with other credentials may be using the URL's directory, so it takes
 // the first that is free.
-func embedForAgent(ctx context.Context, url string, writable bool) (client.Config, func(), error) {
+func embedForAgent(ctx context.Context, url string, writable bool, log *slog.Logger) (client.Config, func(), error) {
 	e := &embeddedSettings{writable: writable}
 	mountDir, err := e.dataDir(url)
 	if err != nil {
@@ -34,6 +35,9 @@ func embedForAgent(ctx context.Context, url string, writable bool) (client.Confi
 		}
 		if err != nil {
 			return client.Config{}, nil, err
+		}
+		for _, warning := range e.leftovers(url) {
+			log.Warn(warning)
 		}
 		// No write that was acknowledged is left, and the next node discards any other.
 		return node.client, func() { _ = node.stop(agentStopTimeout) }, nil

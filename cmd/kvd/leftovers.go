@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/url"
 	"os"
 	"path"
@@ -126,7 +125,7 @@ func writableHome() (string, error) {
 	return filepath.Join(home, "kvd", "mount"), err
 }
 
-// publishDir lets warnOfLeftovers find a directory that was chosen with --cache-dir.
+// publishDir lets leftovers find a directory that was chosen with --cache-dir.
 func publishDir(dir string) error {
 	home, err := writableHome()
 	if err != nil || filepath.Dir(dir) == home {
@@ -142,13 +141,13 @@ func publishDir(dir string) error {
 	return err
 }
 
-// warnOfLeftovers names the earlier mounts that may hold acknowledged writes to the location of url,
-// except the one whose uploads this mount continues. It does not upload them, because they may need
+// leftovers returns a warning for each earlier mount that may hold acknowledged writes to the location of url,
+// except the one whose uploads this node continues. It does not upload them, because they may need
 // other credentials.
-func (e *embeddedSettings) warnOfLeftovers(url string, out io.Writer) {
+func (e *embeddedSettings) leftovers(url string) (warnings []string) {
 	home, err := writableHome()
 	if err != nil {
-		return
+		return nil
 	}
 	var continued string
 	if e.acceptsWrites() {
@@ -162,8 +161,9 @@ func (e *embeddedSettings) warnOfLeftovers(url string, out io.Writer) {
 			continue
 		}
 		if note, left := readNote(dir); left && note.overlaps(locationOf(url)) {
-			fmt.Fprintf(out, "warning: an earlier mount of %s ended before it had uploaded everything, so files may be "+
-				"missing or outdated here; to upload them, run %s\n", note.Path, note.remedy(dir))
+			warnings = append(warnings, fmt.Sprintf("an earlier mount of %s ended before it had uploaded everything, "+
+				"so files may be missing or outdated here; to upload them, run %s", note.Path, note.remedy(dir)))
 		}
 	}
+	return warnings
 }

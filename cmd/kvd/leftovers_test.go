@@ -34,11 +34,7 @@ func TestWarningOfLeftovers(t *testing.T) {
 	require.NoError(t, publishDir(dir))
 	held, err := uploadNote{location: locationOf("s3://b/runs"), URL: "s3://b/runs"}.write(dir)
 	require.NoError(t, err)
-	warning := func(e embeddedSettings, url string) string {
-		var out strings.Builder
-		e.warnOfLeftovers(url, &out)
-		return out.String()
-	}
+	warning := func(e embeddedSettings, url string) string { return strings.Join(e.leftovers(url), "\n") }
 	require.Empty(t, warning(embeddedSettings{}, "s3://b/runs"), "the mount is still running")
 
 	require.NoError(t, held.Close())

@@ -87,7 +87,9 @@ run kvctl --mount DIRECTORY flush first.`,
 				return s.serve(cmd.Context(), args[0], args[1])
 			}
 			if s.embeds {
-				s.embedded.warnOfLeftovers(args[0], cmd.ErrOrStderr())
+				for _, warning := range s.embedded.leftovers(args[0]) {
+					fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
+				}
 			}
 			parent := inheritedStarter()
 			if s.background && parent == nil {

@@ -1,3 +1,4 @@
+import json
 import multiprocessing
 import os
 import pickle
@@ -59,6 +60,16 @@ def test_unflushed_dev_cluster_is_an_error(no_cluster, origin, tmp_path):
         kvd.Client(f"file://{origin}")
     note.unlink()
     kvd.Client(f"file://{origin}").close()
+
+
+def test_embedded_node_warns_of_a_killed_mount(no_cluster, origin, key, write, tmp_path, caplog):
+    write({"config": b""})
+    url = f"file://{origin.resolve()}/{key}"
+    mount = tmp_path / "kvd/mount/killed"
+    mount.mkdir(parents=True)
+    (mount / "uploads.json").write_text(json.dumps({"path": f"{url}/", "url": url}))
+    kvd.Client(url).close()
+    assert f"--write-back --cache-dir {mount}" in caplog.text
 
 
 def test_embedded_node_writes_through(no_cluster, origin, key, write, caplog):
