@@ -148,6 +148,28 @@ func (n *Node) openServices() {
 	})
 }
 
+// allowsOverlaps reports whether the node is private, and so uses one of its namespaces at a time.
+func (n *Node) allowsOverlaps() bool { return n.cfg.WriteThroughNamespace != "" }
+
+// checkOrigin returns a status error unless a new namespace may have its origin.
+func (n *Node) checkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if err := n.state.CheckOrigin(ns); err != nil {
+		return err
+	}
+	if err := n.cache.CheckOrigin(ctx, ns); err != nil {
+		return err
+	}
+	// The node that forwards a request has compared the origins, which can be slow.
+	if !ns.GetWritable() || n.allowsOverlaps() || meta.IsForwarded(ctx) {
+		return nil
+	}
+	alias, err := n.cache.FindAlias(ctx, ns, n.metaClient.LatestList(ctx))
+	if alias != nil {
+		return locate.OverlapError(ns, alias)
+	}
+	return err
+}
+
 func (n *Node) openClusterServices() {
 	n.router = &router.Router{
 		NodeID: n.members.NodeID(),
@@ -155,16 +177,11 @@ func (n *Node) openClusterServices() {
 		Dial:   n.peers.ConnTo,
 	}
 	n.metaClient = &meta.Client{
-		Namespaces: n.namespaces,
-		Tokens:     n.tokens,
-		CheckOrigin: func(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
-			if err := n.state.CheckOrigin(ns); err != nil {
-				return err
-			}
-			return n.cache.CheckOrigin(ctx, ns)
-		},
+		Namespaces:  n.namespaces,
+		Tokens:      n.tokens,
+		CheckOrigin: n.checkOrigin,
 		CheckApart: func(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
-			if n.cfg.WriteThroughNamespace != "" { // a private node, which uses one of its namespaces at a time
+			if n.allowsOverlaps() {
 				return nil
 			}
 			return locate.CheckApart(n.cfg.Stores, all, ns)
@@ -214,15 +231,16 @@ func (n *Node) openDataServices() {
 		OnReads: func(namespace uint32, keys []uint64, bytes uint64) bool {
 			return n.arena.OpenNamespace(namespace).RecordReads(keys, bytes)
 		},
-		ChunkTable:  func(namespace uint32) *kvdv1.IndexTable { return n.cache.Table(namespace) },
-		MaxNameSize: maxNameSize,
-		Members:     n.members,
-		Namespaces:  n.metaClient,
-		URLs:        &locate.Finder{Stores: n.cfg.Stores, Namespaces: n.metaClient.LatestList, Create: n.api.CreateNamespace},
-		Exporter:    n.export,
-		Topology:    n.topology,
-		Life:        n.life,
-		Logger:      n.log,
+		ChunkTable:      func(namespace uint32) *kvdv1.IndexTable { return n.cache.Table(namespace) },
+		MaxNameSize:     maxNameSize,
+		Members:         n.members,
+		Namespaces:      n.metaClient,
+		URLs:            &locate.Finder{Stores: n.cfg.Stores, Namespaces: n.metaClient.LatestList, Create: n.api.CreateNamespace},
+		WatchNamespaces: n.namespaces.Watch,
+		Exporter:        n.export,
+		Topology:        n.topology,
+		Life:            n.life,
+		Logger:          n.log,
 	})
 	n.members.OnConflict(func() { n.sessions.EvictAll("another process has this node's identity") })
 	n.metrics.registry.MustRegister(n.sessions)

@@ -1,16 +1,22 @@
 package server
 
 import (
+	"context"
+	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/server/internal/meta"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -151,6 +157,87 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 		require.Equal(t, "everything:link/a/", u.place("link/a"))
 		_, err = u.open("link", false)
 		require.ErrorIs(t, err, client.ErrInvalid, "the target spans a writable namespace")
+	})
+}
+
+func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, os.Symlink("out/a", u.root+"/to-a"))
+		require.NoError(t, os.Symlink("out", u.root+"/to-out"))
+		require.NoError(t, os.Symlink("data/train", u.root+"/to-train"))
+		require.NoError(t, u.define("a", "out/a", true))
+		require.NoError(t, u.define("train", "all/to-train", true))
+
+		for name, other := range map[string]string{
+			"all/to-a": "a", "all/to-a/inside": "a", "all/to-out": "a",
+			"all/data": "train", "all/data/train": "train", "all/data/train/cats": "train",
+		} {
+			err := u.define("new", name, true)
+			require.ErrorIs(t, err, client.ErrInvalid, name)
+			require.ErrorContains(t, err, "of writable namespace "+other, name)
+		}
+		require.NoError(t, u.define("beside", "all/to-out/b", true))
+
+		require.NoError(t, os.CopyFS(u.root+"/copy", os.DirFS(u.root+"/out")))
+		require.NoError(t, u.define("copy", "all/copy", true), "a copy has the marks of the original")
+	})
+}
+
+// hungDriver never answers a Stat while a flag is set.
+type hungDriver struct {
+	origin.Driver
+	hung *atomic.Bool
+}
+
+func (d hungDriver) Stat(ctx context.Context, key string) (origin.Object, error) {
+	if d.hung.Load() {
+		<-ctx.Done()
+		return origin.Object{}, ctx.Err()
+	}
+	return d.Driver.Stat(ctx, key)
+}
+
+func TestHungOriginDoesNotBlockAnotherNamespace(t *testing.T) {
+	virtual(t, func(t *testing.T) {
+		var hung atomic.Bool
+		first, second := origin.DirStore("first", t.TempDir()), origin.DirStore("second", t.TempDir())
+		open := first.Open
+		first.Open = func(path string) (origin.Driver, error) {
+			d, err := open(path)
+			return hungDriver{d, &hung}, err
+		}
+		u := urlFixture{writableFixture: startWritable(t, 3, 0, func(cfg *Config) {
+			cfg.Stores = append(cfg.Stores, first, second)
+		})}
+		require.NoError(t, u.define("first", "first", true))
+		hung.Store(true)
+		began := time.Now()
+		require.NoError(t, u.define("second", "second", true))
+		require.Less(t, time.Since(began), meta.Timeout)
+	})
+}
+
+func TestURLWarnsOfALaterWritableNamespace(t *testing.T) {
+	withURLs(t, func(t *testing.T, u urlFixture) {
+		require.NoError(t, u.define("everything", "all", false))
+		read := func(path string) *syncBuffer {
+			log := &syncBuffer{}
+			u.cfg.Logger = slog.New(slog.NewTextHandler(log, nil))
+			u.mustOpen(path)
+			return log
+		}
+		around, inside, beside := read("out"), read("out/a/1"), read("out/b")
+		// The first session of a client need not last.
+		_, err := u.admin.RotateKeys(u.ctx, "everything")
+		require.NoError(t, err)
+		time.Sleep(time.Minute)
+
+		require.NoError(t, u.define("a", "out/a", true))
+		time.Sleep(time.Minute)
+		warning := u.root + "/out/a/ has become writable"
+		require.Equal(t, 1, strings.Count(around.String(), warning))
+		require.Equal(t, 1, strings.Count(inside.String(), warning))
+		require.NotContains(t, beside.String(), warning)
 	})
 }
 

@@ -76,8 +76,10 @@ type OpenSessionRequest struct {
 	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // Program, host and PID, for the node's logs.
 	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
 	// If set, the node ignores namespace and chooses the one that covers this URL, which it may create.
-	Url           string `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
-	Writable      bool   `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
+	Url      string `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
+	Writable bool   `protobuf:"varint,7,opt,name=writable,proto3" json:"writable,omitempty"` // With a URL, the namespace must accept writes.
+	// In the later sessions of a client that was given a URL, the prefix that the first one reported.
+	UrlPrefix     *string `protobuf:"bytes,8,opt,name=url_prefix,json=urlPrefix,proto3,oneof" json:"url_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -161,6 +163,13 @@ func (x *OpenSessionRequest) GetWritable() bool {
 	return false
 }
 
+func (x *OpenSessionRequest) GetUrlPrefix() string {
+	if x != nil && x.UrlPrefix != nil {
+		return *x.UrlPrefix
+	}
+	return ""
+}
+
 type SessionEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Event:
@@ -168,6 +177,7 @@ type SessionEvent struct {
 	//	*SessionEvent_Opened
 	//	*SessionEvent_Closing
 	//	*SessionEvent_Topology
+	//	*SessionEvent_Warning
 	Event         isSessionEvent_Event `protobuf_oneof:"event"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -237,6 +247,15 @@ func (x *SessionEvent) GetTopology() *Topology {
 	return nil
 }
 
+func (x *SessionEvent) GetWarning() string {
+	if x != nil {
+		if x, ok := x.Event.(*SessionEvent_Warning); ok {
+			return x.Warning
+		}
+	}
+	return ""
+}
+
 type isSessionEvent_Event interface {
 	isSessionEvent_Event()
 }
@@ -253,11 +272,17 @@ type SessionEvent_Topology struct {
 	Topology *Topology `protobuf:"bytes,3,opt,name=topology,proto3,oneof"` // Sent only if the client subscribed.
 }
 
+type SessionEvent_Warning struct {
+	Warning string `protobuf:"bytes,4,opt,name=warning,proto3,oneof"` // For the client's log. Every node sends the same, at most once per session.
+}
+
 func (*SessionEvent_Opened) isSessionEvent_Event() {}
 
 func (*SessionEvent_Closing) isSessionEvent_Event() {}
 
 func (*SessionEvent_Topology) isSessionEvent_Event() {}
+
+func (*SessionEvent_Warning) isSessionEvent_Event() {}
 
 type SessionOpened struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1784,7 +1809,7 @@ var File_kvd_v1_access_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x13kvd/v1/access.proto\x12\x06kvd.v1\"\xe3\x01\n" +
+	"\x13kvd/v1/access.proto\x12\x06kvd.v1\"\x96\x02\n" +
 	"\x12OpenSessionRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
@@ -1794,11 +1819,15 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"clientName\x12\x1a\n" +
 	"\btopology\x18\x05 \x01(\bR\btopology\x12\x10\n" +
 	"\x03url\x18\x06 \x01(\tR\x03url\x12\x1a\n" +
-	"\bwritable\x18\a \x01(\bR\bwritable\"\xac\x01\n" +
+	"\bwritable\x18\a \x01(\bR\bwritable\x12\"\n" +
+	"\n" +
+	"url_prefix\x18\b \x01(\tH\x00R\turlPrefix\x88\x01\x01B\r\n" +
+	"\v_url_prefix\"\xc8\x01\n" +
 	"\fSessionEvent\x12/\n" +
 	"\x06opened\x18\x01 \x01(\v2\x15.kvd.v1.SessionOpenedH\x00R\x06opened\x122\n" +
 	"\aclosing\x18\x02 \x01(\v2\x16.kvd.v1.SessionClosingH\x00R\aclosing\x12.\n" +
-	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopologyB\a\n" +
+	"\btopology\x18\x03 \x01(\v2\x10.kvd.v1.TopologyH\x00R\btopology\x12\x1a\n" +
+	"\awarning\x18\x04 \x01(\tH\x00R\awarningB\a\n" +
 	"\x05event\"\xf9\x06\n" +
 	"\rSessionOpened\x12\x1d\n" +
 	"\n" +
@@ -2028,10 +2057,12 @@ func file_kvd_v1_access_proto_init() {
 	if File_kvd_v1_access_proto != nil {
 		return
 	}
+	file_kvd_v1_access_proto_msgTypes[0].OneofWrappers = []any{}
 	file_kvd_v1_access_proto_msgTypes[1].OneofWrappers = []any{
 		(*SessionEvent_Opened)(nil),
 		(*SessionEvent_Closing)(nil),
 		(*SessionEvent_Topology)(nil),
+		(*SessionEvent_Warning)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -24,6 +24,7 @@ type connector struct {
 	lineage         lineage
 	verdicts        verdictBudget
 	topologyUpdates atomic.Uint64
+	nodeWarning     warning
 }
 
 // memberList is what a session needs of Members.
@@ -113,6 +114,7 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 		req.Namespace = c.cfg.Namespace
 	case ns != nil:
 		req.Namespace = ns.Name
+		req.UrlPrefix = &ns.Prefix
 	default:
 		req.Url = c.cfg.Namespace
 		req.Writable = c.cfg.Writable

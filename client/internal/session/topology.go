@@ -23,6 +23,9 @@ func (st *stream) listen(s *Session) {
 			if t := e.GetTopology(); t != nil {
 				s.c.applyTopology(s, t)
 			}
+			if text := e.GetWarning(); text != "" && s.c.nodeWarning.due() {
+				s.c.cfg.Logger.Warn(text, "namespace", s.c.cfg.Namespace)
+			}
 		}
 	})
 }

@@ -236,9 +236,30 @@ func CheckApart(stores []origin.Store, all []*kvdv1.NamespaceInfo, ns *kvdv1.Nam
 	for _, other := range all {
 		bothWritable := ns.GetWritable() && other.GetWritable() && ns.GetName() != other.GetName()
 		if bothWritable && origin.Overlap(stores, ns.GetOrigin(), other.GetOrigin()) {
-			return rpcerr.Invalid("origin %s overlaps origin %s of writable namespace %s, and neither would see the "+
-				"other's writes; use that namespace, or another prefix", ns.GetOrigin(), other.GetOrigin(), other.GetName())
+			return OverlapError(ns, other)
 		}
 	}
 	return nil
+}
+
+// OverlapError returns the error that refuses a new writable namespace because of another.
+func OverlapError(ns, other *kvdv1.NamespaceInfo) error {
+	return rpcerr.Invalid("origin %s overlaps origin %s of writable namespace %s, and neither would see the "+
+		"other's writes; use that namespace, or another prefix", ns.GetOrigin(), other.GetOrigin(), other.GetName())
+}
+
+// Bypassed returns a warning if a client that reads a prefix of a read-only namespace goes around a writable one,
+// or "". Find never leads there, but the writable namespace may have been created since.
+func (f *Finder) Bypassed(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) string {
+	for _, other := range all {
+		if !other.GetWritable() {
+			continue
+		}
+		if _, overlaps := origin.Intersect(f.Stores, ns.GetOrigin(), prefix, other.GetOrigin()); overlaps {
+			return fmt.Sprintf("%s has become writable, and this client does not show the writes there until they "+
+				"are uploaded and namespace %s is refreshed; to see them at once, open or mount that URL anew",
+				f.urlOf(other), ns.GetName())
+		}
+	}
+	return ""
 }

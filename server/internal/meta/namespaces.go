@@ -79,15 +79,16 @@ type Namespaces struct {
 }
 
 type namespaceSet struct {
-	byID   map[uint32]*kvdv1.NamespaceInfo
-	byName map[string]*kvdv1.NamespaceInfo
-	lastID uint32 // the highest ID ever issued
+	byID     map[uint32]*kvdv1.NamespaceInfo
+	byName   map[string]*kvdv1.NamespaceInfo
+	lastID   uint32        // the highest ID ever issued
+	replaced chan struct{} // closed when the set is no longer current
 }
 
 // NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
 func NewNamespaces(a *arena.Arena) *Namespaces {
 	n := &Namespaces{arena: a}
-	n.known.Store(&namespaceSet{})
+	n.known.Store(&namespaceSet{replaced: make(chan struct{})})
 	return n
 }
 
@@ -117,6 +118,12 @@ func (n *Namespaces) List() []*kvdv1.NamespaceInfo {
 	}
 	slices.SortFunc(all, func(a, b *kvdv1.NamespaceInfo) int { return cmp.Compare(a.GetId(), b.GetId()) })
 	return all
+}
+
+// Watch is like List, and also returns a channel that is closed when the result may be out of date.
+func (n *Namespaces) Watch() ([]*kvdv1.NamespaceInfo, <-chan struct{}) {
+	replaced := n.known.Load().replaced
+	return n.List(), replaced
 }
 
 func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {

@@ -52,6 +52,9 @@ type Config struct {
 	// MaxNameSize returns the length in bytes of the longest name that a writable namespace's origin accepts.
 	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
 
+	// WatchNamespaces returns all namespaces, and a channel that is closed when they change.
+	WatchNamespaces func() ([]*kvdv1.NamespaceInfo, <-chan struct{})
+
 	Members    Membership
 	Namespaces auth.Namespaces
 	URLs       *locate.Finder
@@ -123,7 +126,7 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 
 func (m *Manager) placeOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Place, error) {
 	if req.GetUrl() == "" {
-		return locate.Place{Namespace: req.GetNamespace()}, nil
+		return locate.Place{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
 	}
 	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
 }
@@ -159,6 +162,9 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return err
 	}
 	defer m.sessions.close(s)
+	if req.GetUrl() != "" || req.UrlPrefix != nil {
+		s.urlPrefix = &place.Prefix
+	}
 	// Check for a duplicate node only after adding the session to the table. A conflict that starts
 	// after this check then ends the session through EvictAll.
 	if m.cfg.Life.Conflicted() {
@@ -373,6 +379,22 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
+// warnOfBypass tells a client that has asked for a URL if a writable namespace has since been created there.
+// Ending the session instead would fail a job whose revision is as good as before. If another call could be
+// needed, it returns a channel that is closed when it is.
+func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
+	if s.urlPrefix == nil || s.namespace.GetWritable() {
+		return nil
+	}
+	all, changed := m.cfg.WatchNamespaces()
+	warning := m.cfg.URLs.Bypassed(all, s.namespace, *s.urlPrefix)
+	if warning == "" {
+		return changed
+	}
+	_ = stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Warning{Warning: warning}}) // a failure ends the stream
+	return nil
+}
+
 // serve blocks until the session ends. If the client has subscribed to topology changes, it streams
 // those after the given sequence number. It returns the node's reason for ending the session, or ""
 // if the stream ended first.
@@ -393,6 +415,7 @@ func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.A
 			}
 		})
 	}
+	namespacesChanged := m.warnOfBypass(s, stream)
 	for {
 		var more <-chan struct{}
 		if subscribed {
@@ -411,6 +434,8 @@ func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.A
 			return s.evictReason
 		case <-m.cfg.Life.Stopping():
 			return "the node is shutting down"
+		case <-namespacesChanged:
+			namespacesChanged = m.warnOfBypass(s, stream)
 		case <-more:
 		}
 	}

@@ -24,6 +24,9 @@ type session struct {
 	owner     string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
 	canRead   bool // whether the session's token has read permission, which memory access requires
+	// urlPrefix is the prefix of the keys under the client's URL, or nil if it has named the namespace. Only
+	// the stream's handler uses it.
+	urlPrefix *string
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
 	evicted     chan struct{}

@@ -157,3 +157,22 @@ func TestDirectoryWrites(t *testing.T) {
 	_, err = o.Put(ctx, w, []byte("ours"))
 	require.ErrorIs(t, err, origin.ErrConflict, "a file that was overwritten in place is no longer ours")
 }
+
+func TestLandmarkIsFoundUnderAnotherNameOfItsBucket(t *testing.T) {
+	bucket := &s3test.Memory{}
+	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket, "alias": bucket, "other": &s3test.Memory{}})
+	t.Cleanup(server.Close)
+	at := func(name, path string) *origin.Origin { return openWritableAt(t, server.BucketURL(name), "test"+path) }
+	err := at("bucket", "/team/runs").WithLandmark(t.Context(), func(l origin.Landmark) error {
+		for o, want := range map[*origin.Origin]bool{
+			at("alias", ""): true, at("alias", "/team"): true, at("alias", "/team/runs"): true,
+			at("alias", "/team/runs/1"): false, at("alias", "/runs"): false, at("other", "/team/runs"): false,
+		} {
+			found, err := o.Contains(t.Context(), l)
+			require.NoError(t, err)
+			require.Equal(t, want, found, o.Name())
+		}
+		return nil
+	})
+	require.NoError(t, err)
+}

@@ -1,0 +1,51 @@
+package origin
+
+import (
+	"context"
+	"errors"
+	"strings"
+)
+
+// A Landmark is a hidden object whose key is unique to its origin.
+type Landmark struct {
+	origin *Origin
+	key    string
+}
+
+// MarkOf returns the mark with the given ID as a landmark. It performs no I/O.
+func (o *Origin) MarkOf(id string) Landmark { return Landmark{o, markKey(id)} }
+
+// Contains reports whether a landmark can be reached through o. Unlike [Overlap], it asks the store, so it sees
+// through symbolic links, and through two names of one bucket or file system.
+//
+// It looks under each suffix of the path of the landmark's origin. So it misses a bind mount or an export that
+// gives a new name to a directory below o.
+func (o *Origin) Contains(ctx context.Context, l Landmark) (bool, error) {
+	prefix, err := l.origin.realPath(ctx)
+	if err != nil {
+		return false, err
+	}
+	for {
+		_, err := o.Stat(ctx, prefix+l.key)
+		switch {
+		case err == nil:
+			return true, nil
+		case !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrInvalidKey):
+			return false, err
+		case prefix == "":
+			return false, nil
+		}
+		_, prefix, _ = strings.Cut(prefix, "/")
+	}
+}
+
+// realPath returns the origin's path in its bucket or file system, without symbolic links. It is empty or ends in
+// a slash, and does not start with one.
+func (o *Origin) realPath(ctx context.Context) (string, error) {
+	d, isDir := o.driver.(*dirDriver)
+	if !isDir {
+		return o.location.Prefix, nil
+	}
+	dir, err := call(ctx, d, func() (string, error) { return evalExisting(d.dir()), nil })
+	return strings.TrimLeft(dir+"/", "/"), o.wrap("stat", "", err)
+}
