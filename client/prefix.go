@@ -7,10 +7,15 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/kvd-io/kvd/client/internal/session"
 )
 
 // objectCheckTimeout keeps an outage of the origin from delaying Dial for long.
 const objectCheckTimeout = time.Second
+
+// IsURL reports whether a Config.Namespace is the URL of data instead of a name.
+func IsURL(namespace string) bool { return session.IsURL(namespace) }
 
 // Namespace returns the name of the Client's namespace.
 func (c *Client) Namespace() string { return c.cluster.Namespace().Name }

@@ -43,7 +43,7 @@ func (s *settings) onPrefix(
 // prefixArgument returns the command's first argument. A URL instead selects the namespace, and leaves no prefix.
 func (s *settings) prefixArgument(cmd *cobra.Command) (string, error) {
 	arg := cmd.Flags().Arg(0)
-	if !isURL(arg) || cmd.Flags().Changed("namespace") {
+	if !client.IsURL(arg) || cmd.Flags().Changed("namespace") {
 		return arg, nil
 	}
 	if s.mountNode != nil {

@@ -38,7 +38,7 @@ Nothing is written outside DIR. Keys that are not plain relative paths are repor
 		Args: exactArgs("PREFIX", "DIR"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			prefix, dir := args[0], args[1]
-			if isURL(dir) {
+			if client.IsURL(dir) {
 				return usagef("dump writes to a local directory, and %s is a URL. To write to a bucket, create a namespace with "+
 					"kvctl namespace create NAME --origin STORE/PATH --writable, and load the dumped files into that",
 					withoutQuery(dir))

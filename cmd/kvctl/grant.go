@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -48,7 +49,7 @@ kvctl token revoke removes all grants of one.`,
 }
 
 func parseAccountGrant(s string) (admin.Grant, error) {
-	if namespace, ok := strings.CutSuffix(s, ":none"); ok && !isURL(namespace) {
+	if namespace, ok := strings.CutSuffix(s, ":none"); ok && !client.IsURL(namespace) {
 		return admin.Grant{Namespace: namespace}, nil
 	}
 	return parseGrant(s)

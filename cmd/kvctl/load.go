@@ -10,7 +10,6 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -36,7 +35,7 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
   zcat shard-*.tar.gz | kvctl load -`,
 		Args: exactArgs("SOURCE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if isURL(args[0]) {
+			if client.IsURL(args[0]) {
 				return usagef("load reads a local directory or archive, and %s is a URL. To read a bucket, cache it with "+
 					"kvctl namespace create NAME --origin STORE/PATH, and fetch it with kvctl -n NAME warm", withoutQuery(args[0]))
 			}
@@ -58,11 +57,6 @@ loaded is reported and leaves its key unchanged. Requires read and write permiss
 	cmd.Flags().StringVar(&prefix, "prefix", "", "prefix to add to every key, such as train/")
 	return cmd
 }
-
-var urlScheme = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://`)
-
-// isURL reports whether an argument that should be a path starts like a URL.
-func isURL(arg string) bool { return urlScheme.MatchString(arg) }
 
 // withoutQuery removes the part of a URL that may hold a signature.
 func withoutQuery(url string) string {

@@ -293,7 +293,7 @@ func rejectURLs(cmd *cobra.Command) error {
 	if prefix := flags.Lookup("prefix"); prefix != nil {
 		keys = append(keys, prefix.Value.String())
 	}
-	if slices.ContainsFunc(keys, isURL) {
+	if slices.ContainsFunc(keys, client.IsURL) {
 		return usagef("%s takes keys, not URLs; pass the directory with -n, as in kvctl -n s3://bucket/dir get file, "+
 			"or pass -n default if the key only looks like a URL", cmd.Name())
 	}

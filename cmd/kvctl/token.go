@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 )
 
@@ -127,7 +128,7 @@ func parseGrant(s string) (admin.Grant, error) {
 	bad := func(why string) (admin.Grant, error) {
 		return admin.Grant{}, usagef("grant %q: %s; expected NAMESPACE:PERMISSION,... with read, write or admin", s, why)
 	}
-	if isURL(s) {
+	if client.IsURL(s) {
 		return admin.Grant{}, usagef("grant %q: a grant takes the name of a namespace, not a URL; "+
 			"find the name with kvctl namespace ls, or create one with kvctl namespace create", s)
 	}

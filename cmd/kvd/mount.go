@@ -173,8 +173,6 @@ func (o *ownerFlag) Set(text string) error {
 	return nil
 }
 
-func isURL(source string) bool { return strings.Contains(source, "://") }
-
 func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	var problem string
 	switch {
@@ -191,7 +189,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 	case source == "" || strings.HasPrefix(source, "/") || strings.HasPrefix(source, "."):
 		problem = fmt.Sprintf("source %q must be NAMESPACE[/PREFIX] or a URL such as s3://bucket/prefix or file:///dir",
 			source)
-	case !isURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable", "write-back"):
+	case !client.IsURL(source) && changed(fs, "cache-", "memory", "http-listen", "writable", "write-back"):
 		problem = "--writable, --write-back, --cache-dir, --cache-size, " +
 			"--memory and --http-listen apply only if the source is a URL"
 	default:
@@ -203,7 +201,7 @@ func (s *mountSettings) validate(fs *pflag.FlagSet, source string) error {
 // chooseNode decides whether a URL is served by an embedded node. It leaves a local cluster that it finds in
 // the environment, so that the mount's later processes wait for that instead of going around it.
 func (s *mountSettings) chooseNode(fs *pflag.FlagSet, source string) error {
-	if !isURL(source) {
+	if !client.IsURL(source) {
 		return nil
 	}
 	needsCluster := fs.Changed("endpoints") || s.cluster.ClusterID != "" || s.cluster.RequireRDMA
@@ -361,7 +359,7 @@ func nested(a, b string) bool {
 // splitSource splits NAMESPACE[/PREFIX]. The prefix that it returns is empty or ends in a slash.
 // The cluster splits a URL.
 func splitSource(source string) (namespace, prefix string) {
-	if isURL(source) {
+	if client.IsURL(source) {
 		return source, ""
 	}
 	namespace, prefix, _ = strings.Cut(strings.TrimRight(source, "/")+"/", "/")

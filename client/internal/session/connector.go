@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
+	"regexp"
 	"sync/atomic"
 	"time"
 
@@ -122,8 +122,10 @@ func (c *connector) sessionRequest() *kvdv1.OpenSessionRequest {
 	return req
 }
 
-// IsURL reports whether a client's namespace is given as a URL.
-func IsURL(namespace string) bool { return strings.Contains(namespace, "://") }
+var urlScheme = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://`)
+
+// IsURL reports whether s starts like a URL.
+func IsURL(s string) bool { return urlScheme.MatchString(s) }
 
 // startStream opens the session's stream and waits for its first event.
 func (c *connector) startStream(
