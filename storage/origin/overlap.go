@@ -25,15 +25,17 @@ func (o *Origin) Contains(ctx context.Context, l Landmark) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+	var failure error // one path that cannot be read must not hide the others
 	for {
 		_, err := o.Stat(ctx, prefix+l.key)
-		switch {
-		case err == nil:
+		if err == nil {
 			return true, nil
-		case !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrInvalidKey):
-			return false, err
-		case prefix == "":
-			return false, nil
+		}
+		if !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrInvalidKey) {
+			failure = err
+		}
+		if prefix == "" {
+			return false, failure
 		}
 		_, prefix, _ = strings.Cut(prefix, "/")
 	}

@@ -121,6 +121,18 @@ func (s *meteredOrigin) noteFailure(ctx context.Context, err error) error {
 
 // CheckOrigin returns a status error unless this node can use the origin of a new namespace.
 func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	return s.check(ctx, ns, func(ctx context.Context, o *origin.Origin) error {
+		if ns.GetWritable() {
+			return o.CheckWritable(ctx)
+		}
+		return o.Check(ctx)
+	})
+}
+
+// check calls f with the origin of a new namespace, limits its time, and converts its error to a status error.
+func (s *Service) check(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *origin.Origin) error,
+) error {
 	o, err := s.OpenOrigin(ns)
 	if err != nil {
 		return rpcerr.Invalid("%s", rpcerr.Item(err).GetMessage())
@@ -129,11 +141,7 @@ func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) erro
 	timeout := checkTime(ctx, ns)
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	check := o.Check
-	if ns.GetWritable() {
-		check = o.CheckWritable
-	}
-	err = check(ctx)
+	err = f(ctx, o)
 	switch {
 	case err == nil:
 		return nil

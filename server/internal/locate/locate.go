@@ -27,7 +27,8 @@ const (
 	createTimeout = 20 * time.Second
 	// linkTimeout bounds the wait for a file system whose cached data could be served without it.
 	linkTimeout = 500 * time.Millisecond
-	maxURLBytes = 2048
+	// MaxURLBytes is the length of the longest URL.
+	MaxURLBytes = 2048
 )
 
 // A Place is where the objects under a URL are.
@@ -52,8 +53,8 @@ type Finder struct {
 // that the caller may use. If there is none, or none that is writable although the caller asks for that, it
 // creates one for an operator. The caller's right to read the result remains to be checked.
 func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place, error) {
-	if len(rawURL) > maxURLBytes {
-		return Place{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), maxURLBytes)
+	if len(rawURL) > MaxURLBytes {
+		return Place{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), MaxURLBytes)
 	}
 	url, err := origin.ParseURL(rawURL)
 	if err != nil {

@@ -79,16 +79,16 @@ type Namespaces struct {
 }
 
 type namespaceSet struct {
-	byID     map[uint32]*kvdv1.NamespaceInfo
-	byName   map[string]*kvdv1.NamespaceInfo
-	lastID   uint32        // the highest ID ever issued
-	replaced chan struct{} // closed when the set is no longer current
+	byID   map[uint32]*kvdv1.NamespaceInfo
+	byName map[string]*kvdv1.NamespaceInfo
+	lastID uint32        // the highest ID ever issued
+	grown  chan struct{} // closed when a higher ID is issued
 }
 
 // NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
 func NewNamespaces(a *arena.Arena) *Namespaces {
 	n := &Namespaces{arena: a}
-	n.known.Store(&namespaceSet{replaced: make(chan struct{})})
+	n.known.Store(&namespaceSet{grown: make(chan struct{})})
 	return n
 }
 
@@ -120,10 +120,10 @@ func (n *Namespaces) List() []*kvdv1.NamespaceInfo {
 	return all
 }
 
-// Watch is like List, and also returns a channel that is closed when the result may be out of date.
+// Watch is like List, and also returns a channel that is closed when a namespace is created.
 func (n *Namespaces) Watch() ([]*kvdv1.NamespaceInfo, <-chan struct{}) {
-	replaced := n.known.Load().replaced
-	return n.List(), replaced
+	grown := n.known.Load().grown
+	return n.List(), grown
 }
 
 func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
@@ -135,18 +135,20 @@ func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 
 // set replaces the namespaces. lastID is a lower bound on the highest ID ever issued.
 func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
-	next := &namespaceSet{
-		byID:     map[uint32]*kvdv1.NamespaceInfo{},
-		byName:   map[string]*kvdv1.NamespaceInfo{},
-		replaced: make(chan struct{}),
-	}
+	next := &namespaceSet{byID: map[uint32]*kvdv1.NamespaceInfo{}, byName: map[string]*kvdv1.NamespaceInfo{}}
 	for _, ns := range all {
 		next.byID[ns.GetId()] = ns
 		next.byName[ns.GetName()] = ns
 		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 	}
 	next.lastID = max(lastID, highestID(all))
-	close(n.known.Swap(next).replaced)
+	previous := n.known.Load()
+	next.grown = previous.grown
+	if next.lastID != previous.lastID {
+		next.grown = make(chan struct{})
+		defer close(previous.grown)
+	}
+	n.known.Store(next)
 }
 
 // NamespaceResult is the outcome of a NamespaceOp.

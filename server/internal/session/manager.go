@@ -52,7 +52,7 @@ type Config struct {
 	// MaxNameSize returns the length in bytes of the longest name that a writable namespace's origin accepts.
 	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
 
-	// WatchNamespaces returns all namespaces, and a channel that is closed when they change.
+	// WatchNamespaces returns all namespaces, and a channel that is closed when one is created.
 	WatchNamespaces func() ([]*kvdv1.NamespaceInfo, <-chan struct{})
 
 	Members    Membership
@@ -125,6 +125,9 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 }
 
 func (m *Manager) placeOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Place, error) {
+	if size := len(req.GetUrlPrefix()); size > locate.MaxURLBytes {
+		return locate.Place{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
+	}
 	if req.GetUrl() == "" {
 		return locate.Place{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
 	}
