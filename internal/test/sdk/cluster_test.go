@@ -98,6 +98,7 @@ func (c *cluster) dial(t *testing.T, namespace string, grant admin.Grant, transp
 	cfg.Token = token
 	cfg.Namespace = namespace
 	cfg.Transport = transport
+	cfg.Logger = slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
 	sdk, err := client.Dial(t.Context(), cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = sdk.Close() })

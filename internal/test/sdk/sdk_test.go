@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
@@ -94,23 +95,28 @@ var operations = []operation{
 func TestModel(t *testing.T) {
 	seed := testutil.Seed(t)
 	episodes := 5
-	if testing.Short() {
+	if testing.Short() || testutil.Race {
 		episodes = 1
 	}
 	c := startCluster(t)
 	// The episodes mostly wait, so more of them run at once than -parallel would allow.
-	var wg sync.WaitGroup
+	var running errgroup.Group
+	if testutil.Race {
+		// Clients take an overloaded cluster for one without a quorum, which the model does not describe.
+		running.SetLimit(3)
+	}
 	for i, kind := range kinds {
-		wg.Go(func() {
+		running.Go(func() error {
 			for episode := range episodes {
 				spec := kind
 				spec.Name = fmt.Sprintf("%s-%d", kind.Name, episode)
 				random := rand.New(rand.NewPCG(seed, uint64(episode*len(kinds)+i)))
 				t.Run(spec.Name, func(t *testing.T) { newWorld(t, c, spec, random).runEpisode() })
 			}
+			return nil
 		})
 	}
-	wg.Wait()
+	require.NoError(t, running.Wait())
 }
 
 // A world is one episode: a namespace, its model, and the calls that are in progress. Its random
