@@ -222,6 +222,7 @@ func (n *Node) openClusterServices() {
 
 func (n *Node) openDataServices() {
 	maxNameSize := func(ns *kvdv1.NamespaceInfo) int { return origin.Locate(n.cfg.Stores, ns.GetOrigin()).MaxNameSize() }
+	urls := &locate.Finder{Stores: n.cfg.Stores, Namespaces: n.metaClient.LatestList, Create: n.api.CreateNamespace}
 	n.sessions = session.NewManager(session.Config{
 		BootID:         n.bootID,
 		HostID:         n.cfg.HostID,
@@ -235,7 +236,7 @@ func (n *Node) openDataServices() {
 		MaxNameSize:     maxNameSize,
 		Members:         n.members,
 		Namespaces:      n.metaClient,
-		URLs:            &locate.Finder{Stores: n.cfg.Stores, Namespaces: n.metaClient.LatestList, Create: n.api.CreateNamespace},
+		URLs:            urls,
 		WatchNamespaces: n.namespaces.Watch,
 		Exporter:        n.export,
 		Topology:        n.topology,

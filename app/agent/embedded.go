@@ -17,7 +17,9 @@ import (
 
 // Embed starts a node that caches a URL for one client, whose log it is given. It returns how to connect, and
 // how to stop the node.
-type Embed func(ctx context.Context, url string, writable bool, log *slog.Logger) (_ client.Config, stop func(), _ error)
+type Embed func(
+	ctx context.Context, url string, writable bool, log *slog.Logger,
+) (_ client.Config, stop func(), _ error)
 
 // An embeddedNode serves a backend that has no cluster. Other hosts have their own and share only the origin,
 // so changes wait for that.

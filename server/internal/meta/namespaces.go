@@ -162,7 +162,7 @@ type NamespaceResult struct {
 func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) {
 	switch {
 	case op.GetCreate() != nil:
-		return n.create(b, op.GetCreate(), op.GetCheckedThrough())
+		return n.create(b, op)
 	case op.GetUpdate() != nil:
 		return n.update(b, op.GetUpdate())
 	case op.GetDrop() != 0:
@@ -173,10 +173,12 @@ func (n *Namespaces) apply(b *engine.Batch, op *kvdv1.NamespaceOp) (any, error) 
 	return nil, errUnsupported(op)
 }
 
-func (n *Namespaces) create(b *engine.Batch, want *kvdv1.NamespaceInfo, checkedThrough uint32) (NamespaceResult, error) {
+func (n *Namespaces) create(b *engine.Batch, op *kvdv1.NamespaceOp) (NamespaceResult, error) {
+	want := op.GetCreate()
 	if have := n.ByName(want.GetName()); have != nil {
 		return NamespaceResult{Info: have, Existed: true}, nil
 	}
+	checkedThrough := op.GetCheckedThrough()
 	unchecked := func(ns *kvdv1.NamespaceInfo) bool { return ns.GetWritable() && ns.GetId() > checkedThrough }
 	if checkedThrough > 0 && slices.ContainsFunc(n.List(), unchecked) {
 		return NamespaceResult{Unchecked: true}, nil
