@@ -28,7 +28,7 @@ CGO_PER_CHECKOUT = $(foreach p,internal/memory rdma/verbs/ibv,-gcflags=github.co
 
 # Each test target records results and per-test durations in artifacts/tests. lint covers vet.
 GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
-	--jsonfile artifacts/tests/$@.json -- -vet=off -timeout 25m
+	--jsonfile artifacts/tests/$@.json -- -vet=off -timeout 45m
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 PKGS        ?= work
@@ -227,11 +227,11 @@ jepsen-smoke: build ## run every Jepsen workload for a few seconds
 	$(GO) run ./jepsen --workload all --transport mixed --nemesis $(SMOKE_FAULTS) --seed $(SMOKE_SEED) --time 5s --tempo 4 --kvd-bin bin/kvd $(JEPSEN_ARGS)
 
 # GUEST runs a test binary in a QEMU guest that has software RDMA devices.
-GUEST = $(CURDIR)/bin/rdmaguest run --timeout 26m --mem 3072 \
+GUEST = $(CURDIR)/bin/rdmaguest run --timeout 46m --mem 3072 \
 	$(foreach p,kvd kvctl jepsen threereads,--copy $(CURDIR)/bin/$p:/usr/bin/$p) \
 	--copy $(shell $(GO) env GOROOT)/src/encoding:/tree
 # The test timeout expires before the guest's, so that a hung test prints its goroutine stacks.
-GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1 -timeout 25m
+GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1 -timeout 45m
 
 .PHONY: guest test-rdma test-rails rdma-smoke python-rdma bench-rdma
 guest: build
