@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -55,7 +56,7 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 	value := make([]byte, 4<<20)
 	resident := 0
 	steps := 1500
-	if testing.Short() {
+	if testutil.Brief() {
 		steps = 500
 	}
 	for step := range steps {

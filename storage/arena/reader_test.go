@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -77,7 +78,7 @@ func (r *fixture) load(shard int, histories []*keyHistory, maxLen int) {
 // be returned.
 func TestReadersBetweenStores(t *testing.T) {
 	seeds := uint64(3)
-	if testing.Short() {
+	if testutil.Brief() {
 		seeds = 1
 	}
 	for _, w := range workloads {

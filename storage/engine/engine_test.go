@@ -71,9 +71,9 @@ func commitLog(t testing.TB, e *Engine, f func(b *LogBatch) error) {
 	require.NoError(t, b.Commit(true))
 }
 
-// iterations returns n, or a third of n under -short.
+// iterations returns n, or a third of n in a brief run.
 func iterations(n int) int {
-	if testing.Short() {
+	if testutil.Brief() {
 		return n / 3
 	}
 	return n

@@ -95,7 +95,7 @@ var operations = []operation{
 func TestModel(t *testing.T) {
 	seed := testutil.Seed(t)
 	episodes := 5
-	if testing.Short() || testutil.Race {
+	if testutil.Brief() {
 		episodes = 1
 	}
 	c := startCluster(t)

@@ -15,6 +15,10 @@ func Slow(t testing.TB) {
 	}
 }
 
+// Brief reports whether a test should make few repetitions: under -short, and under the race detector, which
+// slows each of them several times and learns little from the later ones.
+func Brief() bool { return testing.Short() || Race }
+
 // Seed returns the seed for a randomized test: $KVD_SEED if it is set, a fixed value under -short,
 // and a random value otherwise. The seed is logged so that a failure can be replayed.
 func Seed(t testing.TB) uint64 {

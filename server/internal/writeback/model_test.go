@@ -22,7 +22,7 @@ import (
 // change it, and leaders crash. The origin must get what one slow direct writer would send.
 func TestModel(t *testing.T) {
 	runs := 200
-	if testing.Short() {
+	if testutil.Brief() {
 		runs = 20
 	}
 	first := testutil.Seed(t)

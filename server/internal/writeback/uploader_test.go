@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/catalog"
 	"github.com/kvd-io/kvd/server/internal/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -24,7 +25,7 @@ import (
 // whenever its last request arrives.
 func TestCrashAtEveryPoint(t *testing.T) {
 	stride := 1
-	if testing.Short() {
+	if testutil.Brief() {
 		stride = 7
 	}
 	done := false
