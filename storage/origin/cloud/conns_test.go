@@ -43,7 +43,7 @@ func testConnPool(t *testing.T, start func(*httptest.Server)) {
 		case "/hang":
 			w.(http.Flusher).Flush()
 			<-r.Context().Done()
-			return
+			panic(http.ErrAbortHandler) // returning would complete the response, which a client may still receive
 		}
 		_, _ = io.WriteString(w, r.URL.Path)
 	}))
