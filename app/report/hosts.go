@@ -130,16 +130,17 @@ func (s Site) runNode(ctx context.Context, endpoint string) error {
 	return fmt.Errorf("run a node on %s: %w", host, err)
 }
 
-// awaitCluster returns once the cluster takes writes. It asks from the first host, because this one may not
-// be on the hosts' network.
+// awaitCluster returns once every node takes writes; one that is still starting would be reported as a problem.
+// It asks from the first host, because this one may not be on the hosts' network.
 func (s Site) awaitCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	put := "exec kvctl " + quote("--endpoints", strings.Join(s.endpoints(), ","), "put", "started", "yes") + "\n"
-	for {
+	for waiting := s.endpoints(); len(waiting) > 0; {
+		put := "exec kvctl " + quote("--endpoints", waiting[0], "put", "started", "yes") + "\n"
 		_, err := s.run(ctx, hostOf(s.endpoints()[0]), put)
 		if err == nil {
-			return nil
+			waiting = waiting[1:]
+			continue
 		}
 		select {
 		case <-time.After(time.Second):
@@ -148,6 +149,7 @@ func (s Site) awaitCluster(ctx context.Context) error {
 				client.ErrUnavailable, strings.Join(s.endpoints(), ", "))
 		}
 	}
+	return nil
 }
 
 func (s Site) examineHost(ctx context.Context, host string) Host {
