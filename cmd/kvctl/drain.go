@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -19,7 +20,7 @@ import (
 )
 
 func newDrain(s *settings) *cobra.Command {
-	d := &drainRun{s: s}
+	d := &drainRun{s: s, writes: earlierWrites{}}
 	var undo bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
@@ -141,6 +142,31 @@ type drainRun struct {
 	yes         bool
 	leadersOnly bool // leave replicas in place
 	finalState  kvdv1.NodeState
+	writes      earlierWrites
+}
+
+// earlierWrites has, for each writable namespace, a log index that follows the writes that were acknowledged
+// before the drain. It is fixed when first seen, so that later writes cannot delay the drain forever.
+type earlierWrites map[string]uint64
+
+// unchecked returns the namespaces for which the backlogs may omit holders of those writes. A leader surveys
+// the holders periodically, and there is no backlog while leadership moves.
+func (w earlierWrites) unchecked(namespaces []admin.Namespace, backlogs []*kvdv1.Backlog) (names []string) {
+	checked := map[string]bool{}
+	for _, b := range backlogs {
+		name := b.GetNamespace()
+		if _, seen := w[name]; !seen {
+			w[name] = b.GetThrough()
+		}
+		checked[name] = b.GetChanges() == 0 || b.GetPieces().GetThrough() >= w[name]
+	}
+	for _, ns := range namespaces {
+		if ns.Writable && !checked[ns.Name] {
+			names = append(names, ns.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 func (d *drainRun) define(cmd *cobra.Command) {
@@ -301,6 +327,14 @@ func (d *drainRun) poll(ctx context.Context, a *admin.Client) (left remaining, p
 		if left.needed > 0 {
 			problem = ": other voters of " + health.FormatShards(catchingUp) + " are still receiving a snapshot"
 		}
+		namespaces, err := a.Namespaces(call)
+		if err != nil {
+			return remaining{}, "", err
+		}
+		left.unchecked = d.writes.unchecked(namespaces, health.Backlogs(survey))
+		if len(left.unchecked) > 0 {
+			return left, problem + ": waiting for a leader to report which nodes hold them", nil
+		}
 		left.lastCopies = health.PiecesWithout(survey, d.node)
 		if len(left.lastCopies) > 0 {
 			problem += ": waiting until they are uploaded or copied; undo the drain of any node that has restarted"
@@ -359,6 +393,7 @@ type remaining struct {
 	needed            int  // shards that temporarily need the node for a quorum
 
 	lastCopies []string // namespaces with dirty pieces that no other node could serve
+	unchecked  []string // namespaces for which that is not known yet
 }
 
 // remainingOf counts the replicas and leaders that remain on member m, ignoring replicas and
@@ -373,7 +408,7 @@ func remainingOf(m *kvdv1.MemberStatus, leadersOnly bool) remaining {
 }
 
 func (r remaining) count() int {
-	n := r.replicas + r.leaders + r.copies + r.needed + len(r.lastCopies)
+	n := r.replicas + r.leaders + r.copies + r.needed + len(r.lastCopies) + len(r.unchecked)
 	for _, has := range []bool{r.metaVote, r.metaLeader, r.member} {
 		if has {
 			n++
@@ -416,6 +451,9 @@ func (r remaining) String() string {
 	}
 	if len(r.lastCopies) > 0 {
 		parts = append(parts, "the last copy of writes to "+strings.Join(r.lastCopies, ", "))
+	}
+	if len(r.unchecked) > 0 {
+		parts = append(parts, "a possible copy of writes to "+strings.Join(r.unchecked, ", "))
 	}
 	if last := len(parts) - 1; last > 0 {
 		return strings.Join(parts[:last], ", ") + " and " + parts[last]

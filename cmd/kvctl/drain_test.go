@@ -402,3 +402,21 @@ func TestDrainAwaitsSnapshot(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(out), "safe to stop")
 }
+
+func TestEarlierWritesUnchecked(t *testing.T) {
+	namespaces := []admin.Namespace{{Name: "data"}, {Name: "idle", Writable: true}, {Name: "runs", Writable: true}}
+	idle := &kvdv1.Backlog{Namespace: "idle", Through: 9}
+	runs := &kvdv1.Backlog{Namespace: "runs", Through: 20, Changes: 1, Pieces: &kvdv1.DirtyPieces{Through: 19}}
+	writes := earlierWrites{}
+	unchecked := func(backlogs ...*kvdv1.Backlog) []string { return writes.unchecked(namespaces, backlogs) }
+
+	require.Equal(t, []string{"runs"}, unchecked(idle), "no leader reports")
+	require.Equal(t, []string{"runs"}, unchecked(idle, runs), "the survey precedes a write")
+
+	runs.Through = 30
+	runs.Pieces.Through = 20
+	require.Empty(t, unchecked(idle, runs), "later writes do not count")
+
+	runs.Pieces = nil
+	require.Equal(t, []string{"runs"}, unchecked(idle, runs), "a new leader has not surveyed")
+}

@@ -169,7 +169,7 @@ func TestHoldersRestartAndLeave(t *testing.T) {
 	// One node of the pair may restart, but not both.
 	var refusals []result
 	for _, node := range []string{"2", "3", "4"} {
-		if r := c.kvctl(t, "drain", node, "--leaders-only", "--yes", "--wait=3s"); r.code != 0 {
+		if r := c.kvctl(t, "drain", node, "--leaders-only", "--yes", "--wait=10s"); r.code != 0 {
 			refusals = append(refusals, r)
 		}
 	}
@@ -202,6 +202,24 @@ func TestHoldersRestartAndLeave(t *testing.T) {
 	c.run("-n", "runs", "del", "--prefix", "step-1/")
 	c.run("-n", "runs", "flush")
 	c.awaitNoCopies(1, 4)
+}
+
+// A drain waits for the leader of each writable namespace, so that must report even if it has never had a write.
+func TestRollingRestartWithIdleNamespace(t *testing.T) {
+	testutil.Slow(t)
+	c := startWritable(t, devcluster.Config{Nodes: 3})
+	for _, n := range c.Nodes() {
+		require.NoError(t, n.Kill())
+	}
+	c.restartAll(t)
+	for _, n := range c.Nodes() {
+		c.awaitHealth(t, health.Healthy, 4)
+		node := fmt.Sprint(n.ID)
+		c.run("drain", node, "--leaders-only", "--yes", "--wait=30s")
+		require.NoError(t, n.Kill())
+		c.restart(t, n.ID)
+		c.run("drain", node, "--undo")
+	}
 }
 
 func TestRollbackAfterHoldersAreLost(t *testing.T) {
