@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+import time
 from pathlib import Path
 
 import boto3
@@ -75,6 +76,10 @@ def test_boto3(s3, tree, prefix, tmp_path):
 
 def test_aws_cli(s3, tree, prefix, tmp_path):
     url = f"s3://data/{prefix}"
+    # S3 reports whole seconds, so a file seems newer than an upload from the same second.
+    earlier = time.time() - 1
+    for name in contents(tree):
+        os.utime(tree / name, (earlier, earlier))
     run("aws", "s3", "sync", tree, f"{url}/a")
     assert run("aws", "s3", "sync", tree, f"{url}/a") == ""
     run("aws", "s3", "mv", "--recursive", f"{url}/a", f"{url}/b")
