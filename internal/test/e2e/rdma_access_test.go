@@ -179,9 +179,9 @@ func TestRDMAAccess(t *testing.T) {
 			}
 			return nil
 		})
-		for id, have := range queuePairs(t, s) {
-			require.LessOrEqual(t, have, budget, "node %d", id)
-		}
+		// Evicted clients keep reconnecting, and the kernel's list is not a snapshot: it may show
+		// both an evicted queue pair and its successor.
+		awaitQueuePairs(t, s, budget)
 		for _, n := range s.Nodes() {
 			require.Contains(t, s.logOf(t, n.ID), "limit of queue pairs reached")
 		}
