@@ -34,7 +34,7 @@ GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
 PKGS        ?= work
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
 # These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
-RACE_LARGE  ?= ./server ./server/internal/writeback ./storage/arena ./storage/engine ./storage/origin/cloud
+RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/engine ./storage/origin/cloud
 RACE_TESTS  ?= ^Test(ThreeNodes|Cache|Stag|Revision|ReadersAgainst|ConcurrentUse|CollectDuring|ReadAtDuring|OpenLogDuring)
 NOCGO_PKGS  ?= ./client ./rdma/shm ./rdma/verbs/... ./cmd/internal/cliflags ./app/doctor
 E2E_PKGS    ?= ./internal/test/e2e ./jepsen/...
@@ -112,7 +112,7 @@ nocgo: ## build and test without cgo
 	@CGO_ENABLED=0 $(GOTEST) $(TEST_FLAGS) $(NOCGO_PKGS)
 
 fuzz-smoke: ## run every fuzz test for FUZZ_TIME
-	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/fsm,./server/internal/meta,./storage/engine
+	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/store/fsm,./server/internal/cluster/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, upgrades, bad input
 	@$(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) $(E2E_PKGS)

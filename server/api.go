@@ -11,24 +11,24 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/cache"
-	"github.com/kvd-io/kvd/server/internal/catalog"
-	"github.com/kvd-io/kvd/server/internal/chunks"
-	"github.com/kvd-io/kvd/server/internal/controller"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/locate"
+	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cache/revision"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
+	"github.com/kvd-io/kvd/server/internal/cluster/controller"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
-	"github.com/kvd-io/kvd/server/internal/holder"
-	"github.com/kvd-io/kvd/server/internal/kv"
-	"github.com/kvd-io/kvd/server/internal/locate"
-	"github.com/kvd-io/kvd/server/internal/membership"
-	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/pieces"
-	"github.com/kvd-io/kvd/server/internal/quota"
-	"github.com/kvd-io/kvd/server/internal/revision"
-	"github.com/kvd-io/kvd/server/internal/router"
-	"github.com/kvd-io/kvd/server/internal/session"
-	"github.com/kvd-io/kvd/server/internal/sweeper"
-	"github.com/kvd-io/kvd/server/internal/writeback"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/store/quota"
+	"github.com/kvd-io/kvd/server/internal/store/sweeper"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
@@ -344,7 +344,7 @@ func (n *Node) openDataServices() {
 	})
 	n.catalogs.Local = n.kv
 	n.catalogs.Chunks = n.chunks
-	n.cache = cache.New(cache.Config{
+	n.cache = readthrough.New(readthrough.Config{
 		NodeID:         n.members.NodeID(),
 		Cluster:        n.members.Spec(),
 		Stores:         n.cfg.Stores,

@@ -13,19 +13,19 @@ import (
 
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/admission"
-	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/cache"
-	"github.com/kvd-io/kvd/server/internal/datadir"
-	"github.com/kvd-io/kvd/server/internal/fsm"
-	"github.com/kvd-io/kvd/server/internal/integrity"
-	"github.com/kvd-io/kvd/server/internal/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/membership"
-	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/peer"
-	"github.com/kvd-io/kvd/server/internal/replica"
-	"github.com/kvd-io/kvd/server/internal/session"
-	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/integrity"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -170,7 +170,7 @@ func (n *Node) openStorage(opts storageOptions) (err error) {
 		// are removed from this node and later recreated.
 		Slots:           max(4096, 4*int(m.GetShards())),
 		LimitBytes:      n.cfg.ArenaBytes,
-		StagingBytes:    cache.StagingBytes(n.cfg.ArenaBytes),
+		StagingBytes:    readthrough.StagingBytes(n.cfg.ArenaBytes),
 		MaxRegionBytes:  n.cfg.MaxRegionBytes,
 		HugePages:       n.cfg.HugePages,
 		ReuseDelay:      n.cfg.MemoryReuseDelay,

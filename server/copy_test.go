@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/server/internal/fsm"
-	"github.com/kvd-io/kvd/server/internal/sweeper"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/sweeper"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

@@ -16,9 +16,9 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/server/internal/controller"
-	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/proposal"
+	"github.com/kvd-io/kvd/server/internal/base/proposal"
+	"github.com/kvd-io/kvd/server/internal/cluster/controller"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 const testMinFree = 64 << 20

@@ -12,8 +12,8 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/server/internal/gossip"
-	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 const (

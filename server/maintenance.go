@@ -7,8 +7,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/kv"
-	"github.com/kvd-io/kvd/server/internal/quota"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/store/quota"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
-	"github.com/kvd-io/kvd/server/internal/quota"
+	"github.com/kvd-io/kvd/server/internal/store/quota"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 

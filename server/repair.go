@@ -7,11 +7,11 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/kvd-io/kvd/server/internal/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/server/internal/cluster/repair"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
-	"github.com/kvd-io/kvd/server/internal/membership"
-	"github.com/kvd-io/kvd/server/internal/repair"
-	"github.com/kvd-io/kvd/server/internal/salvage"
+	"github.com/kvd-io/kvd/server/internal/store/salvage"
 )
 
 // ErrRestart is returned by Stop if the node found its data damaged, or is a cache node whose cluster

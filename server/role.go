@@ -6,8 +6,8 @@ import (
 	"github.com/zeebo/xxh3"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/fsm"
-	"github.com/kvd-io/kvd/server/internal/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
 // minCacheID is above all node IDs, which name the shares of servers.

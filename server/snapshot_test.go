@@ -16,7 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/replica"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
 // laggingCluster has one shard and three nodes. One follower is stopped and needs a snapshot to

@@ -26,5 +26,5 @@ func TestNodesDialInOnePlace(t *testing.T) {
 		}
 		return err
 	}))
-	require.Equal(t, []string{"server/internal/peer/pool.go"}, dialers, "use peer.Transport to reach another node")
+	require.Equal(t, []string{"server/internal/cluster/peer/pool.go"}, dialers, "use peer.Transport to reach another node")
 }

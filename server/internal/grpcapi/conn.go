@@ -13,7 +13,7 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/internal/connlimit"
-	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
 const (

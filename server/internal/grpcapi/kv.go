@@ -4,7 +4,7 @@ import (
 	"context"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
 // kvService implements kvdv1.KVServer.

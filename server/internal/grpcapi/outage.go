@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
 // ServeFullDisk takes the place of a node that has stopped because its disk is full, until stop is

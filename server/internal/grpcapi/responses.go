@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"github.com/kvd-io/kvd/internal/protoalias"
-	"github.com/kvd-io/kvd/server/internal/admission"
-	"github.com/kvd-io/kvd/server/internal/auth"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
 // stallTimeout is how long a connection may have queued responses without finishing sending any of

@@ -33,26 +33,26 @@ import (
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/activity"
-	"github.com/kvd-io/kvd/server/internal/admission"
-	"github.com/kvd-io/kvd/server/internal/auth"
-	"github.com/kvd-io/kvd/server/internal/cache"
-	"github.com/kvd-io/kvd/server/internal/controller"
-	"github.com/kvd-io/kvd/server/internal/datadir"
-	"github.com/kvd-io/kvd/server/internal/holder"
-	"github.com/kvd-io/kvd/server/internal/kv"
-	"github.com/kvd-io/kvd/server/internal/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/membership"
-	"github.com/kvd-io/kvd/server/internal/meta"
-	"github.com/kvd-io/kvd/server/internal/peer"
-	"github.com/kvd-io/kvd/server/internal/quota"
-	"github.com/kvd-io/kvd/server/internal/replica"
-	"github.com/kvd-io/kvd/server/internal/revision"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/session"
-	"github.com/kvd-io/kvd/server/internal/snapshot"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cache/revision"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
+	"github.com/kvd-io/kvd/server/internal/cluster/controller"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/grpcapi/activity"
 	"github.com/kvd-io/kvd/server/internal/state"
-	"github.com/kvd-io/kvd/server/internal/writeback"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/store/quota"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
@@ -107,7 +107,7 @@ type Config struct {
 // Backend holds the components that need the node's storage.
 type Backend struct {
 	KV         *kv.Service
-	Cache      *cache.Service
+	Cache      *readthrough.Service
 	Revisions  *revision.Service
 	WriteBack  *writeback.Service
 	Pieces     kvdv1.PiecesServer

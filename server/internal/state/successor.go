@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
 // skippedIDs is the number of namespace IDs that a successor leaves out. Its predecessor may have issued

@@ -1,0 +1,330 @@
+// Package auth authenticates clients and peers and decides what they may do.
+//
+// An Authenticator turns the credentials of an RPC into a Principal. Clients present a bearer
+// token, which is either kvd's own or that of a Kubernetes service account. Nodes present a
+// certificate signed by the peer CA or, without TLS, a proof derived from a shared secret.
+// Credentials that arrive in plaintext from another host are rejected by default.
+//
+// Components take the Principal as an explicit argument and authorize it themselves, so the same
+// rules apply to callers that do not go through gRPC.
+package auth
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"crypto/subtle"
+	"errors"
+	"log/slog"
+	"net"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	grpcpeer "google.golang.org/grpc/peer"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+)
+
+// Metadata keys that carry credentials.
+const (
+	AuthorizationKey = "authorization"
+	PeerProofKey     = "kvd-peer-proof"
+)
+
+// Credentials are a node's own secrets, loaded from its files.
+type Credentials struct {
+	// TLS is nil if TLS is disabled.
+	TLS *TLS
+	// PeerProof authenticates this node to its peers without TLS. It is empty without a peer
+	// secret.
+	PeerProof string
+	// RootToken is nil if none is configured.
+	RootToken *meta.Token
+}
+
+// LoadCredentials reads the files named by cfg and tlsCfg.
+func LoadCredentials(cfg Config, tlsCfg TLSConfig, log *slog.Logger) (c Credentials, err error) {
+	if c.TLS, err = LoadTLS(tlsCfg, log); err != nil {
+		return c, err
+	}
+	if c.PeerProof, err = cfg.loadPeerProof(); err != nil {
+		return c, err
+	}
+	c.RootToken, err = cfg.loadRootToken()
+	return c, err
+}
+
+// Transport returns the transport credentials for incoming and outgoing gRPC connections.
+func (c Credentials) Transport() credentials.TransportCredentials {
+	if c.TLS == nil {
+		return insecure.NewCredentials()
+	}
+	return c.TLS.creds()
+}
+
+// DialOptions returns the options that authenticate this node to its peers. They mark every RPC on
+// the connection as a node's, so that no caller has to.
+func (c Credentials) DialOptions() []grpc.DialOption {
+	var proof peerProof // empty with TLS, where the certificate is the proof
+	if c.TLS == nil {
+		proof = peerProof(c.PeerProof)
+	}
+	return []grpc.DialOption{grpc.WithTransportCredentials(c.Transport()), grpc.WithPerRPCCredentials(proof)}
+}
+
+// peerProof implements credentials.PerRPCCredentials.
+type peerProof string
+
+func (p peerProof) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{PeerProofKey: string(p)}, nil
+}
+
+func (peerProof) RequireTransportSecurity() bool { return false }
+
+// Authenticator verifies the credentials of incoming RPCs. Its fields must not change
+// after first use.
+type Authenticator struct {
+	Config      Config
+	Credentials Credentials
+	Tokens      *meta.Tokens
+	Issuer      *Issuer
+	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
+	PeerHosts func() []string
+	// Unjoined, which is optional, reports whether this node has no cluster yet. It then knows only its
+	// seeds, but must hear any node, and so accepts every certificate with which one could join.
+	Unjoined func() bool
+	// TokensCurrent reports whether Tokens would have the token with the given ID if it existed, as
+	// far as this node can tell without waiting. It is called only once Life is ready.
+	TokensCurrent func(id string) bool
+	// Trust, like TokensCurrent, is used only once Life is ready.
+	Trust *Trust
+	Life  *lifecycle.State
+	Clock clock.Clock
+}
+
+// Client authenticates a client by its token.
+func (a *Authenticator) Client(ctx context.Context) (Principal, error) {
+	conn := connectionOf(ctx)
+	if a.Config.Mode != ModeTokens {
+		return Principal{Unrestricted: true, Secure: conn.tls != nil}, nil
+	}
+	authorization := header(ctx, AuthorizationKey)
+	if authorization == "" {
+		return Principal{}, unauthenticated(
+			"a token is required; set --token-file or KVD_TOKEN for kvctl, or Config.Token in the SDK")
+	}
+	if conn.tls == nil && !conn.loopback && !a.Config.AllowPlaintext {
+		return Principal{}, denied("token was sent without TLS and may be compromised; revoke it and enable TLS, " +
+			"or set --auth-allow-plaintext on a trusted network")
+	}
+	token, err := a.verifyToken(authorization)
+	return Principal{Token: token, Secure: conn.tls != nil}, err
+}
+
+// ClientOrPeer is like Client, but also accepts a node. A caller counts as a node only if it claims
+// to be one, so that a client that was given a node's certificate still needs a token.
+func (a *Authenticator) ClientOrPeer(ctx context.Context) (Principal, error) {
+	if a.Config.Mode == ModeTokens && header(ctx, AuthorizationKey) == "" && ClaimsPeer(ctx) {
+		return a.Peer(ctx)
+	}
+	return a.Client(ctx)
+}
+
+// ClaimsPeer reports whether the caller says that it is a node, as nodes do even if authentication is
+// disabled. The claim grants nothing.
+func ClaimsPeer(ctx context.Context) bool {
+	return len(metadata.ValueFromIncomingContext(ctx, PeerProofKey)) > 0
+}
+
+func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
+	scheme, text, _ := strings.Cut(authorization, " ")
+	if !strings.EqualFold(scheme, "Bearer") {
+		return nil, unauthenticated(`authorization header must have the form "Bearer TOKEN"`)
+	}
+	if strings.Count(text, ".") == 2 {
+		return a.verifyAccount(text)
+	}
+	id, secret, err := meta.ParseToken(text)
+	if err != nil {
+		return nil, unauthenticated("malformed token: %v", err)
+	}
+	token, err := a.lookUp(id, func() *meta.Token { return a.findToken(id, secret) })
+	if err == nil && token == nil {
+		return nil, errInvalidToken
+	}
+	return token, err
+}
+
+// verifyAccount returns the grants of the service account that a JSON Web Token identifies.
+func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
+	account, err := a.Issuer.Verify(jwt, a.Clock.Now())
+	if err != nil {
+		return nil, err
+	}
+	token, err := a.lookUp(meta.AccountTokenID(account), func() *meta.Token { return a.Tokens.FindAccount(account) })
+	if err == nil && token == nil {
+		return nil, denied("service account %s has no grants; see kvctl grant --help", account)
+	}
+	return token, err
+}
+
+// lookUp returns the token with the given ID that find returns, or nil if it is certain that no valid
+// one exists.
+func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token, error) {
+	if id != meta.RootTokenID && !a.Life.Ready() {
+		return nil, rpcerr.ErrStarting
+	}
+	if id != meta.RootTokenID && !a.Trust.Holds() {
+		return nil, errTokensOutdated
+	}
+	token := find()
+	if token == nil && id != meta.RootTokenID {
+		// Clients do not retry a denial, so a node that may have missed the token's creation must
+		// send them to another.
+		if !a.TokensCurrent(id) {
+			return nil, errTokenUnverified
+		}
+		token = find() // it may have arrived since the first attempt
+	}
+	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {
+		return nil, nil
+	}
+	return token, nil
+}
+
+// findToken returns the token that has both the ID and the secret, or nil. Neither its result nor its
+// timing reveals whether the ID alone exists.
+func (a *Authenticator) findToken(id string, secret [32]byte) *meta.Token {
+	if token := cmp.Or(a.Tokens.Find(id), decoyToken); token.HasSecret(secret) {
+		return token
+	}
+	return nil
+}
+
+var (
+	decoyToken         = &meta.Token{Record: &kvdv1.TokenRecord{SecretSha256: make([]byte, sha256.Size)}}
+	errInvalidToken    = unauthenticated("token is invalid, revoked or expired")
+	errTokenUnverified = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 50*time.Millisecond,
+		"node does not know the token, but may lack recent changes to the cluster; retry later or on another node")
+)
+
+// Peer authenticates a node of this cluster.
+func (a *Authenticator) Peer(ctx context.Context) (Principal, error) {
+	if a.Unjoined != nil && a.Unjoined() {
+		return a.peerOn(ctx, connectionOf(ctx).certifiedHosts())
+	}
+	return a.peerOn(ctx, a.PeerHosts())
+}
+
+// Joiner authenticates a node that requests to join with the given address. Its host is not yet
+// known to the cluster, so its certificate must match that address instead.
+func (a *Authenticator) Joiner(ctx context.Context, addr string) (Principal, error) {
+	if host, _, err := net.SplitHostPort(addr); err == nil && !meta.IsForwarded(ctx) {
+		return a.peerOn(ctx, []string{host})
+	}
+	return a.Peer(ctx)
+}
+
+func (a *Authenticator) peerOn(ctx context.Context, hosts []string) (Principal, error) {
+	conn := connectionOf(ctx)
+	if err := a.verifyPeer(conn, header(ctx, PeerProofKey), hosts); err != nil {
+		return Principal{}, denied("this RPC is restricted to cluster nodes: %v", err)
+	}
+	return Principal{Peer: true, Secure: conn.tls != nil}, nil
+}
+
+func (a *Authenticator) verifyPeer(conn connection, proof string, hosts []string) error {
+	switch own := a.Credentials; {
+	case own.TLS != nil && conn.tls == nil:
+		return errors.New("the connection does not use TLS")
+	case own.TLS != nil:
+		return own.TLS.verifyPeer(conn.tls.State, hosts)
+	case a.Config.Mode != ModeTokens:
+		return nil
+	case !conn.loopback && !a.Config.AllowPlaintext:
+		return errors.New("plaintext connection from another host; enable TLS or set --auth-allow-plaintext")
+	case own.PeerProof == "":
+		return errors.New("neither --tls-peer-ca nor --auth-peer-secret-file is set on this node")
+	case subtle.ConstantTimeCompare([]byte(proof), []byte(own.PeerProof)) != 1:
+		return errors.New("the caller's peer secret does not match --auth-peer-secret-file")
+	}
+	return nil
+}
+
+// Watch returns a context that is canceled with cause meta.ErrTokenRevoked when p's token is
+// revoked or expires. The caller must call the returned stop function.
+func (a *Authenticator) Watch(ctx context.Context, p Principal) (_ context.Context, stop func()) {
+	if p.Token == nil {
+		return context.WithCancel(ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	unwatch := a.Tokens.Watch(p.Token, cancel, a.Clock.Now())
+	return ctx, func() {
+		unwatch()
+		cancel(nil)
+	}
+}
+
+// WarnIfExposed logs a warning if the settings are unsafe for a node that listens on addr.
+func (a *Authenticator) WarnIfExposed(log *slog.Logger, addr net.Addr) {
+	switch tcp, ok := addr.(*net.TCPAddr); {
+	case !ok || tcp.IP.IsLoopback():
+	case a.Config.Mode != ModeTokens:
+		log.Warn("authentication is disabled: anyone who can reach this node can read and write all data; "+
+			"set --auth=tokens unless the network is trusted", "listen", addr.String())
+	case a.Credentials.TLS == nil && a.Config.AllowPlaintext:
+		log.Warn("tokens are accepted in plaintext and can be intercepted; enable TLS", "listen", addr.String())
+	}
+}
+
+type connection struct {
+	loopback bool
+	tls      *credentials.TLSInfo // nil for plaintext
+}
+
+func connectionOf(ctx context.Context) (c connection) {
+	p, ok := grpcpeer.FromContext(ctx)
+	if !ok {
+		return c
+	}
+	if tcp, ok := p.Addr.(*net.TCPAddr); ok {
+		c.loopback = tcp.IP.IsLoopback()
+	}
+	if info, ok := p.AuthInfo.(credentials.TLSInfo); ok {
+		c.tls = &info
+	}
+	return c
+}
+
+// certifiedHosts returns the hosts that the caller's certificate names, without verifying it.
+func (c connection) certifiedHosts() (hosts []string) {
+	if c.tls == nil || len(c.tls.State.PeerCertificates) == 0 {
+		return nil
+	}
+	leaf := c.tls.State.PeerCertificates[0]
+	for _, ip := range leaf.IPAddresses {
+		hosts = append(hosts, ip.String())
+	}
+	return append(hosts, leaf.DNSNames...)
+}
+
+// header returns the value of a key in the request's gRPC metadata. It returns "" if the key has no
+// value or several.
+func header(ctx context.Context, key string) string {
+	if v := metadata.ValueFromIncomingContext(ctx, key); len(v) == 1 {
+		return v[0]
+	}
+	return ""
+}
+
+func unauthenticated(format string, args ...any) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNAUTHENTICATED, format, args...)
+}

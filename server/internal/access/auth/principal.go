@@ -1,0 +1,155 @@
+package auth
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+)
+
+// Principal is an authenticated caller. The zero Principal has no rights.
+type Principal struct {
+	// Token is the token that the caller presented, or nil.
+	Token *meta.Token
+	// Unrestricted grants all rights without a token. It is set when authentication is disabled.
+	Unrestricted bool
+	// Peer marks a node of this cluster. It has all rights.
+	Peer bool
+	// ForClients is set if a peer makes the request for its clients. Its other requests bypass
+	// admission control.
+	ForClients bool
+	// Secure is set if the caller's connection uses TLS.
+	Secure bool
+}
+
+type principalKey struct{}
+
+// NewContext returns a context that carries p from an interceptor to an RPC handler.
+func NewContext(ctx context.Context, p Principal) context.Context {
+	return context.WithValue(ctx, principalKey{}, p)
+}
+
+// FromContext returns the principal stored by NewContext, or the zero Principal.
+func FromContext(ctx context.Context) Principal {
+	p, _ := ctx.Value(principalKey{}).(Principal)
+	return p
+}
+
+// ID returns the ID of the caller's token, or "" if there is no token. Sessions, write
+// deduplication state and backup exports record this ID to identify the caller that they belong to.
+func (p Principal) ID() string {
+	if p.Token == nil {
+		return ""
+	}
+	return p.Token.ID()
+}
+
+// String describes p in error messages.
+func (p Principal) String() string {
+	if p.Token == nil {
+		return "a caller without a token"
+	}
+	if p.Token.IsAccount() {
+		return "service account " + p.Token.Name()
+	}
+	return fmt.Sprintf("token %s (ID %s)", p.Token.Name(), p.Token.ID())
+}
+
+// Account returns the account to which admission control charges p's requests.
+func (p Principal) Account() admission.Account {
+	return admission.Account{
+		TokenID:  p.ID(),
+		Operator: p.Token != nil && p.IsOperator(),
+		Exempt:   p.Peer && !p.ForClients,
+	}
+}
+
+// Allows reports whether p has at least one of the given rights in the namespace.
+func (p Principal) Allows(want meta.Right, namespace string) bool {
+	return p.Peer || p.Unrestricted || (p.Token != nil && p.Token.Allows(want, namespace))
+}
+
+// IsOperator reports whether p has admin rights in all namespaces.
+func (p Principal) IsOperator() bool { return p.Allows(meta.RightAdmin, meta.AnyNamespace) }
+
+// Require is like Allows, but fails with REASON_DENIED.
+func (p Principal) Require(want meta.Right, namespace string) error {
+	switch {
+	case p.Allows(want, namespace):
+		return nil
+	case namespace == meta.AnyNamespace:
+		return denied("%v needs %v permission on all namespaces", p, want)
+	}
+	return denied("%v lacks %v permission on namespace %s", p, want, namespace)
+}
+
+// RequireOperator is like IsOperator, but fails with REASON_DENIED.
+func (p Principal) RequireOperator() error { return p.Require(meta.RightAdmin, meta.AnyNamespace) }
+
+// RequireAnywhere fails with REASON_DENIED unless p has the wanted access right in at least one
+// namespace.
+func (p Principal) RequireAnywhere(want meta.Right) error {
+	if p.Peer || p.Unrestricted || (p.Token != nil && p.Token.AllowsAnywhere(want)) {
+		return nil
+	}
+	return denied("%v has no %v permission on any namespace", p, want)
+}
+
+// Namespaces looks up namespaces. It fails with REASON_UNKNOWN_NAMESPACE if there is no match.
+type Namespaces interface {
+	NamespaceByID(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error)
+	NamespaceByName(ctx context.Context, name string) (*kvdv1.NamespaceInfo, error)
+}
+
+// AuthorizeID returns the namespace with the given ID if p may access it. Unless p has another right
+// there, a denial reveals neither the namespace's name nor whether it exists.
+func (p Principal) AuthorizeID(
+	ctx context.Context, all Namespaces, want meta.Right, id uint32,
+) (*kvdv1.NamespaceInfo, error) {
+	ns, err := all.NamespaceByID(ctx, id)
+	if err != nil {
+		if rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE || p.Allows(want, meta.AnyNamespace) {
+			return nil, err
+		}
+	} else if p.Allows(want, ns.GetName()) {
+		return ns, p.CheckTLS(ns)
+	} else if p.Allows(meta.RightRead|meta.RightWrite, ns.GetName()) {
+		return nil, p.Require(want, ns.GetName())
+	}
+	return nil, denied("%v lacks %v permission on the namespace with ID %d", p, want, id)
+}
+
+// AuthorizeName returns the named namespace if p may access it. An empty name selects the default
+// namespace.
+func (p Principal) AuthorizeName(
+	ctx context.Context, all Namespaces, want meta.Right, name string,
+) (*kvdv1.NamespaceInfo, error) {
+	name = cmp.Or(name, meta.DefaultNamespace)
+	if len(name) > meta.MaxNamespaceName {
+		return nil, rpcerr.Invalid("namespace name is %d bytes long; the limit is %d", len(name), meta.MaxNamespaceName)
+	}
+	if err := p.Require(want, name); err != nil {
+		return nil, err
+	}
+	ns, err := all.NamespaceByName(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return ns, p.CheckTLS(ns)
+}
+
+// CheckTLS fails with REASON_DENIED if ns requires TLS and p is not using it.
+func (p Principal) CheckTLS(ns *kvdv1.NamespaceInfo) error {
+	if ns.GetRequireTls() && !p.Secure {
+		return denied("namespace %s requires TLS; configure the client with the cluster's CA", ns.GetName())
+	}
+	return nil
+}
+
+func denied(format string, args ...any) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, format, args...)
+}

@@ -1,0 +1,86 @@
+package auth
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+)
+
+const (
+	// trustPeriod is how long a node accepts tokens while no revocation can reach it. It gives an operator
+	// a day to bring servers back before jobs stop.
+	trustPeriod = 24 * time.Hour
+	// trustSaveInterval is how much of that period a restart may cost.
+	trustSaveInterval = time.Minute
+	trustFile         = "trust.json"
+)
+
+var errTokensOutdated = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, time.Second,
+	"node cannot check tokens, because no revocation could reach it for %v; start the servers, "+
+		"or use their successor if they were replaced", trustPeriod)
+
+// Trust limits how long a node checks tokens against state that may be outdated. A restart does not
+// extend that time. It is safe for concurrent use, except that calls of Renew must not overlap.
+type Trust struct {
+	fs        vfs.FS
+	path      string
+	isCurrent func() bool
+	clock     clock.Clock
+
+	confirmed atomic.Int64 // when isCurrent was last true, in Unix milliseconds
+	saved     int64
+}
+
+// NewTrust returns a Trust that is saved in dir. isCurrent reports whether the node has the latest tokens.
+func NewTrust(fs vfs.FS, dir string, isCurrent func() bool, c clock.Clock) *Trust {
+	return &Trust{fs: fs, path: fs.PathJoin(dir, trustFile), isCurrent: isCurrent, clock: c}
+}
+
+// Load continues the period of the previous process.
+func (t *Trust) Load() error {
+	err := datadir.ReadRecord(t.fs, t.path, &t.saved)
+	t.confirmed.Store(min(t.saved, t.now()))
+	return err
+}
+
+func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
+
+// Holds reports whether the node may accept its tokens.
+func (t *Trust) Holds() bool { return t.now() < t.deadline() || t.confirm() }
+
+// Deadline returns when the node stops accepting its tokens, in Unix milliseconds. It returns zero if
+// they are current, or if the node is new and has none yet.
+func (t *Trust) Deadline() int64 {
+	if t.confirm() || t.confirmed.Load() == 0 {
+		return 0
+	}
+	return t.deadline()
+}
+
+func (t *Trust) deadline() int64 { return t.confirmed.Load() + trustPeriod.Milliseconds() }
+
+func (t *Trust) confirm() bool {
+	now := t.now()
+	current := t.isCurrent()
+	if current {
+		t.confirmed.Store(now)
+	}
+	return current
+}
+
+// Renew starts the period again if the tokens are current, and saves it now and then.
+func (t *Trust) Renew() error {
+	t.confirm()
+	confirmed := t.confirmed.Load()
+	if confirmed >= t.saved && confirmed-t.saved < trustSaveInterval.Milliseconds() {
+		return nil
+	}
+	t.saved = confirmed // a disk that fails is tried again after the interval
+	return datadir.WriteRecord(t.fs, t.path, confirmed)
+}

@@ -1,0 +1,266 @@
+// Package locate finds the namespace through which a client reads or writes a URL.
+//
+// A writable namespace has changes that its origin lacks, so it is the only right way to its part of a
+// bucket. Two therefore never overlap, and a URL is either inside one or apart from all.
+package locate
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"path"
+	"regexp"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// createTimeout bounds the creation of a namespace, which outlives a client's attempt to connect.
+	createTimeout = 20 * time.Second
+	// linkTimeout bounds the wait for a file system whose cached data could be served without it.
+	linkTimeout = 500 * time.Millisecond
+	// MaxURLBytes is the length of the longest URL.
+	MaxURLBytes = 2048
+)
+
+// A Place is where the objects under a URL are.
+type Place struct {
+	Namespace string
+	Prefix    string // empty or ends in a slash
+}
+
+// A Finder is safe for concurrent use. Its errors are gRPC status errors.
+type Finder struct {
+	Stores []origin.Store
+	// Namespaces returns all namespaces in order of creation. It must not need a quorum.
+	Namespaces func(context.Context) []*kvdv1.NamespaceInfo
+	// Create creates a namespace on behalf of the caller.
+	Create func(context.Context, *kvdv1.CreateNamespaceRequest) error
+
+	creating  singleflight.Group // by name
+	following singleflight.Group // by URL
+}
+
+// Find returns the place of a URL: in the writable namespace that covers it, or else in the narrowest one
+// that the caller may use. If there is none, or none that is writable although the caller asks for that, it
+// creates one for an operator. The caller's right to read the result remains to be checked.
+func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place, error) {
+	if len(rawURL) > MaxURLBytes {
+		return Place{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), MaxURLBytes)
+	}
+	url, err := origin.ParseURL(rawURL)
+	if err != nil {
+		return Place{}, rpcerr.Invalid("%v", err)
+	}
+	if _, err := origin.NameOf(f.Stores, url); err != nil {
+		return Place{}, rpcerr.Invalid("%v", err)
+	}
+	caller := auth.FromContext(ctx)
+	all := f.Namespaces(ctx)
+	url, err = f.spelling(ctx, all, url, writable)
+	if err != nil {
+		return Place{}, err
+	}
+	ns, err := f.cover(all, url, caller)
+	switch {
+	case err != nil:
+		return Place{}, err
+	case !suits(ns, writable):
+		return f.create(ctx, url, writable)
+	case writable: // a job should not learn of this at its first checkpoint
+		return f.placeIn(ns, url), caller.Require(meta.RightWrite, ns.GetName())
+	}
+	return f.placeIn(ns, url), nil
+}
+
+// suits reports whether a namespace, which may be nil, has the kind that a caller has asked for.
+func suits(ns *kvdv1.NamespaceInfo, writable bool) bool {
+	return ns != nil && (ns.GetWritable() || !writable)
+}
+
+func (f *Finder) placeIn(ns *kvdv1.NamespaceInfo, url string) Place {
+	return Place{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}
+}
+
+// spelling chooses between a URL and the target of its symbolic links. It prefers the one that a writable
+// namespace covers. New namespaces are for the target, so that all paths to a directory share one.
+func (f *Finder) spelling(ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool) (string, error) {
+	caller := auth.FromContext(ctx)
+	ns, err := f.cover(all, url, caller)
+	if err != nil || ns.GetWritable() {
+		return url, err
+	}
+	var giveUp <-chan time.Time
+	if suits(ns, writable) {
+		giveUp = time.After(linkTimeout)
+	}
+	var target string
+	select {
+	case r := <-f.following.DoChan(url, func() (any, error) { return origin.FollowLinks(f.Stores, url), nil }):
+		target = r.Val.(string)
+	case <-giveUp:
+		return url, nil
+	case <-ctx.Done():
+		return "", ctx.Err()
+	}
+	other, err := f.cover(all, target, caller)
+	if suits(ns, writable) && !other.GetWritable() {
+		return url, err
+	}
+	return target, err
+}
+
+func (f *Finder) urlOf(ns *kvdv1.NamespaceInfo) string { return origin.URL(f.Stores, ns.GetOrigin()) }
+
+func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
+	return p.Allows(meta.RightRead|meta.RightWrite, ns.GetName())
+}
+
+// cover returns the best namespace that contains a URL, or nil if none does.
+func (f *Finder) cover(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
+	var best, spanned *kvdv1.NamespaceInfo
+	for _, ns := range all {
+		root := f.urlOf(ns)
+		covers := root != "" && strings.HasPrefix(url, root)
+		switch {
+		case ns.GetWritable() && covers:
+			return ns, nil
+		case ns.GetWritable() && strings.HasPrefix(root, url):
+			spanned = ns
+		case covers && f.isBetter(ns, best, caller):
+			best = ns
+		}
+	}
+	if spanned != nil {
+		return nil, f.errSpans(url, spanned, best, caller)
+	}
+	return best, nil
+}
+
+// errSpans refuses a URL that contains a writable namespace. The read-only one that covers it may be nil.
+func (f *Finder) errSpans(url string, writable, readOnly *kvdv1.NamespaceInfo, caller auth.Principal) error {
+	byName := ""
+	if readOnly != nil && mayUse(caller, readOnly) {
+		byName = fmt.Sprintf(", or the name %s to read %s without those writes", readOnly.GetName(), f.urlOf(readOnly))
+	}
+	return rpcerr.Invalid("%s contains %s, which has writes that only its own namespace shows; "+
+		"use a URL inside it or beside it%s; once no job writes there, an operator can undo this with "+
+		"kvctl -n %s flush and kvctl namespace drop %[4]s", url, f.urlOf(writable), byName, writable.GetName())
+}
+
+// isBetter compares two read-only namespaces that cover the same URL. The second may be nil.
+func (f *Finder) isBetter(ns, best *kvdv1.NamespaceInfo, caller auth.Principal) bool {
+	if best == nil {
+		return true
+	}
+	if mayUse(caller, ns) != mayUse(caller, best) {
+		return mayUse(caller, ns)
+	}
+	return len(f.urlOf(ns)) > len(f.urlOf(best))
+}
+
+// create creates a namespace for a URL, unless another client has just created one that suits.
+func (f *Finder) create(ctx context.Context, url string, writable bool) (Place, error) {
+	originName, err := origin.NameOf(f.Stores, url)
+	if err != nil {
+		return Place{}, rpcerr.Invalid("%v", err)
+	}
+	req := &kvdv1.CreateNamespaceRequest{Name: nameFor(url, writable), Origin: originName, Writable: writable}
+	caller := auth.FromContext(ctx)
+	if !caller.IsOperator() {
+		return Place{}, errUncovered(url, req)
+	}
+	result := f.creating.DoChan(req.GetName(), func() (any, error) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
+		defer cancel()
+		return nil, f.Create(ctx, req)
+	})
+	select {
+	case r := <-result:
+		err = r.Err
+	case <-ctx.Done():
+		return Place{}, ctx.Err()
+	}
+	if err == nil {
+		return Place{Namespace: req.GetName()}, nil
+	}
+	if mayHaveLostRace(err) {
+		if ns, _ := f.cover(f.Namespaces(ctx), url, caller); suits(ns, writable) {
+			return f.placeIn(ns, url), nil
+		}
+	}
+	return Place{}, err
+}
+
+// mayHaveLostRace reports whether a creation could have failed because of an equal or overlapping one.
+func mayHaveLostRace(err error) bool {
+	switch rpcerr.ReasonOf(err) {
+	case kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+		kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
+		return true
+	default:
+		return false
+	}
+}
+
+func errUncovered(url string, req *kvdv1.CreateNamespaceRequest) error {
+	kind := "namespace"
+	flag := ""
+	if req.GetWritable() {
+		kind = "writable namespace"
+		flag = " --writable"
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE,
+		"no %s covers %s; ask an operator to run kvctl namespace create %s --origin '%s'%s, and to grant you access to it",
+		kind, url, req.GetName(), req.GetOrigin(), flag)
+}
+
+var notInName = regexp.MustCompile(`[^a-z0-9]+`)
+
+// nameFor returns the name of the namespace that is created for a URL. Every node must choose the same.
+func nameFor(url string, writable bool) string {
+	last := notInName.ReplaceAllString(strings.ToLower(path.Base(url)), "-")
+	sum := sha256.Sum256(fmt.Append(nil, url, writable))
+	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
+}
+
+// CheckApart returns an error if a new namespace is writable and overlaps another writable one.
+func CheckApart(stores []origin.Store, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
+	for _, other := range all {
+		bothWritable := ns.GetWritable() && other.GetWritable() && ns.GetName() != other.GetName()
+		if bothWritable && origin.Overlap(stores, ns.GetOrigin(), other.GetOrigin()) {
+			return OverlapError(ns, other)
+		}
+	}
+	return nil
+}
+
+// OverlapError returns the error that refuses a new writable namespace because of another.
+func OverlapError(ns, other *kvdv1.NamespaceInfo) error {
+	return rpcerr.Invalid("origin %s overlaps origin %s of writable namespace %s, and neither would see the "+
+		"other's writes; use that namespace, or another prefix", ns.GetOrigin(), other.GetOrigin(), other.GetName())
+}
+
+// Bypassed returns a warning if a client that reads a prefix of a read-only namespace goes around a writable one,
+// or "". Find never leads there, but the writable namespace may have been created since.
+func (f *Finder) Bypassed(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) string {
+	for _, other := range all {
+		if !other.GetWritable() {
+			continue
+		}
+		if _, overlaps := origin.Intersect(f.Stores, ns.GetOrigin(), prefix, other.GetOrigin()); overlaps {
+			return fmt.Sprintf("%s has become writable, and this client does not show the writes there until they "+
+				"are uploaded and namespace %s is refreshed; to see them at once, open or mount that URL anew",
+				f.urlOf(other), ns.GetName())
+		}
+	}
+	return ""
+}

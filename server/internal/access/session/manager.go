@@ -1,0 +1,445 @@
+// Package session grants clients direct read access to a node's memory.
+//
+// A session is a gRPC stream bound to one namespace and one principal. The [Manager] hands out
+// connections, region keys and index locations only within a session. The [Exporter] registers the
+// arena with the transports, and the [Topology] supplies the routing changes that sessions stream
+// to their clients.
+//
+// One-sided reads bypass the node's CPU, so access control depends on these invariants:
+//
+//   - When a session ends for any reason, the node closes its connections, even if the client has
+//     stopped reading the stream.
+//   - A protection domain contains only the control table and the regions of one namespace.
+//   - Memory is freed only after all its registrations are gone, including those in progress and
+//     those in a domain that is closing.
+package session
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/locate"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Config configures a Manager.
+type Config struct {
+	// BootID, HostID, MaxInlineBytes and ChunkGrace are reported to clients when they open a session.
+	BootID         uint64
+	HostID         string
+	MaxInlineBytes int
+	ChunkGrace     time.Duration
+	OriginTTL      time.Duration // likewise
+
+	// OnReads, if set, is called when a client reports its one-sided reads. It receives the keys'
+	// layout.KeyTag values and the total bytes read. It returns whether the namespace has spare
+	// memory.
+	OnReads func(namespace uint32, keys []uint64, bytes uint64) (spare bool)
+	// ChunkTable, if set, returns the index of the chunks that the node caches for a namespace, or nil.
+	ChunkTable func(namespace uint32) *kvdv1.IndexTable
+	// MaxNameSize returns the length in bytes of the longest name that a writable namespace's origin accepts.
+	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
+
+	// WatchNamespaces returns all namespaces, and a channel that is closed when one is created.
+	WatchNamespaces func() ([]*kvdv1.NamespaceInfo, <-chan struct{})
+
+	Members    Membership
+	Namespaces auth.Namespaces
+	URLs       *locate.Finder
+	Exporter   *Exporter
+	Topology   *Topology
+	Life       *lifecycle.State
+	Logger     *slog.Logger
+}
+
+// Manager owns a node's sessions and implements kvdv1.AccessServer. Its RPC methods authorize the
+// principal in their context and must not be called before the node is ready.
+type Manager struct {
+	kvdv1.UnimplementedAccessServer
+
+	cfg       Config
+	sessions  *sessionTable
+	readBytes *prometheus.CounterVec
+	loaders   loaderTable
+}
+
+// NewManager returns a Manager without sessions.
+func NewManager(cfg Config) *Manager {
+	return &Manager{cfg: cfg, sessions: newSessionTable(), readBytes: newReadBytes()}
+}
+
+// Count returns the number of sessions, including those that are still closing.
+func (m *Manager) Count() int { return m.sessions.count() }
+
+// EvictAll ends all sessions and sends the given reason to their clients. It does not wait for them
+// to close.
+func (m *Manager) EvictAll(reason string) {
+	m.sessions.evict(reason, func(*session) bool { return true })
+}
+
+// CloseDropped ends the sessions and closes the protection domains of dropped namespaces.
+func (m *Manager) CloseDropped(dropped func(namespace uint32) bool) {
+	m.sessions.evict("the namespace was dropped", func(s *session) bool { return dropped(s.namespace.GetId()) })
+	for _, key := range m.cfg.Exporter.domainKeys() {
+		if !dropped(key.namespace) {
+			continue
+		}
+		if err := m.cfg.Exporter.RotateKeys(key.namespace); err != nil {
+			m.cfg.Logger.Warn("failed to revoke access to a dropped namespace", "err", err)
+		}
+	}
+}
+
+// AwaitOwner blocks until all sessions and connections of a token are closed, or ctx is done.
+func (m *Manager) AwaitOwner(ctx context.Context, tokenID string) error {
+	return m.sessions.awaitOwner(ctx, tokenID)
+}
+
+// RotateKeys ends a namespace's sessions on this node and invalidates its memory access keys.
+func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) (*kvdv1.RotateKeysResponse, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeName(ctx, m.cfg.Namespaces, meta.RightAdmin, req.GetNamespace())
+	if err != nil {
+		return nil, err
+	}
+	start := time.Now()
+	reason := "the access keys of namespace " + ns.GetName() + " were rotated; open a new session"
+	evicted := m.sessions.evict(reason, func(s *session) bool { return s.namespace.GetId() == ns.GetId() })
+	if err := m.cfg.Exporter.RotateKeys(ns.GetId()); err != nil {
+		return nil, transportError("rotate the memory access keys of namespace "+ns.GetName(), err)
+	}
+	m.cfg.Logger.Info("rotated memory access keys",
+		"namespace", ns.GetName(), "sessions_closed", evicted, "duration", time.Since(start))
+	return &kvdv1.RotateKeysResponse{Sessions: uint32(evicted)}, nil
+}
+
+func (m *Manager) placeOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Place, error) {
+	if size := len(req.GetUrlPrefix()); size > locate.MaxURLBytes {
+		return locate.Place{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
+	}
+	if req.GetUrl() == "" {
+		return locate.Place{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
+	}
+	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
+}
+
+// OpenSession opens a session and serves its event stream until the client or the node ends it.
+func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access_OpenSessionServer) error {
+	ctx := stream.Context()
+	spec := m.cfg.Members.Spec()
+	if want, have := req.GetClusterId(), spec.GetClusterId(); want != "" && want != have {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_WRONG_CLUSTER,
+			"node belongs to cluster %s, but the client expects %s; check the endpoints", have, want)
+	}
+	if req.GetLayoutVersion() != layout.Version {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_LAYOUT_VERSION,
+			"node uses memory layout version %d, but the client uses %d; use a client from the same release",
+			layout.Version, req.GetLayoutVersion())
+	}
+	if len(req.GetClientName()) > maxClientNameBytes {
+		return rpcerr.Invalid("client name is %d bytes long; the limit is %d",
+			len(req.GetClientName()), maxClientNameBytes)
+	}
+	place, err := m.placeOf(ctx, req)
+	if err != nil {
+		return err
+	}
+	p := auth.FromContext(ctx)
+	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, place.Namespace)
+	if err != nil {
+		return err
+	}
+	s, err := m.sessions.open(req.GetClientName(), p, ns)
+	if err != nil {
+		return err
+	}
+	defer m.sessions.close(s)
+	if req.GetUrl() != "" || req.UrlPrefix != nil {
+		s.urlPrefix = &place.Prefix
+	}
+	// Check for a duplicate node only after adding the session to the table. A conflict that starts
+	// after this check then ends the session through EvictAll.
+	if m.cfg.Life.Conflicted() {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
+			"another process is running as node %d; sessions are disabled until the duplicate stops",
+			m.cfg.Members.NodeID())
+	}
+	_, _, sent, _ := m.cfg.Topology.since(0) // only topology changes after this point are sent as events
+	members, version := m.cfg.Topology.Members()
+	opened := &kvdv1.SessionOpened{
+		SessionId:      []byte(s.id),
+		ClusterId:      spec.GetClusterId(),
+		NodeId:         m.cfg.Members.NodeID(),
+		BootId:         m.cfg.BootID,
+		NamespaceId:    ns.GetId(),
+		Namespace:      ns.GetName(),
+		Prefix:         place.Prefix,
+		Origin:         ns.GetOrigin(),
+		Writable:       ns.GetWritable(),
+		Immutable:      ns.GetImmutable(),
+		OneSided:       ns.GetOneSided() && s.canRead,
+		Shards:         spec.GetShards(),
+		HashSeed:       spec.GetHashSeed(),
+		LayoutVersion:  layout.Version,
+		MaxKeyBytes:    layout.MaxKeySize,
+		MaxInlineBytes: uint32(m.cfg.MaxInlineBytes),
+		ChunkGraceMs:   uint64(m.cfg.ChunkGrace.Milliseconds()),
+		OriginTtlMs:    uint64((m.cfg.OriginTTL + time.Millisecond - time.Nanosecond).Milliseconds()), // rounded up
+		HostId:         m.cfg.HostID,
+		Transports:     m.transportsFor(s),
+		Members:        members,
+		MembersVersion: version,
+	}
+	opened.Generation = spec.GetGeneration()
+	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
+	if ns.GetWritable() {
+		opened.MaxNameBytes = uint32(m.cfg.MaxNameSize(ns))
+	}
+	if m.cfg.ChunkTable != nil && opened.GetOneSided() {
+		opened.ChunkTable = m.cfg.ChunkTable(ns.GetId())
+	}
+	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: opened}}); err != nil {
+		return err
+	}
+	reason := m.serve(s, req.GetTopology(), sent, stream)
+	if reason == "" {
+		return nil
+	}
+	// Tell the client why the session ended. A failure is harmless, because the client also sees
+	// the stream end.
+	_ = stream.Send(&kvdv1.SessionEvent{
+		Event: &kvdv1.SessionEvent_Closing{Closing: &kvdv1.SessionClosing{Reason: reason}},
+	})
+	return nil
+}
+
+// transportsFor returns the transports that the session may use.
+func (m *Manager) transportsFor(s *session) []string {
+	var names []string
+	for _, t := range m.cfg.Exporter.targets {
+		if s.canRead && mayCarry(t.Target, s.namespace) {
+			names = append(names, t.name)
+		}
+	}
+	return names
+}
+
+// mayCarry reports whether the transport satisfies the namespace's encryption requirement.
+func mayCarry(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
+	if !ns.GetRequireTls() || ns.GetPlaintextReads() {
+		return true
+	}
+	c, ok := t.(rdma.Confidential)
+	return ok && c.Confidential()
+}
+
+// Connect accepts a transport connection and ties its lifetime to the session.
+func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv1.ConnectResponse, error) {
+	s, d, err := m.sessionDomain(ctx, req.GetSessionId(), req.GetTransport())
+	if err != nil {
+		return nil, err
+	}
+	if err := s.reserve(); err != nil {
+		return nil, err
+	}
+	answer, ep, err := m.cfg.Exporter.accept(ctx, d, s, req.GetOffer())
+	if err != nil {
+		s.unreserve()
+		return nil, transportError("connect over transport "+req.GetTransport(), err)
+	}
+	if ep == nil { // the offer added a rail to an existing connection
+		s.unreserve()
+		return &kvdv1.ConnectResponse{Answer: answer}, nil
+	}
+	if !s.add(ep) {
+		_ = ep.Close()
+		return nil, errSessionClosed
+	}
+	m.cfg.Life.Go(func(context.Context) {
+		<-ep.Done()
+		s.remove(ep)
+	})
+	return &kvdv1.ConnectResponse{Answer: answer}, nil
+}
+
+// ReadLent fills dst from the memory that one of the caller's sessions has lent; see rdma.Lender.
+func (m *Manager) ReadLent(ctx context.Context, session, dst []byte, offset uint64) error {
+	s, err := m.sessions.get(session, auth.FromContext(ctx))
+	if err != nil {
+		return err
+	}
+	return s.readLent(dst, offset)
+}
+
+// sessionDomain checks that a session may use a transport and returns its protection domain.
+func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string) (*session, *domain, error) {
+	s, err := m.sessions.get(id, auth.FromContext(ctx))
+	if err != nil {
+		return nil, nil, err
+	}
+	switch {
+	case !s.canRead:
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+			"%v lacks read permission on namespace %s", auth.FromContext(ctx), s.namespace.GetName())
+	case !s.namespace.GetOneSided():
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+			"one-sided reads are disabled for namespace %s; use gRPC", s.namespace.GetName())
+	}
+	for _, t := range m.cfg.Exporter.targets {
+		if t.name == transport && !mayCarry(t.Target, s.namespace) {
+			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
+				"namespace %s requires TLS, but transport %s is not encrypted; use gRPC or one of %v",
+				s.namespace.GetName(), transport, m.transportsFor(s))
+		}
+	}
+	d, err := m.cfg.Exporter.domain(s.namespace.GetId(), transport)
+	if err != nil {
+		return nil, nil, transportError("expose memory over transport "+transport, err)
+	}
+	return s, d, nil
+}
+
+func transportError(op string, err error) error {
+	switch {
+	case errors.Is(err, rdma.ErrUnsupported), errors.Is(err, rdma.ErrHandshake):
+		return rpcerr.Invalid("%s: %v", op, err)
+	case errors.Is(err, rdma.ErrExhausted):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED, "%s: %v", op, err)
+	case errors.Is(err, rdma.ErrRevoked):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%s: %v", op, err)
+	}
+	return status.Errorf(codes.Internal, "%s: %v", op, err)
+}
+
+// Regions returns the lengths and access keys of the requested regions, or of all regions if the
+// request names none.
+func (m *Manager) Regions(ctx context.Context, req *kvdv1.RegionsRequest) (*kvdv1.RegionsResponse, error) {
+	_, d, err := m.sessionDomain(ctx, req.GetSessionId(), req.GetTransport())
+	if err != nil {
+		return nil, err
+	}
+	if len(req.GetRegions()) > maxRegionsPerRequest {
+		return nil, rpcerr.Invalid("request names %d memory regions; the limit is %d",
+			len(req.GetRegions()), maxRegionsPerRequest)
+	}
+	return &kvdv1.RegionsResponse{Regions: d.regions(req.GetRegions())}, nil
+}
+
+// Routes returns the routes of the requested shards, or of all shards if the request names none.
+func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.RoutesResponse, error) {
+	s, err := m.sessions.get(req.GetSessionId(), auth.FromContext(ctx))
+	if err != nil {
+		return nil, err
+	}
+	members, version := m.cfg.Topology.Members()
+	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
+	shards := req.GetShards()
+	if len(shards) > maxRoutesPerRequest {
+		return nil, rpcerr.Invalid("routing request names %d shards; the limit is %d", len(shards), maxRoutesPerRequest)
+	}
+	if len(shards) == 0 {
+		for i := range m.cfg.Members.Spec().GetShards() {
+			shards = append(shards, i+1)
+		}
+	}
+	for _, number := range shards {
+		if route := m.cfg.Topology.Route(number, s.namespace.GetId()); route != nil {
+			r.Routes = append(r.Routes, route)
+		}
+	}
+	return r, nil
+}
+
+// ReportReads accepts a client's report of its one-sided reads.
+func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest) (*kvdv1.ReportReadsResponse, error) {
+	s, err := m.sessions.get(req.GetSessionId(), auth.FromContext(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if len(req.GetHits()) > maxHitsPerRequest {
+		return nil, rpcerr.Invalid("report of recently read keys names %d keys; the limit is %d",
+			len(req.GetHits()), maxHitsPerRequest)
+	}
+	if req.GetUsage() != nil {
+		m.recordUsage(s, req.GetUsage())
+	}
+	m.loaders.record(s.namespace.GetName(), req.GetLoaders())
+	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
+	if s.canRead && m.cfg.OnReads != nil {
+		resp.SpareMemory = m.cfg.OnReads(s.namespace.GetId(), req.GetHits(), req.GetUsage().GetReadBytes())
+	}
+	return resp, nil
+}
+
+// warnOfBypass tells a client that has asked for a URL if a writable namespace has since been created there.
+// Ending the session instead would fail a job whose revision is as good as before. If another call could be
+// needed, it returns a channel that is closed when it is.
+func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
+	if s.urlPrefix == nil || s.namespace.GetWritable() {
+		return nil
+	}
+	all, changed := m.cfg.WatchNamespaces()
+	warning := m.cfg.URLs.Bypassed(all, s.namespace, *s.urlPrefix)
+	if warning == "" {
+		return changed
+	}
+	_ = stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Warning{Warning: warning}}) // a failure ends the stream
+	return nil
+}
+
+// serve blocks until the session ends. If the client has subscribed to topology changes, it streams
+// those after the given sequence number. It returns the node's reason for ending the session, or ""
+// if the stream ended first.
+func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.Access_OpenSessionServer) string {
+	ended := stream.Context().Done()
+	if subscribed {
+		// Send blocks if the client stops reading. That must not delay revoking the client's access
+		// to memory when the session ends.
+		done := make(chan struct{})
+		defer close(done)
+		m.cfg.Life.Go(func(context.Context) {
+			select {
+			case <-s.evicted:
+				m.sessions.close(s)
+			case <-ended:
+				m.sessions.close(s)
+			case <-done:
+			}
+		})
+	}
+	namespacesChanged := m.warnOfBypass(s, stream)
+	for {
+		var more <-chan struct{}
+		if subscribed {
+			var event *kvdv1.Topology
+			event, sent, more = m.cfg.Topology.eventSince(sent, s.namespace.GetId())
+			if event != nil {
+				if stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Topology{Topology: event}}) != nil {
+					return ""
+				}
+			}
+		}
+		select {
+		case <-ended: // the client left, or its token is no longer valid
+			return ""
+		case <-s.evicted:
+			return s.evictReason
+		case <-m.cfg.Life.Stopping():
+			return "the node is shutting down"
+		case <-namespacesChanged:
+			namespacesChanged = m.warnOfBypass(s, stream)
+		case <-more:
+		}
+	}
+}

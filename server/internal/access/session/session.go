@@ -1,0 +1,264 @@
+package session
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+)
+
+// A session grants one client access to one namespace on this node. It lasts as long as its
+// OpenSession stream.
+type session struct {
+	id        string
+	client    string
+	owner     string // ID of the token that opened the session; empty without authentication
+	namespace *kvdv1.NamespaceInfo
+	canRead   bool // whether the session's token has read permission, which memory access requires
+	// urlPrefix is the prefix of the keys under the client's URL, or nil if it has named the namespace. Only
+	// the stream's handler uses it.
+	urlPrefix *string
+
+	// evicted is closed when the node ends the session, after evictReason has been set.
+	evicted     chan struct{}
+	evictReason string
+	evictOnce   sync.Once
+	closeOnce   sync.Once
+
+	mu struct {
+		sync.Mutex
+		endpoints   map[rdma.Endpoint]struct{}
+		connections int // open transport connections plus handshakes in progress
+		closed      bool
+		usage       usage
+	}
+}
+
+// logID returns a prefix of the session ID that is safe to log.
+func (s *session) logID() string { return hex.EncodeToString([]byte(s.id[:4])) }
+
+const (
+	// These limits bound the resources that clients can hold on a node.
+	maxSessions           = 1 << 14
+	maxSessionsPerToken   = maxSessions / 2
+	maxSessionConnections = 256
+	maxClientNameBytes    = 256
+	// These limits bound the cost of a single request.
+	maxRegionsPerRequest = 1 << 14
+	maxHitsPerRequest    = 1 << 14
+	maxRoutesPerRequest  = 1 << 12
+)
+
+// reserve claims a connection slot. The caller must then call add or unreserve.
+func (s *session) reserve() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case s.mu.closed:
+		return errSessionClosed
+	case s.mu.connections == maxSessionConnections:
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"session has reached its limit of %d connections", maxSessionConnections)
+	}
+	s.mu.connections++
+	return nil
+}
+
+func (s *session) unreserve() {
+	s.mu.Lock()
+	s.mu.connections--
+	s.mu.Unlock()
+}
+
+// add attaches a connection to the session. It returns false if the session is closed.
+func (s *session) add(ep rdma.Endpoint) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.closed {
+		return false
+	}
+	s.mu.endpoints[ep] = struct{}{}
+	return true
+}
+
+func (s *session) remove(ep rdma.Endpoint) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.mu.endpoints, ep)
+	s.mu.connections--
+}
+
+// readLent fills dst from the memory that the client has lent over one of the session's connections.
+func (s *session) readLent(dst []byte, offset uint64) error {
+	s.mu.Lock()
+	endpoints := slices.Collect(maps.Keys(s.mu.endpoints))
+	s.mu.Unlock()
+	for _, ep := range endpoints {
+		if b, ok := ep.(rdma.Borrower); ok && b.ReadLent(dst, offset) == nil {
+			return nil
+		}
+	}
+	return rdma.ErrAccess
+}
+
+// evict signals the session's stream handler to return.
+func (s *session) evict(reason string) {
+	s.evictOnce.Do(func() {
+		s.evictReason = reason
+		close(s.evicted)
+	})
+}
+
+// close closes the session's connections. Concurrent callers all block until that is done.
+func (s *session) close() { s.closeOnce.Do(s.revoke) }
+
+func (s *session) revoke() {
+	s.mu.Lock()
+	eps := s.mu.endpoints
+	s.mu.endpoints, s.mu.closed = nil, true
+	s.mu.Unlock()
+	// A device can be slow to close a connection, so close them in parallel to revoke access
+	// promptly.
+	var closing sync.WaitGroup
+	for ep := range eps {
+		closing.Go(func() { _ = ep.Close() })
+	}
+	closing.Wait()
+}
+
+func (s *session) isClosed() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.closed
+}
+
+var errSessionClosed = rpcerr.New(kvdv1.ErrorDetail_REASON_SESSION_CLOSED,
+	"session is closed or unknown; open a new session")
+
+// sessionTable holds a node's open sessions.
+type sessionTable struct {
+	mu struct {
+		sync.Mutex
+		byID map[string]*session
+		// owned counts sessions by token ID. Tokens without sessions have no entry.
+		owned map[string]int
+		// ended is closed and replaced whenever a session ends.
+		ended chan struct{}
+	}
+}
+
+func newSessionTable() *sessionTable {
+	t := &sessionTable{}
+	t.mu.byID = map[string]*session{}
+	t.mu.owned = map[string]int{}
+	t.mu.ended = make(chan struct{})
+	return t
+}
+
+func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.NamespaceInfo) (*session, error) {
+	var id [16]byte
+	_, _ = rand.Read(id[:]) // never fails
+	s := &session{
+		id:        string(id[:]),
+		client:    client,
+		owner:     p.ID(),
+		namespace: ns,
+		canRead:   p.Allows(meta.RightRead, ns.GetName()),
+		evicted:   make(chan struct{}),
+	}
+	s.mu.usage.windowStart = time.Now()
+	s.mu.endpoints = map[rdma.Endpoint]struct{}{}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(t.mu.byID) >= maxSessions {
+		return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
+			"node has reached its limit of %d sessions; share one client per process", maxSessions)
+	}
+	if s.owner != "" {
+		if t.mu.owned[s.owner] >= maxSessionsPerToken {
+			return nil, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
+				"%v has reached its limit of %d sessions on this node; share one client per process",
+				p, maxSessionsPerToken)
+		}
+		t.mu.owned[s.owner]++
+	}
+	t.mu.byID[s.id] = s
+	return s, nil
+}
+
+// close ends a session. The session stays in the table until its connections are closed, so that
+// awaitOwner cannot return early.
+func (t *sessionTable) close(s *session) {
+	s.close()
+	t.mu.Lock()
+	if t.mu.byID[s.id] != nil && s.owner != "" {
+		t.mu.owned[s.owner]--
+		if t.mu.owned[s.owner] == 0 {
+			delete(t.mu.owned, s.owner)
+		}
+	}
+	delete(t.mu.byID, s.id)
+	close(t.mu.ended)
+	t.mu.ended = make(chan struct{})
+	t.mu.Unlock()
+}
+
+// get returns an open session. If the session was opened by a caller other than p, it returns the
+// same error as for a closed session.
+func (t *sessionTable) get(id []byte, p auth.Principal) (*session, error) {
+	t.mu.Lock()
+	s := t.mu.byID[string(id)]
+	t.mu.Unlock()
+	if s == nil || s.owner != p.ID() || s.isClosed() {
+		return nil, errSessionClosed
+	}
+	return s, p.CheckTLS(s.namespace)
+}
+
+// evict signals the matching sessions to end and returns their number.
+func (t *sessionTable) evict(reason string, match func(*session) bool) (n int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range t.mu.byID {
+		if match(s) {
+			s.evict(reason)
+			n++
+		}
+	}
+	return n
+}
+
+// awaitOwner blocks until the token with the given ID has no sessions or ctx is done.
+func (t *sessionTable) awaitOwner(ctx context.Context, owner string) error {
+	for {
+		t.mu.Lock()
+		ended, left := t.mu.ended, false
+		for _, s := range t.mu.byID {
+			left = left || s.owner == owner
+		}
+		t.mu.Unlock()
+		if !left {
+			return nil
+		}
+		select {
+		case <-ended:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+func (t *sessionTable) count() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.mu.byID)
+}

@@ -1,0 +1,259 @@
+package session
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// Membership is the node's view of the cluster.
+type Membership interface {
+	NodeID() uint64
+	Spec() *kvdv1.ClusterSpec
+	// Nodes returns the node records and the meta group index at which they were current.
+	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
+	// AddressOf returns a node's latest known address, which can be newer than the address in the
+	// node registry.
+	AddressOf(id uint64) (string, bool)
+}
+
+// Replicas provides the node's shard replicas.
+type Replicas interface {
+	// Get returns the local replica of a shard, or nil.
+	Get(shard uint32) *replica.Replica
+	All() []*replica.Replica
+}
+
+// Topology tracks changes to leaders, replicas and members, so that sessions can push them to
+// clients before a request fails.
+//
+// Each change has a sequence number. A session remembers the last number it sent and then sends the
+// current state of everything that has changed since. A slow client therefore receives fewer
+// events, and the node queues nothing for it.
+type Topology struct {
+	members  Membership
+	replicas Replicas
+	shardMap *meta.ShardMap
+
+	wake syncutil.Signal
+	mu   struct {
+		sync.Mutex
+		seq        uint64 // sequence number of the latest change
+		changed    chan struct{}
+		routes     map[uint32]routeState
+		removed    map[uint32]uint64 // sequence number of each local replica's removal, by shard
+		members    []*kvdv1.Member
+		membersSeq uint64 // sequence number of the latest membership change
+	}
+}
+
+// routeState holds the properties of a replica whose changes are pushed to clients.
+type routeState struct {
+	seq        uint64
+	leader     uint64 // last known leader
+	servedTerm uint64
+	configID   uint64
+	slot       uint32
+}
+
+const (
+	// settleInterval is the polling interval after a notification. One poll is not enough, because
+	// Raft calls its hooks just before a change becomes visible. The interval also limits the rate
+	// of events.
+	settleInterval = 20 * time.Millisecond
+	// settlePolls is how many more times the topology is polled at settleInterval after the last
+	// change.
+	settlePolls = 5
+	// idleInterval is the polling interval for changes that come without a notification, such as an
+	// address learned through gossip.
+	idleInterval = time.Second
+)
+
+// NewTopology returns a Topology. The caller notifies wake whenever the topology may have changed.
+func NewTopology(members Membership, replicas Replicas, shardMap *meta.ShardMap, wake syncutil.Signal) *Topology {
+	t := &Topology{members: members, replicas: replicas, shardMap: shardMap, wake: wake}
+	t.mu.changed = make(chan struct{})
+	t.mu.routes = map[uint32]routeState{}
+	t.mu.removed = map[uint32]uint64{}
+	return t
+}
+
+// Run watches for changes to leaders, replicas and members until ctx is done.
+func (t *Topology) Run(ctx context.Context) {
+	tick := time.NewTicker(idleInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-t.wake:
+		case <-tick.C:
+		case <-ctx.Done():
+			return
+		}
+		for quiet := 0; quiet < settlePolls && ctx.Err() == nil; quiet++ {
+			if t.poll() {
+				quiet = 0
+			}
+			select {
+			case <-time.After(settleInterval):
+			case <-ctx.Done():
+			}
+		}
+	}
+}
+
+// poll records the changes since the previous poll and wakes the sessions if there are any.
+func (t *Topology) poll() (changed bool) {
+	members, version := t.Members()
+	current := map[uint32]routeState{}
+	for _, sh := range t.replicas.All() {
+		st := sh.Raft.Status()
+		current[sh.Number] = routeState{
+			leader:     uint64(st.Leader),
+			servedTerm: sh.ServedTerm(),
+			configID:   st.ConfigID,
+			slot:       sh.Record.Slot(),
+		}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	next := t.mu.seq + 1
+	for number, m := range current {
+		prev, known := t.mu.routes[number]
+		if m.leader == 0 {
+			m.leader = prev.leader // notify clients only once there is a new leader
+		}
+		m.seq = prev.seq
+		if !known || m != prev {
+			m.seq, changed = next, true
+			t.mu.routes[number] = m
+			delete(t.mu.removed, number)
+		}
+	}
+	for number := range t.mu.routes {
+		if _, ok := current[number]; !ok {
+			delete(t.mu.routes, number)
+			t.mu.removed[number], changed = next, true
+		}
+	}
+	same := func(a, b *kvdv1.Member) bool { return proto.Equal(a, b) }
+	if version != 0 && !slices.EqualFunc(members, t.mu.members, same) {
+		t.mu.members = members
+		t.mu.membersSeq = next
+		changed = true
+	}
+	if changed {
+		t.mu.seq = next
+		close(t.mu.changed)
+		t.mu.changed = make(chan struct{})
+	}
+	return changed
+}
+
+// since returns the topology changes after the given sequence number. It also returns the current
+// sequence number and a channel that is closed on the next change.
+func (t *Topology) since(sent uint64) (shards []uint32, members bool, current uint64, more <-chan struct{}) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if sent < t.mu.seq {
+		for number, m := range t.mu.routes {
+			if m.seq > sent {
+				shards = append(shards, number)
+			}
+		}
+		for number, seq := range t.mu.removed {
+			if seq > sent {
+				shards = append(shards, number)
+			}
+		}
+		slices.Sort(shards)
+	}
+	return shards, t.mu.membersSeq > sent, t.mu.seq, t.mu.changed
+}
+
+// eventSince is like Topology.since, but returns the changes as an event, or nil if there are none.
+func (t *Topology) eventSince(
+	sent uint64, namespace uint32,
+) (event *kvdv1.Topology, current uint64, more <-chan struct{}) {
+	shards, members, current, more := t.since(sent)
+	if len(shards) == 0 && !members {
+		return nil, current, more
+	}
+	event = &kvdv1.Topology{}
+	if members {
+		event.Members, event.MembersVersion = t.Members()
+	}
+	for _, number := range shards {
+		if r := t.Route(number, namespace); r != nil {
+			event.Routes = append(event.Routes, r)
+		}
+	}
+	return event, current, more
+}
+
+// Route returns this node's view of a shard, or nil if the shard does not exist. If the node has a
+// replica, the route includes the location of the namespace's index table.
+func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
+	if number == 0 || number > t.members.Spec().GetShards() {
+		return nil
+	}
+	r := &kvdv1.Route{Shard: number}
+	sh := t.replicas.Get(number)
+	if sh == nil {
+		// Without a local replica, use the configuration recorded by the meta group.
+		conf := t.shardMap.Observed(number)
+		r.Voters = conf.GetVoters()
+		r.VotersOutgoing = conf.GetVotersOutgoing()
+		return r
+	}
+	st := sh.Raft.Status()
+	r.LeaderNode, r.ConfigId = uint64(st.Leader), st.ConfigID
+	r.Voters = st.Conf.GetVoters()
+	r.VotersOutgoing = st.Conf.GetVotersOutgoing()
+	r.Local = &kvdv1.LocalReplica{Slot: sh.Record.Slot(), Record: layout.AppendRecord(nil, sh.Record.Load())}
+	if sp := sh.Space(namespace); sp != nil {
+		if table, gen, ok := sp.Table(); ok {
+			r.Local.Table = &kvdv1.IndexTable{
+				LayoutGen: gen,
+				TableId:   table.ID,
+				Region:    table.Place.Region,
+				Offset:    table.Place.Offset,
+				Buckets:   table.Buckets,
+				Overflow:  table.Overflow,
+			}
+		}
+	}
+	return r
+}
+
+// Members returns the cluster's members and the meta group index at which the list was current. The
+// index is 0 if the list comes from the cluster's bootstrap spec.
+func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
+	nodes, index := t.members.Nodes()
+	shares := meta.CacheShares(nodes)
+	for _, m := range nodes {
+		if m.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
+			continue
+		}
+		if addr, ok := t.members.AddressOf(m.GetNodeId()); ok {
+			share := shares[m.GetNodeId()]
+			ms = append(ms, &kvdv1.Member{
+				NodeId:      m.GetNodeId(),
+				Address:     addr,
+				CacheId:     share.ID,
+				CacheWeight: share.Weight,
+				Role:        m.GetRole(),
+				HostId:      m.GetHostId(),
+			})
+		}
+	}
+	return ms, index
+}

@@ -1,0 +1,222 @@
+package catalog
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// uploadWindow is the number of an index's chunks that are written at once.
+	uploadWindow = 4
+	// recentChunks is the number of an index's chunks that an indexFile keeps.
+	recentChunks = 4
+)
+
+// PutIndex stores an index as a chunked value. A running job or a restore must name its ID.
+func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data *io.SectionReader) error {
+	key := layout.IndexKey(namespace, id)
+	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
+	binary.BigEndian.PutUint32(m.ID[:], s.Local.ShardOf(key))
+	_, _ = rand.Read(m.ID[4:]) // never fails
+	upload := func(action kvdv1.UploadOp_Action) error {
+		op := &kvdv1.UploadOp{Action: action, Id: m.ID[:], NamespaceId: namespace, Key: key}
+		return applied(s.write(ctx, key, &kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: op}}))
+	}
+	put := func(op *kvdv1.PutOp) (kvdv1.WriteOutcome, error) {
+		return s.write(ctx, op.Key, &kvdv1.Command{Op: &kvdv1.Command_Put{Put: op}})
+	}
+
+	renewed := time.Now()
+	if err := upload(kvdv1.UploadOp_ACTION_BEGIN); err != nil {
+		return err
+	}
+	digest := xxh3.New()
+	for next := int64(0); next < m.Chunks(); {
+		var window errgroup.Group
+		for end := min(next+uploadWindow, m.Chunks()); next < end; next++ {
+			op := &kvdv1.PutOp{
+				NamespaceId: namespace,
+				Key:         layout.ChunkKey(m.ID, next),
+				Value:       make([]byte, m.ChunkLen(next)),
+				Immutable:   true,
+			}
+			if n, err := data.ReadAt(op.Value, next*layout.ChunkSize); n < len(op.Value) {
+				_ = window.Wait()
+				return err
+			}
+			_, _ = digest.Write(op.Value) // never fails
+			window.Go(func() error { return applied(put(op)) })
+		}
+		if err := window.Wait(); err != nil {
+			return err
+		}
+		if time.Since(renewed) > s.UploadTTL/4 {
+			renewed = time.Now()
+			if err := upload(kvdv1.UploadOp_ACTION_RENEW); err != nil {
+				return err
+			}
+		}
+	}
+	m.Digest = digest.Sum128().Bytes()
+	if _, err := put(&kvdv1.PutOp{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true}); err != nil {
+		return err
+	}
+	// A commit that is repeated finds its upload closed, as does one that comes too late.
+	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key})
+	if err == nil && !stored.GetFound() {
+		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil)
+	}
+	return err
+}
+
+func applied(outcome kvdv1.WriteOutcome, err error) error {
+	if err == nil && outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "store the index: its upload ended with %v; try again", outcome)
+	}
+	return err
+}
+
+// OpenIndex returns a stored index, which it reads from the archive if the replicas fail. If the index
+// or one of its chunks is missing or corrupt, the file's errors wrap index.ErrDamaged.
+func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
+	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
+	if archived := s.Archive.OpenIndex(id); archived != nil {
+		return archivedFile{replicas: replicas, archive: archived, detour: &s.detour}
+	}
+	return replicas
+}
+
+// indexFile reads whole chunks, since a node mostly scans indexes.
+type indexFile struct {
+	chunks    *chunks.Reader
+	namespace uint32
+	id        uint64
+
+	mu       sync.Mutex
+	manifest layout.Manifest // zero until it has been read
+	recent   []storedChunk   // least recently used first
+}
+
+type storedChunk struct {
+	key  string
+	data []byte
+}
+
+func (s *indexFile) Size(ctx context.Context) (int64, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := s.loadManifestLocked(ctx)
+	return s.manifest.Size, err
+}
+
+func (s *indexFile) loadManifestLocked(ctx context.Context) error {
+	if s.manifest.Size > 0 {
+		return nil
+	}
+	resp, err := s.get(ctx, layout.IndexKey(s.namespace, s.id))
+	if err != nil {
+		return err
+	}
+	m, err := layout.DecodeManifest(resp.GetManifest())
+	if err != nil {
+		return fmt.Errorf("%w: %w", index.ErrDamaged, err)
+	}
+	s.manifest = m
+	return nil
+}
+
+func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.loadManifestLocked(ctx); err != nil {
+		return err
+	}
+	for _, read := range reads {
+		dst := read.Dst
+		for span := range s.manifest.Spans(read.Offset, int64(len(dst))) {
+			data, err := s.chunk(ctx, layout.ChunkKey(span.ID, span.Index))
+			if err != nil {
+				return err
+			}
+			if len(data) != span.ChunkLen {
+				return fmt.Errorf("%w: chunk %d has the wrong length", index.ErrDamaged, span.Index)
+			}
+			dst = dst[copy(dst, data[span.Offset:][:span.Length]):]
+		}
+	}
+	return nil
+}
+
+func (s *indexFile) chunk(ctx context.Context, key []byte) ([]byte, error) {
+	c := storedChunk{key: string(key)}
+	if i := slices.IndexFunc(s.recent, func(other storedChunk) bool { return other.key == c.key }); i >= 0 {
+		c = s.recent[i]
+		s.recent = slices.Delete(s.recent, i, i+1)
+	} else {
+		resp, err := s.get(ctx, key)
+		if err != nil {
+			return nil, err
+		}
+		c.data = resp.GetValue()
+	}
+	if len(s.recent) == recentChunks {
+		s.recent = slices.Delete(s.recent, 0, 1)
+	}
+	s.recent = append(s.recent, c)
+	return c.data, nil
+}
+
+func (s *indexFile) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {
+	resp, err := s.chunks.ReadImmutable(ctx, s.namespace, key)
+	switch {
+	case rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_CORRUPT:
+		return nil, fmt.Errorf("%w: %s", index.ErrDamaged, rpcerr.Item(err).GetMessage())
+	case err == nil && !resp.GetFound():
+		return nil, fmt.Errorf("%w: it is missing or incomplete", index.ErrDamaged)
+	}
+	return resp, err
+}
+
+// Sweep deletes the unused indexes of a namespace from the shards that this node leads.
+func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
+	garbage, err := s.Local.LedIndexes(namespace)
+	if err != nil {
+		return err
+	}
+	// The first read usually shows that there is nothing to do, without waking the catalog's shard.
+	for _, read := range []func(context.Context, uint32) (Catalog, error){s.Peek, s.Read} {
+		if len(garbage) == 0 {
+			return nil
+		}
+		c, err := read(ctx, namespace)
+		if err != nil {
+			return err
+		}
+		if c.Sequence == 0 { // no job has run, so a restore wrote the indexes and may yet write the catalog
+			return nil
+		}
+		garbage = slices.DeleteFunc(garbage, c.uses)
+	}
+	for _, id := range garbage {
+		op := &kvdv1.DeleteOp{NamespaceId: namespace, Key: layout.IndexKey(namespace, id)}
+		if _, err := s.write(ctx, op.Key, &kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}}); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,215 @@
+package catalog
+
+import (
+	"bytes"
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// maxConflictDelay is the longest pause after an update has lost to a concurrent one.
+	maxConflictDelay = 5 * time.Millisecond
+	// maxCatalogBytes keeps a catalog well within the size of a log entry and a gRPC message.
+	maxCatalogBytes = 1 << 20
+)
+
+// Records reads and writes the shards of this node. kv.Service implements it.
+type Records interface {
+	ShardOf(key []byte) uint32
+	Leads(key []byte) bool
+	ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.GetResponse, error)
+	WriteRecord(context.Context, *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error)
+	LedIndexes(namespace uint32) ([]uint64, error)
+}
+
+// Store reads and writes catalogs and indexes, whichever nodes hold them. It performs no
+// authorization, and returns status errors. All fields are required. It is safe for concurrent use.
+type Store struct {
+	ClusterID string
+	Local     Records
+	Router    *router.Router
+	Chunks    *chunks.Reader
+	Archive   Archive
+	// UploadTTL is how long an upload stays open without being renewed.
+	UploadTTL time.Duration
+	Copies    *Copies
+
+	detour detour
+}
+
+// Leads reports whether this node leads the shard of a namespace's catalog.
+func (s *Store) Leads(namespace uint32) bool { return s.Local.Leads(layout.CatalogKey(namespace)) }
+
+// Read returns a namespace's catalog, linearizably. The caller owns it.
+func (s *Store) Read(ctx context.Context, namespace uint32) (Catalog, error) {
+	c, _, err := s.read(ctx, namespace, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
+	return c, err
+}
+
+// Peek is like Read, but the catalog may be outdated. It does not wake an idle shard.
+func (s *Store) Peek(ctx context.Context, namespace uint32) (Catalog, error) {
+	c, _, err := s.read(ctx, namespace, kvdv1.Consistency_CONSISTENCY_STALE)
+	return c, err
+}
+
+func (s *Store) read(
+	ctx context.Context, namespace uint32, consistency kvdv1.Consistency,
+) (Catalog, *kvdv1.GetResponse, error) {
+	stored, err := s.get(ctx, &kvdv1.GetRequest{
+		NamespaceId: namespace, Key: layout.CatalogKey(namespace), Consistency: consistency,
+	})
+	if err != nil {
+		return Catalog{}, nil, err
+	}
+	c, err := decode(stored.GetValue())
+	if err != nil {
+		return Catalog{}, nil, err
+	}
+	c.dropForeignWatermarks(s.ClusterID)
+	return c, stored, nil
+}
+
+func decode(stored []byte) (Catalog, error) {
+	c := New()
+	if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(stored, c.Catalog); err != nil {
+		return Catalog{}, rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT, "decode the namespace's catalog: %v", err)
+	}
+	return c, nil
+}
+
+// Search returns a catalog that has what the caller is looking for, or else the current one. It needs a
+// quorum only if this node's copy will not do. The caller must not modify the result, which may lack jobs.
+func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) bool) (Catalog, error) {
+	if c, ok := s.Copies.Get(namespace); ok && has(c) {
+		return c, nil
+	}
+	return s.Read(ctx, namespace)
+}
+
+// SyncCopies brings this node's copies of the catalogs up to date, as far as a local replica and one
+// other node allow, and saves them. Calls must not overlap.
+func (s *Store) SyncCopies(ctx context.Context, namespaces []uint32) error {
+	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
+	defer cancel()
+	s.Copies.pull(ctx, namespaces)
+	for _, namespace := range namespaces {
+		req := &kvdv1.GetRequest{
+			NamespaceId: namespace,
+			Key:         layout.CatalogKey(namespace),
+			Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
+		}
+		stored, err := s.Local.ReadRecord(context.WithoutCancel(ctx), req)
+		if _, known := s.Copies.Get(namespace); err != nil && !known {
+			stored, err = s.get(ctx, req)
+		}
+		if err != nil {
+			continue
+		}
+		if c, err := decode(stored.GetValue()); err == nil {
+			s.Copies.adopt(namespace, c)
+		}
+	}
+	return s.Copies.save()
+}
+
+// New returns the catalog of a new namespace.
+func New() Catalog {
+	return Catalog{&kvdv1.Catalog{Head: &kvdv1.Head{}, Parts: map[uint64]*kvdv1.IndexPart{}, Tags: map[string]string{}}}
+}
+
+// Update applies change to a namespace's catalog atomically, and returns the result. It writes
+// nothing if change fails or changes nothing. Before it returns, it gives a new edition to all nodes.
+//
+// change is called again, with a new catalog, after a concurrent update or a write whose outcome is
+// unknown. It must therefore recognize a catalog that already has its effect.
+func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalog) error) (Catalog, error) {
+	encoding := proto.MarshalOptions{Deterministic: true}
+	for {
+		c, stored, err := s.read(ctx, namespace, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
+		if err != nil {
+			return Catalog{}, err
+		}
+		before := c.forReaders()
+		if err := change(c); err != nil {
+			return Catalog{}, err
+		}
+		c.claimWatermarks(s.ClusterID)
+		newEdition := !proto.Equal(before, c.forReaders())
+		if newEdition {
+			c.Head.Edition++
+		}
+		op := &kvdv1.CatalogOp{NamespaceId: namespace, IfVersion: stored.GetVersion()}
+		if op.Catalog, err = encoding.Marshal(c.Catalog); err != nil {
+			return Catalog{}, err
+		}
+		if op.Head, err = encoding.Marshal(c.Head); err != nil {
+			return Catalog{}, err
+		}
+		if bytes.Equal(op.Catalog, stored.GetValue()) {
+			return c, nil
+		}
+		cmd := &kvdv1.Command{Op: &kvdv1.Command_Catalog{Catalog: op}}
+		outcome, err := s.write(ctx, layout.CatalogKey(namespace), cmd)
+		if err != nil {
+			return Catalog{}, err
+		}
+		if outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+			if newEdition {
+				s.Copies.Spread(ctx, namespace, c)
+			}
+			return c, nil
+		}
+		syncutil.Sleep(ctx, rand.N(maxConflictDelay))
+	}
+}
+
+// CheckSize returns an error if the catalog has no room for more revisions or jobs. Other changes
+// are small, and must remain possible so that room can be made.
+func (c Catalog) CheckSize() error {
+	if proto.Size(c.Catalog) > maxCatalogBytes {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"the namespace has too many revisions or jobs; delete tags with kvctl tag --delete, or wait for jobs to end")
+	}
+	return nil
+}
+
+// Watermark returns the log index up to which the origin has a namespace's writes, or zero if it takes none.
+func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
+	if !ns.GetWritable() {
+		return 0, nil
+	}
+	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: layout.WatermarkKey(ns.GetId())})
+	return layout.DecodeWatermark(stored.GetValue()), err
+}
+
+// Deleted reports whether a key of a writable namespace has a tombstone. The answer may be outdated.
+func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (bool, error) {
+	key := layout.WrittenKey(namespace, []byte(name))
+	stored, err := s.get(ctx, &kvdv1.GetRequest{
+		NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
+	})
+	return bytes.Equal(stored.GetManifest(), layout.Tombstone().Encode()), err
+}
+
+func (s *Store) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+	route := router.Route{Shard: s.Local.ShardOf(req.GetKey())}
+	return router.Call(ctx, s.Router, route, kvdv1.Peer_ReadRecord_FullMethodName, req, s.Local.ReadRecord)
+}
+
+// write commits a command in the shard of a key. It may commit it more than once.
+func (s *Store) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (kvdv1.WriteOutcome, error) {
+	route := router.Route{Shard: s.Local.ShardOf(key)}
+	req := &kvdv1.WriteRecordRequest{Shard: route.Shard, Command: cmd}
+	resp, err := router.Call(ctx, s.Router, route, kvdv1.Peer_WriteRecord_FullMethodName, req, s.Local.WriteRecord)
+	return resp.GetOutcome(), err
+}

@@ -1,0 +1,170 @@
+package chunks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// A call has no deadline, because its duration depends on the origin and on who else uses the links.
+// It ends when the other node stops sending the heartbeats that all nodes exchange anyway.
+const (
+	// checkInterval is how long a call goes without progress before the heartbeats are consulted.
+	checkInterval = 300 * time.Millisecond
+	// A node hangs if it has been silent for hungAfter plus hungFactor times as long as another. The
+	// comparison keeps a node that was paused, or whose own link is full, from blaming the others.
+	hungAfter  = time.Second
+	hungFactor = 4
+	// maxStall ends a call to a node that sends heartbeats but does not serve it.
+	maxStall = 30 * time.Second
+)
+
+var errHung = errors.New("it does not respond")
+
+// An exchange talks to another node. It calls progress whenever something arrives.
+type exchange func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error
+
+// call runs an exchange with another node, ends it if the node hangs, and records the node's health.
+func (r *Reader) call(ctx context.Context, node uint64, f exchange) error {
+	conn, err := r.cfg.Dial(raft.NodeID(node))
+	if err == nil {
+		err = r.watch(ctx, node, func(ctx context.Context, progress func()) error { return f(ctx, conn, progress) })
+	}
+	switch {
+	case err == nil:
+		r.cfg.Health.Of(node).Answered()
+	case ctx.Err() == nil && classify(err) == failover.NodeFailed:
+		r.cfg.Health.Of(node).Fail()
+	}
+	return err
+}
+
+// watch calls f with a context that is canceled if the node hangs.
+func (r *Reader) watch(ctx context.Context, node uint64, f func(ctx context.Context, progress func()) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var mu sync.Mutex
+	var timer *time.Timer
+	progressed := time.Now()
+	check := func() {
+		mu.Lock()
+		defer mu.Unlock()
+		switch stalled := time.Since(progressed); {
+		case ctx.Err() != nil:
+		case stalled >= maxStall, stalled >= checkInterval && r.hangs(node):
+			cancel(errHung)
+		default:
+			timer.Reset(checkInterval / 3)
+		}
+	}
+	mu.Lock()
+	timer = time.AfterFunc(checkInterval, check)
+	mu.Unlock()
+	defer timer.Stop()
+
+	err := f(ctx, func() {
+		mu.Lock()
+		defer mu.Unlock()
+		progressed = time.Now()
+	})
+	if err != nil && errors.Is(context.Cause(ctx), errHung) {
+		return fmt.Errorf("read from node %d: %w", node, errHung)
+	}
+	return err
+}
+
+// hangs reports whether a node has been silent for much longer than the others.
+func (r *Reader) hangs(node uint64) bool {
+	silence, seen := r.cfg.SinceLastSeen(node)
+	if !seen {
+		silence = maxStall
+	}
+	if silence < hungAfter {
+		return false
+	}
+	// A full link can lose heartbeats while it delivers the data that fills it.
+	silence = min(silence, time.Since(r.links.active(node)))
+	var others []time.Duration
+	members, _ := r.cfg.Members()
+	for _, m := range members {
+		if other, seen := r.cfg.SinceLastSeen(m.GetNodeId()); seen && m.GetNodeId() != node {
+			others = append(others, other)
+		}
+	}
+	if len(others) == 0 {
+		return silence >= hungAfter
+	}
+	return silence >= hungAfter+hungFactor*slices.Min(others)
+}
+
+// A node is slow if its first response to lateCalls calls in a row takes longer than lateAfter. A full
+// link delays some responses that much, when packets are lost, but not all.
+const (
+	lateAfter = 2 * time.Second
+	lateCalls = 3
+)
+
+// lateness counts each node's late responses in a row.
+type lateness struct {
+	mu   sync.Mutex
+	runs map[uint64]int
+}
+
+// observe records the time until a first response, and reports whether the node is slow.
+func (l *lateness) observe(node uint64, latency time.Duration) (slow bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if latency < lateAfter {
+		delete(l.runs, node)
+		return false
+	}
+	if l.runs == nil {
+		l.runs = map[uint64]int{}
+	}
+	l.runs[node]++
+	return l.runs[node] >= lateCalls
+}
+
+// lastResponse skips a stream's heartbeats and returns the response that ends it.
+func lastResponse[R interface{ GetDone() bool }](receive func() (R, error), progress func()) (R, error) {
+	for {
+		resp, err := receive()
+		if err != nil || resp.GetDone() {
+			return resp, err
+		}
+		progress()
+	}
+}
+
+// classify says what the failure of a request, or of one of its chunks, means for the next attempt.
+func classify(err error) failover.Class {
+	switch rpcerr.ReasonOf(err) {
+	case kvdv1.ErrorDetail_REASON_EXHAUSTED:
+		return failover.Busy
+	case kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED:
+		return failover.OriginRefused
+	case kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE:
+		return failover.OriginUnavailable
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED:
+		return failover.Changed
+	case kvdv1.ErrorDetail_REASON_NOT_READY, kvdv1.ErrorDetail_REASON_DENIED:
+		return failover.NodeFailed
+	case kvdv1.ErrorDetail_REASON_UNSPECIFIED:
+		if s, isStatus := status.FromError(err); !isStatus || s.Code() != codes.Unknown { // not a handler's answer
+			return failover.NodeFailed
+		}
+	}
+	return failover.Final
+}

@@ -1,0 +1,295 @@
+package chunks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// inlineTransport labels the bytes that gRPC has carried.
+const inlineTransport = "grpc"
+
+// A Read is a request for the data of some chunks, which add up to at most layout.MaxFetchBytes.
+type Read struct {
+	Namespace *kvdv1.NamespaceInfo
+	Chunks    []*Chunk
+	// ReadAhead and Revision are passed on; see kvdv1.FetchRequest.
+	ReadAhead bool
+	Revision  string
+	// Use receives each chunk that arrives, after it has been verified, and takes over the buffer,
+	// which is from protoalias.Buffers. Calls may be concurrent, and must not wait for other reads.
+	Use func(c *Chunk, data *[]byte)
+}
+
+// FromOwners reads chunks from their owners, which go to the origin if necessary. Afterwards, a chunk
+// has been used, has an Err, or is one for which this node is the best that works.
+func (r *Reader) FromOwners(ctx context.Context, read Read) {
+	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
+	_ = r.callOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
+		if node != r.cfg.NodeID {
+			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)
+		}
+	}) // each unfinished chunk has the error too
+}
+
+// HasPredecessors reports whether other nodes have owned this node's chunks of a namespace.
+func (r *Reader) HasPredecessors(ns *kvdv1.NamespaceInfo) bool {
+	return r.joinedLater(r.cfg.NodeID, ns)
+}
+
+func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
+	joined := r.cfg.Record(node).GetJoinedUnixMs()
+	return joined != 0 && joined >= ns.GetCreatedUnixMs()
+}
+
+// FromPredecessors reads those chunks that the nodes which owned them before this one still have.
+// It never waits for the origin, and asks no node twice.
+//
+// IDs grow in the order in which nodes join, so a node's predecessor is the best among those with a
+// lower ID. If several have joined, the predecessor's own predecessor may have the chunk.
+func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
+	pending := slices.Clone(read.Chunks)
+	for _, c := range pending {
+		c.Node = Node{ID: r.cfg.NodeID}
+	}
+	for len(pending) > 0 && ctx.Err() == nil {
+		nodes := r.Nodes()
+		pending = slices.DeleteFunc(pending, func(c *Chunk) bool {
+			if c.Used || !r.joinedLater(c.Node.ID, read.Namespace) {
+				return true
+			}
+			c.Node = predecessor(nodes, c.Node.ID, r.placement(read.Namespace.GetId(), c.Object.Key, c.Index))
+			return c.Node.ID == 0
+		})
+		byNode(pending, func(node uint64, batch []*Chunk) {
+			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, batch)
+		})
+	}
+}
+
+// predecessor returns the best healthy node that joined before another, or the zero Node.
+func predecessor(nodes []Node, successor uint64, placement layout.KeyHash) Node {
+	return failover.Best(nodes, func(n Node) float64 {
+		if n.ID >= successor || n.Health() != nodehealth.Healthy {
+			return 0
+		}
+		return n.score(placement)
+	})
+}
+
+// fetch makes one attempt at reading some chunks from another node, and sets their outcomes. It asks
+// for addresses if it can. Whatever goes wrong with those, it asks once more, for the data itself.
+func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest_Mode, read Read, batch []*Chunk) {
+	t := &transfer{reader: r, node: node, mode: mode, read: read}
+	err := r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) (err error) {
+		t.client = kvdv1.NewCacheClient(conn)
+		t.progress = progress
+		unread := batch
+		if l := r.links.get(ctx, node, read.Namespace); l != nil {
+			if unread, err = t.request(ctx, unread, l); err != nil || len(unread) == 0 {
+				return err
+			}
+		}
+		if unread, err = t.request(ctx, unread, nil); err == nil && len(unread) > 0 {
+			r.cfg.Logger.Warn("another node has sent a chunk with a wrong checksum; check its memory", "node", node)
+			return fmt.Errorf("read from node %d: a chunk has the wrong checksum", node)
+		}
+		return err
+	})
+	for _, c := range batch {
+		if !c.Used && c.Err == nil {
+			c.Err = err
+		}
+	}
+	if err == nil && r.lateness.observe(node, t.latency) {
+		r.cfg.Health.Of(node).Late()
+	}
+}
+
+// A transfer reads chunks from one node.
+type transfer struct {
+	reader   *Reader
+	node     uint64
+	mode     kvdv1.FetchRequest_Mode
+	read     Read
+	client   kvdv1.CacheClient
+	progress func()
+
+	latency time.Duration // until the first response, which does not wait for the origin
+}
+
+// request sends one request. If l is not nil, the node may answer with addresses. It returns the
+// chunks that were offered but could not be read or verified.
+func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread []*Chunk, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel() // which releases the node's slots
+	req := newRequest(t.read.Namespace.GetId(), t.mode, batch)
+	req.OneSided = l != nil
+	req.Revision = t.read.Revision
+	req.ReadAhead = t.read.ReadAhead
+	sent := time.Now()
+	stream, err := t.client.Fetch(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := stream.Send(req); err != nil && !errors.Is(err, io.EOF) { // after io.EOF, Recv has the reason
+		return nil, err
+	}
+	unanswered := slices.Clone(batch)
+	for first := true; ; first = false {
+		resp, err := stream.Recv()
+		if err != nil {
+			return nil, err
+		}
+		if first {
+			t.latency = time.Since(sent)
+		}
+		t.progress()
+		inline, err := receiveInline(stream, resp)
+		if err != nil {
+			return nil, err
+		}
+		answered := make([]*Chunk, len(resp.GetResults()))
+		for i, result := range resp.GetResults() {
+			position := int(result.GetPosition())
+			if position >= len(batch) || unanswered[position] == nil || !t.valid(result) {
+				return nil, t.malformed()
+			}
+			answered[i] = unanswered[position]
+			unanswered[position] = nil
+		}
+		unread = append(unread, t.collect(ctx, l, answered, resp.GetResults(), inline)...)
+		if !resp.GetDone() {
+			continue
+		}
+		if slices.ContainsFunc(unanswered, func(c *Chunk) bool { return c != nil }) {
+			return nil, t.malformed()
+		}
+		return unread, nil
+	}
+}
+
+// valid reports whether a result has the data or a reason for lacking it.
+func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
+	hasData := result.GetDelivery() != kvdv1.FetchResponse_DELIVERY_UNSPECIFIED
+	mayLack := t.mode == kvdv1.FetchRequest_MODE_READ_CACHED || t.mode == kvdv1.FetchRequest_MODE_RELAY
+	return hasData || result.GetError() != nil || mayLack
+}
+
+// collect applies the results of one response to their chunks, and returns those that it could not read.
+func (t *transfer) collect(
+	ctx context.Context, l *link, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
+) (unread []*Chunk) {
+	// Memory is reserved only now, so that an origin that hangs holds none, and for the whole response, so
+	// that requests end one after another instead of all holding a part.
+	var size int64
+	for i, c := range answered {
+		if results[i].GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT {
+			size = min(size+int64(c.size()), t.reader.cfg.ReadBytes)
+		}
+	}
+	if size > 0 {
+		if t.reserve(ctx, size) != nil {
+			return answered
+		}
+		defer t.reader.reading.Release(size)
+	}
+	for i, c := range answered {
+		result := results[i]
+		c.Tier = result.GetTier()
+		c.Err = rpcerr.FromItem(result.GetError())
+		switch result.GetDelivery() {
+		case kvdv1.FetchResponse_DELIVERY_UNSPECIFIED:
+			continue
+		case kvdv1.FetchResponse_DELIVERY_INLINE:
+			n := min(c.size(), len(inline))
+			t.accept(c, result, inlineTransport, copyOf(inline[:n]))
+			inline = inline[n:]
+		case kvdv1.FetchResponse_DELIVERY_SLOT:
+			t.readSlot(ctx, l, c, result)
+		}
+		if !c.Used {
+			unread = append(unread, c)
+		}
+	}
+	return unread
+}
+
+// reserve waits for room among the READs in flight. The wait is this node's own, so it must not end the
+// call as a stall of the other.
+func (t *transfer) reserve(ctx context.Context, size int64) error {
+	if t.reader.reading.TryAcquire(size) {
+		return nil
+	}
+	waiting, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() {
+		for syncutil.Sleep(waiting, maxStall/2) {
+			t.progress()
+		}
+	}()
+	defer t.progress()
+	return t.reader.reading.Acquire(ctx, size)
+}
+
+func (t *transfer) malformed() error {
+	return fmt.Errorf("node %d has sent a malformed response", t.node)
+}
+
+// receiveInline returns the data that follows a response, if any.
+func receiveInline(stream kvdv1.Cache_FetchClient, resp *kvdv1.FetchResponse) ([]byte, error) {
+	isInline := func(result *kvdv1.FetchResponse_Result) bool {
+		return result.GetDelivery() == kvdv1.FetchResponse_DELIVERY_INLINE
+	}
+	if !slices.ContainsFunc(resp.GetResults(), isInline) {
+		return nil, nil
+	}
+	next, err := stream.Recv()
+	return next.GetData(), err
+}
+
+func copyOf(data []byte) *[]byte {
+	buf := protoalias.Buffers.Get(len(data))
+	copy(*buf, data)
+	return buf
+}
+
+// readSlot reads a chunk at the address in a result, if it can. l may be nil.
+func (t *transfer) readSlot(ctx context.Context, l *link, c *Chunk, result *kvdv1.FetchResponse_Result) {
+	if l == nil || ctx.Err() != nil {
+		return
+	}
+	data := protoalias.Buffers.Get(c.size())
+	read := rdma.Read{Region: rdma.RegionID(result.GetRegion()), Offset: result.GetOffset(), Dst: *data}
+	if err := l.read(ctx, read); err != nil {
+		protoalias.Buffers.Put(data)
+		return
+	}
+	t.accept(c, result, l.transport, data)
+}
+
+// accept passes a chunk on if it is intact. It takes over the buffer.
+func (t *transfer) accept(c *Chunk, result *kvdv1.FetchResponse_Result, transport string, data *[]byte) {
+	t.progress()
+	t.reader.bytes.WithLabelValues(t.read.Namespace.GetName(), transport).Add(float64(len(*data)))
+	if len(*data) != c.size() || layout.ValueSum(*data) != result.GetChecksum() {
+		protoalias.Buffers.Put(data)
+		return
+	}
+	c.Used = true
+	t.read.Use(c, data)
+}

@@ -1,0 +1,287 @@
+package chunks
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+const (
+	// OwnCopyTimeout is how long a node waits for its own copy of a piece before it tries the others.
+	OwnCopyTimeout = 2 * time.Second
+	// maxRounds limits how often a piece's holders are asked, if they are busy or keep changing.
+	maxRounds = 10
+	// maxKnownSpans limits the records of pieces that a node remembers.
+	maxKnownSpans = 4096
+)
+
+// WrittenChunk returns a request for a chunk of the given size in bytes that is in a piece.
+func WrittenChunk(upload layout.ValueID, index int64, size int) *Chunk {
+	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
+}
+
+func (c *Chunk) inPiece(namespace uint32) piece.Chunk {
+	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.size()}
+}
+
+// A span is a run of layout.PieceChunks chunks, which no piece crosses.
+type span struct {
+	namespace uint32
+	upload    layout.ValueID
+	first     int64
+}
+
+// knownPieces remembers where pieces were. Sealed pieces never change, so an outdated entry costs only time.
+type knownPieces struct {
+	mu    sync.Mutex
+	spans map[span][]*kvdv1.Piece
+}
+
+func (k *knownPieces) get(s span) []*kvdv1.Piece {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.spans[s]
+}
+
+func (k *knownPieces) put(s span, pieces []*kvdv1.Piece) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.spans == nil || len(k.spans) >= maxKnownSpans {
+		k.spans = map[span][]*kvdv1.Piece{}
+	}
+	k.spans[s] = pieces
+}
+
+func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
+	resp, err := r.cfg.Locate(ctx, &kvdv1.LocatePiecesRequest{
+		NamespaceId: s.namespace,
+		UploadId:    s.upload[:],
+		FirstChunk:  s.first,
+		Chunks:      layout.PieceChunks,
+		Stale:       stale,
+	})
+	if err == nil {
+		r.known.put(s, resp.GetPieces())
+	}
+	return resp.GetPieces(), resp.GetLost(), err
+}
+
+// FromHolders reads written chunks from the holders of their pieces. Afterwards, a chunk has been used or has
+// a status error: REASON_ORIGIN_CHANGED if its piece no longer exists, REASON_VALUE_LOST if no member has it,
+// or one that may be temporary. This node's own copies are tried last, since callers have tried them first.
+func (r *Reader) FromHolders(ctx context.Context, read Read) {
+	spanOf := func(c *Chunk) span {
+		return span{read.Namespace.GetId(), c.Upload, c.Index - c.Index%layout.PieceChunks}
+	}
+	for rest := read.Chunks; len(rest) > 0; {
+		s := spanOf(rest[0])
+		n := slices.IndexFunc(rest, func(c *Chunk) bool { return spanOf(c) != s })
+		if n < 0 {
+			n = len(rest)
+		}
+		r.fromSpan(ctx, read, s, slices.Clone(rest[:n]))
+		rest = rest[n:]
+	}
+}
+
+func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chunk) {
+	pieces := r.known.get(s)
+	if pieces == nil {
+		pieces, _, _ = r.locate(ctx, s, true) // after an error, the leader is asked below
+	}
+	isBusy := func(c *Chunk) bool { return c.Err != nil && classify(c.Err) == failover.Busy }
+	delays := backoff.Backoff{Min: 5 * minRetryDelay, Max: maxRetryDelay}
+	var err error
+	var lost []int64
+	settled := false // the holders that were asked are the current ones
+	for range maxRounds {
+		for _, p := range pieces {
+			r.fromPiece(ctx, read, p, pending)
+		}
+		pending = slices.DeleteFunc(pending, func(c *Chunk) bool { return c.Used })
+		if len(pending) == 0 {
+			return
+		}
+		if slices.ContainsFunc(pending, isBusy) && syncutil.Sleep(ctx, delays.Next()) {
+			continue
+		}
+		asked := pieces
+		pieces, lost, err = r.locate(ctx, s, false)
+		settled = err == nil && slices.EqualFunc(asked, pieces, func(a, b *kvdv1.Piece) bool { return proto.Equal(a, b) })
+		if err != nil || settled {
+			break
+		}
+	}
+	for _, c := range pending {
+		i := slices.IndexFunc(pieces, func(p *kvdv1.Piece) bool { return covers(p, c) })
+		switch {
+		case isBusy(c):
+		case settled && i < 0:
+			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, "a chunk of the value no longer exists")
+		case settled && (c.Err == nil || slices.Contains(lost, pieces[i].GetFirstChunk())):
+			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
+				"the value was lost: no node that answers has an intact copy of its chunk %d; "+
+					"kvctl flush names the lost files, and the remedy", c.Index)
+		default:
+			cause := cmp.Or(c.Err, err, errors.New("they keep changing"))
+			c.Err = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+				"cannot read chunk %d of the value from the nodes that hold it: %s", c.Index, rpcerr.Item(cause).GetMessage())
+		}
+	}
+}
+
+// covers reports whether a piece has a chunk with the index and size of c.
+func covers(p *kvdv1.Piece, c *Chunk) bool {
+	i := c.Index - p.GetFirstChunk()
+	contents := piece.Contents{ChunkSize: int(p.GetChunkSize()), Size: p.GetSize()}
+	return i >= 0 && i < int64(contents.Chunks()) && contents.ChunkLen(int(i)) == c.size()
+}
+
+// fromPiece asks one holder after another for those chunks that are in a piece. A chunk is left with neither
+// data nor an error if all deny having it.
+func (r *Reader) fromPiece(ctx context.Context, read Read, p *kvdv1.Piece, chunks []*Chunk) {
+	wanted := slices.DeleteFunc(slices.Clone(chunks), func(c *Chunk) bool { return !covers(p, c) })
+	if len(wanted) == 0 {
+		return
+	}
+	failures := map[*Chunk]error{}
+	for _, node := range r.holders(p, wanted[0]) {
+		for _, c := range wanted {
+			c.Err = nil
+		}
+		if node == r.cfg.NodeID {
+			r.fromOwnCopy(ctx, read, wanted)
+		} else {
+			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, wanted)
+		}
+		wanted = slices.DeleteFunc(wanted, func(c *Chunk) bool { return c.Used })
+		if len(wanted) == 0 {
+			return
+		}
+		for _, c := range wanted {
+			failures[c] = cmp.Or(failures[c], c.Err)
+		}
+	}
+	for _, c := range wanted {
+		c.Err = failures[c]
+	}
+}
+
+// holders returns the members that may have a piece, in the order in which to ask them for a chunk.
+func (r *Reader) holders(p *kvdv1.Piece, c *Chunk) (ids []uint64) {
+	synced := map[uint64]bool{}
+	for _, held := range p.GetCopies() {
+		synced[held.GetNodeId()] = synced[held.GetNodeId()] || held.GetSynced()
+	}
+	// Runs alternate between the holders, so that a reader of one piece uses the links of both.
+	run := r.placement(p.GetNamespaceId(), string(c.Upload[:]), c.Index)
+	nodes := r.Nodes()
+	for {
+		best := failover.Best(nodes, func(n Node) float64 {
+			isSynced, holds := synced[n.ID]
+			switch {
+			case !holds || n.ID == r.cfg.NodeID || slices.Contains(ids, n.ID):
+				return 0
+			case isSynced:
+				return 1 + run.Score(n.cacheID, 1)
+			}
+			return 1
+		})
+		if best.ID == 0 {
+			return append(ids, r.cfg.NodeID)
+		}
+		ids = append(ids, best.ID)
+	}
+}
+
+func (r *Reader) fromOwnCopy(ctx context.Context, read Read, chunks []*Chunk) {
+	for _, c := range chunks {
+		wanted := c.inPiece(read.Namespace.GetId())
+		if !r.cfg.Pieces.Has(wanted) {
+			continue
+		}
+		data := protoalias.Buffers.Get(c.size())
+		err := r.cfg.Pieces.ReadAt(ctx, wanted, *data, 0)
+		if err == nil {
+			c.Used = true
+			read.Use(c, data)
+			continue
+		}
+		protoalias.Buffers.Put(data)
+		if !piece.Lacks(err) {
+			c.Err = err
+		}
+	}
+}
+
+// loadSpan reads a span from this node's copy if it can, and otherwise from the other holders.
+func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
+	c := WrittenChunk(s.ID, s.Index, s.ChunkLen)
+	own, cancel := context.WithTimeout(ctx, OwnCopyTimeout)
+	defer cancel()
+	if data, free, err := r.cfg.Pieces.Load(own, c.inPiece(namespace), s.Offset, s.Length); err == nil {
+		return segment{data, free}, nil
+	}
+	ns, err := r.cfg.Namespaces.NamespaceByID(ctx, namespace)
+	if err != nil {
+		return segment{}, err
+	}
+	var loaded segment
+	r.FromHolders(ctx, Read{Namespace: ns, Chunks: []*Chunk{c}, Use: func(_ *Chunk, data *[]byte) {
+		loaded.data = (*data)[s.Offset:][:s.Length]
+		loaded.free = func() { protoalias.Buffers.Put(data) }
+	}})
+	switch reason := rpcerr.ReasonOf(c.Err); {
+	case c.Used:
+		return loaded, nil
+	case reason == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, reason == kvdv1.ErrorDetail_REASON_VALUE_LOST:
+		return segment{}, fmt.Errorf("chunk %d is missing", s.Index)
+	}
+	return segment{}, c.Err
+}
+
+// Call sends a request to another node, and ends it if that node hangs.
+func (r *Reader) Call(
+	ctx context.Context, node uint64, request func(context.Context, grpc.ClientConnInterface) error,
+) error {
+	return r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, _ func()) error {
+		return request(ctx, conn)
+	})
+}
+
+// Connect starts opening the connection that ReadMemory needs, unless it is open.
+func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
+	impatient, cancel := context.WithCancel(context.Background())
+	cancel()
+	r.links.get(impatient, node, ns)
+}
+
+// ReadMemory executes READs of one region of another node's memory, and returns the name of the transport.
+// The caller must verify the data. Nothing is written to the destinations after it returns.
+func (r *Reader) ReadMemory(
+	ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo, reads []rdma.Read,
+) (transport string, err error) {
+	l := r.links.get(ctx, node, ns)
+	if l == nil {
+		return "", fmt.Errorf("no connection can read the memory of node %d", node)
+	}
+	return l.transport, l.read(ctx, reads...)
+}

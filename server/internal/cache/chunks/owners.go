@@ -1,0 +1,256 @@
+package chunks
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	minRetryDelay = 10 * time.Millisecond
+	maxRetryDelay = time.Second
+)
+
+// A Node is a member that can own cached chunks.
+type Node struct {
+	ID      uint64
+	cacheID uint64
+	weight  uint64
+	health  *nodehealth.Record
+}
+
+// Health implements failover.Node.
+func (n Node) Health() nodehealth.State { return n.health.State() }
+
+func (n Node) score(placement layout.KeyHash) float64 { return placement.Score(n.cacheID, n.weight) }
+
+// Nodes returns the current members.
+func (r *Reader) Nodes() []Node {
+	members, _ := r.cfg.Members()
+	nodes := make([]Node, len(members))
+	for i, m := range members {
+		nodes[i] = Node{
+			ID:      m.GetNodeId(),
+			cacheID: m.GetCacheId(),
+			weight:  m.GetCacheWeight(),
+			health:  r.cfg.Health.Of(m.GetNodeId()),
+		}
+	}
+	return nodes
+}
+
+// A Chunk is a request about one chunk of an origin object or a piece. Its outcome is in Err and Tier.
+type Chunk struct {
+	failover.State[Node]
+	Object origin.Object
+	Upload layout.ValueID // zero for an origin object; see WrittenChunk
+	Index  int64
+	// Tier is where the chunk was found.
+	Tier kvdv1.Tier
+	// Used reports whether its data has been passed to Read.Use.
+	Used bool
+}
+
+func (c *Chunk) size() int {
+	if c.Upload.InPieces() {
+		return int(c.Object.Size)
+	}
+	m := layout.Manifest{Size: c.Object.Size, ChunkSize: layout.ChunkSize}
+	return m.ChunkLen(c.Index)
+}
+
+func (r *Reader) placement(namespace uint32, key string, index int64) layout.KeyHash {
+	return layout.CacheScope{Seed: r.cfg.HashSeed, Namespace: namespace}.Placement([]byte(key), index)
+}
+
+func (r *Reader) placementOf(namespace uint32, c *Chunk) layout.KeyHash {
+	if c.Upload.InPieces() {
+		return layout.PiecePlacement(c.Upload, c.Index)
+	}
+	return r.placement(namespace, c.Object.Key, c.Index)
+}
+
+// Owner returns the ID of the node to ask for a chunk, or zero if there are no nodes.
+func (r *Reader) Owner(nodes []Node, namespace uint32, key string, index int64) uint64 {
+	return ownerOf(nodes, r.placement(namespace, key, index))
+}
+
+func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
+	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
+}
+
+// callOwners passes some chunks to attempt, which sets their outcomes, together with their owners or,
+// if those fail, the next best nodes. It does not wait out an outage of the origin. It returns an
+// error only if ctx is done.
+func (r *Reader) callOwners(
+	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
+) error {
+	placements := make(map[*Chunk]layout.KeyHash, len(chunks))
+	for _, c := range chunks {
+		c.State = failover.State[Node]{}
+		placements[c] = r.placementOf(namespace, c)
+	}
+	delays := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
+	call := failover.Call[Node, *Chunk]{
+		Nodes:    func(context.Context) []Node { return r.Nodes() },
+		Score:    func(c *Chunk, n Node) float64 { return n.score(placements[c]) },
+		Send:     func(_ context.Context, chunks []*Chunk) { byNode(chunks, attempt) },
+		Classify: classify,
+		Wait: func(ctx context.Context, _ int, _ error) error {
+			syncutil.Sleep(ctx, delays.Next())
+			return ctx.Err()
+		},
+		FailFast: true,
+	}
+	return call.Run(ctx, slices.Clone(chunks))
+}
+
+// byNode calls attempt for the chunks of each Node, concurrently. If attempt panics, byNode does so on
+// the caller's goroutine, where that fails only one request.
+func byNode(chunks []*Chunk, attempt func(node uint64, batch []*Chunk)) {
+	batches := map[uint64][]*Chunk{}
+	for _, c := range chunks {
+		batches[c.Node.ID] = append(batches[c.Node.ID], c)
+	}
+	var group errgroup.Group
+	for node, batch := range batches {
+		group.Go(func() error {
+			return syncutil.Catch(func() error {
+				attempt(node, batch)
+				return nil
+			})
+		})
+	}
+	if panicked := group.Wait(); panicked != nil {
+		panic(panicked)
+	}
+}
+
+func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
+	req := &kvdv1.FetchRequest{NamespaceId: namespace, Mode: mode}
+	for _, c := range chunks {
+		wanted := &kvdv1.FetchRequest_Chunk{
+			Key:     []byte(c.Object.Key),
+			Version: []byte(c.Object.Version),
+			Size:    c.Object.Size,
+			Index:   c.Index,
+		}
+		if c.Upload.InPieces() {
+			wanted.UploadId = c.Upload[:]
+		}
+		req.Chunks = append(req.Chunks, wanted)
+	}
+	return req
+}
+
+// Maintain has the owners warm or locate a batch of chunks, and sets their outcomes. It returns an
+// error only if ctx is done. The revision may be empty; see kvdv1.FetchRequest.
+func (r *Reader) Maintain(
+	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, chunks []*Chunk,
+) error {
+	return r.callOwners(ctx, namespace, chunks, func(node uint64, owned []*Chunk) {
+		req := newRequest(namespace, mode, owned)
+		req.Revision = revision
+		resp, err := r.maintainAt(ctx, node, req)
+		results := resp.GetResults()
+		if err == nil && len(results) != len(owned) {
+			err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
+		}
+		for i, c := range owned {
+			c.Err = err
+			if err == nil {
+				c.Tier = results[i].GetTier()
+				c.Err = rpcerr.FromItem(results[i].GetError())
+			}
+		}
+	})
+}
+
+// IsCached reports whether the owners have all chunks of an object.
+func (r *Reader) IsCached(ctx context.Context, namespace uint32, o origin.Object) bool {
+	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
+	for first := int64(0); first < count; first += layout.MaxCacheBatch {
+		batch := make([]*Chunk, min(count-first, layout.MaxCacheBatch))
+		for i := range batch {
+			batch[i] = &Chunk{Object: o, Index: first + int64(i)}
+		}
+		err := r.Maintain(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
+		isMissing := func(c *Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
+		if err != nil || slices.ContainsFunc(batch, isMissing) {
+			return false
+		}
+	}
+	return true
+}
+
+// Drop removes a batch of chunks from all nodes, since any may have cached one. It skips nodes that
+// fail, where newer data eventually replaces them.
+func (r *Reader) Drop(ctx context.Context, namespace uint32, chunks []*Chunk) {
+	req := newRequest(namespace, kvdv1.FetchRequest_MODE_DROP, chunks)
+	var wg sync.WaitGroup
+	for _, n := range r.Nodes() {
+		if n.Health() != nodehealth.Failed {
+			wg.Go(func() { _, _ = r.maintainAt(ctx, n.ID, req) })
+		}
+	}
+	wg.Wait()
+}
+
+func (r *Reader) maintainAt(
+	ctx context.Context, node uint64, req *kvdv1.FetchRequest,
+) (resp *kvdv1.FetchResponse, err error) {
+	if node == r.cfg.NodeID {
+		return r.cfg.Maintain(ctx, req)
+	}
+	err = r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error {
+		stream, err := kvdv1.NewCacheClient(conn).Maintain(ctx, req)
+		if err == nil {
+			resp, err = lastResponse(stream.Recv, progress)
+		}
+		return err
+	})
+	return resp, err
+}
+
+// Describe asks the owner of an unlisted key's first chunk for its description. It returns false if
+// this node is the owner, or if the owner fails.
+func (r *Reader) Describe(
+	ctx context.Context, namespace uint32, key string, invalidations uint64,
+) (layout.Description, bool) {
+	owner := r.Owner(r.Nodes(), namespace, key, 0)
+	if owner == r.cfg.NodeID {
+		return layout.Description{}, false
+	}
+	req := &kvdv1.DescribeRequest{
+		NamespaceId:   namespace,
+		Keys:          []*kvdv1.DescribeRequest_Key{{Key: []byte(key)}},
+		Invalidations: invalidations,
+	}
+	var resp *kvdv1.DescribeResponse
+	err := r.call(ctx, owner, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error {
+		stream, err := kvdv1.NewCacheClient(conn).Describe(ctx, req)
+		if err == nil {
+			resp, err = lastResponse(stream.Recv, progress)
+		}
+		return err
+	})
+	if err != nil || len(resp.GetResults()) != 1 || resp.GetResults()[0].GetError() != nil {
+		return layout.Description{}, false
+	}
+	d := resp.GetResults()[0]
+	return layout.Description{Size: d.GetSize(), ModTime: d.GetModifiedUnixMs(), Version: string(d.GetVersion())}, true
+}

@@ -1,0 +1,149 @@
+package readthrough
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Listings do not have an object's attributes, and most readers do not want them. So the owner of the
+// first chunk caches them like a chunk only once a client has asked. To answer that first request without
+// the origin, it keeps a note of those that came with other responses. See docs/adr/0034-attributes.md.
+
+const (
+	// maxNotedBytes limits a namespace's notedAttributes. It is enough for 250,000 similar objects.
+	maxNotedBytes = 16 << 20
+	bytesPerNote  = 64
+)
+
+// notedAttributes holds encoded attributes by layout.CacheScope.AttributesID. It forgets all when it is
+// full.
+type notedAttributes struct {
+	mu       sync.Mutex
+	byID     map[layout.ValueID]string
+	distinct map[string]string // the samples of a dataset usually have the same attributes
+	bytes    int
+}
+
+func (n *notedAttributes) add(id layout.ValueID, attributes string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.byID == nil || n.bytes >= maxNotedBytes {
+		n.byID = map[layout.ValueID]string{}
+		n.distinct = map[string]string{}
+		n.bytes = 0
+	}
+	if _, ok := n.distinct[attributes]; !ok {
+		n.distinct[attributes] = attributes
+		n.bytes += bytesPerNote + len(attributes)
+	}
+	if _, ok := n.byID[id]; !ok {
+		n.bytes += bytesPerNote
+	}
+	n.byID[id] = n.distinct[attributes]
+}
+
+func (n *notedAttributes) get(id layout.ValueID) (attributes string, ok bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	attributes, ok = n.byID[id]
+	return attributes, ok
+}
+
+// noteAttributes remembers the attributes in a response of the origin, if it had all of them.
+func (st *store) noteAttributes(o origin.Object) {
+	if !o.Partial {
+		m := st.scope.Manifest([]byte(o.Key), o.Version, o.Size)
+		st.noted.add(st.scope.AttributesID(m.ID, ModTime(o)), o.Attributes)
+	}
+}
+
+// attributes answers a query about one version of an object.
+func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.AttributesQuery) *kvdv1.DescribeResponse_Result {
+	m := st.scope.Manifest(key, string(q.GetVersion()), q.GetSize())
+	record := attributesRecord{st, string(key), st.scope.AttributesID(m.ID, q.GetModifiedUnixMs())}
+	attributes, cached := record.load(ctx)
+	known := cached
+	if !cached {
+		attributes, known = st.noted.get(record.id)
+	}
+	verified := false
+	outdated := false
+	if !known || q.GetVerify() {
+		current, err := st.source.stat(ctx, record.key)
+		sameContent := layout.ContentVersion(current.Version) == layout.ContentVersion(m.OriginVersion)
+		verified = err == nil && sameContent && current.Size == m.Size
+		switch {
+		case verified:
+			outdated = attributes != current.Attributes
+			attributes = current.Attributes
+		case known:
+		case err != nil && !errors.Is(err, origin.ErrNotFound):
+			return &kvdv1.DescribeResponse_Result{Error: ItemError(err)}
+		case q.GetVerify():
+			// The version is gone. What the client writes will replace its successor.
+			return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(current.Attributes)}
+		default:
+			attributes, err = st.noncurrentAttributes(ctx,
+				origin.Object{Key: record.key, Size: m.Size, Version: m.OriginVersion})
+			if err != nil {
+				return &kvdv1.DescribeResponse_Result{Error: ItemError(err)}
+			}
+		}
+	}
+	if outdated {
+		st.noted.add(record.id, attributes)
+	}
+	if !cached || outdated {
+		record.store(attributes)
+	}
+	return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(attributes), Verified: verified}
+}
+
+// An attributesRecord is the place of an object's attributes in both tiers. See layout.AttributesHeadSize.
+type attributesRecord struct {
+	tiers *store
+	key   string
+	id    layout.ValueID
+}
+
+func (r attributesRecord) chunk(index int64, size int) *chunk {
+	return &chunk{key: layout.MakeCacheKey(r.id, index), object: origin.Object{Key: r.key}, size: size, length: size}
+}
+
+func (r attributesRecord) load(ctx context.Context) (attributes string, ok bool) {
+	head := r.chunk(0, layout.AttributesHeadSize)
+	r.tiers.readCached(ctx, []*chunk{head}, &reply{})
+	if head.inline == nil {
+		return "", false
+	}
+	start, length := layout.DecodeAttributesHead(*head.inline)
+	if len(start) == length {
+		return string(start), true
+	}
+	whole := r.chunk(1, length)
+	r.tiers.readCached(ctx, []*chunk{whole}, &reply{})
+	if whole.inline == nil {
+		return "", false
+	}
+	return string(*whole.inline), true
+}
+
+func (r attributesRecord) store(attributes string) {
+	head := layout.EncodeAttributesHead([]byte(attributes))
+	if start, length := layout.DecodeAttributesHead(head); len(start) < length {
+		r.replace(1, []byte(attributes))
+	}
+	r.replace(0, head)
+}
+
+func (r attributesRecord) replace(index int64, data []byte) {
+	c := r.chunk(index, len(data))
+	r.tiers.drop(c)
+	r.tiers.disk.Put(r.tiers.diskKey(c), data)
+	r.tiers.admit(c, data)
+}

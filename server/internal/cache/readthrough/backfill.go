@@ -1,0 +1,110 @@
+package readthrough
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/storage/diskcache"
+)
+
+const (
+	// burstGap is the time without misses that ends a burst.
+	burstGap = 500 * time.Millisecond
+	// eagerBytes is how much of a burst enters memory at once. None does if it is known to be larger.
+	eagerBytes = 16 << 20
+	// maxBackfill bounds the postponed chunks. Others enter memory when they are read again.
+	maxBackfill = 1 << 17
+)
+
+// A backfill keeps the growth of the arena out of the way of cold reads. Faulting in memory can be
+// slower than the origin, above all in a virtual machine. So most chunks of a burst of misses go only to
+// the disk tier, and are loaded from there when the node has no misses to serve.
+type backfill struct {
+	// load copies a chunk from the disk tier to memory.
+	load    func(diskcache.Key)
+	loading sync.Mutex // held during a call of load
+
+	expected atomic.Int64 // bytes that have been requested from origins and have not arrived
+
+	mu       sync.Mutex
+	lastMiss time.Time
+	burst    int // bytes, or more than eagerBytes once the burst is known to get that large
+	pending  []diskcache.Key
+	timer    *time.Timer // set while chunks are pending or being loaded
+	closed   bool
+}
+
+// postpone records a miss that the disk tier has accepted, and reports whether the caller should leave
+// it to the backfill to put the chunk in memory.
+func (b *backfill) postpone(key diskcache.Key) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	now := time.Now()
+	if now.Sub(b.lastMiss) >= burstGap {
+		b.burst = 0
+	}
+	b.lastMiss = now
+	b.burst += key.Size
+	if b.burst+int(b.expected.Load()) <= eagerBytes || b.closed {
+		return false
+	}
+	b.burst = max(b.burst, eagerBytes+1)
+	if len(b.pending) < maxBackfill {
+		b.pending = append(b.pending, key)
+	}
+	if b.timer == nil {
+		b.timer = time.AfterFunc(burstGap, b.run)
+	}
+	return true
+}
+
+// run loads the pending chunks until another burst begins.
+func (b *backfill) run() {
+	for b.loadNext() {
+	}
+}
+
+func (b *backfill) loadNext() bool {
+	b.loading.Lock()
+	defer b.loading.Unlock()
+	key, ok := b.next()
+	if ok {
+		b.load(key)
+	}
+	return ok
+}
+
+// next removes the oldest pending chunk. During a burst it returns none, and sets the timer.
+func (b *backfill) next() (diskcache.Key, bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.pending) == 0 {
+		b.pending = nil
+		b.timer = nil
+		return diskcache.Key{}, false
+	}
+	if b.burst > eagerBytes && b.expected.Load() > 0 { // a slow origin does not end the burst
+		b.lastMiss = time.Now()
+	}
+	if wait := burstGap - time.Since(b.lastMiss); wait > 0 && b.burst > eagerBytes {
+		b.timer.Reset(wait)
+		return diskcache.Key{}, false
+	}
+	key := b.pending[0]
+	b.pending = b.pending[1:]
+	return key, true
+}
+
+// close discards the pending chunks, and waits for the one that is being loaded.
+func (b *backfill) close() {
+	b.loading.Lock()
+	defer b.loading.Unlock()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.closed = true
+	b.pending = nil
+	if b.timer != nil {
+		b.timer.Stop()
+	}
+}

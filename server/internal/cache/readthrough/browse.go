@@ -1,0 +1,121 @@
+package readthrough
+
+import (
+	"context"
+	"iter"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// browseBytes is the approximate size of one response of Browse.
+const browseBytes = 128 << 10
+
+// Scanner lists an origin in any order, as origin.Origin does.
+type Scanner interface {
+	Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error]
+}
+
+// An Origin is the part of origin.Origin that jobs use.
+type Origin interface {
+	Scanner
+	origin.Snapshotter
+}
+
+// Origin returns the origin of a cache namespace, or a status error. It performs no authorization.
+func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
+	st, err := s.store(ns)
+	if err != nil {
+		return nil, err
+	}
+	return st.source, nil
+}
+
+// Browse implements kvdv1.CacheServer.
+func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer) error {
+	ctx := stream.Context()
+	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	shared := &sharedStream{Cache_BrowseServer: stream}
+	WithHeartbeats(shared, nil, func() {
+		// Charge the origin instead of the node, because the request may wait for a long time.
+		var release func()
+		if release, err = st.source.reserve(ctx, 2*browseBytes); err == nil {
+			defer release()
+			err = browse(ctx, st.source, req, shared.Send)
+		}
+	})
+	return ToStatus(err)
+}
+
+// sharedStream lets results and heartbeats be sent concurrently.
+type sharedStream struct {
+	kvdv1.Cache_BrowseServer
+	mu sync.Mutex
+}
+
+func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.Cache_BrowseServer.Send(resp)
+}
+
+// browse sends a listing in byte order, on which clients rely to resume it and to merge it with
+// written keys.
+func browse(
+	ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
+) error {
+	prefix := string(req.GetPrefix())
+	delimiter := string(req.GetDelimiter())
+	last := string(req.GetStartAfter())
+	list := source.list
+	if delimiter == "/" {
+		list = source.listDir
+	}
+	resp := &kvdv1.BrowseResponse{}
+	var items uint32
+	size := 0
+	for o, err := range list(ctx, prefix, last) {
+		if err != nil {
+			return err
+		}
+		if o.Err != nil {
+			resp.Skipped++
+			continue
+		}
+		item := &kvdv1.ListResponse_Item{
+			Key:            []byte(o.Key),
+			Size:           uint64(o.Size),
+			ModifiedUnixMs: ModTime(o),
+			OriginVersion:  []byte(o.Version),
+		}
+		if common, ok := index.CommonPrefix(o.Key, prefix, delimiter); ok {
+			if common == last || common <= string(req.GetStartAfter()) {
+				continue
+			}
+			last = common
+			item = &kvdv1.ListResponse_Item{Key: []byte(common), IsPrefix: true}
+		}
+		resp.Items = append(resp.Items, item)
+		size += len(item.Key) + len(item.OriginVersion)
+		items++
+		if items == req.GetLimit() {
+			break
+		}
+		if size >= browseBytes || len(resp.Items) == layout.MaxCacheBatch {
+			if err := send(resp); err != nil {
+				return err
+			}
+			resp = &kvdv1.BrowseResponse{}
+			size = 0
+		}
+	}
+	resp.Done = true
+	return send(resp)
+}

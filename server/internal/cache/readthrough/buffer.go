@@ -1,0 +1,95 @@
+package readthrough
+
+import (
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/protoalias"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// StagingBytes returns how much of an arena of the given size to set aside for slots. A slot is in
+// use for about 20 ms, so the maximum sustains 50 GB/s.
+func StagingBytes(arenaBytes uint64) uint64 {
+	const least, enough, most = 2 << 20, 64 << 20, 1 << 30
+	size := min(max(arenaBytes/64, min(arenaBytes/8, enough)), most)
+	return size / least * least
+}
+
+// A buffer is memory that is freed with its last reference. Whoever starts I/O on a buffer holds a
+// reference until that I/O has ended.
+type buffer struct {
+	data   []byte
+	slot   *arena.Slot // holds data, if clients can read it
+	pooled *[]byte     // holds data, if it came from protoalias.Buffers
+	refs   atomic.Int32
+}
+
+func newBuffer(data []byte) *buffer {
+	b := &buffer{data: data}
+	b.retain()
+	return b
+}
+
+// newSlotBuffer returns nil if the namespace has no free slot.
+func newSlotBuffer(memory *arena.Namespace, size int) *buffer {
+	slot := memory.NewSlot(size)
+	if slot == nil {
+		return nil
+	}
+	b := newBuffer(slot.Bytes()[:size])
+	b.slot = slot
+	return b
+}
+
+func newHeapBuffer(size int) *buffer { return newPooledBuffer(protoalias.Buffers.Get(size)) }
+
+// newPooledBuffer takes over memory from protoalias.Buffers.
+func newPooledBuffer(pooled *[]byte) *buffer {
+	b := newBuffer(*pooled)
+	b.pooled = pooled
+	return b
+}
+
+func (b *buffer) retain() { b.refs.Add(1) }
+
+func (b *buffer) release() {
+	switch {
+	case b.refs.Add(-1) > 0:
+	case b.slot != nil:
+		b.slot.Free()
+	case b.pooled != nil:
+		protoalias.Buffers.Put(b.pooled)
+	}
+}
+
+// blocks is a range of whole blocks of a chunk, in a buffer.
+type blocks struct {
+	buf    *buffer
+	at     int // position in buf
+	start  int // position in the chunk
+	length int
+
+	checksum  uint64     // the chunk's layout.ValueSum
+	blockSums []byte     // the chunk's block checksums
+	tier      kvdv1.Tier // where a loaded chunk came from, unless that is the origin
+}
+
+// hashChunk returns the blocks of the whole chunk at the given position in buf.
+func hashChunk(buf *buffer, at, size int) blocks {
+	b := blocks{buf: buf, at: at, length: size, blockSums: make([]byte, layout.BlockSumsSize(size))}
+	b.checksum = layout.PutBlockSums(b.blockSums, b.bytes())
+	return b
+}
+
+func (b blocks) bytes() []byte { return b.buf.data[b.at:][:b.length] }
+
+// narrow returns the blocks that hold the range that c asks for.
+func (b blocks) narrow(c *chunk) blocks {
+	start, end := layout.BlockRange(c.size, c.skip, c.length)
+	b.at += start - b.start
+	b.start = start
+	b.length = end - start
+	return b
+}

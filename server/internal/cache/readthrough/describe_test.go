@@ -1,0 +1,59 @@
+package readthrough
+
+import (
+	"context"
+	"io"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// hungDriver counts reads and never answers them.
+type hungDriver struct {
+	origin.Driver
+	reads atomic.Int64
+}
+
+func (d *hungDriver) Read(ctx context.Context, _ origin.Range) (origin.Object, io.ReadCloser, error) {
+	d.reads.Add(1)
+	<-ctx.Done()
+	return origin.Object{}, nil, ctx.Err()
+}
+
+func (*hungDriver) Close() error { return nil }
+
+func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		d := &hungDriver{}
+		stores := []origin.Store{{Name: "s", Open: func(string) (origin.Driver, error) { return d, nil }}}
+		o, err := origin.Open(stores, "s", origin.NewMemory(8*layout.ChunkSize))
+		require.NoError(t, err)
+		defer o.Close()
+		st := &store{source: &meteredOrigin{origin: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
+		defer cancel()
+		var lookups sync.WaitGroup
+		for range 16 {
+			lookups.Go(func() { _, _ = st.lookUp(ctx, "key", true) })
+		}
+		lookups.Wait()
+		require.EqualValues(t, 4, d.reads.Load())
+	})
+}
+
+func TestPanicEndsFlightOfDescription(t *testing.T) {
+	st := &store{} // has no tiers to read from
+	require.Panics(t, func() {
+		_, _ = st.describe(t.Context(), &kvdv1.DescribeRequest_Key{Key: []byte("key")}, describeOptions{})
+	})
+	require.Empty(t, st.loads.active)
+}

@@ -1,0 +1,74 @@
+package readthrough
+
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/diskcache"
+)
+
+// diskKey returns the key of a chunk in the disk tier. A description is a chunk of an object that
+// has a key but no version.
+func (st *store) diskKey(c *chunk) diskcache.Key {
+	k := diskcache.Key{
+		Namespace: st.namespace, ID: c.key, Size: c.size,
+		Placement: st.scope.Placement([]byte(c.object.Key), c.index), Index: c.index,
+	}
+	if c.object.Version == "" {
+		k.Index = -1 // otherwise it would count as a version of the first chunk
+	}
+	return k
+}
+
+// Drives returns the status of the node's cache drives.
+func (s *Service) Drives() []*kvdv1.CacheDrive {
+	if s.cfg.Disk == nil {
+		return nil
+	}
+	var drives []*kvdv1.CacheDrive
+	for _, d := range s.cfg.Disk.Drives() {
+		drive := &kvdv1.CacheDrive{Dir: d.Dir, CapacityBytes: uint64(d.Capacity), UsedBytes: uint64(d.Bytes)}
+		if d.Fault != nil {
+			drive.Fault = string(d.Fault.Kind)
+			drive.Cause = d.Fault.Error()
+		}
+		drives = append(drives, drive)
+	}
+	return drives
+}
+
+func registerDiskMetrics(r prometheus.Registerer, disk *diskcache.Cache) {
+	f := promauto.With(r)
+	stats := disk.Stats
+	drives := disk.Drives
+	if disk == nil {
+		stats = func() diskcache.Stats { return diskcache.Stats{} }
+		drives = func() []diskcache.DriveStatus { return nil }
+	}
+	counter := func(name, help string, value func() uint64) {
+		f.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
+	}
+	f.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_cache_disk_faulty_drives", Help: "Cache drives that are out of use."},
+		func() (faulty float64) {
+			for _, d := range drives() {
+				if d.Fault != nil {
+					faulty++
+				}
+			}
+			return faulty
+		})
+	counter("kvd_cache_disk_evictions_total", "Chunks evicted from the disk tier.",
+		func() uint64 { return stats().Evictions })
+	counter("kvd_cache_disk_corruptions_total", "Damaged chunks found in the disk tier and discarded.",
+		func() uint64 { return stats().Corruptions })
+	counter("kvd_cache_disk_abandoned_reads_total",
+		"Reads of the disk tier that missed because the drive did not answer in time.",
+		func() uint64 { return stats().AbandonedReads })
+	counter("kvd_cache_disk_declined_writes_total",
+		"Chunks not written to the disk tier because it is full of chunks that are in use.",
+		func() uint64 { return stats().DeclinedWrites })
+	counter("kvd_cache_disk_dropped_writes_total",
+		"Chunks not written to the disk tier because the drive could not keep up or was out of use.",
+		func() uint64 { return stats().DroppedWrites })
+}

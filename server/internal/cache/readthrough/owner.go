@@ -1,0 +1,33 @@
+package readthrough
+
+import (
+	"context"
+	"errors"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// DescribeAtOwner returns the description of an unlisted key that clients get: the one that its owner
+// has cached, or else the origin's. The version is empty if the key does not exist. If the owner fails,
+// this node answers. DescribeAtOwner performs no authorization.
+func (s *Service) DescribeAtOwner(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
+) (layout.Description, error) {
+	st, err := s.store(ns)
+	if err != nil {
+		return layout.Description{}, err
+	}
+	if d, ok := s.cfg.Chunks.Describe(ctx, ns.GetId(), key, invalidations); ok {
+		return d, nil
+	}
+	if err := s.catchUp(ctx, st, invalidations); err != nil {
+		return layout.Description{}, err
+	}
+	d, err := st.describe(ctx, &kvdv1.DescribeRequest_Key{Key: []byte(key)}, describeOptions{})
+	if errors.Is(err, origin.ErrNotFound) {
+		return layout.Description{}, nil
+	}
+	return d, err
+}

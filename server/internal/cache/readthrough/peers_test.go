@@ -1,0 +1,46 @@
+package readthrough
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+func TestPredecessorsAreSeldomAskedInVain(t *testing.T) {
+	var f futility
+	miss := func(times int, found bool) (asked int) {
+		for range times {
+			if f.worthAsking() {
+				asked++
+				f.record(found)
+			}
+		}
+		return asked
+	}
+	require.Equal(t, maxFutileAsks+100, miss(maxFutileAsks+100*sampledAsks, false))
+	require.Greater(t, miss(1000, true), 1000-sampledAsks, "data that was cached before the node joined")
+}
+
+func TestReadingExpectsOnlyWhatFollowsReadAhead(t *testing.T) {
+	at := func(key string, index int64) *chunk { return &chunk{object: origin.Object{Key: key}, index: index} }
+	ahead := at("stream", 100)
+	ahead.readAhead = true
+	var r reading
+	remove := r.add([]*chunk{ahead, at("range", 100)})
+	for _, c := range []*chunk{at("range", 100), at("stream", 100), at("stream", 100+relayReach)} {
+		require.True(t, r.expects(c), "%s %d", c.object.Key, c.index)
+	}
+	for _, c := range []*chunk{at("range", 101), at("stream", 99), at("stream", 101+relayReach), at("other", 100)} {
+		require.False(t, r.expects(c), "%s %d", c.object.Key, c.index)
+	}
+	remove()
+	written := &chunk{upload: layout.ValueID{1}.WithPieces()}
+	remove = r.add([]*chunk{written})
+	require.True(t, r.expects(&chunk{upload: written.upload}))
+	require.False(t, r.expects(&chunk{upload: layout.ValueID{2}.WithPieces()}))
+	remove()
+	require.Empty(t, r.values)
+}

@@ -1,0 +1,304 @@
+// Package readthrough serves namespaces that cache an origin, such as an S3 bucket or a directory.
+//
+// Chunks bypass Raft: a node keeps those that clients request from it in its arena and disk tier
+// (fetch.go, store.go). Clients choose that node by rendezvous hashing. They learn an object's size
+// and version from a revision's index or, if no listing covers the key, from the owner of its first
+// chunk (describe.go).
+//
+// A chunk that is not in the arena reaches the client through a slot of registered memory, which the
+// client reads with a one-sided READ (reply.go). That includes replicated chunks (replicated.go).
+//
+// A node also fills misses from other nodes (peers.go). If it has joined recently, it asks a chunk's
+// previous owner before the origin. For the clients on its own host, it reads the chunks of large objects
+// from their owners and keeps local copies.
+//
+// The large values of writable namespaces are read in the same way, from the node's own copies of their
+// pieces or from their holders (written.go).
+//
+// # Invariants
+//
+//  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
+//  2. A chunk's key is derived here from everything that determines its contents, so it never names
+//     two byte strings, and any copy that passes its checksum is correct.
+//  3. A chunk is cached only under the size and version that the origin served it with, and only
+//     if it is complete. A request with invented ones fails and caches nothing.
+//  4. A description is valid under a count of invalidations that the catalog had reached before
+//     the origin was contacted. Otherwise a slow lookup could undo a refresh.
+//  5. Nothing here changes a catalog, and fetching a chunk consults one only if its version is no
+//     longer current (history.go).
+//  6. A slot is never reused during disk or origin I/O. At any other time that is safe, because the
+//     client takes the checksum from the response and not from the slot.
+//  7. Bytes from the disk tier are verified before they enter the arena or a response.
+//  8. A request holds nothing of the node's admission limits but its stream while it waits for an
+//     origin.
+//  9. A local copy never goes to the disk tier, and takes no memory from a chunk that the node owns.
+package readthrough
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"math"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+// maxOriginRequests limits the goroutines of one request.
+const maxOriginRequests = 128
+
+// The defaults of Config, for a node without a memory budget.
+const (
+	defaultOriginBytes  = 256 << 20
+	defaultReserveBytes = 32 << 20
+)
+
+// Config configures a Service.
+type Config struct {
+	NodeID     uint64
+	Cluster    *kvdv1.ClusterSpec
+	Stores     []origin.Store
+	Namespaces auth.Namespaces
+	Catalogs   *catalog.Store
+	Replicas   Replicas
+	Arena      *arena.Arena
+	Disk       *diskcache.Cache // may be nil if the node has no stores
+	Pieces     *piece.Store
+	Chunks     *chunks.Reader
+	Members    func() ([]*kvdv1.Member, uint64)
+	Limiter    *admission.Limiter
+	// OriginBytes limits the data in flight from all origins.
+	OriginBytes uint64
+	// ReserveBytes limits the local copies that are kept outside the arena.
+	ReserveBytes uint64
+	// FollowsOrigins lets clients have descriptions revalidated.
+	FollowsOrigins bool
+	Logger         *slog.Logger
+	Metrics        prometheus.Registerer
+}
+
+// Service implements kvdv1.CacheServer.
+type Service struct {
+	kvdv1.UnimplementedCacheServer
+	cfg          Config
+	originMemory *origin.Memory
+	metrics      *metrics
+	shares       *slotShares
+	backfill     backfill
+	reserve      reserve
+
+	mu struct {
+		sync.Mutex
+		stores map[uint32]*store // by namespace ID
+	}
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
+	s := &Service{cfg: cfg, originMemory: origin.NewMemory(int64(cfg.OriginBytes)), metrics: newMetrics(cfg.Metrics)}
+	s.shares = &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}}
+	s.reserve.limit = int(cmp.Or(cfg.ReserveBytes, defaultReserveBytes))
+	s.backfill.load = func(key diskcache.Key) {
+		if st := s.openStore(key.Namespace); st != nil {
+			st.fillSpareMemory(key)
+		}
+	}
+	s.mu.stores = map[uint32]*store{}
+	registerDiskMetrics(cfg.Metrics, cfg.Disk)
+	return s
+}
+
+// open authorizes the caller and returns this node's chunk store for a cache namespace.
+func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (*store, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, want, namespace)
+	if err != nil {
+		return nil, err
+	}
+	return s.store(ns)
+}
+
+// store returns this node's chunk store for a cache namespace.
+func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
+	namespace := ns.GetId()
+	if ns.GetOrigin() == "" {
+		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	st := s.mu.stores[namespace]
+	if st == nil {
+		o, err := s.OpenOrigin(ns)
+		if err != nil {
+			return nil, err
+		}
+		counts := s.metrics.forNamespace(ns.GetName())
+		st = &store{
+			namespace: namespace, source: &meteredOrigin{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
+			scope:    layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
+			memory:   s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
+			cluster:  s.cfg.Chunks,
+			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
+		}
+		st.tagged.catalogs = s.cfg.Catalogs
+		st.pieces = s.cfg.Pieces
+		st.info = ns
+		st.hasPredecessors = s.cfg.Chunks.HasPredecessors(ns)
+		st.reserve = &s.reserve
+		s.applyQuota(ns)
+		s.mu.stores[namespace] = st
+	}
+	return st, nil
+}
+
+// Open opens a cache namespace's chunk store, if it can. The namespace is then in use as far as the arena
+// is concerned, until it is dropped.
+func (s *Service) Open(ns *kvdv1.NamespaceInfo) { _, _ = s.store(ns) }
+
+// Table returns the index of the chunks that this node has in memory for a namespace, or nil.
+func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
+	st := s.openStore(namespace)
+	if st == nil {
+		return nil
+	}
+	return st.table()
+}
+
+// openStore returns the chunk store of a namespace, or nil if it is not open.
+func (s *Service) openStore(namespace uint32) *store {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.stores[namespace]
+}
+
+// OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a status
+// error. It performs no I/O.
+func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
+	return s.OpenOriginWith(ns, s.originMemory)
+}
+
+// OpenOriginWith is like OpenOrigin for a connection that does not use the memory of reads.
+func (s *Service) OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
+	open := origin.Open
+	if ns.GetWritable() {
+		open = origin.OpenWritable
+	}
+	o, err := open(s.cfg.Stores, ns.GetOrigin(), memory)
+	if err != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+	}
+	return o, nil
+}
+
+// admit applies admission control to a batch request with the given item count and size in bytes.
+func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), err error) {
+	if items > layout.MaxCacheBatch {
+		return nil, rpcerr.Invalid("cache request has %d items; the limit is %d", items, layout.MaxCacheBatch)
+	}
+	return s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(bytes))
+}
+
+// Reconcile applies the namespaces' storage quotas and frees the chunks of dropped namespaces. Call
+// it periodically.
+func (s *Service) Reconcile(namespaces *meta.Namespaces) {
+	s.reserve.expire()
+	if s.cfg.Disk == nil {
+		return
+	}
+	for id := range s.cfg.Disk.Namespaces() {
+		if ns := namespaces.ByID(id); ns != nil {
+			s.applyQuota(ns)
+		} else if namespaces.Dropped(id) {
+			s.cfg.Disk.DropNamespace(id)
+		}
+	}
+	for _, st := range s.closeDropped(namespaces) {
+		st.keepUnclaimed() // without s.mu, which every request needs, because the arena may have to grow
+	}
+}
+
+// closeDropped closes the stores of dropped namespaces and returns the others.
+func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id, st := range s.mu.stores {
+		if !namespaces.Dropped(id) {
+			open = append(open, st)
+			continue
+		}
+		st.close()
+		st.source.origin.Close()
+		delete(s.mu.stores, id)
+	}
+	return open
+}
+
+// applyQuota limits a namespace's disk tier to this node's share of its storage quota.
+func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
+	members, _ := s.cfg.Members()
+	var own, total float64
+	for _, m := range members {
+		total += float64(m.GetCacheWeight())
+		if m.GetNodeId() == s.cfg.NodeID {
+			own = float64(m.GetCacheWeight())
+		}
+	}
+	quota := float64(ns.GetStorageQuotaBytes())
+	if own > 0 {
+		quota *= own / total
+	}
+	s.cfg.Disk.SetQuota(ns.GetId(), int64(math.Ceil(min(quota, math.MaxInt64/2))))
+}
+
+// ModTime returns the object's modification time in Unix milliseconds, or 0 if the origin reported
+// none that can be stored.
+func ModTime(o origin.Object) int64 {
+	ms := o.ModTime.UnixMilli()
+	if o.ModTime.IsZero() || ms < -layout.MaxModTime || ms > layout.MaxModTime {
+		return 0
+	}
+	return ms
+}
+
+var originReasons = map[error]kvdv1.ErrorDetail_Reason{
+	origin.ErrInvalidKey:    kvdv1.ErrorDetail_REASON_INVALID_KEY,
+	origin.ErrChanged:       kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED,
+	origin.ErrArchived:      kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED,
+	origin.ErrDenied:        kvdv1.ErrorDetail_REASON_ORIGIN_DENIED,
+	origin.ErrFull:          kvdv1.ErrorDetail_REASON_ORIGIN_FULL,
+	origin.ErrMisconfigured: kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
+}
+
+// ToStatus converts an origin error to a status error and returns other errors unchanged.
+func ToStatus(err error) error {
+	if errors.Is(err, origin.ErrUnavailable) {
+		// Requests fail at once during an outage, so prompt retries would keep the nodes busy.
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second, "%v", err)
+	}
+	for class, reason := range originReasons {
+		if errors.Is(err, class) {
+			return rpcerr.New(reason, "%v", err)
+		}
+	}
+	return err
+}
+
+// ItemError converts a status error or an error from an origin.
+func ItemError(err error) *kvdv1.ItemError { return rpcerr.Item(ToStatus(err)) }

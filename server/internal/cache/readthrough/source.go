@@ -1,0 +1,215 @@
+package readthrough
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"iter"
+	"log/slog"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// checkTimeout limits CheckOrigin, so that its error reaches a caller that waits for meta.Timeout.
+const checkTimeout = 4 * time.Second
+
+// checkTime returns how long a new namespace's origin gets. The first write to a store can take long, for
+// example to allocate a volume, so it gets the caller's time, less a second for the answer.
+func checkTime(ctx context.Context, ns *kvdv1.NamespaceInfo) time.Duration {
+	deadline, ok := ctx.Deadline()
+	if !ok || !ns.GetWritable() {
+		return checkTimeout
+	}
+	return max(checkTimeout, time.Until(deadline)-time.Second)
+}
+
+// meteredOrigin is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
+// its own limits and outages.
+type meteredOrigin struct {
+	origin *origin.Origin
+	counts *namespaceMetrics
+	log    *slog.Logger
+}
+
+// reserve waits until the origin may have n more bytes in flight.
+func (s *meteredOrigin) reserve(ctx context.Context, n int) (release func(), err error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	return s.origin.Reserve(ctx, n)
+}
+
+func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	obj, err := s.origin.Stat(ctx, key)
+	return obj, s.noteFailure(ctx, err)
+}
+
+func (s *meteredOrigin) readRange(
+	ctx context.Context, obj origin.Object, off int64, n int, alloc func(origin.Object) []byte,
+) error {
+	defer s.counts.pending.begin(s.counts.name)()
+	start := time.Now()
+	if err := s.origin.ReadRange(ctx, obj, off, n, alloc); err != nil {
+		return s.noteFailure(ctx, err)
+	}
+	s.countRead(start, n)
+	return nil
+}
+
+func (s *meteredOrigin) readFirst(
+	ctx context.Context, key string, n int, alloc func(size int) []byte,
+) (origin.Object, []byte, error) {
+	defer s.counts.pending.begin(s.counts.name)()
+	start := time.Now()
+	obj, data, err := s.origin.ReadFirst(ctx, key, n, alloc)
+	if err != nil {
+		return origin.Object{}, nil, s.noteFailure(ctx, err)
+	}
+	s.countRead(start, len(data))
+	return obj, data, nil
+}
+
+// Scan implements Scanner.
+func (s *meteredOrigin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
+	return s.observe(ctx, s.origin.Scan(ctx, prefix, shallow))
+}
+
+// HasSnapshots implements origin.Snapshotter.
+func (s *meteredOrigin) HasSnapshots() bool { return s.origin.HasSnapshots() }
+
+func (s *meteredOrigin) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return s.observe(ctx, s.origin.List(ctx, prefix, after))
+}
+
+func (s *meteredOrigin) listDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
+	return s.observe(ctx, s.origin.ListDir(ctx, prefix, after))
+}
+
+func (s *meteredOrigin) observe(
+	ctx context.Context, objects iter.Seq2[origin.Object, error],
+) iter.Seq2[origin.Object, error] {
+	return func(yield func(origin.Object, error) bool) {
+		watched := s.counts.pending.watch(s.counts.name, objects)
+		watched(func(o origin.Object, err error) bool { return yield(o, s.noteFailure(ctx, err)) })
+	}
+}
+
+func (s *meteredOrigin) countRead(start time.Time, bytes int) {
+	s.counts.originLatency.Observe(time.Since(start).Seconds())
+	s.counts.originBytes.Add(float64(bytes))
+}
+
+// noteFailure counts and logs err if the origin caused it. It always returns err.
+func (s *meteredOrigin) noteFailure(ctx context.Context, err error) error {
+	if err == nil || ctx.Err() != nil || !origin.IsFault(err) {
+		return err
+	}
+	s.counts.originErrors.Inc()
+	if stack := syncutil.PanicStack(err); stack != "" {
+		s.log.Error("origin request panicked", "err", err, "stack", stack)
+	} else {
+		s.log.Warn("origin request failed", "err", err)
+	}
+	return err
+}
+
+// CheckOrigin returns a status error unless this node can use the origin of a new namespace.
+func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	return s.check(ctx, ns, func(ctx context.Context, o *origin.Origin) error {
+		if ns.GetWritable() {
+			return o.CheckWritable(ctx)
+		}
+		return o.Check(ctx)
+	})
+}
+
+// check calls f with the origin of a new namespace, limits its time, and converts its error to a status error.
+func (s *Service) check(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *origin.Origin) error,
+) error {
+	o, err := s.OpenOrigin(ns)
+	if err != nil {
+		return rpcerr.Invalid("%s", rpcerr.Item(err).GetMessage())
+	}
+	defer o.Close()
+	timeout := checkTime(ctx, ns)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	err = f(ctx, o)
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, origin.ErrRateLimited):
+		// Callers cannot wait that long, but readers do, and then learn of any mistake.
+		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
+		return nil
+	case errors.Is(err, origin.ErrDenied):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "node %d: %v", s.cfg.NodeID, err)
+	case errors.Is(err, origin.ErrFull):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "node %d: %v", s.cfg.NodeID, err)
+	case origin.IsFault(err):
+		// Not REASON_ORIGIN_UNAVAILABLE: callers would retry, and a wrong endpoint looks the same.
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
+		"node %d: origin %s was not listed within %v; check the network or mount between the node and the origin",
+		s.cfg.NodeID, ns.GetOrigin(), timeout.Round(time.Second))
+}
+
+// MarkOrigin makes the place that this node sees the origin of a writable namespace that has just been
+// created. Only one node may call it. It returns a status error.
+func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	o, err := s.OpenOrigin(ns)
+	if err != nil {
+		return err
+	}
+	defer o.Close()
+	// The namespace exists even if the caller has given up.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
+	defer cancel()
+	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
+			"node %d: %v; namespace %s exists but may be unable to upload, so drop it and create it again",
+			s.cfg.NodeID, err, ns.GetName())
+	}
+	return nil
+}
+
+// MarkID returns the ID of the mark in a writable namespace's origin. Hashing keeps the seed secret.
+func (s *Service) MarkID(ns *kvdv1.NamespaceInfo) string {
+	sum := sha256.Sum256(fmt.Append(nil, "mark ", s.cfg.Cluster.GetHashSeed(), ns.GetId()))
+	return fmt.Sprintf("%s-%x", ns.GetName(), sum[:8])
+}
+
+// OriginFaults describes the origins that this node cannot use at present, by namespace.
+func (s *Service) OriginFaults() []*kvdv1.OriginFault {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var faults []*kvdv1.OriginFault
+	for _, st := range s.mu.stores {
+		if f := st.source.origin.Fault(); f != nil {
+			faults = append(faults, &kvdv1.OriginFault{
+				Namespace: st.source.counts.name, Origin: st.source.origin.Name(),
+				Cause: ItemError(f.Err).GetMessage(), DurationMs: uint64(f.Duration.Milliseconds()),
+			})
+		}
+	}
+	slices.SortFunc(faults, func(a, b *kvdv1.OriginFault) int { return cmp.Compare(a.Namespace, b.Namespace) })
+	return faults
+}
+
+// Close closes the origins. Call it when no request or job is running.
+func (s *Service) Close() {
+	s.backfill.close()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, st := range s.mu.stores {
+		st.source.origin.Close()
+	}
+}

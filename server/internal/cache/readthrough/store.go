@@ -1,0 +1,305 @@
+package readthrough
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+// store holds the chunks that this node caches for one namespace.
+type store struct {
+	namespace uint32
+	scope     layout.CacheScope
+	source    *meteredOrigin
+	cluster   *chunks.Reader
+	disk      *diskcache.Cache
+	pieces    *piece.Store
+	memory    *arena.Shard
+	memoryMu  sync.Mutex // serializes writes to the arena
+	backfill  *backfill  // shared by the node's stores
+	counts    *namespaceMetrics
+	log       *slog.Logger
+
+	info            *kvdv1.NamespaceInfo // only its immutable fields are current
+	hasPredecessors bool                 // see chunks.Reader.HasPredecessors
+	predecessors    futility
+	reserve         *reserve // shared by the node's stores
+
+	loads        flights // as the owner
+	relayed      flights // as the relay
+	copies       flights // as neither
+	reading      reading
+	unclaimed    unclaimedChunks
+	firstChunks  sizeEstimator
+	awaitedBytes atomic.Int64 // of the misses whose clients can read slots
+
+	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
+	absent        absentKeys
+	noted         notedAttributes
+	tagged        taggedRevisions
+	versionIDs    versionIDs
+}
+
+// identify derives a chunk's key from a request, so that a client cannot make the node cache one
+// object's bytes under another object's key. It returns false if the request is invalid.
+func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
+	if len(wanted.GetUploadId()) > 0 {
+		return st.identifyWritten(c, wanted)
+	}
+	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}
+	c.index = wanted.GetIndex()
+	m := st.scope.Manifest(wanted.GetKey(), c.object.Version, c.object.Size)
+	if c.index < 0 || c.index >= m.Chunks() || c.object.Version == "" {
+		return false
+	}
+	c.key = layout.MakeCacheKey(m.ID, c.index)
+	c.size = m.ChunkLen(c.index)
+	return true
+}
+
+// locate returns the tier that would serve a chunk.
+func (st *store) locate(c *chunk) kvdv1.Tier {
+	if _, ok := st.memory.Lookup(c.key[:]); ok {
+		return kvdv1.Tier_TIER_MEMORY
+	}
+	if st.disk.Contains(st.diskKey(c)) || (c.written() && st.pieces.Has(st.pieceChunk(c))) {
+		return kvdv1.Tier_TIER_DISK
+	}
+	return kvdv1.Tier_TIER_ORIGIN
+}
+
+// readCached answers for the chunks that are in memory or on disk.
+func (st *store) readCached(ctx context.Context, chunks []*chunk, r *reply) {
+	var staged []stagedRead
+	var reads []func()
+	for _, c := range chunks {
+		if st.readMemory(c, r) {
+			c.result.Tier = kvdv1.Tier_TIER_MEMORY
+			continue
+		}
+		if c.written() {
+			reads = append(reads, func() { st.readHeld(ctx, c, r) })
+			continue
+		}
+		key := st.diskKey(c)
+		if !st.disk.Contains(key) {
+			continue
+		}
+		if st.memory.ShouldLoad(c.key[:], c.size, c.length) {
+			reads = append(reads, func() { st.promote(ctx, c, r) })
+		} else if slot := r.newSlot(diskcache.BufferSize(c.size, c.skip, c.length)); slot != nil {
+			staged = append(staged, stagedRead{c, key, slot})
+		} else {
+			reads = append(reads, func() { st.readInline(ctx, c, r) })
+		}
+	}
+	if len(staged) > 0 {
+		reads = slices.Insert(reads, 0, func() { st.stage(ctx, staged, r) })
+	}
+	parallel(reads, maxDiskReads, func(read func()) { read() })
+}
+
+func (st *store) readMemory(c *chunk, r *reply) bool {
+	switch {
+	case !r.oneSided:
+		_, ok := st.memory.Lookup(c.key[:])
+		return ok && r.deliverInline(c, func(dst []byte) bool { return st.copyFromMemory(c, dst, c.skip) })
+	case r.peer:
+		// With the checksum from the time at which the chunk was stored, the other node need not
+		// understand objects, and caches no damage.
+		at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
+		if ok {
+			r.deliverAddress(c, at)
+			c.result.Checksum = checksum
+		}
+		return ok
+	default:
+		at, ok := st.memory.Lookup(c.key[:])
+		if ok {
+			r.deliverObject(c, at.Place) // the client will report the read
+		}
+		return ok
+	}
+}
+
+// copyFromMemory fills dst with a chunk's bytes at offset off. A damaged chunk is a miss.
+func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
+	found, err := st.memory.ReadAt(c.key[:], c.size, dst, off)
+	if err != nil {
+		st.log.Error("a cached chunk is damaged in memory; check this host's RAM", "key", c.object.Key)
+	}
+	return found
+}
+
+// A stagedRead is a chunk that is to be read from the disk tier into a slot.
+type stagedRead struct {
+	chunk *chunk
+	key   diskcache.Key
+	slot  *buffer
+}
+
+// stage reads chunks into their slots, without verifying them. It takes over the references to those.
+func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
+	reads := make([]diskcache.Read, len(staged))
+	for i, s := range staged {
+		s.slot.retain() // for the drive, which may write to it after ReadMany has given up
+		reads[i] = diskcache.Read{
+			Key:     s.key,
+			Offset:  s.chunk.skip,
+			Length:  s.chunk.length,
+			Buf:     s.slot.data,
+			Release: s.slot.release,
+		}
+	}
+	st.disk.ReadMany(ctx, reads)
+	for i, s := range staged {
+		if !reads[i].Found {
+			s.slot.release()
+			continue
+		}
+		e := reads[i].Extent
+		s.chunk.result.Tier = kvdv1.Tier_TIER_DISK
+		r.deliverSlot(s.chunk,
+			blocks{buf: s.slot, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums})
+	}
+}
+
+// readInline answers with verified bytes from the disk tier.
+func (st *store) readInline(ctx context.Context, c *chunk, r *reply) {
+	if r.deliverInline(c, func(dst []byte) bool { return st.disk.ReadAt(ctx, st.diskKey(c), dst, c.skip) }) {
+		c.result.Tier = kvdv1.Tier_TIER_DISK
+	}
+}
+
+// promote reads a whole chunk from the disk tier and offers it to the arena. It must verify the chunk
+// first, or the arena would give damaged bytes a valid checksum.
+func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
+	buf := newHeapBuffer(c.size)
+	if !st.disk.ReadAt(ctx, st.diskKey(c), buf.data, 0) {
+		buf.release()
+		return
+	}
+	c.result.Tier = kvdv1.Tier_TIER_DISK
+	if at, ok := st.admit(c, buf.data); ok && r.oneSided && !r.peer {
+		buf.release()
+		r.deliverObject(c, at)
+	} else {
+		r.deliver(c, hashChunk(buf, 0, c.size))
+	}
+}
+
+// readOrigin reads neighboring chunks with one request, into a slot if possible, and passes each to
+// use. Their buffer counts toward the origin's share of memory until the last call has returned.
+func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, use func(*chunk, blocks)) error {
+	first := neighbors[0]
+	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
+	release, err := st.source.reserve(ctx, size)
+	if err != nil {
+		return err
+	}
+	defer release()
+	// Slots are scarce, so an origin that is slow to answer must not hold any.
+	var buf *buffer
+	st.backfill.expected.Add(int64(size))
+	alloc := func(o origin.Object) []byte {
+		if first.index == 0 {
+			st.noteAttributes(o)
+		}
+		if buf == nil { // an attempt at the current version may have begun
+			buf = d.newBuffer(size)
+		}
+		return buf.data
+	}
+	err = st.readVersion(ctx, first.object, first.revision, func(o origin.Object) error {
+		return st.source.readRange(ctx, o, first.index*layout.ChunkSize, size, alloc)
+	})
+	st.backfill.expected.Add(-int64(size))
+	if buf != nil {
+		defer buf.release()
+	}
+	if err != nil {
+		return err
+	}
+	for i, c := range neighbors {
+		use(c, hashChunk(buf, i*layout.ChunkSize, c.size))
+	}
+	return nil
+}
+
+// keep offers a whole chunk to both tiers. It does not wait for the disk, and may leave it to the
+// backfill to fill spare memory.
+func (st *store) keep(c *chunk, data []byte) {
+	key := st.diskKey(c)
+	queued := st.disk.Put(key, data)
+	if !queued || !st.memory.HasSpareMemory() || !st.backfill.postpone(key) {
+		st.admit(c, data)
+	}
+}
+
+// fillSpareMemory copies a chunk from the disk tier to the arena, unless that has become full.
+func (st *store) fillSpareMemory(key diskcache.Key) {
+	if _, ok := st.memory.Lookup(key.ID[:]); ok || !st.memory.HasSpareMemory() {
+		return
+	}
+	buf := newHeapBuffer(key.Size)
+	defer buf.release()
+	if st.disk.Peek(context.Background(), key, buf.data) {
+		st.admit(&chunk{key: key.ID}, buf.data)
+	}
+}
+
+// admit tries to cache a verified chunk in memory. The arena's admission policy may reject it.
+func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	at, ok := st.memory.Lookup(c.key[:])
+	if !ok {
+		at, ok = st.memory.Admit(arena.Item{Key: c.key[:], Value: data, Flags: layout.FlagLocal})
+	}
+	return at.Place, ok
+}
+
+// drop removes a chunk from both tiers and the reserve.
+func (st *store) drop(c *chunk) {
+	st.reserve.drop(c.key)
+	st.disk.Delete(st.diskKey(c))
+	st.dropFromMemory(c)
+}
+
+func (st *store) dropFromMemory(c *chunk) {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	st.memory.Delete(c.key[:], layout.StateDeleted)
+}
+
+// table returns the location in the arena of the hash table that indexes the namespace's chunks, or
+// nil if there is no table yet.
+func (st *store) table() *kvdv1.IndexTable {
+	t, _, ok := st.memory.Table()
+	if !ok {
+		return nil
+	}
+	return &kvdv1.IndexTable{
+		TableId:  t.ID,
+		Region:   t.Place.Region,
+		Offset:   t.Place.Offset,
+		Buckets:  t.Buckets,
+		Overflow: t.Overflow,
+	}
+}
+
+func (st *store) close() {
+	st.memoryMu.Lock()
+	defer st.memoryMu.Unlock()
+	st.memory.Drop()
+}

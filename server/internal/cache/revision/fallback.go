@@ -1,0 +1,200 @@
+package revision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	syncInterval = time.Second
+	// copyReadsWindow is how long a namespace counts as being read without a quorum after a client has
+	// asked for its catalog. Such a client asks some node every few seconds.
+	copyReadsWindow = 15 * time.Second
+	// maxPages keeps 16 MiB on each node. Clients spread the pages over the nodes, and cache them too.
+	maxPages = 64
+	// pageTimeout limits the read of a page, which several clients may be waiting for.
+	pageTimeout = 30 * time.Second
+)
+
+// syncCopies keeps this node's copies of the catalogs current until ctx is done.
+func (s *Service) syncCopies(ctx context.Context) {
+	for running := true; running; {
+		var ids []uint32
+		for _, ns := range s.cfg.Namespaces.List() {
+			if ns.GetOrigin() != "" {
+				ids = append(ids, ns.GetId())
+			}
+		}
+		if err := s.cfg.Catalogs.SyncCopies(ctx, ids); err != nil {
+			s.cfg.Logger.Warn("failed to save the copies of catalogs; will retry", "err", err)
+		}
+		running = syncutil.Sleep(ctx, syncInterval)
+	}
+}
+
+// ExchangeCatalogs implements kvdv1.RevisionsServer.
+func (s *Service) ExchangeCatalogs(_ context.Context, req *kvdv1.CatalogCopies) (*kvdv1.CatalogCopies, error) {
+	return s.cfg.Catalogs.Copies.Exchange(req), nil
+}
+
+// GetCatalog implements kvdv1.RevisionsServer.
+func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) (*kvdv1.GetCatalogResponse, error) {
+	ns, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	c, ok := s.cfg.Catalogs.Copies.Get(ns.GetId())
+	if !ok {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"the node has no copy of the catalog of namespace %s; see kvctl cluster health", ns.GetName())
+	}
+	s.copyReads.note(ns.GetName())
+	if c.Head.Edition < req.GetMinEdition() {
+		return &kvdv1.GetCatalogResponse{}, nil
+	}
+	return &kvdv1.GetCatalogResponse{Catalog: c.Catalog}, nil
+}
+
+// ReadWithoutQuorum returns the names of the namespaces whose clients use this node's copy of the catalog.
+func (s *Service) ReadWithoutQuorum() []string { return s.copyReads.recent() }
+
+// copyReads records when a client last asked for each namespace's catalog.
+type copyReads struct {
+	mu   sync.Mutex
+	last map[string]time.Time
+}
+
+func (r *copyReads) note(namespace string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.last == nil {
+		r.last = map[string]time.Time{}
+	}
+	r.last[namespace] = time.Now()
+}
+
+func (r *copyReads) recent() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	maps.DeleteFunc(r.last, func(_ string, last time.Time) bool { return time.Since(last) > copyReadsWindow })
+	return slices.Sorted(maps.Keys(r.last))
+}
+
+// ReadIndex implements kvdv1.RevisionsServer.
+func (s *Service) ReadIndex(req *kvdv1.ReadIndexRequest, stream kvdv1.Revisions_ReadIndexServer) error {
+	ctx := stream.Context()
+	if _, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId()); err != nil {
+		return err
+	}
+	offset := req.GetOffset() % layout.IndexPageSize
+	if req.GetOffset() < 0 || req.GetLength() < 0 || req.GetLength() > layout.IndexPageSize-offset {
+		return rpcerr.Invalid("a range of an index must lie within one page of %d bytes", layout.IndexPageSize)
+	}
+	id := pageID{req.GetNamespaceId(), req.GetIndex(), req.GetOffset() - offset}
+	var p *page
+	var err error
+	readthrough.WithHeartbeats(stream, nil, func() { p, err = s.pages.get(ctx, id, s.readPage) })
+	if err == nil && offset+req.GetLength() > int64(len(p.data)) {
+		err = fmt.Errorf("%w: it is too short", index.ErrDamaged)
+	}
+	switch {
+	case errors.Is(err, index.ErrDamaged):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX, "%v", err)
+	case err != nil: // another node may reach a replica or the bucket
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"read an index: %s; start a server that has a replica, or see kvctl cluster health", rpcerr.Item(err).GetMessage())
+	}
+	return stream.Send(&kvdv1.ReadIndexResponse{Done: true, Size: p.indexSize, Data: p.data[offset:][:req.GetLength()]})
+}
+
+func (s *Service) readPage(id pageID) (*page, error) {
+	ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), pageTimeout)
+	defer cancel()
+	file := s.cfg.Catalogs.OpenIndex(id.namespace, id.index)
+	size, err := file.Size(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if id.offset >= size {
+		return nil, fmt.Errorf("%w: it is too short", index.ErrDamaged)
+	}
+	p := &page{id: id, indexSize: size, data: make([]byte, min(size-id.offset, layout.IndexPageSize))}
+	return p, file.Read(ctx, []index.Read{{Offset: id.offset, Dst: p.data}})
+}
+
+type pageID struct {
+	namespace uint32
+	index     uint64
+	offset    int64
+}
+
+// A page is an immutable part of an index.
+type page struct {
+	id        pageID
+	indexSize int64
+	data      []byte
+}
+
+// indexPages caches the pages that were used last. The zero value is ready to use.
+type indexPages struct {
+	loading singleflight.Group
+
+	mu     sync.Mutex
+	recent []*page // least recently used first
+}
+
+// get returns a page. Concurrent callers share one call of load.
+func (c *indexPages) get(ctx context.Context, id pageID, load func(pageID) (*page, error)) (*page, error) {
+	if p := c.find(id); p != nil {
+		return p, nil
+	}
+	loaded := c.loading.DoChan(fmt.Sprint(id), func() (any, error) {
+		p, err := load(id)
+		if err == nil {
+			c.add(p)
+		}
+		return p, err
+	})
+	select {
+	case r := <-loaded:
+		return r.Val.(*page), r.Err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func (c *indexPages) find(id pageID) *page {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	i := slices.IndexFunc(c.recent, func(p *page) bool { return p.id == id })
+	if i < 0 {
+		return nil
+	}
+	p := c.recent[i]
+	c.recent = append(slices.Delete(c.recent, i, i+1), p)
+	return p
+}
+
+func (c *indexPages) add(p *page) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.recent) == maxPages {
+		c.recent = slices.Delete(c.recent, 0, 1)
+	}
+	c.recent = append(c.recent, p)
+}

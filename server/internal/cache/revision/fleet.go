@@ -1,0 +1,164 @@
+package revision
+
+import (
+	"context"
+	"iter"
+	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const requestsPerNode = 4
+
+// object is a listed object whose chunks are being processed.
+type object struct {
+	index.Entry
+	pending int64 // chunks
+	failed  bool
+}
+
+// chunk is one chunk of an object, and the outcome of the latest request for it.
+type chunk struct {
+	chunks.Chunk
+	object *object
+	size   int64
+}
+
+// requests returns the requests for some chunks.
+func requests(batch []*chunk) []*chunks.Chunk {
+	all := make([]*chunks.Chunk, len(batch))
+	for i, c := range batch {
+		all[i] = &c.Chunk
+	}
+	return all
+}
+
+// fleet divides the chunks of a job into requests to the nodes. It is safe for concurrent use.
+type fleet struct {
+	reader    *chunks.Reader
+	namespace uint32
+	revision  string
+
+	fetches atomic.Int64 // chunks read from the origin
+}
+
+// newFleet returns the fleet of a run that has opened its revision.
+func (s *Service) newFleet(r *run) *fleet {
+	return &fleet{reader: s.cfg.Chunks, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
+}
+
+func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.reader.Nodes()), 1) }
+
+func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
+	return func(yield func(*chunk, error) bool) {
+		for e, err := range view.All(ctx) {
+			if err == nil {
+				err = ctx.Err()
+			}
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			m := layout.Manifest{Size: e.Size, ChunkSize: layout.ChunkSize}
+			o := &object{Entry: e, pending: m.Chunks()}
+			source := origin.Object{Key: e.Key, Size: e.Size, Version: e.Version}
+			for i := range m.Chunks() {
+				c := &chunk{
+					Chunk:  chunks.Chunk{Object: source, Index: i},
+					object: o,
+					size:   int64(m.ChunkLen(i)),
+				}
+				if !yield(c, nil) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// batch holds chunks for one request.
+type batch struct {
+	chunks   []*chunk
+	bytes    int64
+	keyBytes int
+}
+
+// maxKeyBytes keeps a request within the size limit of a gRPC message.
+const maxKeyBytes = 256 << 10
+
+func (b *batch) fits(c *chunk, maxBytes int64) bool {
+	return len(b.chunks) == 0 ||
+		(len(b.chunks) < layout.MaxCacheBatch && c.size <= maxBytes-b.bytes && b.keyBytes < maxKeyBytes)
+}
+
+func (b *batch) add(c *chunk) {
+	b.chunks = append(b.chunks, c)
+	b.bytes += c.size
+	b.keyBytes += len(c.object.Key) + len(c.object.Version)
+}
+
+// sendToOwners sends every chunk of the view to its owner, in key order and in batches of at most
+// maxBytes. It passes the finished batches to done, concurrently, and stops if that fails.
+func (f *fleet) sendToOwners(
+	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64,
+	done func(context.Context, []*chunk) error,
+) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(f.parallelism())
+	flush := func(b *batch) {
+		chunks := b.chunks
+		*b = batch{}
+		group.Go(func() error {
+			if err := f.deliver(ctx, mode, chunks); err != nil {
+				return err
+			}
+			return done(ctx, chunks)
+		})
+	}
+	nodes := f.reader.Nodes()
+	open := map[uint64]*batch{}
+	for c, err := range chunksOf(ctx, view) {
+		if err != nil {
+			group.Go(func() error { return err })
+			break
+		}
+		node := f.reader.Owner(nodes, f.namespace, c.Object.Key, c.Index)
+		if open[node] == nil {
+			open[node] = &batch{}
+		}
+		if !open[node].fits(c, maxBytes) {
+			flush(open[node])
+		}
+		open[node].add(c)
+	}
+	for _, b := range open {
+		flush(b)
+	}
+	return group.Wait()
+}
+
+// dropEverywhere removes the view's chunks from all nodes.
+func (f *fleet) dropEverywhere(ctx context.Context, view index.View) error {
+	var b batch
+	flush := func() {
+		f.reader.Drop(ctx, f.namespace, requests(b.chunks))
+		b = batch{}
+	}
+	for c, err := range chunksOf(ctx, view) {
+		if err != nil {
+			return err
+		}
+		if !b.fits(c, layout.MaxCacheBatch*layout.ChunkSize) {
+			flush()
+		}
+		b.add(c)
+	}
+	flush()
+	return ctx.Err()
+}

@@ -1,0 +1,353 @@
+package revision
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// sortMemory is the size of the entries that a job sorts in memory.
+const sortMemory = 8 << 20
+
+// list lists the origin into a local index, and then publishes it.
+func (s *Service) list(ctx context.Context, r *run) error {
+	slots := s.listingSlots(listingQueue{r.ns.GetId(), r.job.Kind})
+	if err := slots.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer slots.Release(1)
+	scratch, err := os.CreateTemp(s.cfg.ScratchDir, "listing-")
+	if err != nil {
+		return scratchError(err)
+	}
+	defer scratch.Close()
+	if err := os.Remove(scratch.Name()); err != nil { // so that a crash leaves nothing behind
+		return scratchError(err)
+	}
+	built, err := s.build(ctx, r, scratch)
+	if err != nil {
+		return err
+	}
+	p := &publication{
+		run:      r,
+		store:    s.cfg.Catalogs,
+		built:    built,
+		indexes:  newIndexes(s.cfg.Catalogs, r.ns),
+		readable: map[uint64]bool{},
+	}
+	p.indexes.add(r.job.Attempt, index.Section(built))
+	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
+		revision, parts, err := p.prepare(ctx, c)
+		// Otherwise the revision answers for the prefix, and what nodes know of its keys is not used.
+		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (revision == nil || s.cfg.FollowsOrigins) {
+			c.Invalidate()
+		}
+		if revision == nil {
+			return err
+		}
+		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
+		c.Collect(s.cfg.Clock.Now())
+		return c.CheckSize()
+	})
+}
+
+// A listingQueue names the jobs that wait for each other. Namespaces do not, because an origin may hang.
+// Refreshes do not wait for first listings, which any reader can start.
+type listingQueue struct {
+	namespace uint32
+	kind      kvdv1.Job_Kind
+}
+
+func (s *Service) listingSlots(q listingQueue) *semaphore.Weighted {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.listings[q] == nil {
+		s.mu.listings[q] = semaphore.NewWeighted(maxListings)
+	}
+	return s.mu.listings[q]
+}
+
+func scratchError(err error) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
+		"sort the listing: %v; check the volume of the node's disk cache", err)
+}
+
+func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io.SectionReader, error) {
+	source, err := s.cfg.Cache.Origin(r.ns)
+	if err != nil {
+		return nil, err
+	}
+	sorter := index.NewSorter(scratch, sortMemory)
+	// Wait out an outage for as long as it would take to list everything again. Then the client
+	// tries another node. A rate limit gets longer, because starting again would only use it up again.
+	start := time.Now()
+	var invested atomic.Int64
+	ctx = origin.WithPatience(ctx, func(failing time.Duration, err error) bool {
+		if errors.Is(err, origin.ErrRateLimited) {
+			return failing < maxOutage
+		}
+		return failing < min(time.Duration(invested.Load()), maxOutage)
+	})
+	visit := func(objects []origin.Object) error {
+		invested.Store(int64(time.Since(start)))
+		var listed index.Summary
+		for _, o := range objects {
+			if o.Err != nil {
+				r.note(func(p *kvdv1.JobProgress) {
+					p.Skipped++
+					p.SkippedExample = shorten(o.Err.Error())
+				})
+				continue
+			}
+			e := index.Entry{Key: o.Key, Size: o.Size, ModTime: readthrough.ModTime(o), Version: o.Version}
+			if err := sorter.Add(e); err != nil {
+				return scratchError(err)
+			}
+			if !e.IsMarker() {
+				listed.Objects++
+				listed.Bytes += o.Size
+			}
+		}
+		r.note(func(p *kvdv1.JobProgress) {
+			p.Objects += listed.Objects
+			p.Bytes += listed.Bytes
+		})
+		return nil
+	}
+	// The sorter drops repeated keys, so only the counts start again.
+	restart := func() { r.note((*kvdv1.JobProgress).Reset) }
+	if err := walk(ctx, source, string(r.job.Prefix), visit, restart); err != nil {
+		return nil, err
+	}
+	built, err := sorter.Finish(ctx)
+	if err != nil {
+		return nil, scratchError(err)
+	}
+	return built, nil
+}
+
+// publication adds a finished listing to a catalog. It may have to do so several times, as other
+// jobs change the catalog, so it remembers the results of the steps whose cost depends on the size
+// of the listing.
+type publication struct {
+	run     *run
+	store   *catalog.Store
+	built   *io.SectionReader
+	indexes *indexes
+
+	compared bool
+	uploaded bool
+	readable map[uint64]bool // by index
+}
+
+// prepare updates the listings in c and returns the revision to publish, or nil if there is none.
+func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Revision, []*kvdv1.IndexPart, error) {
+	job := p.run.job
+	p.run.note(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
+	listed, err := p.indexes.summarize(ctx, &kvdv1.IndexPart{Index: job.Attempt})
+	if err != nil {
+		return nil, nil, err
+	}
+	current := c.PartsOf(c.Current())
+	// A writable origin usually starts empty, and knowing that lets clients work while it is down.
+	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && p.run.ns.GetWritable()
+	if listed.Objects == 0 && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
+		return nil, nil, nil // the dataset may not have been uploaded yet
+	}
+	finished := &kvdv1.Listing{
+		Prefix:        job.Prefix,
+		Order:         job.Order,
+		StartedUnixMs: job.StartedUnixMs,
+		Skipped:       p.run.snapshot().Skipped,
+		Watermark:     job.Watermark,
+	}
+	listings, parts := c.Overlay(finished, job.Attempt, job.Kind == kvdv1.Job_KIND_REFRESH)
+	limit := catalog.MaxFirstListedParts
+	if job.Kind == kvdv1.Job_KIND_REFRESH {
+		limit = catalog.MaxParts
+	}
+	if max(len(listings), len(parts)) > limit {
+		return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"the namespace has reached its limit of %d separately "+
+				"listed prefixes; run kvctl refresh on a prefix that contains several of them", limit)
+	}
+	if err := p.compare(ctx, current, parts); err != nil {
+		return nil, nil, err
+	}
+	if err := p.indexes.complete(ctx, parts); err != nil {
+		return nil, nil, err
+	}
+	revision, err := p.indexes.identify(ctx, parts)
+	if err != nil {
+		return nil, nil, err
+	}
+	parts, err = p.reuseOrUpload(ctx, c.PartsOf(c.Revision(revision.Id)), parts)
+	if err != nil {
+		return nil, nil, err
+	}
+	c.Listings = listings
+	p.run.note(func(progress *kvdv1.JobProgress) {
+		progress.Revision = revision.Id
+		progress.Objects = listed.Objects
+		progress.Bytes = listed.Bytes
+	})
+	return revision, parts, nil
+}
+
+// compare counts the changes, and rejects a refresh that removes most objects.
+func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) error {
+	if p.compared {
+		return nil
+	}
+	prefix := p.run.job.Prefix
+	before := p.indexes.view(from).Prefix(string(prefix))
+	after := p.indexes.view(to).Prefix(string(prefix))
+	n, err := countChanges(ctx, before, after)
+	if errors.Is(err, index.ErrDamaged) {
+		// A refresh is the remedy for a damaged index, so make do with the recorded totals.
+		n, err = countChanges(ctx, index.View{}, after)
+		for _, root := range catalog.Roots(from) {
+			if bytes.HasPrefix(root.Prefix, prefix) {
+				n.before += root.Objects
+			}
+		}
+		n.removed = max(n.before-n.added, 0)
+		n.added = max(n.added-n.before, 0)
+	}
+	if err != nil {
+		return err
+	}
+	p.run.note(func(progress *kvdv1.JobProgress) {
+		progress.Added = n.added
+		progress.Changed = n.changed
+		progress.Removed = n.removed
+	})
+	if 2*n.removed > n.before && p.run.ns.GetWritable() {
+		deleted, err := p.countDeleted(ctx, before, after)
+		if err != nil && !errors.Is(err, index.ErrDamaged) {
+			return err
+		}
+		n.removed -= deleted
+		n.before -= deleted
+	}
+	if 2*n.removed > n.before && !p.run.job.Force {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_MASS_REMOVAL,
+			"the origin no longer has %d of the %d objects with prefix %q; "+
+				"check that it is complete and mounted, or run kvctl refresh --force", n.removed, n.before, prefix)
+	}
+	p.compared = true
+	return nil
+}
+
+// countDeleted counts the removed objects that were deleted through the namespace. They are no sign of a
+// missing mount.
+func (p *publication) countDeleted(ctx context.Context, before, after index.View) (n int64, err error) {
+	for change, err := range index.Diff(ctx, before, after) {
+		if err != nil {
+			return n, err
+		}
+		if change.New.Key != "" {
+			continue
+		}
+		deleted, err := p.store.Deleted(ctx, p.run.ns.GetId(), change.Old.Key)
+		if err != nil {
+			return n, err
+		}
+		if deleted {
+			n++
+		}
+	}
+	return n, nil
+}
+
+// changes holds numbers of objects.
+type changes struct{ before, added, changed, removed int64 }
+
+func countChanges(ctx context.Context, before, after index.View) (changes, error) {
+	old, err := before.Array(ctx)
+	if err != nil {
+		return changes{}, err
+	}
+	if old.Summary.Objects == 0 {
+		all, err := after.Array(ctx)
+		return changes{added: all.Summary.Objects}, err
+	}
+	n := changes{before: old.Summary.Objects}
+	for change, err := range index.Diff(ctx, before, after) {
+		switch {
+		case err != nil:
+			return changes{}, err
+		case change.Old.Key == "":
+			n.added++
+		case change.New.Key == "":
+			n.removed++
+		default:
+			n.changed++
+		}
+	}
+	return n, nil
+}
+
+// reuseOrUpload returns the parts under which to publish a revision. If the revision exists, it keeps
+// its parts unless they are damaged, or so many that they would soon prevent further listings.
+func (p *publication) reuseOrUpload(
+	ctx context.Context, existing, fresh []*kvdv1.IndexPart,
+) ([]*kvdv1.IndexPart, error) {
+	if len(existing) > 0 && len(existing) <= max(len(fresh), catalog.MaxParts/2) {
+		readable, err := p.verify(ctx, existing)
+		if err != nil || readable {
+			return existing, err
+		}
+	}
+	id := p.run.job.Attempt
+	if !p.uploaded && slices.ContainsFunc(fresh, func(part *kvdv1.IndexPart) bool { return part.Index == id }) {
+		if err := p.store.PutIndex(ctx, p.run.ns.GetId(), id, p.built); err != nil {
+			return nil, err
+		}
+		p.uploaded = true
+	}
+	return fresh, nil
+}
+
+func readAll(ctx context.Context, view index.View) error {
+	for _, err := range view.All(ctx) {
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// verify reports whether all entries of the parts that have the job's prefix can be read.
+func (p *publication) verify(ctx context.Context, parts []*kvdv1.IndexPart) (bool, error) {
+	for _, part := range parts {
+		if _, known := p.readable[part.Index]; !known {
+			view := p.indexes.view([]*kvdv1.IndexPart{part}).Prefix(string(p.run.job.Prefix))
+			err := readAll(ctx, view)
+			if err != nil && !errors.Is(err, index.ErrDamaged) {
+				return false, fmt.Errorf("check the previous index: %w", err)
+			}
+			p.readable[part.Index] = err == nil
+		}
+		if !p.readable[part.Index] {
+			return false, nil
+		}
+	}
+	return true, nil
+}

@@ -1,0 +1,54 @@
+package revision
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+const (
+	// maxOutage is how long a job waits for an origin that is unavailable.
+	maxOutage = 10 * time.Minute
+	// maxRounds is how often a chunk is requested from all nodes while other chunks are being fetched.
+	maxRounds = 5
+)
+
+func originUnavailable(c *chunk) bool {
+	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
+}
+
+// deliver sets the chunks' outcomes. It waits out an outage of the origin, unless that lasts too long.
+func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
+	lastFetch := time.Now()
+	fetches := f.fetches.Load()
+	delays := backoff.Backoff{Min: time.Second, Max: 10 * time.Second}
+	for rounds := 0; rounds < maxRounds; {
+		if err := f.reader.Maintain(ctx, f.namespace, f.revision, mode, requests(chunks)); err != nil {
+			return err
+		}
+		for _, c := range chunks {
+			if c.Err == nil && c.Tier == kvdv1.Tier_TIER_ORIGIN {
+				f.fetches.Add(1)
+			}
+		}
+		chunks = slices.DeleteFunc(slices.Clone(chunks), func(c *chunk) bool { return !originUnavailable(c) })
+		if len(chunks) == 0 {
+			break
+		}
+		if n := f.fetches.Load(); n != fetches {
+			fetches = n
+			lastFetch = time.Now()
+			delays.Reset()
+			rounds++
+		} else if time.Since(lastFetch) > maxOutage {
+			return chunks[0].Err
+		}
+		syncutil.Sleep(ctx, delays.Next())
+	}
+	return nil
+}

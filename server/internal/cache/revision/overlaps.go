@@ -1,0 +1,56 @@
+package revision
+
+import (
+	"context"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// FindOverlaps implements kvdv1.RevisionsServer. It includes namespaces that the caller may not use, so that
+// a refresh fails instead of leaving them stale. Opening their URLs reveals their names anyway.
+func (s *Service) FindOverlaps(
+	ctx context.Context, req *kvdv1.FindOverlapsRequest,
+) (*kvdv1.FindOverlapsResponse, error) {
+	ns, err := s.authorize(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	all, err := s.cfg.Directory.ListNamespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvdv1.FindOverlapsResponse{}
+	for _, other := range all {
+		if other.GetId() == ns.GetId() || other.GetOrigin() == "" || other.GetWritable() {
+			continue
+		}
+		prefix, overlaps := origin.Intersect(s.cfg.Stores, ns.GetOrigin(), string(req.GetPrefix()), other.GetOrigin())
+		if !overlaps {
+			continue
+		}
+		resp.Overlaps = append(resp.Overlaps, &kvdv1.Overlap{
+			NamespaceId: other.GetId(),
+			Namespace:   other.GetName(),
+			Url:         origin.URL(s.cfg.Stores, other.GetOrigin()),
+			Prefix:      []byte(prefix),
+			HasRevision: s.hasRevision(ctx, other, req.GetRevision()),
+		})
+	}
+	return resp, nil
+}
+
+// hasRevision reports whether the caller can read a revision with the given ID or tag in a namespace.
+func (s *Service) hasRevision(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) bool {
+	if name == "" || !auth.FromContext(ctx).Allows(meta.RightRead, ns.GetName()) {
+		return false
+	}
+	c, ok := s.cfg.Catalogs.Copies.Get(ns.GetId())
+	if !ok {
+		return false
+	}
+	_, err := c.Resolve(name)
+	return err == nil
+}

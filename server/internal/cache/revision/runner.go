@@ -1,0 +1,355 @@
+package revision
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/storage/index"
+)
+
+const (
+	heartbeatInterval = time.Second
+	// maxRunningJobs limits the jobs that clients can have running in one namespace. Those that need
+	// write permission are counted separately, so that readers cannot prevent them.
+	maxRunningJobs = 64
+	// maxFinishedJobs is the number of finished jobs whose outcome a catalog keeps.
+	maxFinishedJobs = 64
+	maxErrorBytes   = 1024
+)
+
+// errReplaced means that a job was canceled, or that another node has taken it over.
+var errReplaced = errors.New("the job no longer runs on this node")
+
+func newID() uint64 { return rand.Uint64() | 1 }
+
+// await starts a job, or joins an equivalent one, and returns it once it has finished. It passes
+// the job's intermediate states to report.
+func (s *Service) await(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job, report func(*kvdv1.Job),
+) (*kvdv1.Job, error) {
+	j, err := s.start(ctx, ns, want)
+	for err == nil && j.FinishedUnixMs == 0 {
+		report(j)
+		select {
+		case <-s.finished(j.Attempt):
+		case <-time.After(reportInterval):
+		case <-ctx.Done():
+			return nil, rpcerr.ErrShuttingDown
+		}
+		c, err := s.cfg.Catalogs.Read(ctx, ns.GetId())
+		if err != nil {
+			return nil, err
+		}
+		j = c.Job(j.Id)
+		if j == nil {
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+				"the job has ended, but its outcome is no longer recorded; retry")
+		}
+	}
+	return j, err
+}
+
+// finished returns a channel that is closed when an attempt on this node ends, or nil if this node
+// is not running it.
+func (s *Service) finished(attempt uint64) <-chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if r := s.mu.runs[attempt]; r != nil {
+		return r.done
+	}
+	return nil
+}
+
+// start records a job and runs it on this node, unless an existing one serves the request.
+func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job) (*kvdv1.Job, error) {
+	source, err := s.cfg.Cache.Origin(ns)
+	if err != nil {
+		return nil, err
+	}
+	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
+	if lists && source.HasSnapshots() {
+		want = proto.CloneOf(want)
+		want.Prefix = nil // see invariant 4
+	}
+	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
+	if err != nil {
+		return nil, err
+	}
+	attempt := newID()
+	var j *kvdv1.Job
+	// Once the job is recorded it must be launched, even if its client has gone.
+	_, err = s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
+		j = s.existing(c, want)
+		if j != nil {
+			return nil
+		}
+		rivals := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
+		if len(rivals) >= maxRunningJobs {
+			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
+				"namespace %s is running its limit of %d jobs; see kvctl jobs", ns.GetName(), maxRunningJobs)
+		}
+		j = s.add(c, want, attempt, watermark)
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	if j.Attempt == attempt {
+		s.launch(ns, j)
+	}
+	return j, nil
+}
+
+// existing returns a job that makes a new one unnecessary, or nil. A refresh or eviction always
+// needs its own, because it must take effect after it was requested.
+func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
+	if j := c.Job(want.Id); j != nil {
+		return j
+	}
+	if want.Kind == kvdv1.Job_KIND_REFRESH || want.Kind == kvdv1.Job_KIND_EVICT {
+		return nil
+	}
+	if want.Kind == kvdv1.Job_KIND_LIST && catalog.Longest(c.Listings, want.Prefix) != nil {
+		now := s.cfg.Clock.Now().UnixMilli()
+		return &kvdv1.Job{
+			Id:             want.Id,
+			Kind:           want.Kind,
+			Prefix:         want.Prefix,
+			StartedUnixMs:  now,
+			FinishedUnixMs: now,
+			Progress:       &kvdv1.JobProgress{Revision: c.Head.Revision},
+		}
+	}
+	for _, j := range c.Running() {
+		sameRevision := cmp.Or(warmedRevision(j), c.Head.Revision) == cmp.Or(warmedRevision(want), c.Head.Revision)
+		same := j.Kind == want.Kind && j.BytesPerSecond == want.BytesPerSecond && sameRevision
+		lists := j.Kind == kvdv1.Job_KIND_REFRESH && want.Kind == kvdv1.Job_KIND_LIST
+		if (same || lists) && bytes.Equal(j.Prefix, want.Prefix) {
+			return j
+		}
+	}
+	return nil
+}
+
+// add records a job that this node will run.
+func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uint64) *kvdv1.Job {
+	j := &kvdv1.Job{
+		Id:             want.Id,
+		Kind:           want.Kind,
+		Prefix:         want.Prefix,
+		Force:          want.Force,
+		BytesPerSecond: want.BytesPerSecond,
+		Order:          c.Next(),
+		Node:           s.cfg.NodeID,
+		Attempt:        attempt,
+		Watermark:      watermark,
+		StartedUnixMs:  s.cfg.Clock.Now().UnixMilli(),
+	}
+	if revision := warmedRevision(want); revision != "" {
+		j.Progress = &kvdv1.JobProgress{Revision: revision}
+	}
+	c.Jobs = append(c.Jobs, j)
+	return j
+}
+
+// end records the outcome of a job, and forgets the jobs that finished longest ago.
+func (s *Service) end(c catalog.Catalog, j *kvdv1.Job, err error) {
+	j.FinishedUnixMs = s.cfg.Clock.Now().UnixMilli()
+	if err != nil {
+		j.Error = jobError(err)
+	}
+	c.Jobs = slices.DeleteFunc(c.Jobs, func(other *kvdv1.Job) bool { return other == j })
+	excess := len(c.Jobs) - len(c.Running()) + 1 - maxFinishedJobs
+	c.Jobs = slices.DeleteFunc(c.Jobs, func(other *kvdv1.Job) bool {
+		if other.FinishedUnixMs == 0 {
+			return false
+		}
+		excess--
+		return excess >= 0
+	})
+	c.Jobs = append(c.Jobs, j)
+}
+
+func jobError(err error) *kvdv1.ItemError {
+	if errors.Is(err, index.ErrDamaged) {
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX,
+			"%v; run kvctl refresh on the outermost listed prefix, which kvctl revisions shows", err)
+	}
+	item := readthrough.ItemError(err)
+	item.Message = shorten(item.Message)
+	return item
+}
+
+// shorten limits the size of a message that is stored in a catalog.
+func shorten(message string) string {
+	return string(bytes.ToValidUTF8([]byte(message[:min(len(message), maxErrorBytes)]), nil))
+}
+
+// run is one attempt at a job.
+type run struct {
+	ns   *kvdv1.NamespaceInfo
+	job  *kvdv1.Job // as it was when the attempt began
+	stop context.CancelFunc
+	done chan struct{}
+
+	mu       sync.Mutex
+	progress *kvdv1.JobProgress
+}
+
+// note changes the run's progress.
+func (r *run) note(change func(*kvdv1.JobProgress)) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	change(r.progress)
+}
+
+func (r *run) snapshot() *kvdv1.JobProgress {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return proto.CloneOf(r.progress)
+}
+
+// claim returns the run's job in c, or errReplaced.
+func (r *run) claim(c catalog.Catalog) (*kvdv1.Job, error) {
+	j := c.Job(r.job.Id)
+	if j.GetAttempt() != r.job.Attempt || j.FinishedUnixMs != 0 {
+		return nil, errReplaced
+	}
+	return j, nil
+}
+
+// launch runs a job that the catalog assigns to this node. If the node stops first, the job stays
+// in the catalog for another node to take over.
+func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.stopped {
+		return
+	}
+	ctx, stop := context.WithCancel(s.cfg.Life.Context())
+	r := &run{ns: ns, job: proto.CloneOf(j), stop: stop, done: make(chan struct{}), progress: &kvdv1.JobProgress{}}
+	r.progress.Revision = warmedRevision(j)
+	s.mu.runs[j.Attempt] = r
+	s.running.Go(func() {
+		defer stop()
+		s.execute(ctx, r)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.mu.runs, r.job.Attempt)
+		close(r.done)
+	})
+}
+
+func (s *Service) execute(ctx context.Context, r *run) {
+	err := syncutil.Catch(func() error { return s.perform(ctx, r) })
+	if err == nil || errors.Is(err, errReplaced) || ctx.Err() != nil {
+		return
+	}
+	log := s.cfg.Logger.With("namespace", r.ns.GetName(), "kind", r.job.Kind, "prefix", string(r.job.Prefix))
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_READY {
+		log.Warn("job lost contact with a shard; it will be restarted", "err", err)
+		return
+	}
+	if stack := syncutil.PanicStack(err); stack != "" {
+		log = log.With("stack", stack)
+	}
+	log.Warn("job failed", "err", err)
+	_ = s.finish(ctx, r, err, nil) // if this fails, the job is restarted
+}
+
+func (s *Service) perform(ctx context.Context, r *run) error {
+	switch r.job.Kind {
+	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_REFRESH:
+		return s.list(ctx, r)
+	case kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
+		return s.warm(ctx, r)
+	case kvdv1.Job_KIND_EVICT:
+		return s.evict(ctx, r)
+	default:
+		return rpcerr.Invalid("node %d does not know jobs of kind %d; upgrade it", s.cfg.NodeID, r.job.Kind)
+	}
+}
+
+// sendHeartbeats shows that this node's runs are alive, until ctx is done. The runs of a namespace share
+// one update. With one each, many jobs would keep each other from changing the catalog, and so from ending.
+func (s *Service) sendHeartbeats(ctx context.Context) {
+	for syncutil.Sleep(ctx, heartbeatInterval) {
+		var wg sync.WaitGroup
+		for namespace, runs := range s.runsByNamespace() {
+			wg.Go(func() {
+				for _, r := range s.beat(ctx, namespace, runs) {
+					r.stop()
+				}
+			})
+		}
+		wg.Wait()
+	}
+}
+
+func (s *Service) runsByNamespace() map[uint32][]*run {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	runs := map[uint32][]*run{}
+	for _, r := range s.mu.runs {
+		runs[r.ns.GetId()] = append(runs[r.ns.GetId()], r)
+	}
+	return runs
+}
+
+// beat records a heartbeat and the progress of each run, and returns those that must stop.
+func (s *Service) beat(ctx context.Context, namespace uint32, runs []*run) (obsolete []*run) {
+	if s.cfg.Namespaces.Dropped(namespace) {
+		return runs
+	}
+	// If the update fails, the next one makes up for it.
+	_, _ = s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
+		obsolete = nil
+		for _, r := range runs {
+			j, err := r.claim(c)
+			if err != nil {
+				obsolete = append(obsolete, r)
+				continue
+			}
+			j.Heartbeats++
+			j.Progress = r.snapshot()
+		}
+		return nil
+	})
+	return obsolete
+}
+
+// finish ends the run's job with the given outcome. If effect is not nil, it is applied in the same
+// update.
+func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func(catalog.Catalog) error) error {
+	_, err := s.cfg.Catalogs.Update(ctx, r.ns.GetId(), func(c catalog.Catalog) error {
+		j, err := r.claim(c)
+		if err != nil {
+			return err
+		}
+		if effect != nil {
+			if err := effect(c); err != nil {
+				return err
+			}
+		}
+		j.Progress = r.snapshot()
+		s.end(c, j, outcome)
+		if outcome != nil && j.Kind == kvdv1.Job_KIND_REFRESH {
+			c.NoteFailedRefresh(j)
+		}
+		return nil
+	})
+	return err
+}

@@ -1,0 +1,302 @@
+// Package revision runs the jobs of cache namespaces, which list the origin, publish revisions and
+// warm the cache, and serves the requests that change a catalog.
+//
+// A job is recorded in the catalog and runs on the node that received it (runner.go). That node
+// records a heartbeat with the job's progress every second. The leader of the catalog's shard takes
+// over jobs whose heartbeats stop, and starts periodic refreshes (supervisor.go). Clients that find no
+// quorum get catalogs and indexes from any node (fallback.go).
+//
+// # Invariants
+//
+//  1. Only a job changes the head's revision, and it does so in the update that ends the job. Reads
+//     never do.
+//  2. That update first checks that the job is still running under the node's attempt, so a node
+//     that has been replaced publishes nothing.
+//  3. No job restarts or waits for another listing; catalog.Catalog.Overlay decides which one wins.
+//  4. An origin with snapshots is only listed as a whole, so each revision is of one snapshot.
+package revision
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/sync/semaphore"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// maxListings limits the jobs of a listingQueue that a node works on at once, and thus their memory.
+	maxListings = 4
+	// reportInterval is how often RunJob reports to its client, which takes silence for a failure.
+	reportInterval = 250 * time.Millisecond
+	// tagTimeout is how long a client waits for a node that is silent.
+	tagTimeout = 4 * time.Second
+)
+
+// Cache gives access to origins. readthrough.Service implements it.
+type Cache interface {
+	Origin(ns *kvdv1.NamespaceInfo) (readthrough.Origin, error)
+}
+
+// State is where the cluster saves its catalogs, if anywhere. state.Service implements it.
+type State interface {
+	CheckChange() error
+	AwaitSaved(ctx context.Context, namespace uint32) error
+}
+
+// Directory knows the cluster's namespaces. meta.Client implements it.
+type Directory interface {
+	auth.Namespaces
+	ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error)
+}
+
+// Config configures a Service. All fields except Metrics are required.
+type Config struct {
+	NodeID uint64
+	// ScratchDir holds the unnamed files in which listings are sorted.
+	ScratchDir string
+	// FollowsOrigins means that reads ignore the current revision.
+	FollowsOrigins bool
+
+	Namespaces *meta.Namespaces
+	Directory  Directory
+	Stores     []origin.Store
+	Catalogs   *catalog.Store
+	Cache      Cache
+	State      State
+	Chunks     *chunks.Reader
+	Life       *lifecycle.State
+	Clock      clock.Clock
+	Logger     *slog.Logger
+	Metrics    prometheus.Registerer
+}
+
+// Service implements kvdv1.RevisionsServer.
+type Service struct {
+	kvdv1.UnimplementedRevisionsServer
+	cfg Config
+
+	warmBytes *prometheus.GaugeVec
+	ages      *prometheus.GaugeVec
+
+	mu struct {
+		sync.Mutex
+		runs     map[uint64]*run // by attempt
+		listings map[listingQueue]*semaphore.Weighted
+		stopped  bool
+	}
+	running sync.WaitGroup
+
+	pages     indexPages
+	copyReads copyReads
+}
+
+// New returns a Service. The caller must call Run.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	metrics := promauto.With(cfg.Metrics)
+	s := &Service{
+		cfg: cfg,
+		warmBytes: metrics.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
+		}, []string{"namespace", "state"}),
+		ages: metrics.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_cache_listing_age_seconds", Help: "Age of the namespace's oldest listing. One node reports it.",
+		}, []string{"namespace"}),
+	}
+	s.mu.runs = map[uint64]*run{}
+	s.mu.listings = map[listingQueue]*semaphore.Weighted{}
+	return s
+}
+
+func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Directory, want, namespace)
+	if err != nil {
+		return nil, err
+	}
+	if ns.GetOrigin() == "" {
+		return nil, rpcerr.Invalid("namespace %s has no origin", ns.GetName())
+	}
+	return ns, nil
+}
+
+// update authorizes the caller and changes a catalog.
+func (s *Service) update(
+	ctx context.Context, want meta.Right, namespace uint32, change func(catalog.Catalog) error,
+) error {
+	if _, err := s.authorize(ctx, want, namespace); err != nil {
+		return err
+	}
+	_, err := s.cfg.Catalogs.Update(ctx, namespace, change)
+	return err
+}
+
+// updateTags is like update for a change that must outlive the cluster.
+func (s *Service) updateTags(ctx context.Context, namespace uint32, change func(catalog.Catalog) error) error {
+	saving, cancel := context.WithTimeout(ctx, tagTimeout)
+	defer cancel()
+	if _, err := s.authorize(ctx, meta.RightWrite, namespace); err != nil {
+		return err
+	}
+	if err := s.cfg.State.CheckChange(); err != nil {
+		return err
+	}
+	if _, err := s.cfg.Catalogs.Update(ctx, namespace, change); err != nil {
+		return err
+	}
+	return s.cfg.State.AwaitSaved(saving, namespace)
+}
+
+// RunJob implements kvdv1.RevisionsServer.
+func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJobServer) error {
+	ctx := stream.Context()
+	want := req.GetJob()
+	ns, err := s.authorize(ctx, rightFor(want), req.GetNamespaceId())
+	if err != nil {
+		return err
+	}
+	if err := checkJob(want); err != nil {
+		return err
+	}
+	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
+		// Without the lease, the new revision could not be saved, and loading the state might replace it.
+		if err := s.cfg.State.CheckChange(); err != nil {
+			return err
+		}
+	}
+	var mu sync.Mutex
+	var latest *kvdv1.Job
+	heartbeat := func() *kvdv1.RunJobResponse {
+		mu.Lock()
+		defer mu.Unlock()
+		return &kvdv1.RunJobResponse{Job: latest}
+	}
+	var finished *kvdv1.Job
+	var saveErr error
+	readthrough.WithHeartbeats(stream, heartbeat, func() {
+		finished, err = s.await(ctx, ns, want, func(j *kvdv1.Job) {
+			mu.Lock()
+			defer mu.Unlock()
+			latest = j
+		})
+		// The new index is then there for a tag. A failure is only a warning, because a training job that
+		// begins with a refresh must not depend on the state. Other jobs are part of reading, which never
+		// waits for it.
+		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
+			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
+		}
+	})
+	if err != nil {
+		return err
+	}
+	return stream.Send(&kvdv1.RunJobResponse{Done: true, Job: finished, NotSaved: rpcerr.Item(saveErr).GetMessage()})
+}
+
+// rightFor returns the permission that starting a job requires.
+func rightFor(j *kvdv1.Job) meta.Right {
+	switch j.GetKind() {
+	case kvdv1.Job_KIND_LIST, kvdv1.Job_KIND_WARM, kvdv1.Job_KIND_MEASURE:
+		return meta.RightRead
+	}
+	return meta.RightWrite
+}
+
+func checkJob(j *kvdv1.Job) error {
+	if j.GetKind() < kvdv1.Job_KIND_LIST || j.GetKind() > kvdv1.Job_KIND_EVICT || j.GetId() == 0 ||
+		j.GetBytesPerSecond() < 0 {
+		return rpcerr.Invalid("the job has an unknown kind, no ID or a negative rate")
+	}
+	if revision := warmedRevision(j); revision != "" && !catalog.IsRevisionID(revision) {
+		return rpcerr.Invalid("%.80q is not the ID of a revision", revision)
+	}
+	if err := origin.CheckPrefix(string(j.GetPrefix())); err != nil {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "prefix %.256q: %v", j.GetPrefix(), err)
+	}
+	return nil
+}
+
+// CancelJob implements kvdv1.RevisionsServer. The job's node notices at its next heartbeat.
+func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*kvdv1.CancelJobResponse, error) {
+	return &kvdv1.CancelJobResponse{}, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) error {
+		j := c.Job(req.GetId())
+		if j == nil {
+			return rpcerr.Invalid("job %016x does not exist; see kvctl jobs", req.GetId())
+		}
+		if j.FinishedUnixMs == 0 {
+			s.end(c, j, rpcerr.New(kvdv1.ErrorDetail_REASON_JOB_CANCELED, "job %016x was canceled", j.Id))
+		}
+		return nil
+	})
+}
+
+// Tag implements kvdv1.RevisionsServer.
+func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
+	resp := &kvdv1.TagResponse{}
+	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+		resp.Revision, err = c.Tag(req.GetName(), req.GetRevision())
+		return err
+	})
+}
+
+// DeleteTag implements kvdv1.RevisionsServer.
+func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
+	resp := &kvdv1.TagResponse{}
+	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+		if resp.Revision != "" && c.Tags[req.GetName()] != resp.Revision {
+			return nil // an earlier attempt has deleted it
+		}
+		resp.Revision, err = c.DeleteTag(req.GetName())
+		return err
+	})
+}
+
+// Lease implements kvdv1.RevisionsServer.
+func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.LeaseResponse, error) {
+	return &kvdv1.LeaseResponse{}, s.update(ctx, meta.RightRead, req.GetNamespaceId(), func(c catalog.Catalog) error {
+		return c.Lease(req.GetRevision(), clock.Latest(s.cfg.Clock))
+	})
+}
+
+// FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision,
+// and adds the status of its listings. Only the leader of the catalog's shard reports them, so that
+// the nodes' shares add up.
+func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
+	u.Keys = 0
+	u.StoredBytes = 0
+	if !s.cfg.Catalogs.Leads(ns.GetId()) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(s.cfg.Life.Context(), time.Second)
+	defer cancel()
+	c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
+	if err != nil || c.Current() == nil {
+		return
+	}
+	u.Keys = uint64(c.Current().Objects)
+	u.StoredBytes = uint64(c.Current().Bytes)
+	u.Listings = &kvdv1.ListingStatus{
+		Namespace:      ns.GetName(),
+		AgeMs:          c.Age(s.cfg.Clock.Now()).Milliseconds(),
+		RefreshEveryMs: int64(ns.GetRefreshEveryMs()),
+	}
+	if i := slices.IndexFunc(c.Listings, func(l *kvdv1.Listing) bool { return l.RefreshError != "" }); i >= 0 {
+		u.Listings.FailedPrefix = c.Listings[i].Prefix
+		u.Listings.RefreshError = c.Listings[i].RefreshError
+	}
+}

@@ -1,0 +1,198 @@
+package revision
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+)
+
+const (
+	// probeTimeout is how long an origin that hangs delays the supervision of other namespaces.
+	probeTimeout      = 3 * time.Second
+	superviseInterval = time.Second
+	// takeoverAfter is how long a job may go without a heartbeat. A wrong guess only wastes work.
+	takeoverAfter = 10 * time.Second
+	sweepInterval = time.Minute
+)
+
+// Run supervises jobs and deletes unused indexes until ctx is done. It then waits for the jobs on
+// this node to stop.
+func (s *Service) Run(ctx context.Context) {
+	s.running.Go(func() { s.sendHeartbeats(ctx) })
+	s.running.Go(func() { s.syncCopies(ctx) })
+	var seen sightings
+	swept := time.Now()
+	for syncutil.Sleep(ctx, superviseInterval) {
+		namespaces := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+			return ns.GetOrigin() == ""
+		})
+		seen = s.superviseAll(ctx, namespaces, seen)
+		if time.Since(swept) < sweepInterval {
+			continue
+		}
+		swept = time.Now()
+		for _, ns := range namespaces {
+			if err := s.cfg.Catalogs.Sweep(ctx, ns.GetId()); err != nil && ctx.Err() == nil {
+				s.cfg.Logger.Info("failed to delete unused indexes; will retry", "namespace", ns.GetName(), "err", err)
+			}
+		}
+	}
+	s.mu.Lock()
+	s.mu.stopped = true
+	s.mu.Unlock()
+	s.running.Wait()
+}
+
+// sightings records when this node first saw each running job's latest heartbeat. It uses only this
+// node's monotonic clock.
+type sightings map[heartbeat]time.Time
+
+type heartbeat struct{ attempt, number uint64 }
+
+func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
+
+// superviseAll maintains the catalogs whose shards this node leads, and returns the new sightings.
+func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous sightings) sightings {
+	seen := sightings{}
+	for _, ns := range namespaces {
+		if !s.cfg.Catalogs.Leads(ns.GetId()) {
+			s.ages.DeleteLabelValues(ns.GetName())
+			s.warmBytes.DeletePartialMatch(prometheus.Labels{"namespace": ns.GetName()})
+			continue
+		}
+		c, err := s.cfg.Catalogs.Peek(ctx, ns.GetId())
+		if err == nil {
+			for _, j := range c.Running() {
+				first, ok := previous[heartbeatOf(j)]
+				if !ok {
+					first = time.Now()
+				}
+				seen[heartbeatOf(j)] = first
+			}
+			s.setMetrics(ns, c)
+			err = s.supervise(ctx, ns, c, seen)
+		}
+		if err != nil && ctx.Err() == nil {
+			s.cfg.Logger.Info("failed to maintain the catalog; will retry", "namespace", ns.GetName(), "err", err)
+		}
+	}
+	return seen
+}
+
+func (s *Service) supervise(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen sightings,
+) error {
+	attempts := map[uint64]bool{}
+	newAttempt := func() uint64 {
+		attempt := newID()
+		attempts[attempt] = true
+		return attempt
+	}
+	var watermark uint64
+	due := s.isRefreshDue(ns, peeked)
+	originAnswers := due && s.probe(ctx, ns)
+	maintain := func(c catalog.Catalog) error {
+		for _, j := range c.Running() {
+			if first, ok := seen[heartbeatOf(j)]; ok && time.Since(first) >= takeoverAfter {
+				j.Node = s.cfg.NodeID
+				j.Attempt = newAttempt()
+			}
+		}
+		if due && s.isRefreshDue(ns, c) {
+			for _, want := range s.beginPeriodicRefresh(c) {
+				s.add(c, want, newAttempt(), watermark)
+			}
+			// During an outage, that would only make cached objects unreadable.
+			if originAnswers {
+				c.Invalidate()
+			}
+		}
+		c.Collect(s.cfg.Clock.Now())
+		return nil
+	}
+	// Try the changes on the local copy first, so that an idle shard stays asleep.
+	before := proto.Clone(peeked.Catalog)
+	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
+		return err
+	}
+	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
+	if err != nil {
+		return err
+	}
+	c, err := s.cfg.Catalogs.Update(ctx, ns.GetId(), maintain)
+	if err != nil {
+		return err
+	}
+	for _, j := range c.Running() {
+		if attempts[j.Attempt] {
+			s.launch(ns, j)
+		}
+	}
+	return nil
+}
+
+func (s *Service) isRefreshDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool {
+	period := time.Duration(ns.GetRefreshEveryMs()) * time.Millisecond
+	return period != 0 && s.cfg.Clock.Now().Sub(time.UnixMilli(c.PeriodicRefreshUnixMs)).Abs() >= period
+}
+
+// probe reports whether a namespace's origin answers a request.
+func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	source, err := s.cfg.Cache.Origin(ns)
+	if err != nil {
+		return false
+	}
+	for _, err := range source.Scan(ctx, "", true) {
+		if err != nil {
+			s.cfg.Logger.Warn("the origin does not answer; unlisted keys keep their versions until the next refresh",
+				"namespace", ns.GetName(), "err", err)
+		}
+		return err == nil
+	}
+	return true
+}
+
+// beginPeriodicRefresh records the start of a periodic refresh, and returns the jobs that it needs. A
+// prefix whose previous refresh is still running is left to finish.
+func (s *Service) beginPeriodicRefresh(c catalog.Catalog) []*kvdv1.Job {
+	c.PeriodicRefreshUnixMs = s.cfg.Clock.Now().UnixMilli()
+	var jobs []*kvdv1.Job
+	for _, root := range catalog.Roots(c.Listings) {
+		running := slices.ContainsFunc(c.Running(), func(j *kvdv1.Job) bool {
+			return j.Kind == kvdv1.Job_KIND_REFRESH && bytes.Equal(j.Prefix, root.Prefix)
+		})
+		if !running {
+			jobs = append(jobs, &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_REFRESH, Prefix: root.Prefix})
+		}
+	}
+	return jobs
+}
+
+func (s *Service) setMetrics(ns *kvdv1.NamespaceInfo, c catalog.Catalog) {
+	s.ages.WithLabelValues(ns.GetName()).Set(c.Age(s.cfg.Clock.Now()).Seconds())
+
+	var warm *kvdv1.Job
+	for _, j := range c.Jobs {
+		if j.Kind == kvdv1.Job_KIND_WARM && j.Order > warm.GetOrder() {
+			warm = j
+		}
+	}
+	done := warm.GetProgress().GetBytes()
+	total := warm.GetProgress().GetTotalBytes()
+	if warm.GetFinishedUnixMs() != 0 {
+		total = done // a job that has failed is no longer warming
+	}
+	s.warmBytes.WithLabelValues(ns.GetName(), "done").Set(float64(done))
+	s.warmBytes.WithLabelValues(ns.GetName(), "total").Set(float64(total))
+}

@@ -1,0 +1,215 @@
+package revision
+
+import (
+	"context"
+	"errors"
+	"math"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// maxFailureRun is the number of chunks in a row that the origin may fail to serve, other than by
+// having changed, before a warm-up gives up on it.
+const maxFailureRun = 2048
+
+// warmedRevision returns the revision of a warm-up: the one that its client chose, or with which an
+// attempt began. It returns "" if the job will use the current one, as all other kinds do.
+func warmedRevision(j *kvdv1.Job) string {
+	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
+		return ""
+	}
+	return j.GetProgress().GetRevision()
+}
+
+// warm fetches the objects with the job's prefix, unless it only measures, and then counts how much
+// of them is cached.
+func (s *Service) warm(ctx context.Context, r *run) error {
+	if warmedRevision(r.job) == "" {
+		if err := s.awaitListing(ctx, r); err != nil {
+			return err
+		}
+	}
+	view, err := s.openPrefix(ctx, r)
+	if err != nil {
+		return err
+	}
+	fleet := s.newFleet(r)
+	w := &warmer{run: r}
+	if r.job.Kind == kvdv1.Job_KIND_WARM {
+		maxBytes := int64(layout.MaxFetchBytes)
+		if rate := r.job.BytesPerSecond; rate > 0 { // keep a quarter of a second's worth in flight
+			maxBytes = min(maxBytes, rate/int64(4*fleet.parallelism()))
+		}
+		if err := fleet.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
+			return err
+		}
+	}
+	if err := fleet.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, math.MaxInt64, w.located); err != nil {
+		return err
+	}
+	r.note(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
+	return s.finish(ctx, r, w.firstFailure, nil)
+}
+
+// awaitListing lists the job's prefix, unless the current revision covers it.
+func (s *Service) awaitListing(ctx context.Context, r *run) error {
+	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
+	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
+		r.note(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
+	})
+	if err != nil {
+		return err
+	}
+	return rpcerr.FromItem(listing.Error)
+}
+
+// openPrefix returns the entries with the job's prefix in its revision, and notes their totals.
+func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
+	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
+	if err != nil {
+		return index.View{}, err
+	}
+	revision := c.Current()
+	if id := warmedRevision(r.job); id != "" {
+		if revision, err = c.Resolve(id); err != nil {
+			return index.View{}, err
+		}
+	}
+	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(revision)).Prefix(string(r.job.Prefix))
+	array, err := view.Array(ctx)
+	r.note(func(p *kvdv1.JobProgress) {
+		p.Revision = revision.GetId()
+		p.TotalObjects = array.Summary.Objects
+		p.TotalBytes = array.Summary.Bytes
+		p.Skipped = c.Skipped(r.job.Prefix)
+	})
+	return view, err
+}
+
+// warmer turns the outcomes of chunk requests into a job's progress.
+type warmer struct {
+	run *run
+
+	// Guarded by run.mu.
+	firstFailure error
+	failureRun   int
+	paidAt       time.Time // when the rate limit allows the next fetch
+}
+
+func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
+	var pause time.Duration
+	var fatal error
+	w.run.note(func(p *kvdv1.JobProgress) {
+		before := p.FetchedBytes
+		for _, c := range chunks {
+			w.count(p, c)
+			if w.failureRun >= maxFailureRun {
+				fatal = c.Err
+			}
+		}
+		pause = w.charge(p.FetchedBytes - before)
+	})
+	if fatal != nil {
+		return fatal
+	}
+	if pause > 0 {
+		syncutil.Sleep(ctx, pause)
+	}
+	return nil
+}
+
+func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
+	c.object.pending--
+	if c.Err == nil {
+		w.failureRun = 0
+		p.Bytes += c.size
+		if c.Tier == kvdv1.Tier_TIER_ORIGIN {
+			p.FetchedBytes += c.size
+		}
+		if c.object.pending == 0 && !c.object.failed {
+			p.Objects++
+		}
+		return
+	}
+	switch rpcerr.ReasonOf(c.Err) {
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED: // only this object
+	default:
+		w.failureRun++
+	}
+	if w.firstFailure == nil {
+		w.firstFailure = c.Err
+	}
+	if !c.object.failed {
+		c.object.failed = true
+		p.Failed++
+	}
+}
+
+// charge returns how long to wait after fetching the given number of bytes.
+func (w *warmer) charge(bytes int64) time.Duration {
+	rate := w.run.job.BytesPerSecond
+	if rate == 0 {
+		return 0
+	}
+	if now := time.Now(); w.paidAt.Before(now) {
+		w.paidAt = now
+	}
+	w.paidAt = w.paidAt.Add(time.Duration(bytes) * time.Second / time.Duration(rate))
+	return time.Until(w.paidAt)
+}
+
+func (w *warmer) located(_ context.Context, chunks []*chunk) error {
+	w.run.note(func(p *kvdv1.JobProgress) {
+		for _, c := range chunks {
+			if c.Err == nil && c.Tier != kvdv1.Tier_TIER_ORIGIN {
+				p.CachedBytes += c.size
+			}
+		}
+	})
+	return nil
+}
+
+// evict removes the chunks of the listed objects with the job's prefix, and then their listings.
+//
+// A damaged index cannot name all its chunks, but its listing can still be removed. Newer data
+// eventually replaces the chunks that remain.
+func (s *Service) evict(ctx context.Context, r *run) error {
+	view, dropErr := s.openPrefix(ctx, r)
+	if dropErr == nil {
+		dropErr = s.newFleet(r).dropEverywhere(ctx, view)
+	}
+	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
+		return dropErr
+	}
+	opened := newIndexes(s.cfg.Catalogs, r.ns)
+	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
+		listings, parts := c.Without(r.job.Prefix)
+		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
+			return dropErr // the damaged listing is that of a shorter prefix, and stays
+		}
+		revision, err := opened.identify(ctx, parts)
+		if err != nil {
+			return err
+		}
+		if existing := c.Revision(revision.Id); existing != nil {
+			parts = c.PartsOf(existing)
+		}
+		c.Listings = listings
+		c.Invalidate() // descriptions from before the listings would be used again
+		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
+		c.Collect(s.cfg.Clock.Now())
+		r.note(func(p *kvdv1.JobProgress) {
+			p.Revision = revision.Id
+			p.Objects = p.TotalObjects
+			p.Bytes = p.TotalBytes
+		})
+		return nil
+	})
+}

@@ -1,0 +1,196 @@
+package holder
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+// A source is where the data of a batch comes from.
+type source struct {
+	data []byte // if it is in the request
+	// read fills a buffer otherwise, and returns the name of the transport.
+	read func(*delivery, *buffer) (transport string, err error)
+}
+
+// A delivery is a validated batch on its way to a copy.
+type delivery struct {
+	*openCopy
+	namespace *kvdv1.NamespaceInfo
+	batch     *kvdv1.ChunkBatch
+}
+
+// Write implements kvdv1.HolderServer.
+func (s *Service) Write(ctx context.Context, req *kvdv1.WriteChunksRequest) (*kvdv1.WriteChunksResponse, error) {
+	release, err := s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(len(req.GetData())))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	return s.fromWriter(ctx, req.GetBatch(), source{data: req.GetData()})
+}
+
+// WriteLent implements kvdv1.HolderServer.
+func (s *Service) WriteLent(
+	ctx context.Context, req *kvdv1.WriteLentChunksRequest,
+) (*kvdv1.WriteChunksResponse, error) {
+	read := func(_ *delivery, b *buffer) (string, error) {
+		offset := req.GetOffset()
+		for i := range b.Chunks() {
+			if err := s.cfg.ReadLent(ctx, req.GetSessionId(), b.Data(i), offset); err != nil {
+				return "", err
+			}
+			offset += uint64(len(b.Data(i)))
+		}
+		return "shm", nil
+	}
+	return s.fromWriter(ctx, req.GetBatch(), source{read: read})
+}
+
+func (s *Service) fromWriter(
+	ctx context.Context, batch *kvdv1.ChunkBatch, from source,
+) (*kvdv1.WriteChunksResponse, error) {
+	d, err := s.newDelivery(ctx, batch)
+	if err != nil {
+		return nil, err
+	}
+	if p := auth.FromContext(ctx); d.owner != p.ID() || !d.isFirst() {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED, "%v has not opened this piece on this node", p)
+	}
+	s.writes.begin()
+	defer s.writes.end()
+	b, err := s.receive(ctx, d, s.buffer.fromWriters, from)
+	if err != nil {
+		return nil, err
+	}
+	if b == nil {
+		return &kvdv1.WriteChunksResponse{Unread: true}, nil
+	}
+	defer b.release()
+	for _, other := range d.piece.GetCopies()[1:] {
+		err := s.cfg.Chunks.Call(ctx, other.GetNodeId(), func(ctx context.Context, conn grpc.ClientConnInterface) error {
+			return forward(ctx, kvdv1.NewHolderClient(conn), d, b, other.GetId())
+		})
+		if ctx.Err() != nil {
+			return nil, toStatus(ctx, ctx.Err())
+		}
+		if err != nil {
+			return &kvdv1.WriteChunksResponse{FailedNode: other.GetNodeId(), Failure: rpcerr.Item(err).GetMessage()}, nil
+		}
+	}
+	return &kvdv1.WriteChunksResponse{}, nil
+}
+
+// forward offers another holder the address of a batch. If that does not work, it sends the data.
+func forward(ctx context.Context, to kvdv1.HolderClient, d *delivery, b *buffer, copyID uint64) error {
+	batch := proto.CloneOf(d.batch)
+	batch.CopyId = copyID
+	if b.slot != nil && d.namespace.GetOneSided() {
+		at := b.slot.Place()
+		resp, err := to.Forward(ctx, &kvdv1.ForwardChunksRequest{Batch: batch, Region: at.Region, Offset: at.Offset})
+		if !resp.GetUnread() {
+			return err
+		}
+	}
+	_, err := to.Forward(ctx, &kvdv1.ForwardChunksRequest{Batch: batch, Data: b.pack()})
+	return err
+}
+
+// Forward implements kvdv1.HolderServer.
+func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) (*kvdv1.WriteChunksResponse, error) {
+	d, err := s.newDelivery(ctx, req.GetBatch())
+	if err != nil {
+		return nil, err
+	}
+	from := source{data: req.GetData()}
+	if len(from.data) == 0 {
+		from.read = func(d *delivery, b *buffer) (string, error) {
+			reads := make([]rdma.Read, b.Chunks())
+			for i := range reads {
+				offset := req.GetOffset() + uint64(b.Offset(i))
+				reads[i] = rdma.Read{Region: rdma.RegionID(req.GetRegion()), Offset: offset, Dst: b.Data(i)}
+			}
+			return s.cfg.Chunks.ReadMemory(ctx, d.piece.GetCopies()[0].GetNodeId(), d.namespace, reads)
+		}
+	}
+	s.writes.begin()
+	defer s.writes.end()
+	b, err := s.receive(ctx, d, s.buffer.fromHolders, from)
+	if err != nil {
+		return nil, err
+	}
+	if b != nil {
+		b.release()
+	}
+	return &kvdv1.WriteChunksResponse{Unread: b == nil}, nil
+}
+
+// newDelivery authorizes the caller to write to a batch's namespace, and finds its copy.
+func (s *Service) newDelivery(ctx context.Context, batch *kvdv1.ChunkBatch) (*delivery, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, batch.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	c := s.open[batch.GetCopyId()]
+	s.mu.Unlock()
+	if c == nil || c.id.Namespace != ns.GetId() {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY,
+			"copy %016x is not open here; the node has restarted, or the upload has ended", batch.GetCopyId())
+	}
+	contents := piece.Contents{ChunkSize: int(c.piece.GetChunkSize()), Size: int64(batch.GetSize())}
+	if n := contents.Chunks(); n == 0 || n > layout.RunChunks || n != len(batch.GetChecksums()) {
+		return nil, rpcerr.Invalid("a batch has %d bytes and %d checksums; it needs one for each of 1 to %d chunks",
+			batch.GetSize(), len(batch.GetChecksums()), layout.RunChunks)
+	}
+	return &delivery{openCopy: c, namespace: ns, batch: batch}, nil
+}
+
+// receive copies a batch into a buffer, verifies it and starts writing it. The caller must release the buffer.
+// It is nil if the sender's memory could not be read.
+func (s *Service) receive(ctx context.Context, d *delivery, share share, from source) (*buffer, error) {
+	size := int(d.batch.GetSize())
+	if from.read == nil && len(from.data) != size {
+		return nil, rpcerr.Invalid("a batch of %d bytes has come with %d", size, len(from.data))
+	}
+	b, err := share.acquire(ctx, d.id.Namespace, piece.Batch{
+		Upload:    d.id.Upload,
+		First:     d.batch.GetFirstChunk(),
+		ChunkSize: int(d.piece.GetChunkSize()),
+		Size:      size,
+	})
+	if err != nil {
+		return nil, err
+	}
+	defer b.release()
+	transport := "grpc"
+	if from.read == nil {
+		b.unpack(from.data)
+	} else {
+		transport, err = from.read(d, b)
+	}
+	switch intact := err == nil && b.Verify(d.batch.GetChecksums()); {
+	case !intact && from.read != nil:
+		return nil, nil
+	case !intact:
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT,
+			"chunks have arrived with wrong checksums; check the memory of both hosts")
+	}
+	s.received.WithLabelValues(d.namespace.GetName(), transport).Add(float64(size))
+	b.retain()
+	if err := s.cfg.Store.Write(d.id, &b.Batch, b.release); err != nil {
+		return nil, toStatus(ctx, err)
+	}
+	b.retain()
+	return b, nil
+}

@@ -1,0 +1,183 @@
+package pieces
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+const (
+	pollTimeout    = 2 * time.Second
+	prepareTimeout = 5 * time.Second
+	// confirmTimeout is how long a holder may take to sync a piece before another node gets a copy.
+	confirmTimeout = 10 * time.Second
+	pullTimeout    = 2 * time.Minute
+
+	// penalty is how long a node that has failed a request is chosen only for want of another.
+	penalty = 10 * time.Second
+	// ReplaceAfter is how long a holder may be unreachable before its copies are replaced.
+	ReplaceAfter = 30 * time.Second
+)
+
+// health is how a node has been answering. Higher is worse.
+type health int
+
+const (
+	healthy   health = iota
+	penalized        // it has recently failed a request
+	departing        // it answers, but is about to stop
+	down             // it did not answer the last poll
+	dead             // it has answered none for ReplaceAfter
+)
+
+// holders sends requests to holders, and remembers how they went. It relies on its own polls, because
+// what matters is whether this node can reach a holder, and whether that has restarted.
+type holders struct {
+	cfg *Config
+
+	mu    sync.Mutex
+	nodes map[uint64]holderState
+}
+
+type holderState struct {
+	generation uint64    // see ConfirmCopiesResponse
+	departing  bool      // likewise
+	failedAt   time.Time // of the last failed request
+	downSince  time.Time // zero if it answered the last poll
+}
+
+func newHolders(cfg *Config) *holders { return &holders{cfg: cfg, nodes: map[uint64]holderState{}} }
+
+// health returns the nodes that are not healthy.
+func (h *holders) health() map[uint64]health {
+	now := h.cfg.Clock.Now()
+	result := map[uint64]health{}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for node, s := range h.nodes {
+		switch {
+		case !s.downSince.IsZero() && now.Sub(s.downSince) >= ReplaceAfter:
+			result[node] = dead
+		case !s.downSince.IsZero():
+			result[node] = down
+		case s.departing:
+			result[node] = departing
+		case now.Sub(s.failedAt).Abs() < penalty:
+			result[node] = penalized
+		}
+	}
+	return result
+}
+
+func (h *holders) generation(node uint64) uint64 {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.nodes[node].generation
+}
+
+func (h *holders) update(node uint64, f func(*holderState)) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s := h.nodes[node]
+	f(&s)
+	h.nodes[node] = s
+}
+
+// forgetUnless drops what is known about the nodes that are no longer members.
+func (h *holders) forgetUnless(isMember func(node uint64) bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	maps.DeleteFunc(h.nodes, func(node uint64, _ holderState) bool { return !isMember(node) })
+}
+
+// call sends a request of the Copies service to a node, given its full method name and local handler.
+func call[Req, Resp any](
+	ctx context.Context, cfg *Config, node uint64, timeout time.Duration,
+	method string, req *Req, handler func(kvdv1.CopiesServer, context.Context, *Req) (*Resp, error),
+) (*Resp, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if node == cfg.NodeID {
+		return handler(cfg.Holder(), ctx, req)
+	}
+	conn, err := cfg.Dial(raft.NodeID(node))
+	if err != nil {
+		return nil, err
+	}
+	resp := new(Resp)
+	return resp, conn.Invoke(ctx, method, req, resp)
+}
+
+// poll finds out whether a node answers, and its generation.
+func (h *holders) poll(ctx context.Context, node uint64) error {
+	resp, err := call(ctx, h.cfg, node, pollTimeout,
+		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{}, kvdv1.CopiesServer.Confirm)
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	h.update(node, func(s *holderState) {
+		switch {
+		case err == nil && !s.downSince.IsZero(): // its failures are explained
+			*s = holderState{generation: resp.GetGeneration(), departing: resp.GetDeparting()}
+		case err == nil:
+			s.generation = resp.GetGeneration()
+			s.departing = resp.GetDeparting()
+		case s.downSince.IsZero():
+			s.downSince = h.cfg.Clock.Now()
+		}
+	})
+	return err
+}
+
+// penalize records the failure of a request, unless there was none or its caller gave up.
+func (h *holders) penalize(ctx context.Context, node uint64, err error) {
+	if err != nil && ctx.Err() == nil {
+		h.update(node, func(s *holderState) { s.failedAt = h.cfg.Clock.Now() })
+	}
+}
+
+func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy, owner string) error {
+	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, Owner: owner}
+	_, err := call(ctx, h.cfg, c.GetNodeId(), prepareTimeout,
+		kvdv1.Copies_Prepare_FullMethodName, req, kvdv1.CopiesServer.Prepare)
+	h.penalize(ctx, c.GetNodeId(), err)
+	return err
+}
+
+// confirm returns whether each of a node's copies is synced.
+func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Assignment) ([]bool, error) {
+	resp, err := call(ctx, h.cfg, node, confirmTimeout,
+		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{Assignments: copies}, kvdv1.CopiesServer.Confirm)
+	if err == nil && len(resp.GetSynced()) != len(copies) {
+		err = rpcerr.Invalid("node %d answered for %d of %d copies", node, len(resp.GetSynced()), len(copies))
+	}
+	h.penalize(ctx, node, err)
+	if err != nil {
+		return nil, err
+	}
+	return resp.GetSynced(), nil
+}
+
+// pull has a node fetch its copy. A failure does not count against it, since the source may be at fault.
+func (h *holders) pull(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy) error {
+	_, err := call(ctx, h.cfg, c.GetNodeId(), pullTimeout,
+		kvdv1.Copies_Pull_FullMethodName, &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, kvdv1.CopiesServer.Pull)
+	return err
+}
+
+// concurrently calls f for all items at once, and waits for the calls.
+func concurrently[T any](items []T, f func(i int, item T)) {
+	var calls sync.WaitGroup
+	for i, item := range items {
+		calls.Go(func() { f(i, item) })
+	}
+	calls.Wait()
+}
+
+func sortedKeys[V any](byNode map[uint64]V) []uint64 { return slices.Sorted(maps.Keys(byNode)) }

@@ -1,0 +1,138 @@
+package pieces
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// testRecords returns the registry of a cluster whose hosts alternate between two racks.
+func testRecords(hosts, nodesPerHost int) (records []*kvdv1.NodeRecord) {
+	for i := range hosts * nodesPerHost {
+		host := i / nodesPerHost
+		records = append(records, &kvdv1.NodeRecord{
+			NodeId: uint64(i + 1),
+			State:  meta.Active,
+			Rack:   fmt.Sprint(host % 2),
+			Host:   fmt.Sprint(host),
+		})
+	}
+	return records
+}
+
+func testView(records []*kvdv1.NodeRecord, health map[uint64]health) view {
+	m := newMembers(records, 1)
+	return view{members: m, health: health, required: min(2, max(m.staying, 1))}
+}
+
+func anyMember(*member) bool { return true }
+
+func TestPartners(t *testing.T) {
+	for hosts := 2; hosts <= 9; hosts++ {
+		for nodesPerHost := 1; nodesPerHost <= 3; nodesPerHost++ {
+			v := testView(testRecords(hosts, nodesPerHost), nil)
+			received := map[*member]int{}
+			unpaired := 0
+			for _, m := range v.all {
+				second := v.choose(choice{beside: []*member{m}, eligible: anyMember})
+				require.Same(t, m.partner, second)
+				require.NotEqual(t, m.GetHost(), second.GetHost())
+				if hosts%2 == 0 {
+					require.NotEqual(t, m.GetRack(), second.GetRack())
+				}
+				received[second]++
+				if second.partner != m {
+					unpaired++
+				}
+			}
+			require.Len(t, received, len(v.all), "every node receives from one other")
+			require.Equal(t, 3*(len(v.all)%2), unpaired)
+		}
+	}
+}
+
+func TestChoiceOfHolders(t *testing.T) {
+	records := testRecords(4, 2)
+	first := func(v view, c choice) uint64 {
+		c.eligible = anyMember
+		return v.choose(c).GetNodeId()
+	}
+	owners := map[uint64]bool{}
+	standIns := map[uint64]bool{}
+	for n := range int64(200) {
+		id := pieceID{first: n * layout.PieceChunks}
+		v := testView(records, nil)
+		owners[first(v, choice{piece: id})] = true
+		require.Contains(t, []uint64{3, 4}, first(v, choice{piece: id, local: []uint64{3, 4, 99}}))
+		require.EqualValues(t, 4, first(v, choice{piece: id, local: []uint64{3, 4}, failed: []uint64{3}}))
+
+		writer := v.byID[1]
+		v.health = map[uint64]health{writer.partner.GetNodeId(): down}
+		standIns[first(v, choice{piece: id, beside: []*member{writer}})] = true
+		v.health = map[uint64]health{3: down, 4: down, 5: down, 6: down, 7: down, 8: penalized}
+		require.EqualValues(t, 8, first(v, choice{piece: id, beside: []*member{writer}}), "another host comes first")
+		v.health[8] = down
+		require.EqualValues(t, 2, first(v, choice{piece: id, beside: []*member{writer}}), "any two nodes will do")
+	}
+	require.Len(t, owners, len(records))
+	require.Len(t, standIns, 3, "the other nodes of the other rack share the load")
+}
+
+// From any state, repair ends with the best copies that the cluster allows, and never drops one too early.
+func TestRepairConverges(t *testing.T) {
+	rnd := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+	states := []kvdv1.NodeState{meta.Active, meta.Active, meta.Active, meta.Draining, meta.Removed}
+	for range 2000 {
+		records := testRecords(1+rnd.IntN(4), 1+rnd.IntN(2))
+		health := map[uint64]health{}
+		p := &kvdv1.Piece{UploadId: make([]byte, len(layout.ValueID{}))}
+		for _, r := range records {
+			r.State = states[rnd.IntN(len(states))]
+			if rnd.IntN(4) == 0 {
+				health[r.NodeId] = dead
+			}
+			for rnd.IntN(3) == 0 {
+				p.Copies = append(p.Copies, &kvdv1.PieceCopy{Id: rnd.Uint64(), NodeId: r.NodeId, Synced: rnd.IntN(4) > 0})
+			}
+		}
+		v := testView(records, health)
+		g := goal{spare: rnd.IntN(2) == 0}
+		readable := v.answering(v.holding(p)) > 0
+
+		for m := g.target(v, p, nil); m != nil; m = g.target(v, p, nil) {
+			require.True(t, readable && v.ready(m))
+			p.Copies = append(p.Copies, &kvdv1.PieceCopy{Id: rnd.Uint64(), NodeId: m.GetNodeId(), Synced: true})
+		}
+		surplus := g.surplus(v, p)
+		p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(surplus, c.Id) })
+		if len(surplus) > 0 {
+			require.Equal(t, Safe, v.condition(p))
+		}
+		require.Nil(t, g.target(v, p, nil), "dropping undid the repair")
+
+		ready := slices.DeleteFunc(slices.Clone(v.all), func(m *member) bool { return !v.ready(m) })
+		if !readable || len(ready) < v.required {
+			require.Empty(t, surplus)
+			continue
+		}
+		require.Len(t, p.Copies, min(g.copies(v), len(ready)))
+		require.Subset(t, ready, v.holding(p))
+		require.Equal(t, min(len(p.Copies), countHosts(ready)), countHosts(v.holding(p)))
+	}
+}
+
+func countHosts(ms []*member) int {
+	hosts := map[string]bool{}
+	for _, m := range ms {
+		hosts[m.GetHost()] = true
+	}
+	return len(hosts)
+}

@@ -1,0 +1,245 @@
+package pieces
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	pollInterval = time.Second
+	// auditInterval is how often holders are asked about all their copies, which finds deleted files.
+	auditInterval = time.Minute
+	// auditPage is small because a holder that has restarted reads a file before it confirms it.
+	auditPage = 16
+	// retryInterval is how long a piece that could not be repaired waits, unless the nodes change.
+	retryInterval = 5 * time.Second
+	// spareAfter is how long a change stays in its upload queue before its pieces get a third copy.
+	spareAfter = 5 * time.Minute
+
+	// repairsPerNode scales the number of pieces that are repaired at a time with the cluster.
+	repairsPerNode = 2
+	maxRepairs     = 64
+)
+
+// lastPass is what the previous pass over a shard's pieces saw. While it holds, there is nothing to do.
+type lastPass struct {
+	members *members
+	health  map[uint64]health
+	audited map[uint64]audit // by node
+	next    time.Time        // when another pass is due anyway
+}
+
+// An audit is the last time that a node answered for all of its synced copies.
+type audit struct {
+	generation uint64
+	at         time.Time
+}
+
+// Run polls holders and repairs pieces until ctx is done.
+func (k *Keeper) Run(ctx context.Context) {
+	// Polls have their own goroutine, so that the pieces' conditions stay current during a long repair.
+	var polling sync.WaitGroup
+	defer polling.Wait()
+	polling.Go(func() { k.every(ctx, func() { k.poll(ctx) }) })
+	k.every(ctx, func() {
+		if err := k.repair(ctx); err != nil && ctx.Err() == nil {
+			k.cfg.Logger.Info("failed to repair pieces; will retry", "err", err)
+		}
+	})
+}
+
+func (k *Keeper) every(ctx context.Context, f func()) {
+	ticker := k.cfg.Clock.NewTicker(pollInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C():
+			f()
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Repair does one round of Run's work. Calls must not overlap with each other, or with Run.
+func (k *Keeper) Repair(ctx context.Context) error {
+	k.poll(ctx)
+	return k.repair(ctx)
+}
+
+// leaders returns the shards with pieces that this node leads, in order.
+func (k *Keeper) leaders() (leaders []*leader) {
+	for _, r := range k.cfg.Replicas.All() {
+		if len(r.CopiesByNode()) == 0 {
+			continue
+		}
+		if l, err := k.leaderOf(r.Number); err == nil {
+			leaders = append(leaders, l)
+		}
+	}
+	slices.SortFunc(leaders, func(a, b *leader) int { return cmp.Compare(a.replica.Number, b.replica.Number) })
+	return leaders
+}
+
+// poll asks the nodes that have copies whether they are still there, and the others whether they are back.
+func (k *Keeper) poll(ctx context.Context) {
+	v := k.view()
+	k.holders.forgetUnless(v.isMember)
+	nodes := sortedKeys(v.health)
+	for _, l := range k.leaders() {
+		nodes = append(nodes, sortedKeys(l.replica.CopiesByNode())...)
+	}
+	slices.Sort(nodes)
+	nodes = slices.DeleteFunc(slices.Compact(nodes), func(node uint64) bool { return !v.isMember(node) })
+	concurrently(nodes, func(_ int, node uint64) { _ = k.holders.poll(ctx, node) }) // it records the result
+}
+
+func (k *Keeper) repair(ctx context.Context) error {
+	leaders := k.leaders()
+	errs := make([]error, len(leaders))
+	concurrently(leaders, func(i int, l *leader) { errs[i] = k.repairShard(ctx, l) })
+	return cmp.Or(errs...)
+}
+
+// repairShard calls ensure for each of a shard's pieces that needs it.
+func (k *Keeper) repairShard(ctx context.Context, l *leader) error {
+	now := k.cfg.Clock.Now()
+	v := k.view()
+	sightings := l.takeSightings()
+	audits := k.dueAudits(l, v, now)
+	unchanged := v.members == l.last.members && maps.Equal(v.health, l.last.health)
+	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval // unless the clock has jumped
+	if unchanged && waiting && len(audits)+len(sightings) == 0 {
+		return nil
+	}
+	l.last.members = v.members
+	l.last.health = v.health
+	l.last.next = now.Add(retryInterval)
+
+	var pieces []*kvdv1.Piece
+	unsealed := false
+	err := l.replica.ScanPieces(func(p *kvdv1.Piece) bool {
+		if fsm.Sealed(p) {
+			pieces = append(pieces, p)
+		} else {
+			unsealed = true
+		}
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	overdue, err := overdueUploads(l.replica.Shard, pieces, now.Add(-spareAfter))
+	if err != nil {
+		return err
+	}
+	denied := k.audit(ctx, l, pieces, audits)
+	goalOf := func(p *kvdv1.Piece) goal { return goal{spare: overdue[idOf(p).upload], sightings: sightings} }
+	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return !denied[idOf(p)] && goalOf(p).met(v, p) })
+	if len(pieces) == 0 && !unsealed {
+		l.last.next = now.Add(auditInterval)
+	}
+
+	// Those with the fewest copies go first.
+	slices.SortStableFunc(pieces, func(a, b *kvdv1.Piece) int {
+		return cmp.Compare(v.answering(v.holding(a)), v.answering(v.holding(b)))
+	})
+	var repairs errgroup.Group
+	repairs.SetLimit(min(repairsPerNode*max(v.staying, 1), maxRepairs))
+	for _, p := range pieces {
+		repairs.Go(func() error {
+			_, err := k.ensure(ctx, l, idOf(p), goalOf(p))
+			return err
+		})
+	}
+	return repairs.Wait()
+}
+
+// dueAudits returns the nodes that should answer for all their copies, with what to record if they do.
+func (k *Keeper) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
+	due := map[uint64]audit{}
+	copies := l.replica.CopiesByNode()
+	maps.DeleteFunc(l.last.audited, func(node uint64, _ audit) bool { return copies[node] == 0 })
+	for node := range copies {
+		last := l.last.audited[node]
+		generation := k.holders.generation(node)
+		if v.answers(node) && (last.generation != generation || now.Sub(last.at).Abs() >= auditInterval) {
+			due[node] = audit{generation, now}
+		}
+	}
+	return due
+}
+
+// audit asks some nodes about their synced copies, and returns the pieces for which one denies having it.
+func (k *Keeper) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
+	byNode := map[uint64][]*kvdv1.Assignment{}
+	for _, p := range pieces {
+		for _, c := range p.GetCopies() {
+			if c.GetSynced() {
+				byNode[c.GetNodeId()] = append(byNode[c.GetNodeId()], &kvdv1.Assignment{Piece: p, CopyId: c.GetId()})
+			}
+		}
+	}
+	var mu sync.Mutex
+	denied := map[pieceID]bool{}
+	concurrently(sortedKeys(due), func(_ int, node uint64) {
+		clean := true
+		for page := range slices.Chunk(byNode[node], auditPage) {
+			synced, err := k.holders.confirm(ctx, node, page...)
+			if err != nil {
+				return
+			}
+			mu.Lock()
+			for i, a := range page {
+				if !synced[i] {
+					denied[idOf(a.GetPiece())] = true
+					clean = false
+				}
+			}
+			mu.Unlock()
+		}
+		// Otherwise the audit is repeated, in case ensure fails to record what it has found.
+		if clean {
+			mu.Lock()
+			l.last.audited[node] = due[node]
+			mu.Unlock()
+		}
+	})
+	return denied
+}
+
+// overdueUploads returns the uploads whose chunks are used by a change that was queued before a time. It
+// examines the namespaces of the given pieces.
+func overdueUploads(shard *fsm.Shard, pieces []*kvdv1.Piece, before time.Time) (map[layout.ValueID]bool, error) {
+	overdue := map[layout.ValueID]bool{}
+	examined := map[uint32]bool{}
+	for _, p := range pieces {
+		if examined[p.GetNamespaceId()] {
+			continue
+		}
+		examined[p.GetNamespaceId()] = true
+		err := shard.Queue(p.GetNamespaceId()).Scan(0, func(c *kvdv1.Change) bool {
+			if c.GetUnixMs() > before.UnixMilli() {
+				return false
+			}
+			for _, chunks := range c.GetChunks() {
+				overdue[layout.ValueID(chunks.GetUploadId())] = true
+			}
+			return true
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return overdue, nil
+}

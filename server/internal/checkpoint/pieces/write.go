@@ -1,0 +1,240 @@
+package pieces
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// writtenCopies is the number of copies that get the chunks while they are written. Any further ones are
+	// pulled once the piece is sealed.
+	writtenCopies = 2
+	// maxHints limits the lists of nodes in a writer's request.
+	maxHints = 256
+	// maxCauses limits the nodes that an error names.
+	maxCauses = 3
+
+	applied = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
+)
+
+// pieceRequest is a request that names a piece.
+type pieceRequest interface {
+	GetUploadId() []byte
+	GetFirstChunk() int64
+}
+
+func parsePieceID(req pieceRequest) (pieceID, error) {
+	raw := req.GetUploadId()
+	if len(raw) != len(layout.ValueID{}) || !layout.ValueID(raw).InPieces() {
+		return pieceID{}, rpcerr.Invalid("%.32x is not the ID of an upload to a writable cache namespace", raw)
+	}
+	if first := req.GetFirstChunk(); first < 0 || first >= layout.MaxWrittenSize {
+		return pieceID{}, rpcerr.Invalid("chunk index %d is out of range", first)
+	}
+	return pieceID{layout.ValueID(raw), req.GetFirstChunk()}, nil
+}
+
+// writerRequest is a request to open or seal a piece.
+type writerRequest interface {
+	pieceRequest
+	GetNamespaceId() uint32
+	GetKey() []byte
+	GetFailedNodes() []uint64
+}
+
+// checkWriter authorizes and validates a writer's request. The log entry checks that the upload is its own.
+func (k *Keeper) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, k.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, pieceID{}, err
+	}
+	if len(req.GetKey()) > layout.MaxKeySize || len(req.GetFailedNodes()) > maxHints {
+		return nil, pieceID{}, rpcerr.Invalid("a piece's request has a key of %d bytes and names %d failed nodes",
+			len(req.GetKey()), len(req.GetFailedNodes()))
+	}
+	id, err := parsePieceID(req)
+	return ns, id, err
+}
+
+// Open implements kvdv1.PiecesServer.
+func (k *Keeper) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
+	ns, id, err := k.checkWriter(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	if size := req.GetChunkSize(); size == 0 || size > layout.ChunkSize {
+		return nil, rpcerr.Invalid("chunk size is %d bytes; it must be 1 to %d", size, layout.ChunkSize)
+	}
+	l, err := k.leaderOf(id.upload.Shard())
+	if err != nil {
+		return nil, err
+	}
+	if err := k.cfg.CheckRoom(ns); err != nil {
+		return nil, err
+	}
+	owner := auth.FromContext(ctx).ID()
+	refused := refusals{}
+	for {
+		p := k.place(req, id, refused)
+		if p == nil {
+			return nil, refused.err(k.view().required)
+		}
+		if chaos.Broken(chaos.FileBeforeRow) {
+			_ = k.holders.prepare(ctx, p, p.Copies[0], owner)
+		}
+		step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
+		outcome, err := l.commit(ctx, step)
+		if err != nil {
+			return nil, err
+		}
+		if outcome != applied {
+			return &kvdv1.PieceResponse{Outcome: outcome}, nil
+		}
+		errs := make([]error, len(p.Copies))
+		concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = k.holders.prepare(ctx, p, c, owner) })
+		if cmp.Or(errs...) == nil {
+			return &kvdv1.PieceResponse{Outcome: applied, Piece: p}, nil
+		}
+		if ctx.Err() != nil {
+			return nil, status.FromContextError(ctx.Err()).Err()
+		}
+		for i, err := range errs {
+			if err != nil {
+				refused[p.Copies[i].NodeId] = err
+			}
+		}
+	}
+}
+
+// place returns the record of a new piece, or nil if too many nodes have refused it.
+func (k *Keeper) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
+	v := k.view()
+	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
+	p := &kvdv1.Piece{
+		NamespaceId:    req.GetNamespaceId(),
+		UploadId:       id.upload[:],
+		FirstChunk:     id.first,
+		ChunkSize:      req.GetChunkSize(),
+		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(k.cfg.PieceChunks)),
+		Attempt:        req.GetAttempt(),
+		RequiredCopies: uint32(v.required),
+		OpenedUnixMs:   k.cfg.Clock.Now().UnixMilli(),
+	}
+	local := req.GetLocalNodes()
+	c := choice{
+		piece:    id,
+		local:    local[:min(len(local), maxHints)],
+		failed:   req.GetFailedNodes(),
+		eligible: refused.spares,
+	}
+	for range min(v.required, writtenCopies) {
+		m := v.choose(c)
+		if m == nil {
+			return nil
+		}
+		c.beside = append(c.beside, m)
+		p.Copies = append(p.Copies, newCopy(m))
+	}
+	return p
+}
+
+func newCopy(holder *member) *kvdv1.PieceCopy {
+	var random [8]byte
+	_, _ = rand.Read(random[:]) // never fails
+	return &kvdv1.PieceCopy{Id: binary.LittleEndian.Uint64(random[:]) | 1, NodeId: holder.GetNodeId()}
+}
+
+// Seal implements kvdv1.PiecesServer.
+func (k *Keeper) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
+	_, id, err := k.checkWriter(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	if req.GetSize() < 0 {
+		return nil, rpcerr.Invalid("a piece cannot have %d bytes", req.GetSize())
+	}
+	l, err := k.leaderOf(id.upload.Shard())
+	if err != nil {
+		return nil, err
+	}
+	seal := &kvdv1.SealPieceRequest{
+		NamespaceId: req.GetNamespaceId(),
+		UploadId:    id.upload[:],
+		FirstChunk:  id.first,
+		Attempt:     req.GetAttempt(),
+		Size:        req.GetSize(),
+		Checksum:    req.GetChecksum(),
+	}
+	owner := auth.FromContext(ctx).ID()
+	step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Seal{Seal: seal}}
+	outcome, err := l.commit(ctx, step)
+	if err != nil {
+		return nil, err
+	}
+	if outcome != applied || req.GetSize() == 0 {
+		return &kvdv1.PieceResponse{Outcome: outcome}, nil
+	}
+
+	// The work outlives the request, or a pull that takes longer than the writer's timeout would never end.
+	type result struct {
+		outcome kvdv1.WriteOutcome
+		err     error
+	}
+	done := make(chan result, 1)
+	k.cfg.Life.Go(func(ctx context.Context) {
+		outcome, err := k.ensure(ctx, l, id, goal{forWriter: true, failed: req.GetFailedNodes()})
+		done <- result{outcome, err}
+	})
+	select {
+	case r := <-done:
+		if r.err != nil {
+			return nil, r.err
+		}
+		return &kvdv1.PieceResponse{Outcome: r.outcome}, nil
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+}
+
+// refusals has the errors of the nodes that could not store a piece, by node ID.
+type refusals map[uint64]error
+
+// spares reports whether a member has yet to refuse.
+func (r refusals) spares(m *member) bool { return r[m.GetNodeId()] == nil }
+
+// err returns the status error for a piece that did not get the required copies.
+func (r refusals) err(required int) error {
+	var causes []string
+	full := len(r) > 0
+	for _, node := range sortedKeys(r) {
+		full = full && rpcerr.ReasonOf(r[node]) == kvdv1.ErrorDetail_REASON_READ_ONLY
+		causes = append(causes, fmt.Sprintf("node %d: %s", node, rpcerr.Item(r[node]).GetMessage()))
+	}
+	if len(causes) > maxCauses {
+		causes = append(causes[:maxCauses], fmt.Sprintf("and %d more", len(causes)-maxCauses))
+	}
+	message := fmt.Sprintf("a piece of the value needs a copy on %d node(s), but too few can store one", required)
+	if len(causes) > 0 {
+		message += " (" + strings.Join(causes, "; ") + ")"
+	}
+	if full {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second,
+			"%s; free disk space or add a node", message)
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+		"%s; run kvctl cluster health to see which nodes are down", message)
+}

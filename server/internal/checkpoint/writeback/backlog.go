@@ -1,0 +1,261 @@
+package writeback
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// maxWait is how long GetBacklog waits for a backlog to become empty.
+	maxWait = 200 * time.Millisecond
+	// leaderTimeout is how long a node looks for the leader of a queue.
+	leaderTimeout = 3 * time.Second
+	// blockedAge is the age from which a backlog counts as blocked by an error that may pass.
+	blockedAge = 10 * time.Second
+)
+
+// GetBacklog implements kvdv1.WriteBackServer.
+func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+	ns, err := s.authorize(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if ns.GetPossibleLoss() != "" {
+		ns = s.cfg.Latest(ctx, ns) // so that a flush that follows the acknowledgment succeeds
+	}
+	return s.backlog(ctx, ns, req)
+}
+
+func (s *Service) backlog(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+) (*kvdv1.Backlog, error) {
+	if s.obstacles.Load() == nil { // a recovered node may not have applied the record of a loss yet
+		return nil, rpcerr.ErrStarting
+	}
+	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
+	if err != nil {
+		return nil, err
+	}
+	queue := r.Queue(ns.GetId())
+	through := req.GetThrough()
+	if through == 0 && len(req.GetPrefix()) == 0 {
+		return s.wholeBacklog(ns, r)
+	}
+	if through == 0 {
+		prefix := layout.WrittenKey(ns.GetId(), req.GetPrefix())
+		err = queue.Scan(0, func(c *kvdv1.Change) bool {
+			if bytes.HasPrefix(c.Key, prefix) {
+				through = c.Index
+			}
+			return true
+		})
+	}
+	if err == nil && req.GetWait() {
+		if l := s.leaderOf(ns.GetId()); l != nil {
+			l.uploader.hurry(through)
+		}
+		err = awaitWatermark(ctx, r.Shard, queue, through)
+	}
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: through, LimitBytes: meta.DirtyLimit(ns)}
+	err = queue.Scan(0, func(c *kvdv1.Change) bool {
+		if c.Index > through {
+			return false
+		}
+		b.Changes++
+		b.Bytes += c.Size
+		b.AgeMs = max(b.AgeMs, s.ageMs(c))
+		return true
+	})
+	return s.complete(ns, r, b, err)
+}
+
+// awaitWatermark waits for up to maxWait until the changes up to an index have left a queue.
+func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, index uint64) error {
+	ctx, cancel := context.WithTimeout(ctx, maxWait)
+	defer cancel()
+	for ctx.Err() == nil {
+		applied := shard.AppliedIndex()
+		if watermark, err := queue.Watermark(); err != nil || watermark >= index {
+			return err
+		}
+		_ = shard.WaitApplied(ctx, applied+1) // fails only if ctx is done
+	}
+	return nil
+}
+
+// wholeBacklog describes a replica's queue without reading more than its first change.
+func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
+	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: meta.DirtyLimit(ns)}
+	usage := r.Usage(ns.GetId())
+	b.Changes = usage.DirtyChanges
+	b.Bytes = usage.DirtyBytes
+	err := r.Queue(ns.GetId()).Scan(0, func(oldest *kvdv1.Change) bool {
+		b.AgeMs = s.ageMs(oldest)
+		b.Changes = max(b.Changes, 1) // the usage changes before readers see that a value is clean
+		return false
+	})
+	return s.complete(ns, r, b, err)
+}
+
+// complete adds what the uploader knows to a backlog that was read from r with the given outcome.
+func (s *Service) complete(
+	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, err error,
+) (*kvdv1.Backlog, error) {
+	if err == nil {
+		b.Replacements, err = r.Queue(ns.GetId()).Replacements()
+	}
+	switch {
+	case err != nil:
+		return nil, rpcerr.FromEngine(err)
+	case r.Retired(): // a partly deleted replica would seem to have uploaded everything
+		return nil, rpcerr.NoReplica(r.Number)
+	case s.cfg.Namespaces.Dropped(ns.GetId()): // and so would a dropped namespace
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "namespace %s was dropped", ns.GetName())
+	}
+	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
+	b.WritersWaiting = s.cfg.Shards.WritersWaiting(ns.GetId())
+	b.Loss = lossOf(ns)
+	if b.Changes == 0 {
+		return b, nil
+	}
+	if _, err := s.origin(ns); err != nil {
+		b.Error = rpcerr.Item(err)
+	} else if l := s.leaderOf(ns.GetId()); l != nil {
+		l.uploader.describe(b)
+	}
+	b.Blocked = needsOperator(b.Error) || (b.Error != nil && b.AgeMs >= blockedAge.Milliseconds())
+	return b, nil
+}
+
+// lossOf describes a namespace's possible loss, or returns nil.
+func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
+	if ns.GetPossibleLoss() == "" {
+		return nil
+	}
+	return rpcerr.Item(rpcerr.New(kvdv1.ErrorDetail_REASON_POSSIBLE_LOSS,
+		"namespace %s may have lost writes that origin %s did not have yet, in %s; check that the origin has the "+
+			"files that you need, and then run kvctl namespace acknowledge-loss %[1]s",
+		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
+}
+
+// Obstacle says why the uploads of a namespace whose queue this node leads were blocked a moment ago. It
+// returns "" if they were not. It is cheap enough for every write.
+func (s *Service) Obstacle(namespace uint32) string {
+	if obstacles := s.obstacles.Load(); obstacles != nil {
+		return (*obstacles)[namespace].message
+	}
+	return ""
+}
+
+// An obstacle is what keeps a namespace's changes from its origin.
+type obstacle struct {
+	message string
+	lost    bool // a change has lost its data
+}
+
+// CheckLoss returns a status error while a queue that this node leads has a lost change. A write would
+// never reach the origin then, and a rollback would discard it. It is cheap enough for every write.
+func (s *Service) CheckLoss(namespace uint32) error {
+	obstacles := s.obstacles.Load()
+	if obstacles == nil || !(*obstacles)[namespace].lost {
+		return nil
+	}
+	l := s.leaderOf(namespace)
+	if l == nil {
+		return nil
+	}
+	return l.uploader.lossError(l.uploader.lostChanges()) // the loss may have been resolved since
+}
+
+func (s *Service) noteObstacles() {
+	obstacles := map[uint32]obstacle{}
+	for _, ns := range s.cfg.Namespaces.List() {
+		if r := s.localReplica(ns); r == nil || r.Usage(ns.GetId()).DirtyChanges == 0 {
+			continue
+		}
+		b := s.LedBacklog(ns)
+		lost := b.GetLostChanges() > 0
+		aboutToBeDiscarded := ns.GetName() == s.cfg.WriteThrough && (lost || needsOperator(b.GetError()))
+		if (lost || b.GetBlocked()) && !aboutToBeDiscarded {
+			obstacles[ns.GetId()] = obstacle{message: b.GetError().GetMessage(), lost: lost}
+		}
+	}
+	s.obstacles.Store(&obstacles)
+}
+
+func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }
+
+// LedBacklog returns a namespace's backlog if this node leads its queue, and nil otherwise. It does not
+// wake an idle shard.
+func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
+	r := s.localReplica(ns)
+	if r == nil || r.ServedTerm() == 0 {
+		return nil
+	}
+	b, _ := s.wholeBacklog(ns, r) // a replica that cannot be read reports that itself
+	return b
+}
+
+// askLeader returns a backlog from whichever node leads its queue.
+func (s *Service) askLeader(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
+) (*kvdv1.Backlog, error) {
+	local := func(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+		return s.backlog(ctx, ns, req)
+	}
+	route := router.Route{Shard: s.shardOf(ns), Timeout: leaderTimeout}
+	return router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
+}
+
+// CheckClean returns a status error unless the origin has all writes to a namespace. It does not stop
+// further writes.
+func (s *Service) CheckClean(ctx context.Context, namespace uint32) error {
+	ns, err := s.cfg.Directory.NamespaceByID(ctx, namespace)
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
+		return nil
+	}
+	if err != nil || !ns.GetWritable() {
+		return err
+	}
+	b, err := s.askLeader(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: namespace})
+	if err != nil || b.GetChanges() == 0 {
+		return err
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
+		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
+		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
+}
+
+// blockedReason returns the label under which metrics report an error.
+func blockedReason(e *kvdv1.ItemError) string {
+	switch e.GetDetail().GetReason() {
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
+		return "conflict"
+	case kvdv1.ErrorDetail_REASON_ORIGIN_DENIED:
+		return "denied"
+	case kvdv1.ErrorDetail_REASON_ORIGIN_FULL:
+		return "full"
+	case kvdv1.ErrorDetail_REASON_VALUE_LOST:
+		return "lost"
+	case kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED,
+		kvdv1.ErrorDetail_REASON_CORRUPT, kvdv1.ErrorDetail_REASON_DAMAGED_INDEX:
+		return "other"
+	}
+	return "unavailable"
+}
+
+func needsOperator(e *kvdv1.ItemError) bool { return e != nil && blockedReason(e) != "unavailable" }

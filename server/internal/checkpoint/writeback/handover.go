@@ -1,0 +1,80 @@
+package writeback
+
+import (
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+)
+
+const (
+	// handOverAfter is how old a blocked backlog is before its leader looks for a node that can do better,
+	// and how often it looks.
+	handOverAfter = 15 * time.Second
+	probeTimeout  = 4 * time.Second
+)
+
+// handOver moves the leadership of blocked queues whose origins work on another voter but not on this
+// node. Only a leader completes uploads, so one node's missing mount or expired credentials would
+// otherwise stop them all.
+func (s *Service) handOver(ctx context.Context) {
+	for _, ns := range s.cfg.Namespaces.List() {
+		b := s.LedBacklog(ns)
+		if b.GetError() == nil || b.GetAgeMs() < handOverAfter.Milliseconds() {
+			continue
+		}
+		if reason := blockedReason(b.GetError()); reason == "conflict" || reason == "lost" {
+			continue
+		}
+		r := s.localReplica(ns)
+		if r == nil || s.probe(ctx, ns) == nil {
+			continue
+		}
+		req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId()}
+		for _, voter := range r.Raft.Status().Conf.GetVoters() {
+			if voter == s.cfg.NodeID || s.probeAt(ctx, voter, req) != nil {
+				continue
+			}
+			if err := r.Raft.TransferLeader(ctx, raft.NodeID(voter)); err == nil {
+				s.cfg.Logger.Warn("handed uploads to another node, because this one cannot write to the origin",
+					"namespace", ns.GetName(), "node", voter, "err", b.GetError().GetMessage())
+				break
+			}
+		}
+	}
+}
+
+func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOriginRequest) error {
+	conn, err := s.cfg.Dial(raft.NodeID(node))
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	_, err = kvdv1.NewWriteBackClient(conn).Probe(ctx, req)
+	return err
+}
+
+// Probe implements kvdv1.WriteBackServer.
+func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kvdv1.ProbeOriginResponse, error) {
+	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if req.GetMarkOnly() {
+		return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(s.checkMark(ctx, ns))
+	}
+	return &kvdv1.ProbeOriginResponse{}, readthrough.ToStatus(s.probe(ctx, ns))
+}
+
+func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	o, err := s.origin(ns)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	return o.ProbeWrite(ctx)
+}

@@ -1,0 +1,152 @@
+package writeback
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/base/proposal"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/index"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// indexCacheBytes is the memory in which a leader keeps blocks of the current revision's indexes.
+const indexCacheBytes = 1 << 20
+
+// nodeWork is the work that a leader leaves to its node. Service implements it.
+type nodeWork interface {
+	sendPartFrom(ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64) (tag string, err error)
+}
+
+// A leader is this node's work for one namespace during one term of the namespace's shard. It
+// implements Cluster for its uploader.
+type leader struct {
+	cfg      *Config
+	node     nodeWork
+	ns       *kvdv1.NamespaceInfo // its limits may be outdated
+	replica  *replica.Replica
+	term     uint64
+	stat     statFunc
+	senders  *senders
+	uploader *uploader
+
+	ctx  context.Context // done once the term is over
+	stop context.CancelFunc
+
+	mu       sync.Mutex
+	revision string     // the ID of the revision that was read last
+	view     index.View // its entries
+}
+
+// Commit implements Cluster.
+func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
+	op := &kvdv1.WriteBackOp{
+		NamespaceId: l.ns.GetId(), Term: l.term, Steps: steps,
+		SettledUnixMs: clock.Latest(l.cfg.Clock).Add(l.cfg.RequestLifetime).UnixMilli(),
+	}
+	cmd := &kvdv1.Command{
+		LeaderUnixMs: l.cfg.Clock.Now().UnixMilli(), Format: fsm.WriteBackFormat, Op: &kvdv1.Command_WriteBack{WriteBack: op},
+	}
+	result, _, err := proposal.Submit(ctx, l.cfg.Life, l.replica.Number, l.replica.Raft, cmd)
+	if r, _ := result.(fsm.WriteResult); err == nil && r.Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		err = rpcerr.NotLeader(l.replica.Number, l.replica.Raft)
+	}
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN { // every caller can try again
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", rpcerr.Item(err).GetMessage())
+	}
+	return err
+}
+
+// Describe implements Cluster.
+func (l *leader) Describe(ctx context.Context, key string) (layout.Description, error) {
+	c, err := l.cfg.Catalogs.Read(ctx, l.ns.GetId())
+	if err != nil {
+		return layout.Description{}, err
+	}
+	view := l.viewOf(c)
+	if !view.Covers(key) || l.cfg.FollowsOrigins {
+		return l.cfg.Cache.DescribeAtOwner(ctx, l.ns, key, c.Head.Invalidations)
+	}
+	entries, err := view.Find(ctx, []string{key})
+	if err != nil {
+		return layout.Description{}, indexError(err)
+	}
+	return layout.Description{Size: entries[0].Size, ModTime: entries[0].ModTime, Version: entries[0].Version}, nil
+}
+
+// viewOf returns the entries of a catalog's current revision.
+func (l *leader) viewOf(c catalog.Catalog) index.View {
+	// The parts identify the indexes. A revision keeps its ID when a damaged one is replaced.
+	revision := (&kvdv1.Head{Parts: c.Head.Parts}).String()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if revision != l.revision {
+		blocks := index.NewCache(indexCacheBytes)
+		var parts []index.Part
+		for _, p := range c.Head.Parts {
+			reader := index.NewReader(l.cfg.Catalogs.OpenIndex(l.ns.GetId(), p.Index), blocks)
+			parts = append(parts, index.Part{Prefix: string(p.Prefix), Reader: reader})
+		}
+		l.revision = revision
+		l.view = index.NewView(parts...)
+	}
+	return l.view
+}
+
+// Read implements Cluster.
+func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
+	segments, free, err := l.cfg.Chunks.LoadWritten(ctx, l.ns.GetId(), m)
+	if err != nil {
+		return nil, err
+	}
+	defer free()
+	return slices.Concat(segments...), nil
+}
+
+// SendPart implements Cluster.
+func (l *leader) SendPart(
+	ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest,
+) (origin.Part, error) {
+	holders, err := holdersOf(l.replica.Shard, m)
+	if err != nil {
+		return p, err
+	}
+	req := &kvdv1.SendPartRequest{
+		NamespaceId: l.ns.GetId(),
+		Key:         u.Key,
+		UploadId:    u.ID,
+		Number:      int32(p.Number),
+		Offset:      p.Offset,
+		Manifest:    m.Encode(),
+	}
+	job := partJob{change: change, size: m.Size, holders: holders}
+	err = l.senders.do(ctx, job, func(ctx context.Context, node uint64) (err error) {
+		p.Tag, err = l.node.sendPartFrom(ctx, node, req, m.Size)
+		return err
+	})
+	return p, err
+}
+
+// Alone implements Cluster.
+func (l *leader) Alone() bool { return l.cfg.Alone() }
+
+// Condition implements Cluster.
+func (l *leader) Condition(p *kvdv1.Piece) pieces.Condition { return l.cfg.Condition(p) }
+
+// bind returns a context for a request that also ends with the term.
+func (l *leader) bind(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	stop := context.AfterFunc(l.ctx, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}

@@ -1,0 +1,196 @@
+package writeback
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// namedKeys is the number of lost keys that an error names, and listedChanges the number of changes
+	// that the plan of a rollback lists.
+	namedKeys     = 5
+	listedChanges = 1000
+
+	// A rollback cleans up this many keys in the origin at a time, for at most cleanUpTimeout.
+	cleanUpConcurrency = 32
+	cleanUpTimeout     = 4 * time.Second
+)
+
+// lostIndexes returns the changes that have lost their data, in order. Some may have left the queue since.
+// A survey finds those that lack pieces, and a task those whose records a recovery has lost.
+func (u *uploader) lostIndexes() (indexes []uint64) {
+	if s := u.surveyed.Load(); s != nil {
+		indexes = slices.Clone(s.queued.lost)
+	}
+	for _, t := range u.currentTasks() {
+		if f := t.failure.Load(); f != nil && f.isLoss() {
+			indexes = append(indexes, t.index)
+		}
+	}
+	slices.Sort(indexes)
+	return slices.Compact(indexes)
+}
+
+// lostChanges returns the queued changes that have lost their data, in order.
+func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
+	for _, index := range u.lostIndexes() {
+		if c, _ := u.queue.Change(index); c != nil { // a replica that cannot be read reports that itself
+			lost = append(lost, c)
+		}
+	}
+	return lost
+}
+
+// checkEarlier fails while a change before an index has lost its data, or waits for a holder.
+func (u *uploader) checkEarlier(index uint64) error {
+	lacking := u.lostIndexes()
+	if s := u.surveyed.Load(); s != nil {
+		lacking = append(lacking, s.queued.waiting...)
+	}
+	for _, earlier := range lacking {
+		if earlier >= index {
+			continue
+		}
+		c, err := u.queue.Change(earlier)
+		if err != nil {
+			return err
+		}
+		if c != nil {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+				"waiting for the earlier write of %q, whose data is on no node that answers", layout.WrittenName(c.Key))
+		}
+	}
+	return nil
+}
+
+// progressesBefore reports whether there are changes before an index, and none of them is failing.
+func (u *uploader) progressesBefore(index uint64) bool {
+	earlier := slices.DeleteFunc(u.currentTasks(), func(t *task) bool { return t.index >= index })
+	return len(earlier) > 0 && !slices.ContainsFunc(earlier, func(t *task) bool { return t.failure.Load() != nil })
+}
+
+// lossError returns the status error that reports lost changes, or nil if there are none.
+func (u *uploader) lossError(lost []*kvdv1.Change) error {
+	if len(lost) == 0 {
+		return nil
+	}
+	var names []string
+	for _, c := range lost[:min(len(lost), namedKeys)] {
+		names = append(names, strconv.Quote(string(layout.WrittenName(c.Key))))
+	}
+	keys := strings.Join(names, ", ")
+	if len(lost) > namedKeys {
+		keys += fmt.Sprintf(" and %d more", len(lost)-namedKeys)
+	}
+	if u.writeThrough { // the changes will be gone before anyone can act
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST, "the data of %s was lost before its upload", keys)
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
+		"namespace %s has lost %s: the origin does not have the data yet, and no node that answers has all of it; "+
+			"later changes are held back and new ones refused; start any nodes that are down, or stop the jobs and run "+
+			"kvctl -n %[1]s resolve --rollback to return to what the origin has", u.name, keys)
+}
+
+// rollBack returns the plan of a rollback, and carries it out if it is the one that req names. Earlier changes
+// must have reached the origin by then, so that each key can simply become what the origin has.
+func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
+	isDue := func(plan *kvdv1.RollbackPlan) bool {
+		agreed := plan.From == req.GetFrom() && plan.Through == req.GetThrough()
+		return agreed && plan.Changes > 0 && plan.EarlierChanges == 0
+	}
+	plan, _, err := u.planRollback()
+	if err != nil || !isDue(plan) {
+		return plan, err
+	}
+	err = u.whilePaused(ctx, func() error {
+		var begun []*kvdv1.Change
+		plan, begun, err = u.planRollback()
+		if err != nil || !isDue(plan) {
+			return err
+		}
+		steps := append(u.cleanUp(ctx, begun),
+			&kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ROLLBACK, Index: plan.From})
+		if err := u.cluster.Commit(ctx, steps...); err != nil {
+			return err
+		}
+		plan.Done = true
+		u.log.Warn("rolled back a lost change and all later ones", "changes", plan.Changes, "bytes", plan.Bytes)
+		return nil
+	})
+	return plan, err
+}
+
+// planRollback also returns those of the plan's changes for which the origin has had requests.
+func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Change, err error) {
+	plan = &kvdv1.RollbackPlan{}
+	lostIndexes := u.lostIndexes()
+	if len(lostIndexes) == 0 {
+		return plan, nil, nil
+	}
+	var earlier int64
+	err = u.queue.Scan(0, func(c *kvdv1.Change) bool {
+		_, lost := slices.BinarySearch(lostIndexes, c.Index)
+		if plan.From == 0 && !lost {
+			earlier++
+			return true
+		}
+		if plan.From == 0 {
+			plan.From = c.Index
+			plan.EarlierChanges = earlier
+		}
+		plan.Through = max(plan.Through, c.Version)
+		plan.Changes++
+		plan.Bytes += c.Size
+		if len(plan.Listed) < listedChanges {
+			plan.Listed = append(plan.Listed, &kvdv1.RollbackPlan_Change{
+				Key:    layout.WrittenName(c.Key),
+				Delete: c.Delete,
+				Size:   c.Size,
+				Lost:   lost,
+			})
+		}
+		if hasBegun(c) {
+			begun = append(begun, c)
+		}
+		return true
+	})
+	if err != nil {
+		return nil, nil, rpcerr.FromEngine(err)
+	}
+	return plan, begun, nil
+}
+
+// hasBegun reports whether the origin has had requests for a change.
+func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
+
+// cleanUp aborts the multipart uploads of changes, and returns steps that discard them with what the origin
+// has now, because a request may have taken effect without an answer. It does not depend on the origin.
+func (u *uploader) cleanUp(ctx context.Context, begun []*kvdv1.Change) []*kvdv1.WriteBackOp_Step {
+	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
+	defer cancel()
+	steps := make([]*kvdv1.WriteBackOp_Step, len(begun))
+	var g errgroup.Group
+	g.SetLimit(cleanUpConcurrency)
+	for i, c := range begun {
+		g.Go(func() error {
+			u.abortDiscarded(ctx, c)
+			steps[i] = &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD, Index: c.Index}
+			if c.Attempts > 0 {
+				steps[i].Origin = u.inspectDiscarded(ctx, c.Key)
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // failures have been logged
+	return steps
+}

@@ -1,0 +1,175 @@
+package writeback
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// oldCheckpoint is what the origin has after loseCheckpoint.
+func oldCheckpoint() map[string]string {
+	return map[string]string{"old/data": "old", "latest": "old", "new/config": "small"}
+}
+
+// loseCheckpoint saves a second checkpoint and deletes the first while the origin is down. The origin
+// returns after the holders of the second's first file have stopped.
+func (w *world) loseCheckpoint() {
+	w.elect()
+	w.putLarge("old/data", "old", "")
+	w.put("latest", "old")
+	w.settle()
+	w.setFault(func(string, string) error { return origin.ErrUnavailable })
+	w.put("new/config", "small")
+	arrival := &kvdv1.Arrival{Term: w.term, Commit: w.shard.AppliedIndex()}
+	concurrent := func(op *kvdv1.PutOp) { op.Arrival = arrival }
+	w.putLarge("new/0", "rank 0", "", concurrent)
+	w.putLarge("new/1", "rank 1", "", concurrent)
+	w.put("latest", "new")
+	w.delete("old/data")
+	w.setDown("rank 0", true)
+	pass(lostAfter / 2)
+	require.Zero(w.t, w.backlog().LostChanges, "the holders may be restarting")
+	require.EqualValues(w.t, 1, w.backlog().Pieces.LackingCopies)
+	w.setFault(nil)
+	w.settle()
+
+	require.Equal(w.t, oldCheckpoint(), w.contents())
+	b := w.backlog()
+	require.EqualValues(w.t, 1, b.LostChanges)
+	require.Equal(w.t, kvdv1.ErrorDetail_REASON_VALUE_LOST, b.Error.Detail.Reason)
+	require.Equal(w.t, "new/0", string(b.BlockedKey))
+}
+
+func (w *world) planRollback() *kvdv1.RollbackRequest {
+	plan, err := w.uploader.rollBack(w.t.Context(), &kvdv1.RollbackRequest{})
+	require.NoError(w.t, err)
+	require.False(w.t, plan.Done)
+	return &kvdv1.RollbackRequest{From: plan.From, Through: plan.Through}
+}
+
+func (w *world) rollBack(req *kvdv1.RollbackRequest) *kvdv1.RollbackPlan {
+	plan, err := w.uploader.rollBack(w.t.Context(), req)
+	require.NoError(w.t, err)
+	return plan
+}
+
+// originVersion returns the version of the origin's object that a key stands for, or "" if there is none.
+func (w *world) originVersion(name string) string {
+	v, stored, err := w.shard.Store.Get(1, written(name))
+	require.NoError(w.t, err)
+	require.True(w.t, !stored || fsm.IsPlaceholder(v), "%s has a value of its own", name)
+	state, err := w.uploader.queue.OriginState(written(name))
+	require.NoError(w.t, err)
+	return string(state.GetVersion())
+}
+
+func TestReturningHolderEndsALoss(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.loseCheckpoint()
+		outdated := w.planRollback()
+		w.elect()
+		w.settle()
+		require.Equal(w.t, oldCheckpoint(), w.contents())
+
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		w.setDown("rank 0", false)
+		pass(5 * time.Second)
+		require.False(w.t, w.rollBack(outdated).Done)
+		w.setFault(nil)
+		w.settle()
+		want := map[string]string{"new/config": "small", "new/0": "rank 0", "new/1": "rank 1", "latest": "new"}
+		require.Equal(w.t, want, w.contents())
+	})
+}
+
+// A survey can find a piece without copies just before they are confirmed and its value is committed.
+func TestSurveyJudgesQueuedPiecesAgain(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.elect()
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		w.putLarge("log", "line", "")
+		w.setDown("line", true)
+		s, err := w.uploader.surveyPieces(nil)
+		require.NoError(w.t, err)
+		require.Len(w.t, s.unserved, 1)
+
+		w.setDown("line", false)
+		require.NoError(w.t, w.uploader.surveyQueued(s))
+		require.Zero(w.t, s.queued)
+	})
+}
+
+func TestRollback(t *testing.T) {
+	for _, originWorks := range []bool{true, false} {
+		inWorld(t, func(w *world) {
+			w.loseCheckpoint()
+			outdated := w.planRollback()
+			w.put("latest", "not shown")
+			require.False(w.t, w.rollBack(outdated).Done)
+			if !originWorks {
+				w.setFault(func(string, string) error { return origin.ErrUnavailable })
+			}
+			plan := w.rollBack(w.planRollback())
+			require.True(w.t, plan.Done)
+			require.EqualValues(w.t, 5, plan.Changes)
+			require.Nil(w.t, w.backlog().Error)
+			require.Zero(w.t, w.backlog().Changes)
+
+			w.setFault(nil)
+			w.setDown("rank 0", false)
+			w.settle()
+			require.Equal(w.t, oldCheckpoint(), w.contents())
+			for _, name := range []string{"old/data", "latest", "new/0", "new/1"} {
+				require.Equal(w.t, w.contents()[name], w.originVersion(name), name)
+			}
+			require.Equal(w.t, originWorks, len(w.uploads) == 0)
+			w.put("latest", "newer")
+			w.settle()
+			require.Equal(w.t, "newer", w.contents()["latest"])
+		})
+	}
+}
+
+func TestRollbackKeepsEarlierChanges(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.setFault(func(string, string) error { return origin.ErrUnavailable })
+		w.put("latest", "old")
+		w.putLarge("data", "lost", "")
+		w.put("latest", "new")
+		w.setDown("lost", true)
+		w.elect()
+		w.settle()
+		req := w.planRollback()
+		require.False(w.t, w.rollBack(req).Done)
+		w.setFault(nil)
+		w.settle()
+		require.True(w.t, w.rollBack(req).Done)
+		require.Equal(w.t, "old", w.originVersion("latest"))
+	})
+}
+
+func TestCleanValueWithoutCopiesIsReadFromTheOrigin(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.elect()
+		w.putLarge("kept", "kept", "")
+		w.putLarge("lost", "lost", "")
+		w.putLarge("wanted", "wanted", "")
+		w.settle()
+		w.setDown("lost", true)
+		pass(lostAfter / 2)
+		require.EqualValues(w.t, 3*largeSize, w.shard.Usage(1).CleanBytes, "the holders may be restarting")
+		pass(lostAfter)
+		require.Equal(w.t, "lost", w.originVersion("lost"))
+
+		w.setDown("wanted", true)
+		require.NoError(w.t, w.uploader.evictForReader(w.t.Context()))
+		require.Equal(w.t, "wanted", w.originVersion("wanted"))
+		require.EqualValues(w.t, largeSize, w.shard.Usage(1).CleanBytes)
+		require.Zero(w.t, w.backlog().Pieces.LackingCopies)
+	})
+}

@@ -1,0 +1,124 @@
+package writeback
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// A node that neither fails nor has an idle partner gets partTimeout, and timePerMiB for each MiB,
+	// to upload a part. That is long, because all nodes may be sharing a slow link to the origin.
+	partTimeout = 30 * time.Second
+	timePerMiB  = 4 * time.Second
+	// maxYield is how long a part waits for a save. It is below minPatience, so that the node does not seem slow.
+	maxYield = time.Second
+)
+
+// holdersOf returns the nodes that can send a range of a value with the least help from others.
+func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
+	held := map[uint64]int64{} // in chunks
+	var most int64
+	for _, e := range m.Slice(0, m.Size) {
+		first, end := fsm.ChunkRange(e)
+		pieces, err := shard.Pieces(e.ID, first, end-first)
+		if err != nil {
+			return nil, err
+		}
+		for _, p := range pieces {
+			for _, node := range syncedHolders(p) {
+				held[node] += min(end, fsm.EndChunk(p)) - max(first, p.GetFirstChunk())
+				most = max(most, held[node])
+			}
+		}
+	}
+	maps.DeleteFunc(held, func(_ uint64, chunks int64) bool { return 2*chunks <= most })
+	return slices.Sorted(maps.Keys(held)), nil
+}
+
+// syncedHolders returns the distinct nodes that have a synced copy of a piece, in order.
+func syncedHolders(p *kvdv1.Piece) (nodes []uint64) {
+	for _, c := range p.GetCopies() {
+		if c.GetSynced() {
+			nodes = append(nodes, c.GetNodeId())
+		}
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
+}
+
+// sendPartFrom has a node upload a part, and returns the part's tag.
+func (s *Service) sendPartFrom(
+	ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64,
+) (string, error) {
+	if node == s.cfg.NodeID {
+		return s.sendPart(ctx, req)
+	}
+	conn, err := s.cfg.Dial(raft.NodeID(node))
+	if err != nil {
+		return "", err
+	}
+	ctx, cancel := context.WithTimeout(ctx, partTimeout+time.Duration(size>>20)*timePerMiB)
+	defer cancel()
+	resp, err := kvdv1.NewWriteBackClient(conn).SendPart(ctx, req)
+	return resp.GetTag(), err
+}
+
+// SendPart implements kvdv1.WriteBackServer.
+func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kvdv1.SendPartResponse, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.accepting, cancel)()
+	tag, err := s.sendPart(ctx, req)
+	return &kvdv1.SendPartResponse{Tag: tag}, readthrough.ToStatus(err)
+}
+
+func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag string, err error) {
+	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return "", err
+	}
+	m, err := layout.DecodeManifest(req.GetManifest())
+	if err != nil {
+		return "", rpcerr.Invalid("%v", err)
+	}
+	o, err := s.origin(ns)
+	if err != nil {
+		return "", err
+	}
+	s.yieldToWriters(ctx, ns)
+	release, err := o.Reserve(ctx, int(m.Size))
+	if err != nil {
+		return "", err
+	}
+	defer release()
+	segments, free, err := s.cfg.Chunks.LoadWritten(ctx, ns.GetId(), m)
+	if err != nil {
+		return "", err
+	}
+	defer free()
+	upload := origin.Upload{Key: req.GetKey(), ID: req.GetUploadId()}
+	part := origin.Part{Number: int(req.GetNumber()), Offset: req.GetOffset()}
+	part, err = o.PutPart(ctx, upload, part, segments...)
+	return part.Tag, err
+}
+
+// yieldToWriters lets a save use this node's link and drives first, because a job is waiting for it. The first
+// files of a checkpoint would otherwise be uploaded at the expense of the last.
+func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
+	if ns.GetName() == s.cfg.WriteThrough { // its writers wait for the upload too
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, maxYield)
+	defer cancel()
+	s.cfg.AwaitWriters(ctx)
+}

@@ -1,0 +1,475 @@
+// Package writeback repeats the writes and deletes of writable namespaces in their origins.
+//
+// Package fsm queues a change in the log entry that commits it. The leader of that shard runs an
+// uploader (uploader.go), with a task for each of the oldest changes (task.go). A task waits for its turn
+// (order.go), and replaces what the origin has unless that is a conflict (conflict.go, learn.go). The
+// holders of a large value's pieces send its parts (parts.go, senders.go). The leader watches those
+// pieces (survey.go), and stops at a change that has lost one (loss.go). It also evicts clean values, and
+// removes the records that a revision has made obsolete (space.go, hidden.go). If it cannot write to the
+// origin but another node can, it steps down (handover.go).
+//
+// # Invariants
+//
+//  1. A task sends a request with a visible effect only after the earlier changes of its key, and every
+//     change that was committed before its own arrived, have left the queue. Only deletes wait for the
+//     logs of other keys.
+//  2. A change leaves the queue only once the origin has it, when an earlier one takes its value, or when
+//     an operator discards it.
+//  3. Such a request is conditional on the version that the task has just found in the origin, and is
+//     logged before it is sent. Only the leader of the current term can log anything.
+//  4. If a request may still be on its way when its change leaves the queue, the key's next change waits
+//     for Config.RequestLifetime. Conditions alone would not stop it, because versions repeat.
+//  5. A multipart upload is logged before it gets parts, and has ended before its change leaves the queue.
+//  6. A record is removed only if reads that do not find it see the same state of the origin or a newer one.
+//  7. A node inspects and changes an origin only if it has just seen the namespace's mark there, or has
+//     recreated it in a bucket where it saw it before (marks.go).
+//  8. While a change is known to lack data, no change with a higher index sends such a request, even if
+//     the two were concurrent. That knowledge is not stored, so it ends when a holder returns.
+//  9. A node sends a request that changes an origin only under the lease of the cluster's state, if it has one.
+package writeback
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+const (
+	// electInterval is how often a node checks which queues it leads.
+	electInterval = 200 * time.Millisecond
+	// diskInterval is how often it checks that its disk has room for the clean values.
+	diskInterval = 5 * time.Second
+	// abandonTimeout limits the time for aborting the uploads of a dropped namespace.
+	abandonTimeout = 10 * time.Second
+
+	defaultMemoryBytes = 256 << 20
+)
+
+// Shards gives access to this node's replicas. kv.Service implements it.
+type Shards interface {
+	ShardOf(key []byte) uint32
+	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
+	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+	// WritersWaiting reports whether this node has just told a write to a namespace to wait for room.
+	WritersWaiting(namespace uint32) bool
+}
+
+// Cache gives access to origins. readthrough.Service implements it.
+type Cache interface {
+	OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
+	MarkID(ns *kvdv1.NamespaceInfo) string
+	DescribeAtOwner(
+		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
+	) (layout.Description, error)
+}
+
+// Config configures a Service. All fields except MemoryBytes and Metrics are required.
+type Config struct {
+	NodeID   uint64
+	HashSeed uint64
+	// RequestLifetime is how long after its sender has given up an origin may still apply a request.
+	RequestLifetime time.Duration
+	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
+	MemoryBytes uint64
+	// FollowsOrigins means that clients read what the origin has now instead of the current revision.
+	FollowsOrigins bool
+	// WriteThrough names a namespace whose client deals with the changes that the origin refuses, if any.
+	// Its uploads wait for BeginWriteThrough.
+	WriteThrough string
+
+	Namespaces *meta.Namespaces
+	Directory  auth.Namespaces
+	// Latest returns the current record of a namespace, or the given one if the meta group is unavailable.
+	Latest func(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
+	Shards Shards
+	// Replica returns this node's replica of a shard, or nil.
+	Replica  func(shard uint32) *replica.Replica
+	Catalogs *catalog.Store
+	Cache    Cache
+	Chunks   *chunks.Reader
+	Router   *router.Router
+	// Condition judges the copies of a piece whose shard this node leads.
+	Condition func(*kvdv1.Piece) pieces.Condition
+	// Alone reports whether the cluster has no other member.
+	Alone func() bool
+	// HandsOver means that other nodes take this node's copies of pieces during Flush.
+	HandsOver bool
+	// Nodes returns the IDs of this node and of those that it is connected to.
+	Nodes  func() []uint64
+	Health *nodehealth.Table
+	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// DiskAvailable returns how many more bytes this node can store.
+	DiskAvailable func() uint64
+	// PieceBytes returns the size of this node's copies of pieces.
+	PieceBytes func() uint64
+	Sightings  origin.Sightings
+	// AwaitPermit returns nil once this node may send a request that changes a namespace's origin.
+	AwaitPermit func(ctx context.Context, namespace uint32) error
+	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is done.
+	AwaitWriters func(context.Context)
+
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// Service implements kvdv1.WriteBackServer.
+type Service struct {
+	kvdv1.UnimplementedWriteBackServer
+	cfg    Config
+	memory *origin.Memory
+
+	uploadedBytes *prometheus.CounterVec
+
+	mu struct {
+		sync.Mutex
+		// Both are by namespace ID. The origins are not those of the cache, so that uploads do not take
+		// the share of memory that reads have.
+		leaders map[uint32]*leader
+		origins map[uint32]*origin.Origin
+	}
+	// obstacles describes the blocked namespaces by ID. It is nil until Run is called.
+	obstacles atomic.Pointer[map[uint32]obstacle]
+
+	throughBegun chan struct{} // closed by BeginWriteThrough
+
+	running sync.WaitGroup
+	// accepting is done once this node takes no more parts from others.
+	accepting     context.Context
+	stopAccepting context.CancelFunc
+}
+
+// New returns a Service. The caller must call Run, and then Close.
+func New(cfg Config) *Service {
+	cfg.Logger = logutil.RateLimited(cfg.Logger)
+	metrics := promauto.With(cfg.Metrics)
+	s := &Service{
+		cfg:          cfg,
+		throughBegun: make(chan struct{}),
+		memory:       origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
+		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_writeback_uploaded_bytes_total",
+			Help: "Size of the writes that reached the origin while this node led their queue.",
+		}, []string{"namespace"}),
+	}
+	s.accepting, s.stopAccepting = context.WithCancel(cfg.Life.Context())
+	s.mu.leaders = map[uint32]*leader{}
+	s.mu.origins = map[uint32]*origin.Origin{}
+	return s
+}
+
+// Run works off the queues that this node leads until ctx is done.
+func (s *Service) Run(ctx context.Context) {
+	defer s.running.Wait()
+	s.noteObstacles()
+	s.running.Go(func() { s.watchMarks(ctx) })
+	s.running.Go(func() {
+		for syncutil.Sleep(ctx, diskInterval) {
+			s.makeRoom(ctx)
+		}
+	})
+	s.running.Go(func() {
+		for syncutil.Sleep(ctx, handOverAfter) {
+			s.handOver(ctx)
+		}
+	})
+	for syncutil.Sleep(ctx, electInterval) {
+		s.Elect(ctx)
+	}
+}
+
+// Elect starts the work on the queues that this node has come to lead, which lasts at most until ctx is
+// done, and stops that of past terms. Run calls it periodically.
+func (s *Service) Elect(ctx context.Context) {
+	s.retireLeaders()
+	s.noteObstacles()
+	s.hurryForWriters()
+	for _, ns := range s.cfg.Namespaces.List() {
+		if r := s.localReplica(ns); r != nil && s.leaderOf(ns.GetId()) == nil {
+			s.lead(ctx, ns, r)
+		}
+	}
+}
+
+// Drain fails the parts that this node sends for others, so that its shutdown does not wait for an origin.
+// Their leaders send them instead.
+func (s *Service) Drain() { s.stopAccepting() }
+
+// Close closes the origins. Call it when the context of Run or Elect is done and no request is running.
+func (s *Service) Close() {
+	s.running.Wait()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, o := range s.mu.origins {
+		o.Close()
+	}
+}
+
+// retireLeaders stops the work of past terms and of dropped namespaces.
+func (s *Service) retireLeaders() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id, l := range s.mu.leaders {
+		if l.replica.Retired() || l.replica.ServedTerm() != l.term || s.cfg.Namespaces.Dropped(id) {
+			l.stop()
+		}
+	}
+	for id, o := range s.mu.origins {
+		if s.cfg.Namespaces.Dropped(id) && s.mu.leaders[id] == nil {
+			o.Close()
+			delete(s.mu.origins, id)
+		}
+	}
+}
+
+// hurryForWriters uploads the deferred logs of the namespaces in which writers wait for room.
+func (s *Service) hurryForWriters() {
+	for _, ns := range s.cfg.Namespaces.List() {
+		if l := s.leaderOf(ns.GetId()); l != nil && s.cfg.Shards.WritersWaiting(ns.GetId()) {
+			l.uploader.hurry(l.replica.AppliedIndex())
+		}
+	}
+}
+
+// lead starts the work on a namespace's queue, if r leads its shard.
+func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.Replica) {
+	term := r.ServedTerm()
+	if term == 0 || r.Retired() {
+		return
+	}
+	o, err := s.origin(ns)
+	if err != nil {
+		return // backlogs report it
+	}
+	l := &leader{
+		cfg:     &s.cfg,
+		node:    s,
+		ns:      ns,
+		replica: r,
+		term:    term,
+		stat:    o.Stat,
+		senders: newSenders(s.cfg.NodeID, s.cfg.Nodes, s.cfg.Health),
+	}
+	l.ctx, l.stop = context.WithCancel(ctx)
+	l.uploader = newUploader(uploaderConfig{
+		scope:         layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: ns.GetId()},
+		name:          ns.GetName(),
+		shard:         r.Shard,
+		origin:        o,
+		cluster:       l,
+		clock:         s.cfg.Clock,
+		log:           s.cfg.Logger.With("namespace", ns.GetName()),
+		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()),
+		writeThrough:  ns.GetName() == s.cfg.WriteThrough,
+		throughBegun:  s.throughBegun,
+	})
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mu.leaders[ns.GetId()] = l
+	s.running.Go(func() { l.tidy(l.ctx) })
+	s.running.Go(func() {
+		l.uploader.run(l.ctx)
+		if s.cfg.Namespaces.Dropped(ns.GetId()) {
+			ctx, cancel := context.WithTimeout(ctx, abandonTimeout)
+			defer cancel()
+			l.uploader.abandon(ctx)
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.mu.leaders, ns.GetId())
+	})
+}
+
+func (s *Service) leaderOf(namespace uint32) *leader {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.leaders[namespace]
+}
+
+// origin returns a namespace's origin, or a status error.
+func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if o := s.mu.origins[ns.GetId()]; o != nil {
+		return o, nil
+	}
+	o, err := s.cfg.Cache.OpenOriginWith(ns, s.memory)
+	if err != nil {
+		return nil, err
+	}
+	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.Sightings)
+	o.RequirePermit(func(ctx context.Context) error { return s.cfg.AwaitPermit(ctx, ns.GetId()) })
+	s.mu.origins[ns.GetId()] = o
+	return o, nil
+}
+
+func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {
+	return s.cfg.Shards.ShardOf(layout.WatermarkKey(ns.GetId()))
+}
+
+// localReplica returns this node's replica of a namespace's queue, or nil if it has none.
+func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
+	if !ns.GetWritable() {
+		return nil
+	}
+	return s.cfg.Replica(s.shardOf(ns))
+}
+
+// makeRoom keeps each namespace's clean values from taking more of this node's disks than it has left.
+func (s *Service) makeRoom(ctx context.Context) {
+	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
+	for _, ns := range writable {
+		available := s.cfg.DiskAvailable()
+		hasReplica := s.localReplica(ns) != nil
+		most := uint64(meta.DirtyLimit(ns)) // that the clean values can take here
+		if !hasReplica {
+			most = min(most, s.cfg.PieceBytes())
+		}
+		if available >= most {
+			continue
+		}
+		req := &kvdv1.EvictRequest{
+			NamespaceId: ns.GetId(),
+			KeepBytes:   int64(available),
+			NodeId:      s.cfg.NodeID,
+			HasReplica:  hasReplica,
+		}
+		route := router.Route{Shard: s.shardOf(ns)}
+		_, err := router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_Evict_FullMethodName, req, s.Evict)
+		if err != nil && ctx.Err() == nil {
+			s.cfg.Logger.Info("failed to evict uploaded values; will retry", "namespace", ns.GetName(), "err", err)
+		}
+	}
+}
+
+func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint32) (*kvdv1.NamespaceInfo, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Directory, want, namespace)
+	if err == nil && !ns.GetWritable() {
+		return nil, rpcerr.Invalid("namespace %s does not write to an origin", ns.GetName())
+	}
+	return ns, err
+}
+
+// asLeader calls f if this node works on a namespace's queue, and otherwise redirects the caller.
+func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *leader) error) error {
+	r := s.localReplica(ns)
+	if r == nil {
+		return rpcerr.NoReplica(s.shardOf(ns))
+	}
+	l := s.leaderOf(ns.GetId())
+	if l == nil || l.term != r.ServedTerm() {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	ctx, cancel := l.bind(ctx)
+	defer cancel()
+	err := f(ctx, l)
+	if err != nil && l.ctx.Err() != nil {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	return readthrough.ToStatus(err)
+}
+
+// Resolve implements kvdv1.WriteBackServer.
+func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
+	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	key := layout.WrittenKey(ns.GetId(), req.GetKey())
+	resp := &kvdv1.ResolveResponse{}
+	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		changes, err := l.uploader.queue.ChangesOf(key)
+		resp.Found = len(changes) > 0
+		switch {
+		case err != nil:
+			return rpcerr.FromEngine(err)
+		case !resp.Found:
+			return nil
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_OVERWRITE:
+			return l.uploader.overwrite(ctx, changes[0].Index)
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD:
+			return l.uploader.discard(ctx, key)
+		}
+		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
+	})
+}
+
+// Rollback implements kvdv1.WriteBackServer.
+func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
+	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
+		return nil, err
+	}
+	var plan *kvdv1.RollbackPlan
+	err = s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
+		plan, err = l.uploader.rollBack(ctx, req)
+		return err
+	})
+	return plan, err
+}
+
+// Abandon reports whether readers should stop waiting for a piece whose holders do not answer, because the origin
+// has all values that use it. Those have become stubs by then. Evicting them only on demand keeps them through
+// a restart of the cluster.
+func (s *Service) Abandon(ctx context.Context, p *kvdv1.Piece) bool {
+	l := s.leaderOf(p.GetNamespaceId())
+	if l == nil || l.uploader.queue.Needs(p.GetUploadId()) {
+		return false
+	}
+	ctx, cancel := l.bind(ctx)
+	defer cancel()
+	return l.uploader.evictForReader(ctx) == nil
+}
+
+// Prune implements kvdv1.WriteBackServer.
+func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
+	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.PruneResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		return l.prune(ctx, req.GetPrefix())
+	})
+}
+
+// Evict implements kvdv1.WriteBackServer.
+func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.EvictResponse, error) {
+	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.EvictResponse{}, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
+		return l.evictFromNode(ctx, req)
+	})
+}

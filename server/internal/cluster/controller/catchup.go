@@ -1,0 +1,51 @@
+package controller
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+)
+
+// CheckCaughtUp returns nil if this server has got what it missed while it was away, so that another can
+// be restarted. Only a shard's leader knows that, so the leaders are asked. After its first success it
+// asks nobody, and thus never fails because of another node.
+func (c *Controller) CheckCaughtUp(ctx context.Context) error {
+	if c.caughtUp.Load() {
+		return nil
+	}
+	self := c.cfg.Members.NodeID()
+	// A server that has lost its data has a new ID, and takes over the replicas of the old one.
+	isPredecessor := func(id uint64) bool { return c.cfg.Registry.Find(id).GetReplacedBy() == self }
+	lacksSelf := func(s *kvdv1.ReplicaStats) bool {
+		return slices.Contains(s.GetLagging(), self) || slices.Contains(s.GetReport().GetLearners(), self) ||
+			slices.ContainsFunc(s.GetReport().GetVoters(), isPredecessor)
+	}
+	done := map[uint32]bool{}
+	for _, node := range c.poll(ctx).stats {
+		for _, s := range node.GetReplicas() {
+			if s.GetIsLeader() && !lacksSelf(s) {
+				done[s.GetReport().GetShard()] = true
+			}
+		}
+	}
+	if shards := int(c.cfg.Members.Spec().GetShards()); len(done) < shards {
+		return fmt.Errorf("the node is catching up: the leaders of %d of %d shards confirm that it is current",
+			len(done), shards)
+	}
+	c.caughtUp.Store(true)
+	return nil
+}
+
+// lagging returns the followers that a leader with status st does not consider caught up.
+func lagging(st raft.Status) (nodes []uint64) {
+	for _, id := range slices.Concat(st.Conf.GetVoters(), st.Conf.GetLearners()) {
+		if id != uint64(st.Leader) && !replica.CaughtUp(st, id) {
+			nodes = append(nodes, id)
+		}
+	}
+	return nodes
+}

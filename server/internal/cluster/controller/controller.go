@@ -1,0 +1,136 @@
+// Package controller decides where replicas and leaders belong, and implements the operator RPCs
+// that influence that. Every server runs its three loops, but they act only on the meta group's leader:
+//
+//   - The scheduler polls all nodes, records the shard configurations it observes and proposes new
+//     placements. Each shard's leader then carries out its own move (see package replica).
+//   - The reconciler keeps the meta group's voters and learners in line with the node registry.
+//   - The janitor forgets silent cache nodes, which the other two ignore.
+//
+// The first two compute their next step with a pure function, view.schedule and planMeta. They act only on a
+// result computed after a read barrier, which confirms leadership and includes the decisions of
+// earlier leaders. All durable state is in the meta group; a leader change loses only the times at
+// which nodes were last seen, which delays the replacement of a dead node.
+package controller
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/arena"
+)
+
+// Members provides the identity and liveness of the cluster's nodes.
+type Members interface {
+	NodeID() uint64
+	Self() *kvdv1.Identity
+	Spec() *kvdv1.ClusterSpec
+	IsMember(who *kvdv1.Identity, id uint64) bool
+	CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error
+	AddressOf(id uint64) (string, bool)
+	Connected(id uint64) bool
+	SinceLastSeen(id uint64) (time.Duration, bool)
+	HelloAll(context.Context) map[uint64]*kvdv1.HelloResponse
+}
+
+// Config configures a Controller.
+type Config struct {
+	// ReplaceAfter is how long a node may be unreachable before other nodes take over its replicas
+	// and its role as a meta group voter. A cache node is forgotten after at most that long.
+	ReplaceAfter time.Duration
+	// DisableBalancing limits the scheduler to repairs and drains until Rebalance is called.
+	DisableBalancing bool
+
+	Members  Members
+	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Meta     *meta.Client
+	Registry *meta.Registry
+	ShardMap *meta.ShardMap
+	Host     *raft.Host
+	Arena    *arena.Arena
+	Disk     *datadir.DiskMonitor
+	// Replicas returns the replicas on this node.
+	Replicas func() []*replica.Replica
+
+	Life   *lifecycle.State
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// Controller runs the scheduler and the reconciler. It is safe for concurrent use.
+type Controller struct {
+	cfg Config
+
+	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
+	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
+	caughtUp    atomic.Bool          // CheckCaughtUp has succeeded
+	problems    []string             // placement problems last logged; used only by the scheduler
+	wake        syncutil.Signal      // wakes the reconciler
+	reschedule  syncutil.Signal      // wakes the scheduler
+	stateChange chan struct{}        // semaphore that serializes Drain and Decommission
+}
+
+// New returns a Controller.
+func New(cfg Config) *Controller {
+	return &Controller{
+		cfg:         cfg,
+		wake:        syncutil.NewSignal(),
+		reschedule:  syncutil.NewSignal(),
+		stateChange: make(chan struct{}, 1),
+	}
+}
+
+// Start runs the loops until the node stops.
+func (c *Controller) Start() {
+	c.cfg.Life.Go(c.runScheduler)
+	c.cfg.Life.Go(c.runReconciler)
+	c.cfg.Life.Go(c.runJanitor)
+}
+
+// Wake notifies the scheduler and the reconciler that the node registry has changed. It does not
+// block.
+func (c *Controller) Wake() {
+	c.wake.Notify()
+	c.reschedule.Notify()
+}
+
+// Replication returns the number of replicas that each shard should have. It grows toward the
+// configured target as nodes join, and does not shrink when they leave.
+func (c *Controller) Replication() int {
+	m := c.cfg.Members.Spec()
+	possible := max(int(meta.OddAtMost(uint32(max(c.cfg.Registry.Eligible(), 1)))), maxReplicas(c.shards()))
+	return max(int(m.GetReplication()), min(int(m.GetTargetReplication()), possible))
+}
+
+func (c *Controller) shards() []*shard {
+	shards := make([]*shard, c.cfg.Members.Spec().GetShards())
+	for i := range shards {
+		number := uint32(i + 1)
+		shards[i] = &shard{number: number, desired: c.cfg.ShardMap.Desired(number), recorded: c.cfg.ShardMap.Observed(number)}
+	}
+	return shards
+}
+
+// view builds the scheduler's input from the polled replica statistics and the current state of the
+// meta group.
+func (c *Controller) view(p *poll) *view {
+	shards := c.shards()
+	addReports(shards, p)
+	return &view{
+		poll: p, nodes: meta.Servers(c.cfg.Registry.Nodes()), shards: shards,
+		replication: c.Replication(), replaceAfter: c.cfg.ReplaceAfter,
+	}
+}
+
+func (c *Controller) metaStatus() raft.Status { return c.cfg.Meta.Group.Status() }

@@ -1,0 +1,268 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+)
+
+const (
+	bootsFile = "boots.json"
+	// maxBoots is the number of its own boot IDs that a node remembers.
+	maxBoots = 32
+	// progressSaveInterval is the least time between two saves of the peers' progress. A crash
+	// forgets what the node has learned in that time.
+	progressSaveInterval = 100 * time.Millisecond
+)
+
+// Log is the part of engine.Engine that holds this node's progress and what it knows of its peers'.
+type Log interface {
+	LogProgress() uint64
+	Note() ([]byte, error)
+	SetNote([]byte) error
+}
+
+// bootLog detects a data directory that was replaced by an older copy of itself.
+//
+// Each time a node starts, it stores a new random boot ID before it takes part in Raft, along with
+// the progress that its log had made by the end of the previous boot. A peer stores that ID too
+// before it accepts the node's messages, and then follows the node's progress. A directory that
+// lacks a boot or progress that a peer has seen was therefore rolled back. Counting would not be
+// enough without the IDs, because an old copy could reach the same counts by running again.
+type bootLog struct {
+	own        atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
+	log        Log                               // set by RecordBoot, before any Raft stream opens
+	progressed syncutil.Signal                   // a peer has made progress
+
+	mu    sync.Mutex
+	peers map[uint64]*sighting // latest known boot of each peer, by node ID
+	// witnesses holds the responses that Verify received before this node knew its own progress.
+	witnesses []*kvdv1.HelloResponse
+	save      func() error // nil until LoadBoots
+}
+
+// sighting is a boot of a peer. Its progress changes with every batch of messages, so it has no lock.
+type sighting struct {
+	count, id uint64
+	progress  atomic.Uint64
+}
+
+func (s *sighting) proto() *kvdv1.Sighting {
+	if s == nil {
+		return nil
+	}
+	return &kvdv1.Sighting{BootCount: s.count, BootId: s.id, Progress: s.progress.Load()}
+}
+
+// advance raises the progress and reports whether it changed.
+func (s *sighting) advance(progress uint64) bool {
+	for old := s.progress.Load(); old < progress; old = s.progress.Load() {
+		if s.progress.CompareAndSwap(old, progress) {
+			return true
+		}
+	}
+	return false
+}
+
+type bootsJSON struct {
+	Own   *kvdv1.BootHistory         `json:"own"`
+	Peers map[uint64]*kvdv1.Sighting `json:"peers"`
+}
+
+// rolledBack compares a node's own boot history with what a peer has seen. It reports whether the
+// node lacks the latest boot that the peer knows of, or progress that it made in that boot. It
+// returns false if that boot is older than the node's retained history.
+func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.Sighting) bool {
+	if seen.GetBootCount() == 0 {
+		return false
+	}
+	if seen.GetBootCount() > history.GetCount() {
+		return true
+	}
+	age := history.GetCount() - seen.GetBootCount()
+	ids := history.GetBootIds()
+	if age < uint64(len(ids)) && ids[age] != seen.GetBootId() {
+		return true
+	}
+	survived := history.GetProgress()
+	return age > 0 && age < uint64(len(survived)) && survived[age] < seen.GetProgress()
+}
+
+func (b *bootLog) lastSeen(node uint64) *kvdv1.Sighting {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.peers[node].proto()
+}
+
+func (b *bootLog) forget(node uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	delete(b.peers, node)
+}
+
+func (b *bootLog) sightingsLocked() map[uint64]*kvdv1.Sighting {
+	all := make(map[uint64]*kvdv1.Sighting, len(b.peers))
+	for node, s := range b.peers {
+		all[node] = s.proto()
+	}
+	return all
+}
+
+// mergeLocked adopts the stored sightings that are newer than those in b.
+func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.Sighting) {
+	for node, s := range stored {
+		if known := b.peers[node]; known == nil || known.count < s.GetBootCount() {
+			b.peers[node] = &sighting{count: s.GetBootCount(), id: s.GetBootId()}
+		}
+		if known := b.peers[node]; known.id == s.GetBootId() {
+			known.advance(s.GetProgress())
+		}
+	}
+}
+
+// LoadBoots reads the boot histories of this node and its peers from the data directory dir. It
+// writes nothing.
+func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
+	b := &m.boots
+	path := fs.PathJoin(dir, bootsFile)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	var stored bootsJSON
+	err := datadir.ReadRecord(fs, path, &stored)
+	b.own.Store(stored.Own)
+	b.peers = map[uint64]*sighting{}
+	b.mergeLocked(stored.Peers)
+	b.save = func() error { return datadir.WriteRecord(fs, path, bootsJSON{b.own.Load(), b.sightingsLocked()}) }
+	return err
+}
+
+// RecordBoot durably adds this process's boot ID to the node's boot history. It must be called
+// before anything is written to the log or a Raft stream is opened. It returns datadir.ErrDamaged if
+// a peer has told Verify of progress that the log lacks.
+func (m *Manager) RecordBoot(log Log) error {
+	note, err := log.Note()
+	if err != nil {
+		return err
+	}
+	stored := &kvdv1.Sightings{}
+	if err := proto.Unmarshal(note, stored); err != nil {
+		return fmt.Errorf("%w: decode the progress of other nodes: %w", datadir.ErrDamaged, err)
+	}
+	b := &m.boots
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.log = log
+	b.mergeLocked(stored.GetByNode())
+
+	old := b.own.Load()
+	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
+	ids = ids[:min(len(ids), maxBoots)]
+	progress := append([]uint64{0, log.LogProgress()}, old.GetProgress()[min(len(old.GetProgress()), 1):]...)
+	b.own.Store(&kvdv1.BootHistory{
+		Count: old.GetCount() + 1, BootIds: ids, Progress: progress[:min(len(progress), len(ids))],
+	})
+	err = b.save()
+	for _, resp := range b.witnesses {
+		err = cmp.Or(err, m.checkNotRolledBack(resp))
+	}
+	return err
+}
+
+func (b *bootLog) setWitnesses(responses []*kvdv1.HelloResponse) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.witnesses = responses
+}
+
+// Progress returns the progress of this node's log, or 0 before RecordBoot.
+func (m *Manager) Progress() uint64 {
+	if m.boots.log == nil {
+		return 0
+	}
+	return m.boots.log.LogProgress()
+}
+
+// RecordPeerBoot records the boot ID of a peer that has passed CheckPeer and is not a duplicate. It
+// returns a function that records that process's progress without blocking, or a status error if
+// the peer's data directory was rolled back to an older copy.
+func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress uint64), err error) {
+	b := &m.boots
+	id := from.GetNodeId()
+	history := from.GetBoots()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	seen := cmp.Or(b.peers[id], &sighting{})
+	if rolledBack(history, seen.proto()) {
+		return nil, rolledBackStatus(id)
+	}
+	if history.GetCount() > seen.count {
+		seen = &sighting{count: history.GetCount(), id: from.GetBootId()}
+		b.peers[id] = seen
+		if err := b.save(); err != nil {
+			// Accept the peer anyway. Otherwise a full disk would cut this node off from every peer
+			// that restarts.
+			m.log.Warn("failed to save a peer's boot ID", "peer", id, "err", err)
+		}
+	}
+	return func(progress uint64) {
+		if seen.advance(progress) {
+			b.progressed.Notify()
+		}
+	}, nil
+}
+
+// SaveProgress durably stores how far this node has seen its peers get.
+func (m *Manager) SaveProgress() error {
+	b := &m.boots
+	b.mu.Lock()
+	sightings := &kvdv1.Sightings{ByNode: b.sightingsLocked()}
+	b.mu.Unlock()
+	note, err := proto.MarshalOptions{Deterministic: true}.Marshal(sightings)
+	if err != nil {
+		return fmt.Errorf("encode the progress of other nodes: %w", err)
+	}
+	return b.log.SetNote(note)
+}
+
+// KeepProgress calls SaveProgress whenever a peer has made progress, and once more when ctx is done.
+func (m *Manager) KeepProgress(ctx context.Context) {
+	for ctx.Err() == nil {
+		select {
+		case <-m.boots.progressed:
+		case <-ctx.Done():
+		}
+		if err := m.SaveProgress(); err != nil {
+			return // the log has failed, which stops the node
+		}
+		if ctx.Err() == nil && !syncutil.Sleep(ctx, progressSaveInterval) {
+			_ = m.SaveProgress()
+		}
+	}
+}
+
+func rolledBackStatus(id uint64) error {
+	return wrongCluster("node %d runs on an outdated copy of its data directory", id)
+}
+
+// checkNotRolledBack returns datadir.ErrDamaged if the peer that sent resp has seen this node get
+// further than the data directory shows. As an exception, it returns nil if another process with
+// this node's identity is connected to that peer, because this process is then a duplicate and must
+// not trigger a repair.
+func (m *Manager) checkNotRolledBack(resp *kvdv1.HelloResponse) error {
+	if len(resp.GetOtherBoots()) > 0 || !rolledBack(m.boots.own.Load(), resp.GetLastSeen()) {
+		return nil
+	}
+	return fmt.Errorf("%w: data directory %s was rolled back to an older copy: "+
+		"it lacks writes that node %d saw this node make after its startup number %d",
+		datadir.ErrDamaged, m.dir.Path(), resp.GetSelf().GetNodeId(), resp.GetLastSeen().GetBootCount())
+}

@@ -1,0 +1,155 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// Two nodes are compatible if each supports the other's minimum protocol version. See
+// CONTRIBUTING.md.
+const (
+	// Protocol is the newest version of peer messages and log entries that this build supports.
+	Protocol = 12
+	// minProtocol is the oldest version that this build accepts from a peer. Nodes never fall back
+	// to an older version, so minProtocol must be raised whenever Protocol is.
+	minProtocol = 12
+)
+
+// checkProtocol returns an error if either node's protocol version is older than the other node
+// supports.
+func checkProtocol(a, b *kvdv1.Identity) error {
+	for range 2 {
+		if b.GetProtocol() < a.GetMinProtocol() {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL,
+				"node %d requires protocol %d, but node %d supports only %d; upgrade node %[3]d",
+				a.GetNodeId(), a.GetMinProtocol(), b.GetNodeId(), b.GetProtocol())
+		}
+		a, b = b, a
+	}
+	return nil
+}
+
+// IsMember reports whether the claimed identity matches the one registered for the given node ID in
+// this cluster.
+func (m *Manager) IsMember(claimed *kvdv1.Identity, id uint64) bool {
+	r := m.Node(id)
+	return r != nil && claimed.GetClusterId() == m.ClusterID() && claimed.GetNodeId() == id &&
+		claimed.GetIncarnation() == r.GetIncarnation()
+}
+
+// CheckPeer returns a status error unless a request comes from a compatible, current member and is
+// addressed to this node's incarnation (data directory ID).
+func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
+	self := m.Identity()
+	if self == nil {
+		return rpcerr.ErrStarting
+	}
+	id := from.GetNodeId()
+	switch r := m.Node(id); {
+	case from.GetClusterId() != m.ClusterID():
+		return wrongCluster("node %d belongs to cluster %q, not %q", id, from.GetClusterId(), m.ClusterID())
+	case r == nil:
+		return wrongCluster("node %d is not a member of cluster %s", id, m.ClusterID())
+	case from.GetIncarnation() != r.GetIncarnation():
+		return wrongCluster(
+			"node %d has incarnation (data directory ID) %016x, but %016x is registered; its data directory was replaced",
+			id, from.GetIncarnation(), r.GetIncarnation())
+	case removed(r):
+		return wrongCluster("%s", retiredMessage(r))
+	case rolledBack(from.GetBoots(), m.boots.lastSeen(id)) && !m.HasOtherBoot(from):
+		return rolledBackStatus(id)
+	case toIncarnation != self.Incarnation():
+		return wrongCluster("node %d expected this node to have incarnation (data directory ID) %016x, but it has %016x",
+			id, toIncarnation, self.Incarnation())
+	}
+	return checkProtocol(m.Self(), from)
+}
+
+// Hello implements kvdv1.PeerServer.
+func (m *Manager) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
+	from := req.GetFrom()
+	m.noteCall(ctx, from)
+	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record(), Damaged: m.cfg.Life.Damage() != nil}
+	if resp.GetSelf().GetClusterId() != "" {
+		m.noteAddress(from, req.GetRecord())
+		if nodes, index := m.Nodes(); index > req.GetNodesIndex() {
+			resp.Nodes = nodes
+			resp.NodesIndex = index
+		}
+		resp.LastSeen = m.boots.lastSeen(from.GetNodeId())
+		resp.OtherBoots = m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())
+	}
+	return resp, nil
+}
+
+// call passes f a client for the node at addr and a context that expires after helloTimeout.
+func (m *Manager) call(ctx context.Context, addr string, f func(context.Context, kvdv1.PeerClient) error) error {
+	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
+	defer cancel()
+	conn, err := m.transport.Conn(addr)
+	if err != nil {
+		return err
+	}
+	return f(ctx, kvdv1.NewPeerClient(conn))
+}
+
+// probe sends Hello to whichever process listens at addr.
+func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResponse, err error) {
+	req := &kvdv1.HelloRequest{From: m.Self()}
+	if _, index := m.Nodes(); m.cfg.Life.Hosting() { // Verify needs each server's own copy
+		req.NodesIndex = index
+	}
+	err = m.call(ctx, addr, func(ctx context.Context, c kvdv1.PeerClient) error {
+		resp, err = c.Hello(ctx, req)
+		return err
+	})
+	return resp, err
+}
+
+// hello sends Hello to a peer and adopts the peer's copy of the node registry if that is newer. If
+// a different node responds, hello returns both the response and an error.
+func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, error) {
+	resp, err := m.probe(ctx, p.Address)
+	switch got := resp.GetSelf().GetNodeId(); {
+	case err != nil:
+		return nil, err
+	case got == 0:
+		return resp, fmt.Errorf("expected node %d at %s, found a node that has no ID yet", p.NodeID, p.Address)
+	case got != p.NodeID:
+		return resp, fmt.Errorf("expected node %d at %s, found node %d", p.NodeID, p.Address, got)
+	}
+	if m.IsMember(resp.GetSelf(), p.NodeID) {
+		m.Update(resp.GetNodesIndex(), resp.GetNodes())
+	}
+	return resp, nil
+}
+
+// HelloAll returns the Hello responses of this node and of all members that respond within a
+// second, by node ID. It also adopts the newest copy of the node registry found in the responses.
+func (m *Manager) HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse {
+	return m.helloEach(ctx, m.Peers())
+}
+
+func (m *Manager) helloEach(ctx context.Context, peers []Peer) map[uint64]*kvdv1.HelloResponse {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	responses := map[uint64]*kvdv1.HelloResponse{m.NodeID(): {Self: m.Self(), Record: m.record()}}
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	for _, p := range peers {
+		wg.Go(func() {
+			if resp, err := m.hello(ctx, p); err == nil && m.IsMember(resp.GetSelf(), p.NodeID) {
+				mu.Lock()
+				defer mu.Unlock()
+				responses[p.NodeID] = resp
+			}
+		})
+	}
+	wg.Wait()
+	return responses
+}

@@ -1,0 +1,285 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+)
+
+// ConnectPeers opens a Raft stream to every current and future member. Even nodes that exchange no
+// Raft messages need a stream, because the streams reveal when two processes run with the same node
+// ID.
+func (m *Manager) ConnectPeers() {
+	connect := func() {
+		nodes, _ := m.Nodes()
+		for _, r := range nodes {
+			if r.GetNodeId() != m.NodeID() && !removed(r) {
+				m.transport.Connect(raft.NodeID(r.GetNodeId()))
+			}
+		}
+	}
+	m.Subscribe(connect)
+	connect()
+}
+
+// ServeStream checks the handshake of an inbound Raft stream and delivers its messages to h. It
+// returns when the stream fails, when another process is verified as the rightful holder of the
+// sender's node ID, or at shutdown. h is not used before the node reaches the Hosting phase.
+func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) error {
+	handshake, err := s.Recv()
+	if err != nil {
+		return err
+	}
+	id := handshake.GetFrom().GetNodeId()
+	stream, err := m.admit(s.Context(), handshake.GetFrom(), handshake.GetToIncarnation())
+	if err != nil {
+		if !errors.Is(err, rpcerr.ErrStarting) {
+			m.log.Warn("rejected a peer stream", "peer", id, "err", status.Convert(err).Message())
+		}
+		return err
+	}
+	defer m.inbound.remove(id, stream)
+	m.transport.ReportUp(raft.NodeID(id))
+	done := make(chan error, 1)
+	// Returning from the handler ends the stream, which unblocks this goroutine.
+	m.cfg.Life.Go(func(context.Context) {
+		done <- peer.Receive(s, id, m.NodeID(), h(), func(st peer.Stamp) {
+			stream.touch(m.cfg.Clock.Now())
+			stream.advance(st.Progress)
+			if !st.Clock.IsZero() {
+				m.clock.Observe(id, st.Clock)
+			}
+		})
+	})
+	select {
+	case err := <-done:
+		return err
+	case <-stream.evicted:
+		return DuplicateStatus(id)
+	case <-m.cfg.Life.Stopping():
+		return rpcerr.ErrShuttingDown
+	}
+}
+
+// admit registers an inbound stream. If two processes claim the same identity, the one that
+// responds at the node's address wins. If neither does, the first to connect wins.
+func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation uint64) (*inboundStream, error) {
+	id := from.GetNodeId()
+	m.noteCall(ctx, from)
+	if m.cfg.Life.Hosting() && from.GetClusterId() == m.ClusterID() && m.Node(id) == nil {
+		// The sender is unknown and may have joined during a partition, so fetch the registry from
+		// the peers. If the sender now leads the meta group, its registry record cannot arrive
+		// through Raft until this stream is accepted.
+		m.helloEach(ctx, m.Servers())
+	}
+	if err := m.CheckPeer(from, toIncarnation); err != nil {
+		return nil, err
+	}
+	if !m.cfg.Life.Hosting() {
+		return nil, rpcerr.ErrStarting
+	}
+	addr, _ := m.AddressOf(id)
+	resp, err := m.hello(ctx, Peer{id, addr})
+	verified := err == nil && m.IsMember(resp.GetSelf(), id)
+	if verified && resp.GetSelf().GetBootId() != from.GetBootId() {
+		return nil, DuplicateStatus(id)
+	}
+	if reported, ok := m.reported.Load(id); ok && verified && reported != addr {
+		m.reported.CompareAndDelete(id, reported) // the node is back at its registered address
+	}
+	stream := m.inbound.add(id, from.GetBootId(), verified)
+	if stream == nil {
+		return nil, DuplicateStatus(id)
+	}
+	if stream.advance, err = m.RecordPeerBoot(from); err != nil {
+		m.inbound.remove(id, stream)
+		return nil, err
+	}
+	return stream, nil
+}
+
+// DuplicateStatus returns the status error that rejects a second process with a node's identity.
+func DuplicateStatus(id uint64) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DUPLICATE_NODE,
+		"node %d is already running: its data directory was copied, or the other process must be stopped first", id)
+}
+
+// HasOtherBoot reports whether a process with the given identity's node ID but a different boot ID
+// is connected.
+func (m *Manager) HasOtherBoot(from *kvdv1.Identity) bool {
+	return len(m.inbound.otherBoots(from.GetNodeId(), from.GetBootId())) > 0
+}
+
+// Connected reports whether a node has an open Raft stream to this one.
+func (m *Manager) Connected(id uint64) bool { return m.inbound.connected(id) }
+
+// SinceLastSeen returns the time since the last message from a node, or false if there was none.
+// Healthy nodes send regular heartbeats.
+func (m *Manager) SinceLastSeen(id uint64) (time.Duration, bool) { return m.inbound.sinceLastSeen(id) }
+
+// outboundState tracks why one peer has been rejecting this node's streams.
+type outboundState struct {
+	duplicateSince time.Time // when the peer began rejecting this node as a duplicate
+	refreshedAt    time.Time // last time a rejection made this node ask the servers
+}
+
+// streamEnded handles the error that ended an outbound Raft stream. Calls for the same peer must
+// not run concurrently.
+func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error) {
+	id := uint64(to)
+	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
+	state := v.(*outboundState)
+	reason := rpcerr.ReasonOf(err)
+	if reason == kvdv1.ErrorDetail_REASON_WRONG_CLUSTER && time.Since(state.refreshedAt) > 5*time.Second {
+		// The peer does not recognize this node. This node may have been removed from the cluster
+		// during a partition, or its data directory may have been rolled back. Ask the peers to
+		// find out.
+		state.refreshedAt = time.Now()
+		if err := m.checkNotRolledBack(m.helloEach(ctx, m.Servers())[id]); err != nil {
+			m.cfg.Life.Fail(err)
+		}
+	}
+	if reason != kvdv1.ErrorDetail_REASON_DUPLICATE_NODE {
+		state.duplicateSince = time.Time{}
+		return
+	}
+	m.beginConflict(id)
+	// Start timing the conflict at the first rejection. Restart the timer if this stream outlived
+	// the timeout, because the peer must have accepted it in the meantime.
+	if state.duplicateSince.IsZero() || time.Since(opened) > m.cfg.DuplicateTimeout {
+		state.duplicateSince = time.Now()
+	}
+	if time.Since(state.duplicateSince) >= m.cfg.DuplicateTimeout {
+		addr, _ := m.AddressOf(id)
+		m.cfg.Life.Fail(m.duplicateError(reportedBy(Peer{id, addr})))
+	}
+}
+
+// beginConflict suspends one-sided reads until no peer sees a second process with this node's
+// identity. This process may be the one running on a copied data directory, in which case its
+// memory is stale. Linearizable reads over gRPC remain safe, as they consult a quorum.
+func (m *Manager) beginConflict(reporter uint64) {
+	if !m.cfg.Life.SetConflicted(true) {
+		return
+	}
+	m.log.Warn(
+		"another process has this node's identity; closing client sessions; this node will stop if the conflict persists",
+		"peer", reporter, "directory", m.dir.Path(), "timeout", m.cfg.DuplicateTimeout)
+	m.viewMu.Lock()
+	callbacks := m.onConflict
+	m.viewMu.Unlock()
+	for _, f := range callbacks {
+		f()
+	}
+	m.cfg.Life.Go(func(ctx context.Context) {
+		for ctx.Err() == nil {
+			if evidence, conclusive, err := m.checkWithPeers(ctx); err == nil && evidence == "" && conclusive {
+				m.cfg.Life.SetConflicted(false)
+				m.log.Info("identity conflict resolved: no other process is using this node's identity")
+				return
+			}
+			syncutil.Sleep(ctx, retryInterval)
+		}
+	})
+}
+
+// inboundStreams tracks the open Raft streams from other nodes. All streams of a node have the same
+// boot ID. A node can have several streams open, because a broken connection takes time to detect.
+type inboundStreams struct {
+	now func() time.Time
+
+	mu       sync.Mutex
+	open     map[uint64][]*inboundStream
+	lastSeen map[uint64]time.Time // by node ID, when the last message arrived on a now closed stream
+}
+
+type inboundStream struct {
+	bootID   uint64
+	evicted  chan struct{} // closed when another process takes over the sender's node ID
+	lastSeen atomic.Pointer[time.Time]
+	advance  func(progress uint64) // see RecordPeerBoot
+}
+
+func (s *inboundStream) touch(now time.Time) { s.lastSeen.Store(&now) }
+
+func newInboundStreams(now func() time.Time) *inboundStreams {
+	return &inboundStreams{now: now, open: map[uint64][]*inboundStream{}, lastSeen: map[uint64]time.Time{}}
+}
+
+// add registers a stream from a node. If another process (boot ID) already has streams under that
+// node ID, the outcome depends on whether the new sender is verified. If it is, the old streams are
+// evicted. Otherwise add returns nil.
+func (in *inboundStreams) add(node, bootID uint64, verified bool) *inboundStream {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if open := in.open[node]; len(open) > 0 && open[0].bootID != bootID {
+		if !verified {
+			return nil
+		}
+		for _, s := range open {
+			close(s.evicted)
+		}
+		delete(in.open, node)
+	}
+	s := &inboundStream{bootID: bootID, evicted: make(chan struct{})}
+	s.touch(in.now())
+	in.open[node] = append(in.open[node], s)
+	return s
+}
+
+func (in *inboundStreams) remove(node uint64, s *inboundStream) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if at := *s.lastSeen.Load(); at.After(in.lastSeen[node]) {
+		in.lastSeen[node] = at
+	}
+	in.open[node] = slices.DeleteFunc(in.open[node], func(other *inboundStream) bool { return other == s })
+}
+
+func (in *inboundStreams) forget(node uint64) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	delete(in.lastSeen, node)
+	if len(in.open[node]) == 0 {
+		delete(in.open, node)
+	}
+}
+
+// otherBoots returns the boot IDs other than bootID under which the node is connected.
+func (in *inboundStreams) otherBoots(node, bootID uint64) []uint64 {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if open := in.open[node]; len(open) > 0 && open[0].bootID != bootID {
+		return []uint64{open[0].bootID}
+	}
+	return nil
+}
+
+func (in *inboundStreams) connected(node uint64) bool {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return len(in.open[node]) > 0
+}
+
+func (in *inboundStreams) sinceLastSeen(node uint64) (time.Duration, bool) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	last := in.lastSeen[node]
+	for _, s := range in.open[node] {
+		if at := *s.lastSeen.Load(); at.After(last) {
+			last = at
+		}
+	}
+	return max(in.now().Sub(last), 0), !last.IsZero()
+}

@@ -1,0 +1,165 @@
+package meta
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// Export returns the namespaces and tokens at a single log index that covers every acknowledged
+// change. This node must be the leader.
+func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error) {
+	if err := c.Barrier(ctx); err != nil {
+		return nil, err
+	}
+	snap, err := c.Store.OpenSnapshot()
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	defer func() { err = errors.Join(err, snap.Close()) }()
+	md, err := readMetadata(snap.Meta().Applied, snap.Aux)
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	return &kvdv1.BackupCluster{
+		Index:           snap.Meta().Applied,
+		Term:            snap.Meta().AppliedTerm,
+		TakenUnixMs:     c.Clock.Now().UnixMilli(),
+		Namespaces:      md.GetNamespaces(),
+		Tokens:          md.GetTokens(),
+		LastNamespaceId: max(md.GetLastNamespaceId(), highestID(md.GetNamespaces())),
+	}, nil
+}
+
+// Import restores namespaces and tokens. It validates all of them before creating any, and is
+// idempotent. This node must be the leader.
+func (c *Client) Import(ctx context.Context, req *kvdv1.ImportClusterRequest) (*kvdv1.ImportClusterResponse, error) {
+	if err := c.Barrier(ctx); err != nil {
+		return nil, err
+	}
+	var namespaces []*kvdv1.NamespaceInfo
+	for _, ns := range req.GetNamespaces() {
+		switch have := c.Namespaces.ByName(ns.GetName()); {
+		case have != nil && !sameNamespace(have, ns):
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+				"namespace %s exists with different settings than in the backup; restore into an empty cluster",
+				ns.GetName())
+		case have != nil && (have.GetId() != defaultNamespaceID || hasLimits(have) || !hasLimits(ns)):
+			continue
+		}
+		if err := c.validateNamespace(ns); err != nil {
+			return nil, err
+		}
+		namespaces = append(namespaces, ns)
+	}
+	if have := c.Namespaces.Count(); have+len(namespaces) > maxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"cluster has %d namespaces and importing %d more would exceed the limit of %d", have, len(namespaces),
+			maxNamespaces)
+	}
+	tokens, err := c.tokensToImport(req.GetTokens())
+	if err != nil {
+		return nil, err
+	}
+	for _, ns := range namespaces {
+		if err := c.importNamespace(ctx, ns); err != nil {
+			return nil, err
+		}
+	}
+	for _, rec := range tokens {
+		if r, err := c.proposeToken(ctx, &kvdv1.TokenOp{Create: rec}); err != nil {
+			return nil, err
+		} else if r.Existed {
+			return nil, tokenConflict(rec)
+		}
+	}
+	return &kvdv1.ImportClusterResponse{Namespaces: c.Namespaces.List()}, nil
+}
+
+// withoutLimits returns a copy of ns without the settings that UpdateNamespace can change.
+func withoutLimits(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+	ns = proto.CloneOf(ns)
+	ns.DefaultTtlMs = 0
+	ns.MemoryQuotaBytes = 0
+	ns.StorageQuotaBytes = 0
+	ns.RefreshEveryMs = 0
+	ns.DirtyLimitBytes = 0
+	ns.PossibleLoss = ""
+	return ns
+}
+
+func hasLimits(ns *kvdv1.NamespaceInfo) bool { return !proto.Equal(ns, withoutLimits(ns)) }
+
+// sameNamespace reports whether two namespaces have the same name and immutable settings. It
+// ignores their IDs and creation times, which an import reassigns.
+func sameNamespace(a, b *kvdv1.NamespaceInfo) bool {
+	a = withoutLimits(a)
+	b = withoutLimits(b)
+	a.Id, b.Id = 0, 0
+	a.CreatedUnixMs, b.CreatedUnixMs = 0, 0
+	return proto.Equal(a, b)
+}
+
+func tokenConflict(rec *kvdv1.TokenRecord) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+		"a different token with name %s or ID %s already exists; revoke it first", rec.GetInfo().GetName(),
+		rec.GetInfo().GetId())
+}
+
+// tokensToImport validates recs and returns those that are neither present nor expired.
+func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRecord, err error) {
+	for _, rec := range recs {
+		raw, err := proto.Marshal(rec)
+		if err == nil {
+			_, err = decodeToken([]byte(rec.GetInfo().GetId()), raw)
+		}
+		if err != nil || rec.GetInfo().GetName() == "" {
+			return nil, rpcerr.Invalid("backup contains an invalid token (ID %q, name %q)", rec.GetInfo().GetId(),
+				rec.GetInfo().GetName())
+		}
+		same, other := false, false
+		for _, have := range c.Tokens.Records() {
+			switch {
+			case proto.Equal(have, rec):
+				same = true
+			case have.GetInfo().GetId() == rec.GetInfo().GetId() || have.GetInfo().GetName() == rec.GetInfo().GetName():
+				other = true
+			}
+		}
+		if other {
+			return nil, tokenConflict(rec)
+		}
+		if !same && !(&Token{Record: rec}).Expired(c.Clock.Now().UnixMilli()) {
+			out = append(out, rec)
+		}
+	}
+	if have := len(c.Tokens.Records()); have+len(out) > maxTokens {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"cluster has %d tokens and importing %d more would exceed the limit of %d", have, len(out), maxTokens)
+	}
+	return out, nil
+}
+
+func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if ns.GetWritable() { // backups omit upload queues
+		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("a restore from a backup")})
+	}
+	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
+	if err == nil && !sameNamespace(r.Info, ns) {
+		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+			"namespace %s was created concurrently with different settings", ns.GetName())
+	}
+	// Every cluster already has the default namespace, so its limits must be restored with an
+	// update.
+	if err == nil && r.Info.GetId() == defaultNamespaceID {
+		_, err = c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: &kvdv1.UpdateNamespaceRequest{
+			NamespaceId: defaultNamespaceID, DefaultTtlMs: &ns.DefaultTtlMs,
+			MemoryQuotaBytes: &ns.MemoryQuotaBytes, StorageQuotaBytes: &ns.StorageQuotaBytes,
+		}})
+	}
+	return err
+}

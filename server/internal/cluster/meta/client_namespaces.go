@@ -1,0 +1,276 @@
+package meta
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// CreateNamespace creates a namespace and waits until this node has applied the change.
+func (c *Client) CreateNamespace(
+	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
+) (*kvdv1.CreateNamespaceResponse, error) {
+	ns := &kvdv1.NamespaceInfo{
+		Name:              req.GetName(),
+		Immutable:         req.GetImmutable(),
+		OneSided:          !req.GetTwoSidedOnly(),
+		DefaultTtlMs:      req.GetDefaultTtlMs(),
+		Origin:            req.GetOrigin(),
+		Evict:             req.GetEvict(),
+		RefreshEveryMs:    req.GetRefreshEveryMs(),
+		MemoryQuotaBytes:  req.GetMemoryQuotaBytes(),
+		StorageQuotaBytes: req.GetStorageQuotaBytes(),
+		Writable:          req.GetWritable(),
+		DirtyLimitBytes:   req.GetDirtyLimitBytes(),
+		RequireTls:        req.GetRequireTls(),
+		PlaintextReads:    req.GetPlaintextReads(),
+	}
+	if err := c.validateNamespace(ns); err != nil {
+		return nil, err
+	}
+	// That a namespace exists is the more useful error. A restore skips this check, so that it does not
+	// depend on any origin.
+	if ns.GetOrigin() != "" && c.CheckOrigin != nil && c.Namespaces.ByName(ns.GetName()) == nil {
+		if err := c.CheckOrigin(ctx, ns); err != nil {
+			return nil, err
+		}
+	}
+	var resp *kvdv1.CreateNamespaceResponse
+	responseLost := false // an earlier attempt may have created the namespace
+	err := c.AtLeader(ctx, func(ctx context.Context) (err error) {
+		resp, err = c.createNamespace(ctx, ns)
+		return err
+	}, func(ctx context.Context, conn grpc.ClientConnInterface) (err error) {
+		resp, err = kvdv1.NewClusterClient(conn).CreateNamespace(ctx, req)
+		responseLost = responseLost || (status.Code(err) == codes.Unavailable && rpcerr.DetailOf(err) == nil)
+		return err
+	})
+	switch {
+	case responseLost && rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS:
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"namespace %s exists and may have been created by this request; check kvctl namespace ls", ns.GetName())
+	case err != nil:
+		return nil, err
+	}
+	if ns.GetWritable() && c.MarkOrigin != nil && !IsForwarded(ctx) {
+		if err := c.MarkOrigin(ctx, resp.GetNamespace()); err != nil {
+			return nil, err
+		}
+	}
+	_ = c.awaitNamespace(ctx, ns.GetName()) // a timeout is harmless: the creation is committed
+	return resp, nil
+}
+
+func (c *Client) validateNamespace(ns *kvdv1.NamespaceInfo) error {
+	switch name := ns.GetName(); {
+	case !namespaceName.MatchString(name):
+		return rpcerr.Invalid("invalid namespace name %q: use 1 to 63 lowercase letters, digits and .-_, "+
+			"starting and ending with a letter or digit", name)
+	case ns.GetPlaintextReads() && !ns.GetRequireTls():
+		return rpcerr.Invalid("namespace %s: plaintext reads can be allowed only if TLS is required", name)
+	case ns.GetRequireTls() && !c.TLSEnabled:
+		return rpcerr.Invalid("namespace %s requires TLS; set --tls-cert and --tls-key on every node first", name)
+	}
+	return validateLimits(ns)
+}
+
+func validateLimits(ns *kvdv1.NamespaceInfo) error {
+	for _, quota := range []uint64{ns.GetMemoryQuotaBytes(), ns.GetStorageQuotaBytes()} {
+		if quota > 0 && quota < minQuotaBytes {
+			return rpcerr.Invalid("namespace %s: a quota of %d bytes is too small; use at least 1MiB, or 0 for no limit",
+				ns.GetName(), quota)
+		}
+	}
+	switch {
+	case ns.GetOrigin() != "" && (ns.GetEvict() || ns.GetImmutable() || ns.GetDefaultTtlMs() > 0):
+		return rpcerr.Invalid("namespace %s: --evict, --immutable and --default-ttl cannot be used with an origin",
+			ns.GetName())
+	case ns.GetWritable() && ns.GetOrigin() == "":
+		return rpcerr.Invalid("namespace %s: --writable requires an origin; a namespace without one always accepts writes",
+			ns.GetName())
+	case ns.GetDirtyLimitBytes() > 0 && !ns.GetWritable():
+		return rpcerr.Invalid("namespace %s: --dirty-limit requires --writable", ns.GetName())
+	case ns.GetDirtyLimitBytes() > 0 && ns.GetDirtyLimitBytes() < minQuotaBytes:
+		return rpcerr.Invalid("namespace %s: a dirty limit of %d bytes is too small; use at least 1MiB, or 0 for the default",
+			ns.GetName(), ns.GetDirtyLimitBytes())
+	case ns.GetRefreshEveryMs() > 0 && ns.GetOrigin() == "":
+		return rpcerr.Invalid("namespace %s: --refresh-every requires an origin", ns.GetName())
+	case ns.GetRefreshEveryMs() > 0 && (ns.GetRefreshEveryMs() < 1000 || ns.GetRefreshEveryMs() > 1<<40):
+		return rpcerr.Invalid("namespace %s: --refresh-every must be between 1s and 30 years, or 0 for never", ns.GetName())
+	case ns.GetEvict() && ns.GetStorageQuotaBytes() == 0:
+		return rpcerr.Invalid("namespace %s: --evict requires a storage quota", ns.GetName())
+	}
+	return nil
+}
+
+// UpdateNamespace changes a namespace's settings.
+func (c *Client) UpdateNamespace(
+	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
+) (*kvdv1.UpdateNamespaceResponse, error) {
+	ns, err := c.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if err := validateLimits(withUpdate(ns, req)); err != nil {
+		return nil, err
+	}
+	return Serve(ctx, c, kvdv1.Cluster_UpdateNamespace_FullMethodName, req,
+		func(ctx context.Context, req *kvdv1.UpdateNamespaceRequest) (*kvdv1.UpdateNamespaceResponse, error) {
+			r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: req})
+			if err == nil && r.Info == nil {
+				err = errDropped(ns.GetId())
+			}
+			return &kvdv1.UpdateNamespaceResponse{Namespace: r.Info}, err
+		})
+}
+
+// DropNamespace removes a namespace and waits until this node has applied the change.
+func (c *Client) DropNamespace(
+	ctx context.Context, req *kvdv1.DropNamespaceRequest,
+) (*kvdv1.DropNamespaceResponse, error) {
+	id := req.GetNamespaceId()
+	if id <= defaultNamespaceID {
+		return nil, rpcerr.Invalid("the default namespace cannot be dropped; delete its keys instead")
+	}
+	resp, err := Serve(ctx, c, kvdv1.Cluster_DropNamespace_FullMethodName, req,
+		func(ctx context.Context, _ *kvdv1.DropNamespaceRequest) (*kvdv1.DropNamespaceResponse, error) {
+			_, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Drop: id})
+			return &kvdv1.DropNamespaceResponse{}, err
+		})
+	if err == nil {
+		_ = c.Await(ctx, func() bool { return c.Namespaces.ByID(id) == nil }) // the drop is committed even if this times out
+	}
+	return resp, err
+}
+
+func errDropped(id uint32) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "the namespace with ID %d was dropped", id)
+}
+
+func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (*kvdv1.CreateNamespaceResponse, error) {
+	if c.Namespaces.ByName(ns.GetName()) == nil && c.Namespaces.Count() >= maxNamespaces {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_EXHAUSTED,
+			"cluster has reached its limit of %d namespaces", maxNamespaces)
+	}
+	if ns.GetOrigin() != "" {
+		ns.CreatedUnixMs = c.Clock.Now().UnixMilli()
+	}
+	r, err := c.proposeCreation(ctx, ns)
+	if err != nil {
+		return nil, err
+	}
+	if r.Existed {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
+			"namespace %s already exists (ID %d, immutable %t)", ns.GetName(), r.Info.GetId(), r.Info.GetImmutable())
+	}
+	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
+}
+
+// proposeCreation checks a writable namespace against all that precede it in the log. If one that the check
+// did not see gets there first, it starts over.
+func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
+	if !ns.GetWritable() || c.CheckApart == nil {
+		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
+	}
+	c.creating.Lock()
+	defer c.creating.Unlock()
+	for {
+		if err := c.Barrier(ctx); err != nil {
+			return NamespaceResult{}, err
+		}
+		all := c.Namespaces.List()
+		if err := c.CheckApart(all, ns); err != nil {
+			return NamespaceResult{}, err
+		}
+		r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns, CheckedThrough: highestID(all)})
+		if err != nil || !r.Unchecked {
+			return r, err
+		}
+	}
+}
+
+func (c *Client) proposeNamespace(ctx context.Context, op *kvdv1.NamespaceOp) (NamespaceResult, error) {
+	return Propose[NamespaceResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: op}},
+		"the namespace change may or may not have been applied; check kvctl namespace ls")
+}
+
+func (c *Client) awaitNamespace(ctx context.Context, name string) error {
+	return c.Await(ctx, func() bool { return c.Namespaces.ByName(name) != nil })
+}
+
+// ListNamespaces returns all namespaces with a linearizable read. The caller owns the slice.
+func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, error) {
+	resp, err := Serve(ctx, c, kvdv1.Cluster_ListNamespaces_FullMethodName, &kvdv1.ListNamespacesRequest{},
+		func(ctx context.Context, _ *kvdv1.ListNamespacesRequest) (*kvdv1.ListNamespacesResponse, error) {
+			err := c.Barrier(ctx)
+			return &kvdv1.ListNamespacesResponse{Namespaces: c.Namespaces.List()}, err
+		})
+	return resp.GetNamespaces(), err
+}
+
+// LatestList returns the leader's namespaces, or this node's if there is no prompt answer.
+func (c *Client) LatestList(ctx context.Context) []*kvdv1.NamespaceInfo {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	all, err := c.ListNamespaces(ctx)
+	if err != nil {
+		return c.Namespaces.List()
+	}
+	return all
+}
+
+// Latest is like [Client.LatestList] for one namespace. It returns ns if that has been dropped.
+func (c *Client) Latest(ctx context.Context, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
+	all := c.LatestList(ctx)
+	i := slices.IndexFunc(all, func(other *kvdv1.NamespaceInfo) bool { return other.GetId() == ns.GetId() })
+	if i < 0 {
+		return ns
+	}
+	return all[i]
+}
+
+// NamespaceByName returns a namespace. If only the leader has it so far, NamespaceByName waits for
+// the local replica to catch up.
+func (c *Client) NamespaceByName(ctx context.Context, name string) (*kvdv1.NamespaceInfo, error) {
+	if ns := c.Namespaces.ByName(name); ns != nil {
+		return ns, nil
+	}
+	all, err := c.ListNamespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, ns := range all {
+		if ns.GetName() == name {
+			return ns, c.awaitNamespace(ctx, name)
+		}
+	}
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE,
+		"namespace %q does not exist; see kvctl namespace ls and kvctl namespace create", name)
+}
+
+// NamespaceByID returns a namespace. It consults the leader if the local replica does not have it.
+func (c *Client) NamespaceByID(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
+	if ns := c.Namespaces.ByID(id); ns != nil {
+		return ns, nil
+	}
+	if id != 0 && c.Namespaces.Dropped(id) {
+		return nil, errDropped(id)
+	}
+	all, err := c.ListNamespaces(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, ns := range all {
+		if ns.GetId() == id {
+			return ns, nil
+		}
+	}
+	return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "no namespace has ID %d", id)
+}

@@ -1,0 +1,107 @@
+package meta
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// metadataWait is how long a request for metadata waits for a change.
+const metadataWait = time.Second
+
+// A scanFunc calls f for each stored record of a kind, in key order, until f returns false.
+type scanFunc func(kind byte, f func(key, value []byte) (bool, error)) error
+
+// readMetadata decodes the whole state of the meta group, which is at the given log index.
+func readMetadata(index uint64, scan scanFunc) (md *kvdv1.Metadata, err error) {
+	md = &kvdv1.Metadata{Index: index, Shards: map[uint32]*kvdv1.ShardRecord{}}
+	if md.Namespaces, err = readRecords(scan, auxNamespace, decodeNamespace); err != nil {
+		return nil, err
+	}
+	lastID, err := readRecords(scan, auxLastID, decodeNamespace)
+	if err != nil {
+		return nil, err
+	}
+	md.LastNamespaceId = highestID(lastID)
+	if md.Tokens, err = readRecords(scan, auxToken, decodeToken); err != nil {
+		return nil, err
+	}
+	if md.Nodes, err = readRecords(scan, auxNode, decodeNode); err != nil {
+		return nil, err
+	}
+	links, err := readRecords(scan, auxLink, decodeLink)
+	if err != nil {
+		return nil, err
+	}
+	md.Link = cmp.Or(links...)
+	err = scan(auxShard, func(key, value []byte) (bool, error) {
+		r, err := decodeShardRecord(key, value)
+		if err == nil {
+			md.Shards[binary.BigEndian.Uint32(key)] = r
+		}
+		return err == nil, err
+	})
+	return md, err
+}
+
+// readRecords decodes all records of a kind, in key order.
+func readRecords[R any](scan scanFunc, kind byte, decode func(key, value []byte) (R, error)) ([]R, error) {
+	var all []R
+	err := scan(kind, func(key, value []byte) (bool, error) {
+		rec, err := decode(key, value)
+		all = append(all, rec)
+		return err == nil, err
+	})
+	return all, err
+}
+
+// install replaces the caches with md, which must not be modified afterward.
+func (s State) install(md *kvdv1.Metadata) {
+	s.Namespaces.set(md.GetNamespaces(), md.GetLastNamespaceId())
+	s.Tokens.set(md.GetTokens())
+	s.Shards.set(md.GetShards())
+	s.Link.known.Store(md.GetLink())
+	s.Registry.set(md.GetIndex(), md.GetNodes())
+}
+
+// GetMetadata implements kvdv1.PeerServer for a caller that is known to be a member.
+func (c *Client) GetMetadata(ctx context.Context, req *kvdv1.GetMetadataRequest) (*kvdv1.GetMetadataResponse, error) {
+	if c.Store == nil {
+		return nil, rpcerr.NoReplica(0)
+	}
+	ctx, cancel := context.WithTimeout(ctx, metadataWait)
+	defer cancel()
+	changed := c.Machine.WaitApplied(ctx, req.GetIndex()+1) == nil
+	resp := &kvdv1.GetMetadataResponse{LeaderNode: uint64(c.Group.Status().Leader)}
+	if !changed {
+		return resp, nil
+	}
+	var err error
+	if resp.Metadata, err = c.metadata(); err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	return resp, nil
+}
+
+// metadata returns the state of the local replica. All cache nodes ask after each change, so they
+// share the result.
+func (c *Client) metadata() (*kvdv1.Metadata, error) {
+	if md := c.lastRead.Load(); md.GetIndex() >= c.Machine.AppliedIndex() {
+		return md, nil
+	}
+	snap, err := c.Store.OpenSnapshot()
+	if err != nil {
+		return nil, err
+	}
+	md, err := readMetadata(snap.Meta().Applied, snap.Aux)
+	if err := errors.Join(err, snap.Close()); err != nil {
+		return nil, err
+	}
+	c.lastRead.Store(md)
+	return md, nil
+}

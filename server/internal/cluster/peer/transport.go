@@ -1,0 +1,181 @@
+// Package peer manages a node's connections to other nodes and carries Raft messages over them.
+//
+// All Raft groups share two outgoing streams per peer. Sending never blocks: messages wait in a
+// bounded queue and are dropped when it is full or the stream breaks, because Raft retransmits.
+//
+// An address does not identify a node: while a member is down, another node, possibly of another
+// cluster, may listen at its address. Every RPC to a member therefore names its intended
+// recipient, which checks that name before it acts.
+package peer
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+)
+
+// Config configures a Transport. Its functions are called concurrently.
+type Config struct {
+	// Self returns the identity of this node.
+	Self func() *kvdv1.Identity
+	// Record returns the registry record of a node, or nil if the node is unknown.
+	Record func(id uint64) *kvdv1.NodeRecord
+	// Resolve returns the current address of a node.
+	Resolve func(raft.NodeID) (addr string, ok bool)
+	// Progress and Now, if set, return what streams tell the receiver about this node; see Stamp.
+	Progress func() uint64
+	Now      func() time.Time
+
+	// OnUnreachable is called when messages to a node may have been lost. It must not block.
+	OnUnreachable func(raft.NodeID)
+	// OnStreamEnd is called when the stream to a node fails. The next stream to that node is opened
+	// only after it returns.
+	OnStreamEnd func(ctx context.Context, to raft.NodeID, opened time.Time, err error)
+
+	// Credentials authenticate this node. They are empty if the cluster uses neither TLS nor tokens.
+	Credentials auth.Credentials
+	// Dial, if set, replaces the TCP dialer.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
+	// DialNode, if set, replaces the default way of connecting to a cluster member. The simulator
+	// uses it to bypass gRPC's transport.
+	DialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
+
+	// QueueBytes is divided equally among the send queues of all servers. The default is 128 MiB.
+	QueueBytes int
+
+	Logger *slog.Logger
+}
+
+// Transport holds the connections and send queues to other nodes. It implements raft.Transport
+// except for snapshots, and is safe for concurrent use.
+type Transport struct {
+	cfg Config
+	// linkBytes is the size limit of each peer's send queue, which is its share of
+	// Config.QueueBytes.
+	linkBytes atomic.Int64
+	sockets   sync.Map // the latest net.Conn of each shared connection, by address
+
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
+	mu struct {
+		sync.Mutex
+		conns  map[string]*grpc.ClientConn
+		links  map[raft.NodeID]*link
+		closed bool
+	}
+}
+
+// New returns a Transport that connects on demand.
+func New(cfg Config) *Transport {
+	t := &Transport{cfg: cfg}
+	t.ctx, t.cancel = context.WithCancel(context.Background())
+	t.mu.conns = map[string]*grpc.ClientConn{}
+	t.mu.links = map[raft.NodeID]*link{}
+	return t
+}
+
+// link returns the send queue for a node, and starts its sending goroutine if necessary. It may
+// return nil after Close.
+func (t *Transport) link(id raft.NodeID) *link {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.mu.links[id] == nil && !t.mu.closed {
+		l := newLink(id)
+		t.mu.links[id] = l
+		t.divideQueueLocked()
+		t.wg.Go(func() { t.run(t.ctx, l) })
+	}
+	return t.mu.links[id]
+}
+
+// divideQueueLocked divides Config.QueueBytes among the links to servers. The others carry no entries.
+func (t *Transport) divideQueueLocked() {
+	servers := 0
+	for id := range t.mu.links {
+		if t.cfg.Record(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
+			servers++
+		}
+	}
+	t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minLinkBytes)))
+}
+
+// dropIfGone discards the link to a node that is not a member, and reports whether it did. If the node
+// becomes one, it gets a new link.
+func (t *Transport) dropIfGone(l *link) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.cfg.Record(uint64(l.to))
+	gone := r == nil || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED
+	if gone {
+		delete(t.mu.links, l.to)
+	}
+	return gone
+}
+
+// Connect opens the stream to a node even if there is nothing to send. The stream's handshake
+// carries this process's boot ID, which the other node needs to detect duplicate nodes.
+func (t *Transport) Connect(id raft.NodeID) { t.link(id) }
+
+// Send queues messages for a node, or drops them if its queue is full.
+func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
+	l := t.link(to)
+	if l == nil {
+		return
+	}
+	if dropped := l.enqueue(msgs, int(t.linkBytes.Load())); dropped > 0 {
+		t.cfg.OnUnreachable(to)
+	}
+}
+
+// SendHeartbeat sends a heartbeat ahead of queued messages, replacing any unsent heartbeat.
+func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
+	if l := t.link(to); l != nil && !l.stalled.Load() {
+		l.control.setHeartbeat(hb)
+	}
+}
+
+// ReportUp resets the reconnection backoff for a node that is known to be running. Otherwise a
+// restarted node would receive nothing from its leaders until the backoff expired.
+func (t *Transport) ReportUp(id raft.NodeID) {
+	t.mu.Lock()
+	if l := t.mu.links[id]; l != nil {
+		notify(l.retry)
+	}
+	t.mu.Unlock()
+	if c, err := t.uncheckedConn(id); err == nil {
+		// Only a failed connection backs off, and resetting one that is still connecting causes a
+		// data race in gRPC v1.85.
+		if c, ok := c.(*grpc.ClientConn); ok && c.GetState() == connectivity.TransientFailure {
+			c.ResetConnectBackoff()
+		}
+	}
+}
+
+// StopStreams cancels all outgoing streams. Connections remain usable until Close.
+func (t *Transport) StopStreams() { t.cancel() }
+
+// Close stops all streams, waits for them and closes all connections.
+func (t *Transport) Close() {
+	t.cancel()
+	t.mu.Lock()
+	conns := t.mu.conns
+	t.mu.conns, t.mu.closed = nil, true
+	t.mu.Unlock()
+	t.wg.Wait()
+	for _, c := range conns {
+		_ = c.Close()
+	}
+}

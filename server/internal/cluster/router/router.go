@@ -1,0 +1,158 @@
+// Package router sends a node's own requests to the leader of a Raft group.
+package router
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+const (
+	defaultTimeout = 30 * time.Second
+	// maxAttemptTime is how long one node may take to answer a request that can be repeated.
+	maxAttemptTime = 5 * time.Second
+	// promptAttempts is how many attempts follow each other without a delay. That is enough to ask
+	// this node, a follower and the leader that the follower names.
+	promptAttempts = 3
+	minDelay       = 10 * time.Millisecond
+	maxDelay       = 100 * time.Millisecond
+)
+
+// A Route says where a request goes, and how it may be retried.
+type Route struct {
+	// Shard is the number of a shard, or zero for the meta group.
+	Shard uint32
+	// Timeout limits all attempts together. The default is 30 seconds.
+	Timeout time.Duration
+	// Unrepeatable marks a request that should not take effect twice. It is sent again only after
+	// the code Unavailable, and never because a node is slow.
+	Unrepeatable bool
+}
+
+// Router finds leaders. All exported fields are required. It is safe for concurrent use.
+type Router struct {
+	NodeID uint64
+	// Voters returns the last known voters of a shard.
+	Voters func(shard uint32) []uint64
+	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
+
+	// turn varies the voter that is asked first, so that one that hangs does not delay every request.
+	turn atomic.Uint64
+}
+
+// Do runs a request on this node by calling local, and then on other nodes by calling remote, until
+// one succeeds or fails for good. A node that cannot serve the request must return a status error,
+// which may name the leader. A request that any replica can serve thus ends at the first one.
+//
+// Both functions must use the context that they are given. If the time runs out, Do returns the last
+// error of an unrepeatable request, which may have taken effect, and REASON_NOT_READY for any other.
+func (r *Router) Do(
+	ctx context.Context, route Route,
+	local func(context.Context) error, remote func(context.Context, grpc.ClientConnInterface) error,
+) error {
+	timeout := cmp.Or(route.Timeout, defaultTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	attemptTime := min(timeout/2, maxAttemptTime)
+	if route.Unrepeatable {
+		attemptTime = timeout
+	}
+	try := func(node uint64) error {
+		ctx, cancel := context.WithTimeout(ctx, attemptTime)
+		defer cancel()
+		if node == r.NodeID {
+			return local(ctx)
+		}
+		conn, err := r.Dial(raft.NodeID(node))
+		if err != nil {
+			return err
+		}
+		return remote(ctx, conn)
+	}
+
+	delays := backoff.Backoff{Min: minDelay, Max: maxDelay}
+	turn := r.turn.Add(1)
+	node := r.NodeID
+	cause := ctx.Err()
+	for attempts := 1; ctx.Err() == nil; attempts++ {
+		err := try(node)
+		if err == nil || !r.retries(route, err) {
+			return err
+		}
+		node = rpcerr.DetailOf(err).GetLeaderNode()
+		if node == 0 || cause == nil { // a redirection says less than the failure that followed one
+			cause = err
+		}
+		if node == 0 {
+			turn++
+			node = r.candidate(route.Shard, turn)
+		}
+		if attempts >= promptAttempts {
+			syncutil.Sleep(ctx, delays.Next())
+		}
+	}
+	if route.Unrepeatable {
+		return cause
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+		"shard %d is unavailable: %s", route.Shard, rpcerr.Item(cause).GetMessage())
+}
+
+// retries reports whether a request that has failed with err should be sent again.
+func (r *Router) retries(route Route, err error) bool {
+	if route.Unrepeatable {
+		return status.Code(err) == codes.Unavailable
+	}
+	switch rpcerr.ReasonOf(err) {
+	case kvdv1.ErrorDetail_REASON_READ_ONLY, kvdv1.ErrorDetail_REASON_REPLACED,
+		kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
+		return false
+	case kvdv1.ErrorDetail_REASON_CORRUPT:
+		return len(r.Voters(route.Shard)) > 1 // another replica can answer
+	}
+	return true
+}
+
+// candidate returns a node that may know the leader. Consecutive turns go through all of them.
+func (r *Router) candidate(shard uint32, turn uint64) uint64 {
+	if shard == 0 {
+		return r.NodeID // every node follows the meta group
+	}
+	nodes := r.Voters(shard)
+	if !slices.Contains(nodes, r.NodeID) { // the shard may have moved here since the last report
+		nodes = append(slices.Clone(nodes), r.NodeID)
+	}
+	return nodes[turn%uint64(len(nodes))]
+}
+
+// Call is Do for a unary RPC, given its full method name and its handler on this node.
+func Call[Req, Resp any](
+	ctx context.Context, r *Router, route Route,
+	method string, req *Req, handler func(context.Context, *Req) (*Resp, error),
+) (*Resp, error) {
+	var resp *Resp
+	local := func(ctx context.Context) (err error) {
+		resp, err = handler(ctx, req)
+		return err
+	}
+	remote := func(ctx context.Context, conn grpc.ClientConnInterface) error {
+		resp = new(Resp)
+		return conn.Invoke(ctx, method, req, resp)
+	}
+	if err := r.Do(ctx, route, local, remote); err != nil {
+		return nil, err
+	}
+	return resp, nil
+}

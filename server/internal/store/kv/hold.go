@@ -1,0 +1,130 @@
+package kv
+
+import (
+	"context"
+	"maps"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// backupHoldTTL is how long one call to HoldUploads keeps the chunks of replaced values. It is
+	// longer than the timeout of an idle backup export.
+	backupHoldTTL = 3 * time.Minute
+	// maxReadOnlyHolds is the number of replaced values that a read-only token can hold through one
+	// node. It limits the disk space that such a token can keep from being freed.
+	maxReadOnlyHolds = 1024
+)
+
+// HoldUploads delays garbage collection of the chunks of a shard's overwritten large values, so
+// that a running backup can still read them. p must be an operator.
+func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint32) (*kvdv1.UploadResponse, error) {
+	if err := p.RequireOperator(); err != nil {
+		return nil, err
+	}
+	return s.proposeUpload(ctx, shard, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_HOLD}, backupHoldTTL)
+}
+
+// HoldValue keeps a large value readable for the time given in the response.
+//
+// It writes to the log only if the value has been replaced and its deadline is near. A value that
+// is still stored has a whole grace period ahead of it, and all readers of a replaced one share one
+// deadline.
+func (s *Service) HoldValue(
+	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	release, err := s.admit(p, len(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := s.checkKey(ctx, p, meta.RightRead, req)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkUploadID(req.GetId()); err != nil {
+		return nil, err
+	}
+	r, err := s.replica(s.ShardOf(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	var rec *kvdv1.UploadRecord
+	err = readLinearizable(ctx, r, func() (err error) {
+		rec, err = r.Upload(req.GetId())
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if !fsm.Readable(rec, ns.GetId(), req.GetKey()) {
+		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
+	}
+	now := s.deadlineMs(0)
+	ttl := s.cfg.UploadTTL.Milliseconds()
+	remaining := ttl
+	if rec.GetDeadlineUnixMs() != 0 {
+		remaining = min(ttl, rec.GetDeadlineUnixMs()-now)
+	}
+	if remaining > ttl*7/8 {
+		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, TtlMs: uint64(remaining)}, nil
+	}
+	if !p.Allows(meta.RightWrite, ns.GetName()) && !s.holds.add(p.ID(), layout.ValueID(req.GetId()), now, now+ttl) {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"a read-only token can keep at most %d replaced values open per node; close some readers", maxReadOnlyHolds)
+	}
+	op := &kvdv1.UploadOp{
+		Action:      kvdv1.UploadOp_ACTION_HOLD_VALUE,
+		Id:          req.GetId(),
+		NamespaceId: ns.GetId(),
+		Key:         req.GetKey(),
+	}
+	return s.proposeUpload(ctx, r.Number, op, s.cfg.UploadTTL)
+}
+
+// holdTable counts the holds that this node has granted to read-only tokens. It is not replicated:
+// after a leader change, the next renewal of each hold is counted by the new leader.
+type holdTable struct {
+	mu        sync.Mutex
+	deadlines map[string]map[layout.ValueID]int64 // by token ID, in Unix milliseconds
+	prunedAt  int64
+}
+
+// add records a hold until the given deadline. It returns false if the token has too many others.
+func (t *holdTable) add(token string, id layout.ValueID, now, deadline int64) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if elapsed := now - t.prunedAt; elapsed < 0 || elapsed >= (deadline-now)/8 {
+		t.pruneLocked(now)
+	}
+	held := t.deadlines[token]
+	if _, renewal := held[id]; !renewal && len(held) >= maxReadOnlyHolds {
+		return false
+	}
+	if t.deadlines == nil {
+		t.deadlines = map[string]map[layout.ValueID]int64{}
+	}
+	if held == nil {
+		held = map[layout.ValueID]int64{}
+		t.deadlines[token] = held
+	}
+	held[id] = deadline
+	return true
+}
+
+func (t *holdTable) pruneLocked(now int64) {
+	t.prunedAt = now
+	for token, held := range t.deadlines {
+		maps.DeleteFunc(held, func(_ layout.ValueID, deadline int64) bool { return deadline <= now })
+		if len(held) == 0 {
+			delete(t.deadlines, token)
+		}
+	}
+}

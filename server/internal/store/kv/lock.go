@@ -1,0 +1,181 @@
+package kv
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/proposal"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// expiredLeaseTTL is how long an expired lease keeps the locks that nobody else asks for.
+const expiredLeaseTTL = 24 * time.Hour
+
+// Lock takes, renews, releases or tests advisory locks. A refusal is an outcome, not an error. Package
+// fsm has the rules.
+func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
+	size := 0
+	for _, l := range req.GetLocks() {
+		size += len(l.GetKey())
+	}
+	release, err := s.admit(p, size)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if err := checkLockRequest(ns, req); err != nil {
+		return nil, err
+	}
+	shard := s.ShardOf(layout.WatermarkKey(ns.GetId()))
+	if req.GetAction() == kvdv1.LockRequest_ACTION_FENCE {
+		shard = req.GetShard()
+	}
+	r, err := s.replica(shard)
+	if err != nil {
+		return nil, err
+	}
+	if req.GetAction() == kvdv1.LockRequest_ACTION_TEST {
+		return testLock(ctx, r, req)
+	}
+	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
+	// Leases expire however little disk space is left, so they must be renewable too.
+	result, _, err := proposal.Submit(ctx, s.cfg.Life, shard, r.Raft, cmd)
+	if err != nil {
+		return nil, err
+	}
+	resp, ok := result.(*kvdv1.LockResponse)
+	if !ok {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "shard %d changed its leader during the request", shard)
+	}
+	resp.TtlMs = uint64(s.cfg.LockTTL.Milliseconds())
+	return resp, nil
+}
+
+func checkLockRequest(ns *kvdv1.NamespaceInfo, req *kvdv1.LockRequest) error {
+	if ns.GetOrigin() != "" && !ns.GetWritable() {
+		return errReadOnlyCache(ns)
+	}
+	switch req.GetAction() {
+	case kvdv1.LockRequest_ACTION_OPEN, kvdv1.LockRequest_ACTION_UPDATE, kvdv1.LockRequest_ACTION_FENCE:
+	case kvdv1.LockRequest_ACTION_TEST:
+		if len(req.GetLocks()) != 1 {
+			return rpcerr.Invalid("a request tests %d locks; it must test one", len(req.GetLocks()))
+		}
+	default:
+		return rpcerr.Invalid("unknown lock action %v", req.GetAction())
+	}
+	for _, l := range req.GetLocks() {
+		if n := len(l.GetKey()); n == 0 || n > layout.MaxKeySize {
+			return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+				"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
+		}
+		if l.GetMode() < 0 || l.GetMode() > kvdv1.LockMode_LOCK_MODE_EXCLUSIVE {
+			return rpcerr.Invalid("unknown lock mode %v", l.GetMode())
+		}
+	}
+	return nil
+}
+
+func testLock(ctx context.Context, r *replica.Replica, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
+	resp := &kvdv1.LockResponse{Outcome: kvdv1.LockResponse_OUTCOME_GRANTED}
+	err := readLinearizable(ctx, r, func() (err error) {
+		resp.Blocker, err = r.LockBlocker(req)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if resp.Blocker != kvdv1.LockMode_LOCK_MODE_UNSPECIFIED {
+		resp.Outcome = kvdv1.LockResponse_OUTCOME_REFUSED
+	}
+	return resp, nil
+}
+
+// A silenceTable holds, by shard, for how long the leases have gone without a renewal.
+type silenceTable struct {
+	mu     sync.Mutex
+	shards map[uint32]*silences
+}
+
+// silences is what a leader has seen of a shard's leases while it could have renewed them.
+type silences struct {
+	term   uint64
+	leases map[uint64]silence
+}
+
+type silence struct {
+	changed uint64 // see LeaseRecord.changed
+	length  time.Duration
+}
+
+// ExpireLeases expires the silent leases of the shards that this node leads. It should be called every
+// ExpiryInterval.
+//
+// It measures silence by counting its calls, and starts over whenever a shard has had another leader or
+// no quorum. Time in which the cluster was down or suspended thus does not count, and no clock is read.
+func (s *Service) ExpireLeases(ctx context.Context) {
+	s.silences.mu.Lock()
+	defer s.silences.mu.Unlock()
+	previous := s.silences.shards
+	s.silences.shards = map[uint32]*silences{}
+	for _, r := range s.cfg.Replicas.All() {
+		if r.ServedTerm() == 0 {
+			continue
+		}
+		seen, err := s.expireLeases(ctx, r, previous[r.Number])
+		if err != nil {
+			s.cfg.Logger.Info("failed to expire the leases of locks; will retry", "shard", r.Number, "err", err)
+			continue
+		}
+		s.silences.shards[r.Number] = seen
+	}
+}
+
+// expireLeases handles one shard, given the result of the previous call, which may be nil.
+func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous *silences) (*silences, error) {
+	seen := &silences{term: r.ServedTerm(), leases: map[uint64]silence{}}
+	if previous == nil || previous.term != seen.term {
+		previous = &silences{}
+	}
+	op := &kvdv1.ExpireLeasesOp{}
+	err := r.Leases(func(id uint64, lease *kvdv1.LeaseRecord) {
+		quiet := silence{changed: lease.GetChanged()}
+		if old := previous.leases[id]; old.changed == quiet.changed {
+			quiet.length = old.length + ExpiryInterval
+		}
+		seen.leases[id] = quiet
+		limit := s.cfg.LockTTL
+		if lease.GetExpired() {
+			limit = expiredLeaseTTL
+		}
+		if quiet.length > limit && len(op.Leases) < expireBatchSize {
+			op.Leases = append(op.Leases, &kvdv1.ExpireLeasesOp_Lease{Id: id, Changed: quiet.changed})
+		}
+	})
+	if err != nil || len(seen.leases) == 0 {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
+	defer cancel()
+	// A leader can be without a quorum for some time before it notices.
+	if _, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE); err != nil {
+		return nil, err
+	}
+	if len(op.Leases) > 0 {
+		cmd := &kvdv1.Command{Format: fsm.LockFormat, Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
+		_, _, err = proposal.Submit(ctx, s.cfg.Life, r.Number, r.Raft, cmd)
+	}
+	return seen, err
+}

@@ -1,0 +1,128 @@
+package kv
+
+import (
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+const (
+	// multipartTTL is how long a multipart upload stays open after its last part. No client renews
+	// it, because none need outlive one part.
+	multipartTTL = 7 * 24 * time.Hour
+	// multipartsPerPage is the number of uploads that one ListMultiparts request examines.
+	multipartsPerPage = 256
+)
+
+// CommitPart makes an open upload a part of a multipart upload.
+func (s *Service) CommitPart(
+	ctx context.Context, p auth.Principal, req *kvdv1.CommitPartRequest,
+) (*kvdv1.UploadResponse, error) {
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	number := req.GetPart().GetNumber()
+	m, err := layout.DecodeManifest(req.GetPart().GetManifest())
+	switch {
+	case err != nil || m.Cached():
+		return nil, rpcerr.Invalid("part %d has an invalid manifest", number)
+	case number < 1 || number > layout.MaxParts:
+		return nil, rpcerr.Invalid("part number is %d; it must be 1 to %d", number, layout.MaxParts)
+	case m.Size > layout.MaxPartSize:
+		return nil, rpcerr.Invalid("part %d has %d bytes; the limit is %d", number, m.Size, int64(layout.MaxPartSize))
+	}
+	if err := s.cfg.CheckQuota(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
+		return nil, err
+	}
+	if err := s.checkCopies(req.GetKey(), m, false); err != nil {
+		return nil, err
+	}
+	op := &kvdv1.UploadOp{
+		Action: kvdv1.UploadOp_ACTION_COMMIT_PART, Id: m.ID[:], PartOf: req.GetPartOf(),
+		Part: &kvdv1.Part{Number: number, Manifest: req.GetPart().GetManifest(), ModifiedUnixMs: s.nowMs()},
+	}
+	return s.updateUpload(ctx, p, req, op, multipartTTL)
+}
+
+// ListParts returns one page of the parts of a multipart upload. It requires the right to write,
+// because completing an upload depends on it and parts cannot be read.
+func (s *Service) ListParts(
+	ctx context.Context, p auth.Principal, req *kvdv1.ListPartsRequest,
+) (resp *kvdv1.ListPartsResponse, err error) {
+	release, err := s.admit(p, listMaxBytes)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if _, err := s.checkKey(ctx, p, meta.RightWrite, req); err != nil {
+		return nil, err
+	}
+	if err := s.checkUploadID(req.GetId()); err != nil {
+		return nil, err
+	}
+	r, err := s.replica(s.ShardOf(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	err = readLinearizable(ctx, r, func() (err error) {
+		resp, err = r.Parts(req, listMaxBytes)
+		return err
+	})
+	return resp, err
+}
+
+// ListMultiparts returns one page of a shard's open multipart uploads. Like List it reveals keys,
+// so it requires the right to read.
+func (s *Service) ListMultiparts(
+	ctx context.Context, p auth.Principal, req *kvdv1.ListMultipartsRequest,
+) (resp *kvdv1.ListMultipartsResponse, err error) {
+	release, err := s.admit(p, listMaxBytes)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId()); err != nil {
+		return nil, err
+	}
+	r, err := s.replica(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	err = readLinearizable(ctx, r, func() (err error) {
+		resp, err = r.Multiparts(req, multipartsPerPage)
+		return err
+	})
+	return resp, err
+}
+
+// AbortDropped aborts some of the multipart uploads that dropped namespaces have in the shards that this
+// node leads. Their pieces would otherwise stay for multipartTTL.
+func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint32) bool) error {
+	for _, r := range s.cfg.Replicas.All() {
+		for _, namespace := range r.NamespacesWithPieces() {
+			if r.ServedTerm() == 0 || !dropped(namespace) {
+				continue
+			}
+			open, err := r.Multiparts(&kvdv1.ListMultipartsRequest{NamespaceId: namespace}, multipartsPerPage)
+			if err != nil {
+				return rpcerr.FromEngine(err)
+			}
+			for _, u := range open.GetUploads() {
+				op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: u.GetId(), NamespaceId: namespace, Key: u.GetKey()}
+				ctx, cancel := context.WithTimeout(ctx, expireTimeout)
+				_, err := s.proposeUpload(ctx, r.Number, op, 0)
+				cancel()
+				if err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}

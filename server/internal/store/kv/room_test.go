@@ -1,0 +1,110 @@
+package kv
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+)
+
+// TestRoom runs writers that commit only when all of them have finished, like the ranks of a checkpoint
+// with a barrier. They must never exceed the hard limit or wait for each other, and must succeed unless
+// they come close to it.
+func TestRoom(t *testing.T) {
+	const chunk = 1 << 20
+	type writer struct {
+		size, sent, reserved int64
+		begun, ended         bool
+	}
+	for seed := range uint64(300) {
+		rng := rand.New(rand.NewPCG(seed, 0))
+		r := room{dirtyLimit: (1 + rng.Int64N(200)) * chunk}
+		r.hardLimit = (1 + rng.Int64N(4)) * r.dirtyLimit
+		r.dirty = rng.Int64N(r.hardLimit)
+		writers := make([]writer, 1+rng.IntN(20))
+		var total int64
+		for i := range writers {
+			writers[i].size = (1 + rng.Int64N(40)) * chunk
+			total += writers[i].size
+		}
+		for running := len(writers); running > 0; {
+			if rng.IntN(10) == 0 {
+				r.dirty = max(r.dirty-5*chunk, 0)
+			}
+			r.blocked = r.dirty > 0 && rng.IntN(2) == 0
+			w := &writers[rng.IntN(len(writers))]
+			if w.ended {
+				continue
+			}
+			if w.begun && w.sent+chunk <= w.reserved {
+				w.sent += chunk
+				if w.sent == w.size {
+					w.ended = true
+					running--
+				}
+				continue
+			}
+			c := claim{grows: true, begun: w.begun}
+			if w.begun {
+				c.size = w.sent + chunk
+				c.bytes = c.size - w.reserved
+			}
+			answer, bytes := r.decide(c)
+			switch answer {
+			case granted:
+				require.GreaterOrEqual(t, bytes, c.bytes, "seed %d", seed)
+				w.begun = true
+				w.reserved += bytes
+				r.open += bytes
+				require.LessOrEqual(t, r.dirty+r.open, r.hardLimit, "seed %d", seed)
+			case mustWait:
+				require.Positive(t, r.dirty, "seed %d: a writer waits for other writers", seed)
+			case refused:
+				require.Greater(t, total, r.hardLimit/5*4, "seed %d: the writers would have fit", seed)
+				r.open -= w.reserved
+				w.ended = true
+				running--
+			}
+		}
+	}
+}
+
+func TestOpenUploadsCountTowardTheDirtyLimit(t *testing.T) {
+	r := room{dirtyLimit: 100, hardLimit: 400, dirty: 60, open: 40}
+	decide := func(c claim) verdict {
+		answer, _ := r.decide(c)
+		return answer
+	}
+	require.Equal(t, mustWait, decide(claim{bytes: 1}))
+	require.Equal(t, granted, decide(claim{bytes: 1, begun: true}))
+	r.blocked = true
+	require.Equal(t, mustWait, decide(claim{bytes: 1, begun: true}))
+	r.open--
+	require.Equal(t, granted, decide(claim{bytes: 1}))
+}
+
+func TestWaitingWriteIsToldTheCause(t *testing.T) {
+	const mib = 1 << 20
+	for _, test := range []struct {
+		dirtyLimit, quota uint64
+		dirty, open       int64
+		want              string
+	}{
+		{mib, 8 * mib, 0, 8 * mib, "storage quota is 8.0 MiB; finish or abort.*--storage-quota"},
+		{64 * mib, 8 * mib, 0, 8 * mib, "storage quota is 8.0 MiB; finish or abort.*--storage-quota"},
+		{mib, 0, 0, 1024 * mib, "hard limit.* is 1.0 GiB; finish or abort.*--dirty-limit"},
+		{4 * mib, 8 * mib, mib, 7 * mib, "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota"},
+		{64 * mib, 8 * mib, 7 * mib, mib, "storage quota is 8.0 MiB; kvctl -n runs flush.*--storage-quota"},
+		{mib, 8 * mib, mib, 0, "dirty limit is 1.0 MiB; kvctl -n runs flush.*--dirty-limit"},
+	} {
+		ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
+		r := room{dirtyLimit: meta.DirtyLimit(ns), hardLimit: meta.HardLimit(ns), dirty: test.dirty, open: test.open}
+		c := claim{bytes: 1}
+		answer, _ := r.decide(c)
+		require.Equal(t, mustWait, answer, "%+v", test)
+		require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())
+	}
+}

@@ -1,0 +1,272 @@
+package kv
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// BeginUpload starts the chunked upload of a large value. It can be committed only to the requested
+// key and, unless it is a multipart upload, only by principal p.
+func (s *Service) BeginUpload(
+	ctx context.Context, p auth.Principal, req *kvdv1.BeginUploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	if parent := req.GetPartOf(); len(parent) > 0 {
+		if err := s.checkUploadID(parent); err != nil {
+			return nil, err
+		}
+	}
+	var id layout.ValueID
+	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
+	_, _ = rand.Read(id[4:]) // never fails
+	if layout.IsWrittenKey(req.GetKey()) {
+		id = id.WithPieces()
+	}
+	op := &kvdv1.UploadOp{
+		Action:       kvdv1.UploadOp_ACTION_BEGIN,
+		Id:           id[:],
+		Precondition: req.GetPrecondition(),
+		PartOf:       req.GetPartOf(),
+	}
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if layout.IsWrittenKey(req.GetKey()) {
+		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {
+			return nil, err
+		}
+	}
+	if req.GetMultipart() == nil {
+		return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
+	}
+	if _, err := layout.DecodeAttributes(req.GetMultipart().GetAttributes()); err != nil {
+		return nil, rpcerr.Invalid("%v", err)
+	}
+	if err := s.cfg.CheckQuota(ns, int64(len(req.GetKey())+len(req.GetMultipart().GetAttributes())), 0); err != nil {
+		return nil, err
+	}
+	op.Multipart = &kvdv1.Multipart{Attributes: req.GetMultipart().GetAttributes(), CreatedUnixMs: s.nowMs()}
+	return s.updateUpload(ctx, p, req, op, multipartTTL)
+}
+
+// RenewUpload extends the deadline of an open upload, and its reservation if req asks for that.
+func (s *Service) RenewUpload(
+	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId(), ReservedBytes: req.GetReserveBytes()}
+	return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
+}
+
+// AbortUpload discards an upload unless it has been committed.
+func (s *Service) AbortUpload(
+	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
+) (*kvdv1.UploadResponse, error) {
+	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()}, 0)
+}
+
+// updateUpload checks and proposes op. It treats op.ReservedBytes as the least that the upload needs.
+func (s *Service) updateUpload(
+	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
+) (*kvdv1.UploadResponse, error) {
+	release, err := s.admit(p, len(req.GetKey())+len(op.GetPart().GetManifest()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkUploadID(op.GetId()); err != nil {
+		return nil, err
+	}
+	op.NamespaceId = req.GetNamespaceId()
+	op.Key = req.GetKey()
+	op.Owner = p.ID()
+	needsRoom := op.GetAction() == kvdv1.UploadOp_ACTION_BEGIN || op.GetReservedBytes() > 0
+	if needsRoom && layout.IsWrittenKey(req.GetKey()) {
+		return s.proposeReservation(ctx, ns, op, op.GetReservedBytes(), ttl)
+	}
+	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, ttl)
+}
+
+// ShareUploads lets an open upload use the chunks of committed ones. A reference keeps data alive
+// and makes it part of another value, so p must be allowed both to read and to write.
+func (s *Service) ShareUploads(
+	ctx context.Context, p auth.Principal, req *kvdv1.ShareRequest,
+) (*kvdv1.UploadResponse, error) {
+	ids := req.GetIds()
+	release, err := s.admit(p, len(ids)*len(layout.ValueID{}))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	for _, right := range []meta.Right{meta.RightRead, meta.RightWrite} {
+		if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, right, req.GetNamespaceId()); err != nil {
+			return nil, err
+		}
+	}
+	if len(ids) == 0 || len(ids) > layout.MaxExtents {
+		return nil, rpcerr.Invalid("request shares %d uploads; it must share 1 to %d", len(ids), layout.MaxExtents)
+	}
+	for _, id := range append([][]byte{req.GetReferrer()}, ids...) {
+		if err := s.checkUploadID(id); err != nil {
+			return nil, err
+		}
+	}
+	op := &kvdv1.UploadOp{
+		Action:      kvdv1.UploadOp_ACTION_SHARE,
+		NamespaceId: req.GetNamespaceId(),
+		Id:          req.GetReferrer(),
+		Shared:      ids,
+	}
+	return s.proposeUpload(ctx, layout.ValueID(ids[0]).Shard(), op, 0)
+}
+
+func (s *Service) proposeUpload(
+	ctx context.Context, shard uint32, op *kvdv1.UploadOp, ttl time.Duration,
+) (*kvdv1.UploadResponse, error) {
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
+	op.DeadlineUnixMs = s.deadlineMs(ttl.Milliseconds())
+	w, err := s.writeShard(ctx, shard, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.UploadResponse{
+		Outcome: w.GetOutcome(), Version: w.GetVersion(),
+		Id: op.GetId(), TtlMs: uint64(ttl.Milliseconds()), ReservedBytes: op.GetReservedBytes(),
+	}, nil
+}
+
+// PutChunk stores one immutable chunk of a large value. It does not check that the upload is still
+// in progress, because another shard may track the upload. Chunks of unknown uploads are garbage
+// collected later.
+func (s *Service) PutChunk(
+	ctx context.Context, p auth.Principal, req *kvdv1.PutChunkRequest,
+) (*kvdv1.WriteResponse, error) {
+	release, err := s.admit(p, len(req.GetData()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if ns.GetOrigin() != "" && !p.IsOperator() { // an operator may be restoring an index
+		return nil, errReadOnlyCache(ns)
+	}
+	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
+		return nil, err
+	}
+	if layout.ValueID(req.GetId()).InPieces() {
+		return nil, rpcerr.Invalid("the chunks of this upload belong in pieces; use the SDK")
+	}
+	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
+	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
+	if ns.GetStorageQuotaBytes() > 0 {
+		if err := s.cfg.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
+			return nil, err
+		}
+	}
+	key := layout.ChunkKey(layout.ValueID(req.GetId()), req.GetIndex())
+	op := &kvdv1.PutOp{NamespaceId: ns.GetId(), Key: key, Value: req.GetData(), Immutable: true}
+	return s.put(ctx, ns, op, s.nowMs())
+}
+
+// checkUploadID rejects an upload ID that does not contain a valid shard number. The chunks of such
+// an upload could never be garbage collected.
+func (s *Service) checkUploadID(id []byte) error {
+	if len(id) == len(layout.ValueID{}) {
+		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.cfg.Spec.GetShards() {
+			return nil
+		}
+	}
+	return rpcerr.Invalid("invalid upload ID: it has the wrong length or names a shard that does not exist")
+}
+
+type valueRequest interface {
+	GetValue() []byte
+	GetManifest() bool
+}
+
+// checkContents validates an inline value or the manifest of an upload.
+func (s *Service) checkContents(req valueRequest) error {
+	if !req.GetManifest() {
+		return s.checkValue(req.GetValue())
+	}
+	if m, err := layout.DecodeManifest(req.GetValue()); err != nil {
+		return rpcerr.Invalid("%v", err)
+	} else if m.Cached() {
+		return rpcerr.Invalid("only cluster nodes, not clients, can create the manifest of an origin object")
+	}
+	return nil
+}
+
+// FindReleased returns those of the given uploads that have retired or been deleted. Only nodes
+// call it, so it performs no authorization.
+func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
+	r, err := s.replica(req.GetShard())
+	if err != nil {
+		return nil, err
+	}
+	if r.ServedTerm() == 0 {
+		return nil, rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	// Look up the uploads without a read barrier first, because a barrier would wake an idle shard.
+	// States only advance, so a stale record can only delay garbage collection. A stale read that
+	// misses an existing upload would cause live chunks to be deleted, so a missing record is
+	// looked up again after a barrier.
+	released, err := releasedUploads(r, req.GetIds())
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	if len(released.Deleted) == 0 {
+		return released, nil
+	}
+	err = readLinearizable(ctx, r, func() (err error) {
+		released, err = releasedUploads(r, req.GetIds())
+		return err
+	})
+	return released, err
+}
+
+func releasedUploads(r *replica.Replica, ids [][]byte) (*kvdv1.ReleasedUploads, error) {
+	released := &kvdv1.ReleasedUploads{}
+	for _, id := range ids {
+		rec, err := r.Upload(id)
+		switch {
+		case err != nil:
+			return nil, err
+		case rec == nil:
+			released.Deleted = append(released.Deleted, id)
+		case rec.GetState() == kvdv1.UploadRecord_STATE_RETIRED:
+			released.Retired = append(released.Retired, id)
+		}
+	}
+	return released, nil
+}
+
+// readLinearizable calls read once r's engine is up to date. What it read is valid only if the
+// result is nil.
+func readLinearizable(ctx context.Context, r *replica.Replica, read func() error) error {
+	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
+	if err != nil {
+		return err
+	}
+	if err := read(); err != nil {
+		return rpcerr.FromEngine(err)
+	}
+	return validateRead(r, term)
+}

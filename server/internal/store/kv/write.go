@@ -1,0 +1,317 @@
+package kv
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/proposal"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// maxTTLMs caps a TTL so that the expiry time cannot overflow.
+const maxTTLMs = 1 << 50
+
+// Put writes a key. A failed precondition is reported as an outcome, not as an error.
+func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	release, err := s.admit(p, len(req.GetKey())+len(req.GetValue())+len(req.GetAttributes()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	now := s.nowMs()
+	ns, op, err := s.checkPut(ctx, p, req)
+	if err != nil {
+		return nil, err
+	}
+	return s.put(ctx, ns, op, now)
+}
+
+// StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
+// StartPut returns an error, the done callback receives the outcome; see raft.Batch.Add. StartPut
+// blocks only if the namespace is unknown to this node or has a storage quota. It must not be used for a
+// namespace that writes to an origin, whose acknowledgments can have to wait.
+func (s *Service) StartPut(
+	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
+) (_ *raft.Proposal, err error) {
+	size := len(req.GetValue())
+	now := s.nowMs()
+	release, err := s.admit(p, len(req.GetKey())+size+len(req.GetAttributes()))
+	if err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			release()
+		}
+	}()
+	ns, op, err := s.checkPut(ctx, p, req)
+	if err != nil {
+		return nil, err
+	}
+	shard := s.ShardOf(op.GetKey())
+	cmd := putCommand(op, now)
+	g, err := s.writableGroup(shard, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return proposal.Add(b, s.cfg.Life, shard, g, cmd, func(result any, index uint64, err error) {
+		release()
+		resp, err := s.writeResponse(shard, result, index, err)
+		s.countPut(ns, size, resp)
+		done(resp, err)
+	})
+}
+
+// checkPut authorizes and validates a put request, and returns its namespace and the PutOp to
+// propose.
+func (s *Service) checkPut(
+	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest,
+) (*kvdv1.NamespaceInfo, *kvdv1.PutOp, error) {
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	if pre := req.GetPrecondition(); pre.GetIfAbsent() && pre.GetIfVersion() != 0 {
+		return nil, nil, rpcerr.Invalid("a put can be conditional on absence or on a version, but not on both")
+	}
+	if err := cmp.Or(checkWriter(req.GetWriter()), s.checkContents(req), s.checkQuota(ns, req)); err != nil {
+		return nil, nil, err
+	}
+	attributes, err := checkAttributes(req)
+	if err != nil {
+		return nil, nil, err
+	}
+	if attributes.ETag != "" {
+		return nil, nil, rpcerr.Invalid("a put cannot set the ETag, which is derived from the value")
+	}
+	op := &kvdv1.PutOp{
+		NamespaceId:    ns.GetId(),
+		Key:            req.GetKey(),
+		Value:          req.GetValue(),
+		Manifest:       req.GetManifest(),
+		Precondition:   req.GetPrecondition(),
+		Writer:         req.GetWriter(),
+		Immutable:      ns.GetImmutable(),
+		Owner:          p.ID(),
+		Attributes:     req.GetAttributes(),
+		ModifiedUnixMs: req.GetModifiedUnixMs(),
+	}
+	op.LockedAt = req.GetLockedAt()
+	if ttl := cmp.Or(req.GetTtlMs(), ns.GetDefaultTtlMs()); ttl > 0 {
+		op.ExpiresUnixMs = s.deadlineMs(int64(min(ttl, maxTTLMs)))
+	}
+	if req.GetExpiresUnixMs() != 0 {
+		op.ExpiresUnixMs = max(req.GetExpiresUnixMs(), 0)
+	}
+	if req.GetSource() != nil {
+		op.Source = req.GetSource()
+		if err := s.checkSource(ctx, p, ns, req); err != nil {
+			return nil, nil, err
+		}
+	}
+	if layout.IsWrittenKey(op.GetKey()) {
+		op.Arrival = s.arrival(op.GetKey())
+		op.SourceKey = req.GetSourceKey()
+		op.Log = req.GetLog()
+		return ns, op, s.checkWrittenPut(ns, op)
+	}
+	return ns, op, nil
+}
+
+func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
+	cmd := &kvdv1.Command{LeaderUnixMs: nowMs, Op: &kvdv1.Command_Put{Put: op}}
+	if op.GetManifest() || layout.IsChunkKey(op.GetKey()) {
+		cmd.Format = fsm.UploadFormat
+	}
+	if layout.IsWrittenKey(op.GetKey()) {
+		cmd.Format = fsm.WriteBackFormat
+	}
+	return cmd
+}
+
+func (s *Service) put(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp, nowMs int64,
+) (*kvdv1.WriteResponse, error) {
+	size := len(op.GetValue())
+	resp, err := s.write(ctx, op.GetKey(), putCommand(op, nowMs))
+	s.countPut(ns, size, resp)
+	return s.acknowledge(ctx, ns, resp, err)
+}
+
+func (s *Service) countPut(ns *kvdv1.NamespaceInfo, size int, resp *kvdv1.WriteResponse) {
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		s.putBytes.WithLabelValues(ns.GetName()).Add(float64(size))
+	}
+}
+
+// Delete removes a key. A missing key or failed precondition is reported in the response's outcome,
+// not as an error.
+func (s *Service) Delete(
+	ctx context.Context, p auth.Principal, req *kvdv1.DeleteRequest,
+) (*kvdv1.WriteResponse, error) {
+	release, err := s.admit(p, len(req.GetKey()))
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	ns, err := s.checkKey(ctx, p, meta.RightWrite, req)
+	if err != nil {
+		return nil, err
+	}
+	if req.GetPrecondition().GetIfAbsent() {
+		return nil, rpcerr.Invalid("a delete cannot be conditional on absence")
+	}
+	if err := checkWriter(req.GetWriter()); err != nil {
+		return nil, err
+	}
+	op := &kvdv1.DeleteOp{
+		NamespaceId:  ns.GetId(),
+		Key:          req.GetKey(),
+		Precondition: req.GetPrecondition(),
+		Writer:       req.GetWriter(),
+		Immutable:    ns.GetImmutable(),
+		Owner:        p.ID(),
+	}
+	op.LockedAt = req.GetLockedAt()
+	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
+	if layout.IsWrittenKey(op.GetKey()) {
+		if err := s.cfg.CheckLoss(ns.GetId()); err != nil {
+			return nil, err
+		}
+		op.Arrival = s.arrival(op.GetKey())
+		cmd.Format = fsm.WriteBackFormat
+	}
+	resp, err := s.write(ctx, req.GetKey(), cmd)
+	return s.acknowledge(ctx, ns, resp, err)
+}
+
+// OpenWriter allocates a writer ID, which lets a shard deduplicate the retried writes of principal
+// p.
+func (s *Service) OpenWriter(
+	ctx context.Context, p auth.Principal, req *kvdv1.OpenWriterRequest,
+) (*kvdv1.OpenWriterResponse, error) {
+	release, err := s.admit(p, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	if err := p.RequireAnywhere(meta.RightWrite); err != nil {
+		return nil, err
+	}
+	op := &kvdv1.Command_OpenWriter{OpenWriter: &kvdv1.OpenWriterOp{Owner: p.ID()}}
+	_, index, err := s.propose(ctx, req.GetShard(), &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: op})
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.OpenWriterResponse{WriterId: index}, nil
+}
+
+// checkQuota applies the storage quota to a put. Only the leader does so, because it knows the size
+// of the value being replaced. Other replicas can skip the check, because they reject the put
+// anyway.
+func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) error {
+	if ns.GetStorageQuotaBytes() == 0 {
+		return nil
+	}
+	r := s.cfg.Replicas.Get(s.ShardOf(req.GetKey()))
+	if r == nil || r.ServedTerm() == 0 {
+		return nil
+	}
+	size := int64(len(req.GetValue()) + len(req.GetAttributes()))
+	if req.GetManifest() {
+		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
+		size += m.OwnBytes()
+	}
+	return s.cfg.CheckQuota(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
+}
+
+func checkWriter(w *kvdv1.WriterStamp) error {
+	if w.GetWriterId() != 0 && w.GetSequence() == 0 {
+		return rpcerr.Invalid("write from writer %d has no sequence number; numbers start at 1", w.GetWriterId())
+	}
+	return nil
+}
+
+func (s *Service) checkValue(value []byte) error {
+	if len(value) > s.cfg.MaxInlineBytes {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
+			"value of %d bytes exceeds the limit of %d; upload it in chunks, as the SDK does",
+			len(value), s.cfg.MaxInlineBytes)
+	}
+	return nil
+}
+
+func (s *Service) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
+	return s.writeShard(ctx, s.ShardOf(key), cmd)
+}
+
+func (s *Service) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
+	result, index, err := s.propose(ctx, shard, cmd)
+	return s.writeResponse(shard, result, index, err)
+}
+
+// writeResponse converts the result of a Raft proposal to a WriteResponse.
+func (s *Service) writeResponse(shard uint32, result any, index uint64, err error) (*kvdv1.WriteResponse, error) {
+	if err != nil {
+		return nil, err
+	}
+	w, ok := result.(fsm.WriteResult)
+	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {
+		w = fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
+		ok = true
+	}
+	if !ok {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot",
+			shard, index)
+	}
+	resp := &kvdv1.WriteResponse{Outcome: w.Outcome, Version: w.Version}
+	if w.Resident {
+		resp.Location = s.location(w.Location)
+	}
+	return resp, nil
+}
+
+// propose submits a client's command if there is enough disk space.
+func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command) (result any, index uint64, err error) {
+	g, err := s.writableGroup(shard, cmd)
+	if err != nil {
+		return nil, 0, err
+	}
+	return proposal.Submit(ctx, s.cfg.Life, shard, g, cmd)
+}
+
+// writableGroup returns a shard's Raft group if there is enough disk space for cmd.
+func (s *Service) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, error) {
+	r, err := s.replica(shard)
+	if err != nil {
+		return nil, err
+	}
+	// When disk space is low, reject only puts. Deletes free space, so deletes and the OpenWriter
+	// requests that precede them are accepted until space is critically low.
+	if cmd.GetPut() != nil || s.cfg.Disk.Critical() {
+		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
+		// leader, which may have space.
+		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
+			return nil, readOnlyError(reason, len(r.Raft.Status().Conf.Voters))
+		}
+	}
+	return r.Raft, nil
+}
+
+// readOnlyError returns the error with which a leader that is low on disk space rejects a write. It
+// asks the client to retry only if the shard has another voter, which may take over.
+func readOnlyError(reason string, voters int) error {
+	if voters == 1 {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "%s", reason)
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_READ_ONLY, time.Second, "%s", reason)
+}

@@ -1,0 +1,244 @@
+package kv
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// These exceed what any origin has.
+const (
+	maxSourceBytes        = 1 << 50
+	maxSourceVersionBytes = 1 << 10
+)
+
+// acknowledge returns the outcome of a write. The permit that admitted it may have ended before the commit,
+// and a successor would then not know that the write can be lost.
+func (s *Service) acknowledge(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse, err error,
+) (*kvdv1.WriteResponse, error) {
+	if err != nil || !ns.GetWritable() {
+		return resp, err
+	}
+	if err := s.cfg.AwaitWritable(ctx, ns.GetId()); err != nil {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
+			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
+	}
+	s.noteObstacle(ns, resp)
+	return resp, nil
+}
+
+// checkWrittenKey validates a layout.WrittenKey that a client wants to change.
+func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
+	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WrittenKey(ns.GetId(), nil)) {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "keys that start with %q are reserved", layout.WrittenPrefix)
+	}
+	if err := layout.CheckPath(objectName(key)); err != nil {
+		return errInvalidName(ns, key, err)
+	}
+	return nil
+}
+
+// objectName returns the name in a written key, without the slash that ends a directory marker.
+func objectName(key []byte) string { return strings.TrimSuffix(string(layout.WrittenName(key)), "/") }
+
+func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+		"origin %s cannot store %.256q: %v", ns.GetOrigin(), layout.WrittenName(key), cause)
+}
+
+// checkNewObject refuses a name or encoded attributes that the origin would reject. Deletes are not
+// subject to it, because the origin has accepted whatever they delete.
+func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) error {
+	if err := layout.CheckNewName(objectName(key), s.cfg.MaxNameSize(ns)); err != nil {
+		return errInvalidName(ns, key, err)
+	}
+	attributes, err := layout.DecodeAttributes(encoded)
+	if err == nil {
+		err = attributes.CheckWritten()
+	}
+	if err != nil {
+		return rpcerr.Invalid("origin %s cannot store the attributes: %v", ns.GetOrigin(), err)
+	}
+	return nil
+}
+
+func checkWrittenSize(ns *kvdv1.NamespaceInfo, size int64) error {
+	if size > layout.MaxWrittenSize {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
+			"origin %s cannot store an object of more than %s; split it",
+			ns.GetOrigin(), formatBytes(layout.MaxWrittenSize))
+	}
+	return nil
+}
+
+// checkWrittenPut applies the rules for a namespace with an origin to a valid put of a written key.
+func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
+	if err := s.cfg.CheckLoss(ns.GetId()); err != nil {
+		return err
+	}
+	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
+		return err
+	}
+	switch {
+	case op.GetExpiresUnixMs() != 0:
+		return rpcerr.Invalid("values in namespace %s cannot expire, because origin %s keeps them; omit the TTL",
+			ns.GetName(), ns.GetOrigin())
+	case len(op.GetSourceKey()) > layout.MaxKeySize:
+		return rpcerr.Invalid("the source of a copy has a key of %d bytes", len(op.GetSourceKey()))
+	case bytes.HasSuffix(op.GetKey(), []byte("/")) && len(op.GetValue()) > 0:
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
+			ns.GetOrigin(), layout.WrittenName(op.GetKey()))
+	case op.GetSource() != nil:
+		return nil // it brings no bytes
+	case op.GetManifest():
+		// Its upload has reserved the room for its chunks.
+		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
+		isCopy := len(op.GetSourceKey()) > 0
+		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
+	}
+	r := s.cfg.Replicas.Get(s.ShardOf(op.GetKey()))
+	if r == nil || r.ServedTerm() == 0 {
+		return nil // the write is redirected
+	}
+	// Admission control bounds the inline values in flight, so their claims need not last.
+	bytes, err := s.claimRoom(ns, r, claim{bytes: int64(len(op.GetValue()))})
+	s.settleClaim(ns, bytes)
+	return err
+}
+
+// checkInPieces refuses a written value that has replicated chunks, which could not be uploaded.
+func checkInPieces(m layout.Manifest) error {
+	for _, e := range m.Slice(0, m.Size) {
+		if !e.ID.InPieces() {
+			return rpcerr.Invalid("upload %x is not one of a written key; use the SDK", e.ID)
+		}
+	}
+	return nil
+}
+
+// checkCopies tells a writer to wait if a piece of its value has lost copies since it was sealed. If the
+// record shows that, the log entry would refuse the commit for good, although repair is about to replace them.
+// If no holder answers, it would queue a lost change, which stops the whole namespace. The copy of another key
+// is exempt from the latter, because the origin can make it, or else already waits for the same pieces.
+func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
+	if !m.ID.InPieces() {
+		return nil
+	}
+	r := s.cfg.Replicas.Get(s.ShardOf(key))
+	if r == nil || r.ServedTerm() == 0 {
+		return nil // the write is redirected
+	}
+	rec, err := r.Upload(m.ID[:])
+	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN || err != nil {
+		return nil // the log entry has the answer
+	}
+	switch coverage, _ := r.Coverage(m); {
+	case coverage == fsm.LacksCopies:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+			"a piece of the value has lost a copy, which has not been replaced yet; run kvctl cluster health")
+	case coverage == fsm.LacksBytes, isCopy:
+		return nil
+	}
+	pieces, _ := r.PiecesOf(m) // the log entry refuses a value whose uploads have ended
+	if slices.ContainsFunc(pieces, s.cfg.Unserved) {
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
+			"a piece of the value is on no node that answers; start the nodes that are down, or write the value again")
+	}
+	return nil
+}
+
+// checkSource authorizes and validates a put that takes its value from a source.
+func (s *Service) checkSource(
+	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest,
+) error {
+	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, ns.GetId()); err != nil {
+		return err
+	}
+	written := layout.WrittenKey(ns.GetId(), nil)
+	source := req.GetSource()
+	switch {
+	case !layout.IsWrittenKey(req.GetKey()), !bytes.HasPrefix(req.GetSourceKey(), written):
+		return rpcerr.Invalid("only the keys of a namespace that writes to an origin can have a source")
+	case len(req.GetValue()) > 0, req.GetManifest():
+		return rpcerr.Invalid("a put cannot have both a value and a source")
+	case source.GetSize() < 0, source.GetSize() > maxSourceBytes, len(source.GetOriginVersion()) > maxSourceVersionBytes:
+		return rpcerr.Invalid("the source of a put has an invalid size or version")
+	case bytes.HasSuffix(req.GetKey(), []byte("/")) && !bytes.Equal(req.GetKey(), req.GetSourceKey()):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"a key that ends in a slash marks a directory, and must be empty")
+	}
+	return nil
+}
+
+// arrival returns the position of the log in which a change of a written key will be queued. It is nil
+// unless this node knows of all commits.
+func (s *Service) arrival(key []byte) *kvdv1.Arrival {
+	r := s.cfg.Replicas.Get(s.ShardOf(key))
+	if r == nil {
+		return nil
+	}
+	term := r.ServedTerm()
+	if term == 0 {
+		return nil
+	}
+	return &kvdv1.Arrival{Term: term, Commit: max(r.Raft.Status().Commit, r.MaxVisibleIndex())}
+}
+
+// Barrier returns the replica of a shard that this node leads, once its engine has every write that was
+// acknowledged before the call. It performs no authorization.
+func (s *Service) Barrier(ctx context.Context, shard uint32) (*replica.Replica, error) {
+	r, err := s.replica(shard)
+	if err != nil {
+		return nil, err
+	}
+	return r, readLinearizable(ctx, r, func() error { return nil })
+}
+
+// prefixItem returns the item for the common prefix of the cursor's next key.
+func (c *cursor) prefixItem(prefix []byte) (item *kvdv1.ListResponse_Item, err error) {
+	item = &kvdv1.ListResponse_Item{Key: prefix, IsPrefix: true}
+	if fsm.IsTombstone(c.items[0].Value) {
+		item.Deleted, err = c.onlyTombstones(prefix)
+	}
+	return item, err
+}
+
+// onlyTombstones reports whether all keys with a prefix are deleted.
+func (c *cursor) onlyTombstones(prefix []byte) (bool, error) {
+	options := engine.ListOptions{
+		Prefix:    prefix,
+		KeysOnly:  true,
+		KeepFlags: layout.FlagManifest,
+		Limit:     listDefaultLimit,
+		MaxBytes:  listMaxBytes,
+	}
+	for {
+		items, more, err := c.replica.Store.List(c.namespace, options)
+		if err != nil {
+			return false, readError(c.replica, err)
+		}
+		for _, it := range items {
+			if !fsm.IsTombstone(it.Value) {
+				return false, nil
+			}
+			options.StartAfter = it.Key
+		}
+		if !more {
+			return true, nil
+		}
+	}
+}

@@ -1,0 +1,202 @@
+// Package quota tracks how much each namespace stores, enforces storage quotas and deletes the data
+// of dropped namespaces.
+//
+// A node's view of the usage is current for the shards that it replicates, and up to two Intervals
+// old for the others. Quotas are checked before a write is proposed, so concurrent writes can
+// exceed them. Keys are deleted only by log entries that name their versions, so all replicas agree
+// and a newer write is never removed.
+package quota
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/storage/arena"
+)
+
+// Interval is how often Reconcile should be called.
+const Interval = time.Second
+
+// minChunkHeadroom lets a namespace with a small quota replace its values quickly; see CheckChunk.
+const minChunkHeadroom = 16 << 30
+
+// Config configures a Manager. All fields are required.
+type Config struct {
+	NodeID     uint64
+	Shards     int // number of data shards in the cluster
+	Namespaces *meta.Namespaces
+	Arena      *arena.Arena
+	Replicas   func() []*replica.Replica
+	// Remove deletes the keys in op by committing it to a shard that this node leads.
+	Remove func(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
+	// MetaLeader returns the node that sums up the usage, or 0 if there is none.
+	MetaLeader func() raft.NodeID
+	Dial       func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// CacheUsage fills in the usage of a cache namespace's disk tier and origin.
+	CacheUsage func(*kvdv1.NamespaceInfo, *kvdv1.NamespaceUsage)
+	Life       *lifecycle.State
+	Clock      clock.Clock
+}
+
+// Manager is safe for concurrent use, except that calls to Reconcile must not overlap.
+type Manager struct {
+	cfg     Config
+	view    atomic.Pointer[view]
+	cursors map[cursorKey][]byte // the last key examined for deletion
+	ledger  ledger
+}
+
+// view holds what is needed to compute cluster-wide usage: the local replicas, and the usage of all
+// other shards as of the last Reconcile.
+type view struct {
+	local  []*replica.Replica
+	remote *kvdv1.StoredBytes // of all other shards
+}
+
+// New returns a Manager.
+func New(cfg Config) *Manager {
+	m := &Manager{cfg: cfg, cursors: map[cursorKey][]byte{}}
+	m.view.Store(&view{local: cfg.Replicas()})
+	return m
+}
+
+// limit returns the storage quota that this package enforces for ns, or 0 if there is none. It
+// returns 0 for a namespace with an origin, whose quota the disk cache and package kv enforce.
+func limit(ns *kvdv1.NamespaceInfo) int64 {
+	if ns.GetOrigin() != "" {
+		return 0
+	}
+	return int64(min(ns.GetStorageQuotaBytes(), 1<<60))
+}
+
+// neededChunkBytes returns how many bytes of chunks the values of ns can need, or 0 if there is no limit.
+func neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
+	if ns.GetWritable() {
+		return meta.HardLimit(ns)
+	}
+	return limit(ns)
+}
+
+func usageIn(replicas []*replica.Replica, namespace uint32) (sum fsm.Usage) {
+	for _, r := range replicas {
+		u := r.Usage(namespace)
+		sum.Bytes += u.Bytes
+		sum.LogicalBytes += u.LogicalBytes
+		sum.ChunkBytes += u.ChunkBytes
+	}
+	return sum
+}
+
+// clusterBytes returns the bytes that count against a namespace's quota.
+func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
+	v := m.view.Load()
+	local := usageIn(v.local, ns.GetId())
+	stored := local.Bytes + v.remote.GetPhysical()[ns.GetId()]
+	if !ns.GetEvict() {
+		return stored
+	}
+	// Shared chunks stay charged until the grace period of their last value is over. Eviction must
+	// not keep deleting keys while it waits for that.
+	return min(stored, local.LogicalBytes+v.remote.GetLogical()[ns.GetId()])
+}
+
+func (m *Manager) leading() []*replica.Replica {
+	return slices.DeleteFunc(m.cfg.Replicas(), func(r *replica.Replica) bool { return r.ServedTerm() == 0 })
+}
+
+// Check returns a status error if a write would exceed the namespace's storage quota. Its arguments
+// are the sizes in bytes of the new key and value and of the data that they replace.
+func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
+	quota := limit(ns)
+	if quota == 0 || size <= replaced {
+		return nil
+	}
+	used := m.clusterBytes(ns)
+	switch {
+	case size > quota || (!ns.GetEvict() && used+size-replaced > quota):
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
+			"namespace %s uses %s of its %s storage quota and has no room for %s; "+
+				"delete keys or run kvctl namespace set %[1]s --storage-quota SIZE", ns.GetName(),
+			humanize.IBytes(uint64(used)), humanize.IBytes(uint64(quota)), humanize.IBytes(uint64(size)))
+	case used > quota+quota/4:
+		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval/4,
+			"namespace %s is evicting keys to meet its storage quota; retry later", ns.GetName())
+	}
+	return nil
+}
+
+// CheckChunk returns a status error if the namespace cannot store a chunk that makes its upload at
+// least uploadBytes long. For a writable namespace, call it on the leader of the shard that has its pieces.
+//
+// A value is charged what its manifest says, and only from its commit to its deletion. So that no
+// client can fill the disks with chunks that it never commits or understates, the chunks that are
+// really stored have a limit too. It leaves room for uploads in progress and for garbage.
+func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
+	quota := neededChunkBytes(ns)
+	if err := m.Check(ns, uploadBytes, 0); err != nil || quota == 0 {
+		return err
+	}
+	v := m.view.Load()
+	stored := usageIn(v.local, ns.GetId()).ChunkBytes + v.remote.GetChunks()[ns.GetId()]
+	if stored < quota+max(2*quota, minChunkHeadroom) {
+		return nil
+	}
+	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, Interval,
+		"namespace %s stores %s including unfinished uploads and deleted values, far above its limit of %s; "+
+			"retry later or run %s",
+		ns.GetName(), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)), meta.RaiseCommand(ns, quota))
+}
+
+// Usage returns this node's share of a namespace's usage.
+func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
+	st := m.cfg.Arena.OpenNamespace(ns.GetId()).Stats()
+	u := &kvdv1.NamespaceUsage{
+		NamespaceId: ns.GetId(),
+		MemoryBytes: st.UsedBytes,
+		HitBytes:    st.HitBytes,
+		MissBytes:   st.MissBytes,
+	}
+	for _, r := range m.leading() {
+		stored := r.Usage(ns.GetId())
+		u.Keys += uint64(stored.Keys)
+		u.StoredBytes += uint64(stored.Bytes)
+		u.LogicalBytes += uint64(stored.LogicalBytes)
+	}
+	if ns.GetOrigin() != "" {
+		m.cfg.CacheUsage(ns, u)
+	}
+	return u
+}
+
+// Reconcile refreshes the usage, evicts keys from namespaces that exceed their quotas, and deletes
+// the data of dropped namespaces. A later call continues any unfinished work.
+func (m *Manager) Reconcile(ctx context.Context) (err error) {
+	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
+		return limit(ns) == 0
+	})
+	v := &view{local: m.cfg.Replicas()}
+	if len(limited) > 0 {
+		v.remote = m.exchange(ctx, limited, v.local)
+	}
+	m.view.Store(v)
+	for _, ns := range limited {
+		if ns.GetEvict() {
+			err = errors.Join(err, m.evict(ctx, ns))
+		}
+	}
+	return errors.Join(err, m.purge(ctx))
+}

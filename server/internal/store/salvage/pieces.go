@@ -1,0 +1,245 @@
+package salvage
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/fsutil"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+// stepsPerEntry limits the size of the log entries that rewrite the records of pieces.
+const stepsPerEntry = 256
+
+// A LostValue is a write that awaited upload, and one of whose pieces no directory has.
+type LostValue struct {
+	Namespace string
+	Key       string
+}
+
+// A copyFile is an intact copy of a piece in a surviving directory.
+type copyFile struct {
+	piece.File
+	path string
+}
+
+// pieceImport is what the new node gets of the pieces.
+type pieceImport struct {
+	found map[piece.ID]copyFile
+
+	files    []copyFile
+	commands map[uint32][]*kvdv1.Command // by shard
+}
+
+// findCopies returns the intact copies of a cluster's pieces in data directories and write directories.
+func findCopies(ctx context.Context, dirs []string, clusterID string, report *Report) (map[piece.ID]copyFile, error) {
+	found := map[piece.ID]copyFile{}
+	for _, parent := range dirs {
+		dir := piece.Dir(parent, clusterID)
+		intact, damaged, err := verifyCopies(ctx, dir)
+		if err != nil {
+			return nil, fmt.Errorf("read the pieces in %s: %w", dir, err)
+		}
+		for _, f := range intact {
+			found[f.ID] = copyFile{f, filepath.Join(dir, f.Name())}
+		}
+		if len(intact)+damaged > 0 {
+			report.note("%s: %d intact and %d damaged copies of pieces", parent, len(intact), damaged)
+		}
+	}
+	return found, nil
+}
+
+// verifyCopies reads the sealed copies in a directory. No acknowledgment has relied on the others.
+func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged int, err error) {
+	files, err := piece.List(vfs.Default, dir)
+	if err != nil || len(files) == 0 {
+		return nil, 0, err
+	}
+	store := piece.Open(piece.Config{
+		Dirs:   []string{dir},
+		FS:     unsyncedFS{vfs.Default},
+		Logger: slog.New(slog.DiscardHandler),
+	})
+	defer store.Close()
+	if _, err := store.Scrub(ctx, nil); err != nil {
+		return nil, 0, err
+	}
+	for _, f := range files {
+		switch {
+		case !f.Sealed():
+		case store.Confirm(ctx, f.ID, f.Contents) == nil:
+			intact = append(intact, f)
+		default:
+			damaged++
+		}
+	}
+	return intact, damaged, ctx.Err()
+}
+
+// unsyncedFS does not sync directories, which fails on a file system that errors have made read-only.
+type unsyncedFS struct{ vfs.FS }
+
+func (fs unsyncedFS) OpenDir(name string) (vfs.File, error) {
+	dir, err := fs.FS.OpenDir(name)
+	return unsyncedDir{dir}, err
+}
+
+type unsyncedDir struct{ vfs.File }
+
+func (unsyncedDir) Sync() error { return nil }
+
+// hasPieces reports whether a directory has the pieces of any cluster.
+func hasPieces(dir string) bool {
+	_, err := os.Stat(piece.Dir(dir, ""))
+	return err == nil
+}
+
+// planPieces chooses one copy of each piece for the new node, and adds the values that lack one to the report.
+func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *Report) (*pieceImport, error) {
+	found, err := findCopies(ctx, dirs, chosen[0].id.Spec.GetClusterId(), report)
+	if err != nil {
+		return nil, err
+	}
+	p := &pieceImport{found: found, commands: map[uint32][]*kvdv1.Command{}}
+	var replays replayer
+	defer replays.close()
+	for _, r := range chosen[1:] {
+		if r == nil {
+			continue
+		}
+		relevant, err := r.mayHavePieces()
+		if err == nil && relevant {
+			err = replays.replay(r, func(shard *fsm.Shard) error { return p.addShard(r, shard, chosen[0], report) })
+		}
+		if err != nil {
+			report.note("%s: failed to check the pieces of shard %d: %v", r.path, r.group, err)
+			p.addUnchecked(uint32(r.group))
+		}
+	}
+	return p, ctx.Err()
+}
+
+// addShard moves each piece of a shard to the new node. The IDs of nodes start over in the new cluster, so
+// no other copy may stay marked as synced.
+func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica, report *Report) error {
+	var steps []*kvdv1.PieceOp_Step
+	var files []copyFile
+	missing := map[piece.ID]bool{} // without the IDs of copies
+	var affected []uint32          // namespaces
+	err := shard.ScanPieces(func(record *kvdv1.Piece) bool {
+		if !fsm.Sealed(record) {
+			return true
+		}
+		update := &kvdv1.PieceOp_Update{UploadId: record.GetUploadId(), FirstChunk: record.GetFirstChunk()}
+		f, ok := p.copyOf(record)
+		for _, c := range record.GetCopies() {
+			kept := ok && c.GetId() == f.Copy
+			update.Set = append(update.Set, &kvdv1.PieceCopy{Id: c.GetId(), NodeId: nodeID, Synced: kept})
+			if ok && !kept {
+				update.Drop = append(update.Drop, c.GetId())
+			}
+		}
+		steps = append(steps, &kvdv1.PieceOp_Step{Change: &kvdv1.PieceOp_Step_Update{Update: update}})
+		if ok {
+			files = append(files, f)
+		} else {
+			missing[idOf(record, 0)] = true
+			affected = append(affected, record.GetNamespaceId())
+		}
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	slices.Sort(affected)
+	for _, namespace := range slices.Compact(affected) {
+		keys, err := lostKeys(shard, namespace, missing)
+		if err != nil {
+			return err
+		}
+		name := metaGroup.namespaceName(namespace)
+		for _, key := range keys {
+			report.LostValues = append(report.LostValues, LostValue{Namespace: name, Key: key})
+		}
+	}
+	p.files = append(p.files, files...)
+	for batch := range slices.Chunk(steps, stepsPerEntry) {
+		op := &kvdv1.PieceOp{Term: r.lastTerm, Steps: batch}
+		cmd := &kvdv1.Command{Format: fsm.PieceFormat, Op: &kvdv1.Command_Piece{Piece: op}}
+		p.commands[shard.Number] = append(p.commands[shard.Number], cmd)
+	}
+	return nil
+}
+
+// addUnchecked imports all copies of a shard whose records cannot be read here. Its new leader adopts those
+// that it needs, and the others are collected.
+func (p *pieceImport) addUnchecked(shard uint32) {
+	for _, f := range p.found {
+		if f.Upload.Shard() == shard {
+			p.files = append(p.files, f)
+		}
+	}
+}
+
+func idOf(record *kvdv1.Piece, copyID uint64) piece.ID {
+	return piece.ID{
+		Namespace: record.GetNamespaceId(),
+		Upload:    layout.ValueID(record.GetUploadId()),
+		First:     record.GetFirstChunk(),
+		Copy:      copyID,
+	}
+}
+
+// copyOf returns an intact copy of a piece.
+func (p *pieceImport) copyOf(record *kvdv1.Piece) (copyFile, bool) {
+	for _, c := range record.GetCopies() {
+		f, ok := p.found[idOf(record, c.GetId())]
+		if ok && f.Size == record.GetSize() && f.Checksum == record.GetChecksum() {
+			return f, true
+		}
+	}
+	return copyFile{}, false
+}
+
+// lostKeys returns the keys of a namespace's queued writes that need one of the missing pieces.
+func lostKeys(shard *fsm.Shard, namespace uint32, missing map[piece.ID]bool) (keys []string, err error) {
+	queue := shard.Queue(namespace)
+	var failure error
+	err = queue.Scan(0, func(c *kvdv1.Change) bool {
+		var needed []*kvdv1.Piece
+		needed, failure = queue.PiecesToSend(c, true)
+		if slices.ContainsFunc(needed, func(record *kvdv1.Piece) bool { return missing[idOf(record, 0)] }) {
+			keys = append(keys, string(layout.WrittenName(c.GetKey())))
+		}
+		return failure == nil
+	})
+	return keys, errors.Join(err, failure)
+}
+
+// install puts the files into a new data directory. It links them where it can, since they never change.
+func (p *pieceImport) install(ctx context.Context, dataDir, clusterID string) error {
+	if len(p.files) == 0 {
+		return nil
+	}
+	dir := piece.Dir(dataDir, clusterID)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	for _, f := range p.files {
+		if err := errors.Join(ctx.Err(), vfs.LinkOrCopy(vfs.Default, f.path, filepath.Join(dir, f.Name()))); err != nil {
+			return err
+		}
+	}
+	return errors.Join(fsutil.SyncDir(vfs.Default, dir), fsutil.SyncDir(vfs.Default, filepath.Dir(dir)))
+}

@@ -1,0 +1,70 @@
+package salvage
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// restoreReferences returns, by shard, the commands that add the references that the recovered
+// values need. A copy and its reference are in different shards, so the copy can survive while the
+// reference is lost. Deleting the copy's source would then free chunks that are in use.
+//
+// Shards that are complete need no commands. Superfluous references are harmless, because the
+// sweeper removes them along with their referrers.
+func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv1.Command, error) {
+	commands := map[uint32][]*kvdv1.Command{}
+	add := func(namespace uint32, referrer []byte, m layout.Manifest) {
+		ops := map[uint32]*kvdv1.UploadOp{}
+		for _, e := range m.Extents {
+			shard := e.ID.Shard()
+			if e.ID == m.ID || slices.Contains(complete, shard) {
+				continue
+			}
+			op := ops[shard]
+			if op == nil {
+				op = &kvdv1.UploadOp{
+					Action: kvdv1.UploadOp_ACTION_RESTORE_REFERENCES, NamespaceId: namespace, Id: bytes.Clone(referrer),
+				}
+				ops[shard] = op
+				cmd := &kvdv1.Command{Format: fsm.UploadFormat, Op: &kvdv1.Command_Upload{Upload: op}}
+				commands[shard] = append(commands[shard], cmd)
+			}
+			op.Shared = append(op.Shared, e.ID[:])
+			op.SharedBytes = append(op.SharedBytes, e.UploadSize)
+		}
+	}
+	for _, r := range chosen[1:] {
+		if r == nil {
+			continue
+		}
+		err := fsm.SharingValues(r.engine.Group(r.group), add)
+		if err == nil || errors.Is(err, engine.ErrCorrupt) { // a corrupt replica is recovered in part
+			err = r.loggedValues(add)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("find the shared values of shard %d: %w", r.group, err)
+		}
+	}
+	return commands, nil
+}
+
+// loggedValues is like fsm.SharingValues for the log entries that r has not applied.
+func (r *replica) loggedValues(f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
+	return r.unappliedCommands(func(cmd *kvdv1.Command) {
+		put := cmd.GetPut()
+		upload := cmd.GetUpload()
+		if m, err := layout.DecodeManifest(put.GetValue()); err == nil && put.GetManifest() {
+			f(put.GetNamespaceId(), m.ID[:], m)
+		}
+		if m, err := layout.DecodeManifest(upload.GetPart().GetManifest()); err == nil {
+			f(upload.GetNamespaceId(), upload.GetPartOf(), m)
+		}
+	})
+}

@@ -1,0 +1,196 @@
+// Package salvage builds a new single-node cluster from the data directories of a cluster that has
+// lost its quorum.
+//
+// For each Raft group it picks the replica that would win an election and treats its whole log as
+// committed, because any entry may have been acknowledged. The new node replays that log when it
+// starts. The new cluster has a new ID, so nodes and clients of the old one cannot mix with it.
+// The new node also gets one intact copy of each piece (pieces.go).
+package salvage
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Report describes a recovery. It groups the shards by how much of their data was recovered. Shard
+// 0 is the meta group.
+type Report struct {
+	ClusterID string   // ID of the new cluster; empty for a dry run
+	Notes     []string // one line for each directory and each problem
+
+	Complete  []uint32 // every acknowledged write is present
+	Uncertain []uint32 // a quorum may have acknowledged writes that no surviving replica has
+	Partial   []uint32 // only the readable keys of a corrupt replica are present
+	Lost      []uint32 // shards left empty because no replica survived
+
+	LostValues []LostValue // in the order of their writes
+}
+
+// Incomplete returns the shards that may lack acknowledged writes.
+func (r *Report) Incomplete() []uint32 { return slices.Concat(r.Uncertain, r.Partial, r.Lost) }
+
+func (r *Report) note(format string, args ...any) {
+	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
+}
+
+// Run builds a new data directory from the surviving data and write directories in dirs. The destination, named by
+// "into", must be empty or absent. If no destination is given, Run only reports what it would
+// recover.
+func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error) {
+	entries, _ := os.ReadDir(into)
+	if slices.ContainsFunc(entries, func(e os.DirEntry) bool { return e.Name() != "lost+found" }) {
+		return nil, fmt.Errorf("%w: %s is not empty; recover into a new directory", datadir.ErrInvalid, into)
+	}
+	report := &Report{}
+	var from survivors
+	defer from.close()
+	if err := from.open(dirs, report); err != nil {
+		return nil, err
+	}
+	old := from.all[0].id.Spec
+	chosen := make([]*replica, old.GetShards()+1)
+	for group := range old.GetShards() + 1 {
+		chosen[group] = choose(group, from.replicas(group, report), report)
+		if ctx.Err() != nil {
+			return nil, ctx.Err()
+		}
+	}
+	if chosen[0] == nil || chosen[0].corrupt {
+		return nil, fmt.Errorf("%w: no directory has a readable copy of the namespaces and tokens (%s); restore a backup",
+			datadir.ErrInvalid, strings.Join(report.Notes, "; "))
+	}
+	pieces, err := planPieces(ctx, dirs, chosen, report)
+	if err != nil {
+		return nil, err
+	}
+	if into == "" {
+		return report, nil
+	}
+	repairs, err := restoreReferences(chosen, report.Complete)
+	if err != nil {
+		return nil, err
+	}
+	if incomplete := report.Incomplete(); len(incomplete) > 0 {
+		repairs[0] = append(repairs[0], lossCommand(old, incomplete))
+	}
+	for shard, commands := range pieces.commands {
+		repairs[shard] = append(repairs[shard], commands...)
+	}
+	spec := successor(old)
+	if err := write(ctx, into, spec, chosen, repairs, pieces); err != nil {
+		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
+	}
+	report.ClusterID = spec.GetClusterId()
+	return report, nil
+}
+
+// lossCommand returns the meta group's command that records the loss of upload queues, which would
+// otherwise look as if they had been uploaded. As a log entry, it also covers the namespaces that the
+// entries before it create.
+func lossCommand(spec *kvdv1.ClusterSpec, shards []uint32) *kvdv1.Command {
+	loss := &kvdv1.ShardLoss{
+		Shards:     shards,
+		Cause:      "a recovery from quorum loss",
+		HashSeed:   spec.GetHashSeed(),
+		ShardCount: spec.GetShards(),
+	}
+	return &kvdv1.Command{Op: &kvdv1.Command_Namespace{Namespace: &kvdv1.NamespaceOp{ShardLoss: loss}}}
+}
+
+// choose returns the replica to recover a group from, or nil, and adds the outcome to the report.
+func choose(group uint32, replicas []*replica, report *Report) *replica {
+	if len(replicas) == 0 {
+		report.Lost = append(report.Lost, group)
+		return nil
+	}
+	slices.SortStableFunc(replicas, newestFirst)
+	for _, r := range replicas {
+		if err := r.items(func(_, _ []byte) error { return nil }); err != nil {
+			report.note("%s: failed to read the data of shard %d: %v", r.path, group, err)
+			r.corrupt = true
+			continue
+		}
+		if newestFirst(r, replicas[0]) == 0 && !r.reconfiguring && inEveryQuorum(replicas, r.meta.Conf.GetVoters()) {
+			report.Complete = append(report.Complete, group)
+		} else {
+			report.Uncertain = append(report.Uncertain, group)
+		}
+		return r
+	}
+	report.Partial = append(report.Partial, group)
+	return replicas[0]
+}
+
+// newestFirst orders replicas by how up to date their logs are, as a Raft election does: by last
+// term, then by last index.
+func newestFirst(a, b *replica) int {
+	return cmp.Or(cmp.Compare(b.lastTerm, a.lastTerm), cmp.Compare(b.last, a.last))
+}
+
+// inEveryQuorum reports whether each majority of voters includes a surviving replica with an intact
+// log. If so, every acknowledged write is in one of the replicas.
+func inEveryQuorum(replicas []*replica, voters []uint64) bool {
+	missing := slices.DeleteFunc(slices.Clone(voters), func(id uint64) bool {
+		return slices.ContainsFunc(replicas, func(r *replica) bool { return r.id.NodeID == id && !r.damaged })
+	})
+	return len(missing) <= len(voters)/2
+}
+
+// successor returns the spec of a one-node cluster that maps keys to the same shards as the old
+// cluster.
+func successor(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
+	cfg := membership.Config{
+		Shards: old.GetShards(), Replication: max(old.GetReplication(), old.GetTargetReplication()), Clock: clock.System,
+	}
+	// The node registers its real address when it starts.
+	m := membership.NewSpec(cfg, []*kvdv1.NodeRecord{{Incarnation: membership.RandomID(), Address: "127.0.0.1:0"}})
+	m.HashSeed = old.GetHashSeed()
+	m.Generation = old.GetGeneration() + 1
+	m.RecoveredFrom = old.GetClusterId()
+	return m
+}
+
+// write creates the new data directory. It writes the identity file last, so that no node can start
+// on an incomplete directory.
+func write(
+	ctx context.Context, path string, spec *kvdv1.ClusterSpec, chosen []*replica, repairs map[uint32][]*kvdv1.Command,
+	pieces *pieceImport,
+) error {
+	dir, err := datadir.Open(path)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = dir.Close() }()
+	e, err := engine.Open(engineConfig(path))
+	if err != nil {
+		return err
+	}
+	for group, r := range chosen {
+		if err := cmp.Or(writeGroup(e, uint64(group), r, spec, repairs[uint32(group)]), ctx.Err()); err != nil {
+			return errors.Join(fmt.Errorf("copy shard %d: %w", group, err), e.Close())
+		}
+	}
+	if err := e.Close(); err != nil {
+		return err
+	}
+	if err := pieces.install(ctx, path, spec.GetClusterId()); err != nil {
+		return fmt.Errorf("copy the pieces: %w", err)
+	}
+	return dir.SaveIdentity(&datadir.Identity{Spec: spec, NodeID: nodeID, Opened: true})
+}
+
+func engineConfig(dir string) engine.Config {
+	return engine.Config{Dir: dir, DisableWALPrefill: true, Logger: slog.New(slog.DiscardHandler)}
+}
