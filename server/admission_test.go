@@ -33,14 +33,14 @@ func TestOverload(t *testing.T) {
 	}
 	require.NoError(t, put(hog, "first"))
 	n := g.nodes[0]
-	n.limiter.SetLimits(admission.Cost{Requests: 8, Bytes: 1 << 20, Streams: 8})
+	n.access.Limiter.SetLimits(admission.Cost{Requests: 8, Bytes: 1 << 20, Streams: 8})
 	resume := g.stall(0, 1)
 	held := make(chan error, 4)
 	for i := range 4 {
 		go func() { held <- put(hog, fmt.Sprintf("held-%d", i)) }()
 	}
 	eventually(t, "four requests in flight", func() bool {
-		return n.limiter.InUse().Requests == 4
+		return n.access.Limiter.InUse().Requests == 4
 	})
 	err := put(hog, "rejected")
 	require.Positive(t, requireReason(t, err, kvdv1.ErrorDetail_REASON_EXHAUSTED).GetRetryAfterMs())
@@ -86,7 +86,7 @@ func TestOverload(t *testing.T) {
 		cancel()
 	}
 	require.NoError(t, w.CloseSend())
-	eventually(t, "all capacity to be released", func() bool { return n.limiter.InUse() == admission.Cost{} })
+	eventually(t, "all capacity to be released", func() bool { return n.access.Limiter.InUse() == admission.Cost{} })
 }
 
 // Clients that never read their write results or large values do not block other clients of the
@@ -152,5 +152,5 @@ func TestSlowClientIsolation(t *testing.T) {
 	}
 	cancel()
 	<-ended
-	eventually(t, "all capacity to be released", func() bool { return n.limiter.InUse() == admission.Cost{} })
+	eventually(t, "all capacity to be released", func() bool { return n.access.Limiter.InUse() == admission.Cost{} })
 }

@@ -63,7 +63,7 @@ func TestStatusReportsReplication(t *testing.T) {
 		require.NoError(t, c.start(0))
 		st = status()
 		require.True(t, st.GetReadOnly())
-		require.Equal(t, c.nodes[0].disk.ReadOnlyReason(), st.GetReadOnlyReason())
+		require.Equal(t, c.nodes[0].cluster.Disk.ReadOnlyReason(), st.GetReadOnlyReason())
 		require.Contains(t, st.GetNoRoomReason(), "a new replica needs")
 	})
 }
@@ -74,7 +74,7 @@ func TestNamespaces(t *testing.T) {
 		ctx := testContext(t)
 		var leader int
 		eventually(t, "a meta group leader", func() bool {
-			leader = slices.IndexFunc(c.nodes, func(n *Node) bool { return n.host.Group(0).Status().Leading })
+			leader = slices.IndexFunc(c.nodes, func(n *Node) bool { return n.store.Host.Group(0).Status().Leading })
 			return leader >= 0
 		})
 		other := kvdv1.NewClusterClient(c.conns[(leader+1)%3])
@@ -88,9 +88,10 @@ func TestNamespaces(t *testing.T) {
 		ns := r.GetNamespace()
 		require.True(t, ns.GetImmutable())
 		require.False(t, ns.GetOneSided())
-		require.NotNil(t, c.nodes[(leader+1)%3].namespaces.ByID(ns.GetId()), "the namespace must be usable immediately")
+		require.NotNil(t, c.nodes[(leader+1)%3].cluster.Namespaces.ByID(ns.GetId()),
+			"the namespace must be usable immediately")
 		for i, n := range c.nodes {
-			require.NoError(t, n.metaClient.Await(ctx, func() bool { return n.namespaces.ByName("data") != nil }))
+			require.NoError(t, n.cluster.Meta.Await(ctx, func() bool { return n.cluster.Namespaces.ByName("data") != nil }))
 			all, err := kvdv1.NewClusterClient(c.conns[i]).ListNamespaces(ctx, &kvdv1.ListNamespacesRequest{})
 			require.NoError(t, err)
 			require.Len(t, all.GetNamespaces(), 2)

@@ -80,7 +80,7 @@ func startAuthCluster(t testing.TB, nodes int, shards uint32, change ...func(*Co
 	for shard := range shards + 1 {
 		eventually(t, "a leader", func() bool {
 			return slices.ContainsFunc(g.nodes, func(n *Node) bool {
-				st := n.host.Group(raft.GroupID(shard))
+				st := n.store.Host.Group(raft.GroupID(shard))
 				return st != nil && st.Status().Leading && (shard == 0 || n.shard(shard).ServedTerm() != 0)
 			})
 		})

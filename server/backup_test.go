@@ -104,7 +104,7 @@ func TestExport(t *testing.T) {
 			return err
 		}))
 		// An open backup export remains readable after its node loses leadership.
-		require.NoError(t, c.nodes[leader].host.Group(1).TransferLeader(ctx, raft.NodeID((leader+1)%3+1)))
+		require.NoError(t, c.nodes[leader].store.Host.Group(1).TransferLeader(ctx, raft.NodeID((leader+1)%3+1)))
 		items, pages := c.readExport(leader, e.GetExportId())
 		require.Len(t, items, 30)
 		require.Equal(t, 3, pages, "30 values of 100 kB in pages of about 1 MiB")

@@ -21,7 +21,7 @@ func BenchmarkPut(b *testing.B) {
 	leaders := map[uint32]kvdv1.KVClient{}
 	put := func(i int) error {
 		key := fmt.Appendf(nil, "key-%d", i%1000)
-		shard := layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), key).Shard(8)
+		shard := layout.HashKey(c.nodes[0].cluster.Members.Spec().GetHashSeed(), key).Shard(8)
 		if leaders[shard] == nil {
 			for n := range c.nodes {
 				if c.nodes[n].shard(shard).Record.Load().ServedTerm != 0 {

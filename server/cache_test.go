@@ -239,7 +239,7 @@ func TestCacheReadThrough(t *testing.T) {
 	require.ErrorIs(t, c.sdk.GetMany(c.ctx, client.Items(keys...), region)[0].Err, client.ErrTooSmall)
 	require.Equal(t, randomValue(100), region)
 	require.EqualValues(t, big+100, c.driver.bytesRead.Load())
-	eventually(t, "all memory is released", func() bool { return c.nodes[0].limiter.InUse().Bytes == 0 })
+	eventually(t, "all memory is released", func() bool { return c.nodes[0].access.Limiter.InUse().Bytes == 0 })
 }
 
 func TestCacheConcurrentMisses(t *testing.T) {
@@ -295,7 +295,7 @@ func TestCacheCannotBePoisoned(t *testing.T) {
 			require.ErrorIs(t, c.sdk.GetMany(c.ctx, []client.Item{{Key: keys[1], Handle: m.Encode()}}, nil)[0].Err,
 				client.ErrChanged)
 		}
-		require.Zero(t, c.nodes[0].diskCache.Stats().Entries, "only what the origin has is cached")
+		require.Zero(t, c.nodes[0].cache.Disk.Stats().Entries, "only what the origin has is cached")
 		for _, key := range [][]byte{layout.CatalogKey(c.namespaceID()), layout.HeadKey(c.namespaceID())} {
 			_, err := c.sdk.Put(c.ctx, key, nil)
 			require.ErrorIs(t, err, client.ErrInvalid)
@@ -464,7 +464,7 @@ func TestCacheWarm(t *testing.T) {
 		require.Equal(t, client.ChunkStats{Origin: 100}, c.epoch(c.sdk, keys...))
 
 		require.NoError(t, c.admin.DropNamespace(c.ctx, "data"))
-		eventually(t, "the disk tier is freed", func() bool { return c.nodes[0].diskCache.Stats().Entries == 0 })
+		eventually(t, "the disk tier is freed", func() bool { return c.nodes[0].cache.Disk.Stats().Entries == 0 })
 	})
 }
 
@@ -480,7 +480,7 @@ func TestCacheMembershipChanges(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
-		share := func(node int) int { return c.nodes[node].diskCache.Stats().Entries }
+		share := func(node int) int { return c.nodes[node].cache.Disk.Stats().Entries }
 		require.Equal(t, 100, share(0)+share(1)+share(2), "one copy")
 
 		added := c.grow(c.nodes[0].Address())

@@ -97,8 +97,8 @@ func (c *testCluster) logStateIfFailed() {
 		if !c.t.Failed() || n == nil {
 			continue
 		}
-		c.t.Logf("node %d: meta group: %+v", i+1, n.metaClient.Group.Status())
-		for _, r := range n.registry.Nodes() {
+		c.t.Logf("node %d: meta group: %+v", i+1, n.cluster.Meta.Group.Status())
+		for _, r := range n.cluster.Registry.Nodes() {
 			c.t.Logf("node %d: registry record %v", i+1, r)
 		}
 		for _, sh := range n.localShards() {
@@ -273,7 +273,7 @@ func requireReason(t testing.TB, err error, want kvdv1.ErrorDetail_Reason, what 
 }
 
 func (c *testCluster) shardOf(key []byte) uint32 {
-	m := c.nodes[0].members.Spec()
+	m := c.nodes[0].cluster.Members.Spec()
 	return layout.HashKey(m.GetHashSeed(), key).Shard(m.GetShards())
 }
 
@@ -281,7 +281,7 @@ func (c *testCluster) shardOf(key []byte) uint32 {
 func (c *testCluster) keyOf(number, shards uint32) string {
 	for i := 0; ; i++ {
 		key := fmt.Sprintf("key-%d", i)
-		if layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), []byte(key)).Shard(shards) == number {
+		if layout.HashKey(c.nodes[0].cluster.Members.Spec().GetHashSeed(), []byte(key)).Shard(shards) == number {
 			return key
 		}
 	}
@@ -302,7 +302,7 @@ func (c *testCluster) leaderOf(shard uint32) (leader int) {
 			return false
 		}
 		for _, n := range c.nodes {
-			if hasReplica(n) && n.host.Group(raft.GroupID(shard)).Status().Leader != raft.NodeID(leader+1) {
+			if hasReplica(n) && n.store.Host.Group(raft.GroupID(shard)).Status().Leader != raft.NodeID(leader+1) {
 				return false
 			}
 		}
@@ -316,7 +316,7 @@ func (c *testCluster) metaLeader() *Node {
 	c.t.Helper()
 	var i int
 	eventually(c.t, "the meta group has a leader", func() bool {
-		i = slices.IndexFunc(c.nodes, func(n *Node) bool { return n != nil && n.metaClient.Group.Status().Leading })
+		i = slices.IndexFunc(c.nodes, func(n *Node) bool { return n != nil && n.cluster.Meta.Group.Status().Leading })
 		return i >= 0
 	})
 	return c.nodes[i]
@@ -328,7 +328,7 @@ func (c *testCluster) leadMeta(i int) {
 	eventually(c.t, "the node leads the meta group", func() bool {
 		n := c.metaLeader()
 		if n != c.nodes[i] {
-			_ = n.host.Group(0).TransferLeader(testContext(c.t), raft.NodeID(c.nodes[i].members.NodeID()))
+			_ = n.store.Host.Group(0).TransferLeader(testContext(c.t), raft.NodeID(c.nodes[i].cluster.Members.NodeID()))
 		}
 		return n == c.nodes[i]
 	})
@@ -446,7 +446,7 @@ func TestThreeNodes(t *testing.T) {
 			g, err := c.get(string(key))
 			require.NoError(t, err)
 			require.Len(t, g.GetValue(), i*5000)
-			shard := layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), key).Shard(8)
+			shard := layout.HashKey(c.nodes[0].cluster.Members.Spec().GetHashSeed(), key).Shard(8)
 			for _, n := range c.nodes {
 				sh := n.shard(shard)
 				ctx, cancel := context.WithTimeout(context.Background(), time.Minute)

@@ -2,131 +2,42 @@ package server
 
 import (
 	"cmp"
-	"context"
-	"errors"
-	"fmt"
 	"net"
 	"time"
 
-	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/grpc"
 
-	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
-	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/locate"
 	"github.com/kvd-io/kvd/server/internal/access/session"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
-	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/checkpoint"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
+	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
-	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/server/internal/store/integrity"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/server/internal/store/snapshot"
+	"github.com/kvd-io/kvd/server/internal/grpcapi"
+	"github.com/kvd-io/kvd/server/internal/state"
+	"github.com/kvd-io/kvd/server/internal/store"
 	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-const (
-	// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback
-	// it on another message.
-	commitDelay = 5 * time.Millisecond
-)
+// This file constructs the groups of components, each after those that it uses. It only translates the
+// node's Config. How a group's own parts fit together is in that group's package.
 
-// messageSender is the part of raft.Transport that does not involve snapshots.
-type messageSender interface {
-	Send(raft.NodeID, []raft.GroupMessage)
-	SendHeartbeat(raft.NodeID, raft.NodeHeartbeat)
-}
-
-// raftTransport implements raft.Transport.
-type raftTransport struct {
-	messageSender
-	// snapshots returns the sender, which reads from the Raft host's groups and so is created after
-	// the host. Raft sends nothing until it is started.
-	snapshots func() *snapshot.Manager
-}
-
-func (t raftTransport) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
-	t.snapshots().SendSnapshot(to, g, m, done)
-}
-
-// newNode loads the node's credentials and constructs the components with which it joins a cluster.
-// They need neither an identity nor storage. Only the simulator sets dialNode.
-func newNode(cfg Config, bootID uint64, dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)) (*Node, error) {
-	creds, err := loadCredentials(cfg)
-	if err != nil {
-		return nil, err
-	}
-	limits := admission.DefaultLimits
-	limits.Bytes = cmp.Or(int64(cfg.Memory.Requests()), limits.Bytes)
-	n := &Node{
-		cfg:     cfg,
-		log:     cfg.Logger,
-		bootID:  bootID,
-		creds:   creds,
-		life:    lifecycle.New(cfg.Logger),
-		tokens:  meta.NewTokens(creds.RootToken),
-		limiter: admission.NewLimiter(limits),
-		metrics: newMetrics(),
-		disk:    datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
-	}
-	n.corruption = integrity.NewAlarm(n.life, n.metrics.registry)
-	n.members = membership.New(membership.Config{
-		BootID:           bootID,
-		Role:             cfg.Role,
-		CacheID:          cfg.cacheID(),
-		Version:          cfg.Version,
-		Join:             cfg.Join,
-		BootstrapExpect:  cfg.BootstrapExpect,
-		Shards:           cfg.Shards,
-		Replication:      cfg.Replication,
-		Zone:             cfg.Zone,
-		Rack:             cfg.Rack,
-		Host:             cfg.Host,
-		HostID:           cfg.HostID,
-		NoZone:           cfg.NoZone,
-		NoRack:           cfg.NoRack,
-		Inherit:          cfg.inherit,
-		BootstrapTimeout: cfg.BootstrapTimeout,
-		BootstrapDelay:   cfg.BootstrapDelay,
-		DuplicateTimeout: cfg.DuplicateTimeout,
-		Transport: peer.Config{
-			// Only the Raft host's messages can fail to reach a peer, so the host exists by then.
-			OnUnreachable: func(id raft.NodeID) { n.host.ReportUnreachable(id) },
-			Credentials:   creds,
-			QueueBytes:    int(cfg.Memory.PeerQueues()),
-			Dial:          cfg.Dial, DialNode: dialNode, Logger: n.log,
-		},
-		Lookup: net.DefaultResolver.LookupHost,
-		Life:   n.life,
-		Clock:  cfg.Clock,
-		Logger: n.log,
-	})
-	n.peers = n.members.Transport()
-	n.gossip = membership.NewGossip(n.members, cfg.Gossip)
-	n.export = session.NewExporter(session.ExporterConfig{
-		Providers:           cfg.Providers,
-		TransportsByDefault: cfg.TransportsByDefault,
-		RequireRDMA:         cfg.RequireRDMA,
-		ArenaBytes:          cfg.ArenaBytes,
-		BootID:              bootID,
-		Clock:               cfg.Clock,
-		Logger:              n.log,
-	})
-	n.trust = auth.NewTrust(cfg.FS, cfg.DataDir, n.getsRevocations, n.members.Clock())
-	n.issuer = auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, n.log)
-	n.api = n.newAPI()
-	return n, nil
-}
-
-func (n *Node) openTransports() error { return configError(n.export.Open(n.members.NodeID())) }
-
-// storageOptions are the engine and arena settings that only the simulator changes.
-type storageOptions struct {
+// simulation holds the settings that only the simulator changes.
+type simulation struct {
+	dialNode func(raft.NodeID) (grpc.ClientConnInterface, error)
+	// raftSeed makes proposal IDs repeatable. Zero selects a random seed.
+	raftSeed          uint64
 	minPayloadBytes   int
 	segmentBytes      int64
 	disableWALPrefill bool
@@ -134,173 +45,373 @@ type storageOptions struct {
 	onStore           func(inRecord bool)
 }
 
-func (n *Node) openStorage(opts storageOptions) (err error) {
-	n.engine, err = engine.Open(engine.Config{
-		Dir:             n.cfg.DataDir,
-		FS:              n.cfg.FS,
-		CacheBytes:      n.cfg.CacheBytes,
-		Logger:          n.log,
-		MemTableBytes:   n.cfg.Memory.MemTable,
-		LogCacheBytes:   int64(n.cfg.Memory.LogCache()),
-		OnSync:          n.metrics.onSync,
-		OnCorruption:    n.corruption.Raise,
-		KeepIncoming:    true,
-		MinPayloadBytes: opts.minPayloadBytes,
-		SegmentBytes:    opts.segmentBytes,
-		// Check free space whenever the value log grows, because a bulk load can fill the disk
-		// between two periodic checks.
-		OnPayloads:        n.checkDisk,
-		DisableWALPrefill: opts.disableWALPrefill,
-		DiskSlowAfter:     opts.diskSlowAfter,
-		OnFatal:           n.life.Fail,
-		OnDiskSlow: func(path string, took time.Duration) {
-			n.log.Warn("slow disk operation", "path", path, "duration", took)
+// newNode loads the node's credentials and constructs the components with which it joins a cluster.
+// They need neither an identity nor storage.
+func newNode(cfg Config, bootID uint64, sim simulation) (*Node, error) {
+	creds, err := loadCredentials(cfg)
+	if err != nil {
+		return nil, err
+	}
+	n := &Node{
+		cfg:     cfg,
+		log:     cfg.Logger,
+		bootID:  bootID,
+		creds:   creds,
+		life:    lifecycle.New(cfg.Logger),
+		metrics: newMetrics(creds.TLS),
+	}
+	n.cluster = n.newCluster(sim)
+	n.access = n.newAccess()
+	n.drives = holder.NewDrives(holder.DrivesConfig{
+		FS:           cfg.FS,
+		WriteDirs:    cfg.WriteDirs,
+		DataDir:      cfg.DataDir,
+		DataDisk:     n.cluster.Disk,
+		MinFreeBytes: cfg.MinFreeDisk,
+		Logger:       n.log,
+	})
+	n.store = n.newStore(sim)
+	n.api = n.newAPI()
+	return n, nil
+}
+
+func (n *Node) newCluster(sim simulation) *cluster.Cluster {
+	cfg := n.cfg
+	return cluster.New(cluster.Config{
+		Membership: membership.Config{
+			BootID:           n.bootID,
+			Role:             cfg.Role,
+			CacheID:          cfg.cacheID(),
+			Version:          cfg.Version,
+			Join:             cfg.Join,
+			BootstrapExpect:  cfg.BootstrapExpect,
+			Shards:           cfg.Shards,
+			Replication:      cfg.Replication,
+			Zone:             cfg.Zone,
+			Rack:             cfg.Rack,
+			Host:             cfg.Host,
+			HostID:           cfg.HostID,
+			NoZone:           cfg.NoZone,
+			NoRack:           cfg.NoRack,
+			Inherit:          cfg.inherit,
+			BootstrapTimeout: cfg.BootstrapTimeout,
+			BootstrapDelay:   cfg.BootstrapDelay,
+			DuplicateTimeout: cfg.DuplicateTimeout,
+			Transport: peer.Config{
+				Credentials: n.creds.DialOptions(),
+				QueueBytes:  int(cfg.Memory.PeerQueues()),
+				Dial:        cfg.Dial,
+				DialNode:    sim.dialNode,
+				Logger:      n.log,
+			},
+			Lookup: net.DefaultResolver.LookupHost,
+			Life:   n.life,
+			Clock:  cfg.Clock,
+			Logger: n.log,
 		},
-		OnBackgroundError: func(err error) { n.log.Warn("background storage operation failed; will retry", "err", err) },
+		Gossip:      cfg.Gossip,
+		RootToken:   n.creds.RootToken,
+		FS:          cfg.FS,
+		DataDir:     cfg.DataDir,
+		MinFreeDisk: cfg.MinFreeDisk,
+		Life:        n.life,
+		Logger:      n.log,
 	})
-	if err != nil {
+}
+
+func (n *Node) newAccess() *access.Access {
+	cfg := n.cfg
+	limits := admission.DefaultLimits
+	limits.Bytes = cmp.Or(int64(cfg.Memory.Requests()), limits.Bytes)
+	return access.New(access.Config{
+		Cluster:     n.cluster,
+		Auth:        cfg.Auth,
+		Credentials: n.creds,
+		Limits:      limits,
+		Exporter: session.ExporterConfig{
+			Providers:           cfg.Providers,
+			TransportsByDefault: cfg.TransportsByDefault,
+			RequireRDMA:         cfg.RequireRDMA,
+			ArenaBytes:          cfg.ArenaBytes,
+			BootID:              n.bootID,
+			Clock:               cfg.Clock,
+			Logger:              n.log,
+		},
+		FS:      cfg.FS,
+		DataDir: cfg.DataDir,
+		Life:    n.life,
+		Clock:   cfg.Clock,
+		Logger:  n.log,
+		Metrics: n.metrics.registry,
+	})
+}
+
+func (n *Node) newStore(sim simulation) *store.Store {
+	cfg := n.cfg
+	return store.New(store.Config{
+		Cluster: n.cluster,
+		Copies:  n.drives,
+		BootID:  n.bootID,
+		Engine: engine.Config{
+			Dir:               cfg.DataDir,
+			FS:                cfg.FS,
+			CacheBytes:        cfg.CacheBytes,
+			MemTableBytes:     cfg.Memory.MemTable,
+			LogCacheBytes:     int64(cfg.Memory.LogCache()),
+			MinPayloadBytes:   sim.minPayloadBytes,
+			SegmentBytes:      sim.segmentBytes,
+			DisableWALPrefill: sim.disableWALPrefill,
+			DiskSlowAfter:     sim.diskSlowAfter,
+		},
+		Arena: arena.Config{
+			LimitBytes:      cfg.ArenaBytes,
+			StagingBytes:    readthrough.StagingBytes(cfg.ArenaBytes),
+			MaxRegionBytes:  cfg.MaxRegionBytes,
+			HugePages:       cfg.HugePages,
+			ReuseDelay:      cfg.MemoryReuseDelay,
+			OnRegionAdded:   n.access.Exporter.AddRegion,
+			OnRegionRemoved: n.access.Exporter.RemoveRegion,
+			OnStore:         sim.onStore,
+		},
+		Raft: raft.Config{
+			Seed:             sim.raftSeed,
+			TickInterval:     cfg.TickInterval,
+			ElectionTicks:    cfg.ElectionTicks,
+			QuiesceTicks:     max(cfg.QuiesceTicks, 0),
+			MaxBacklogBytes:  cfg.Memory.RaftBacklog(),
+			LogRetainEntries: cfg.LogRetainEntries,
+			LogRetainBytes:   cfg.LogRetainBytes,
+		},
+		SnapshotRate: cfg.SnapshotRate,
+		ChunkGrace:   cfg.ChunkGrace,
+		Life:         n.life,
+		Clock:        cfg.Clock,
+		Logger:       n.log,
+		Metrics:      n.metrics.registry,
+	})
+}
+
+func (n *Node) newAPI() *grpcapi.Server {
+	return grpcapi.New(grpcapi.Config{
+		Auth:              n.access.Authenticator,
+		Limiter:           n.access.Limiter,
+		Exporter:          n.access.Exporter,
+		Members:           n.cluster.Members,
+		Gossip:            n.cluster.Gossip,
+		Disk:              n.cluster.Disk,
+		Link:              n.cluster.Link,
+		Stalls:            &n.stalls,
+		Activity:          &n.metrics.activity,
+		AllowOverlaps:     n.cfg.allowsOverlaps(),
+		StreamWindowBytes: int32(n.cfg.Memory.StreamWindow()),
+		Version:           n.cfg.Version,
+		MaxInlineBytes:    n.cfg.MaxInlineBytes,
+		ArenaBytes:        n.cfg.ArenaBytes,
+		SharedSettings:    n.cfg.sharedSettings(),
+		Life:              n.life,
+		Clock:             n.cfg.Clock,
+		Logger:            n.log,
+		Metrics:           n.metrics.registry,
+	})
+}
+
+func (n *Node) openTransports() error {
+	return configError(n.access.Exporter.Open(n.cluster.Members.NodeID()))
+}
+
+// openGroups opens storage and the node's replicas of the meta group and the shards. messages sends their
+// Raft messages.
+func (n *Node) openGroups(messages store.MessageSender) error {
+	if err := n.store.OpenStorage(); err != nil {
 		return err
 	}
-	m := n.members.Spec()
-	n.arena, err = arena.New(arena.Config{
-		HashSeed: m.GetHashSeed(),
-		BootID:   n.bootID,
-		Shards:   m.GetShards(),
-		// A process never reuses a control record slot, so allocate extra slots for replicas that
-		// are removed from this node and later recreated.
-		Slots:           max(4096, 4*int(m.GetShards())),
-		LimitBytes:      n.cfg.ArenaBytes,
-		StagingBytes:    readthrough.StagingBytes(n.cfg.ArenaBytes),
-		MaxRegionBytes:  n.cfg.MaxRegionBytes,
-		HugePages:       n.cfg.HugePages,
-		ReuseDelay:      n.cfg.MemoryReuseDelay,
-		Name:            session.MemoryName(n.members.Self()),
-		OnRegionAdded:   n.export.AddRegion,
-		OnRegionRemoved: n.export.RemoveRegion,
-		OnStore:         opts.onStore,
-		Clock:           n.cfg.Clock,
-		Logger:          n.log,
-	})
-	if err != nil {
+	n.access.Exporter.SetControl(n.store.Arena.ControlMemory())
+	if err := n.cluster.Members.RecordBoot(n.store.Engine); err != nil {
 		return err
 	}
-	n.export.SetControl(n.arena.ControlMemory())
+	n.cluster.OpenMetadata(n.store.Arena)
+	if err := n.store.OpenReplicas(messages); err != nil {
+		return err
+	}
+	groups := cluster.AttachConfig{
+		Host:             n.store.Host,
+		Replicas:         n.store.Replicas,
+		Arena:            n.store.Arena,
+		TLSEnabled:       n.cfg.TLS.Enabled(),
+		ReplaceAfter:     n.cfg.ReplaceAfter,
+		DisableBalancing: n.cfg.DisableBalancing,
+	}
+	if !n.cfg.isCache() {
+		groups.MetaMachine = n.store.Meta
+		groups.MetaStore = n.store.Meta.Store
+	}
+	if !n.cfg.allowsOverlaps() {
+		groups.Overlaps = locate.Overlaps{Stores: n.cfg.Stores}
+	}
+	n.cluster.Attach(groups)
 	return nil
 }
 
-// groupShare divides the node's memory budget for pending Raft entries among its groups. It returns
-// the bytes per group, or 0 if there is no limit. Each group needs its own limit because, after a
-// restart, all groups load entries from their logs at the same time.
-func groupShare(backlog uint64, shards uint32) uint64 {
-	if backlog == 0 {
-		return 0
+// openDiskTier returns the disk tier of the cache, or nil if the node has no store to cache.
+func (n *Node) openDiskTier() *diskcache.Cache {
+	if len(n.cfg.Stores) == 0 {
+		return nil
 	}
-	return min(max(backlog/uint64(shards), 256<<10), 16<<20)
-}
-
-// newHost returns a Raft host without groups. A zero seed selects a random one.
-func (n *Node) newHost(messages messageSender, seed uint64, onLeaderChange func()) (*raft.Host, error) {
-	transport := raftTransport{messages, func() *snapshot.Manager { return n.snapshots }}
-	backlog := n.cfg.Memory.RaftBacklog()
-	perGroup := groupShare(backlog, n.members.Spec().GetShards())
-	return raft.NewHost(raft.Config{
-		NodeID: raft.NodeID(n.members.NodeID()), Log: replica.NewLogStore(n.engine), Transport: transport,
-		Seed: seed, Clock: n.cfg.Clock, Logger: n.log,
-		// Send five heartbeats per election timeout. Every active group sends its own heartbeats,
-		// so one heartbeat per tick would outnumber the appends of a bulk load.
-		HeartbeatTicks: max(n.cfg.ElectionTicks/5, 1),
-		TickInterval:   n.cfg.TickInterval, ElectionTicks: n.cfg.ElectionTicks, QuiesceTicks: max(n.cfg.QuiesceTicks, 0),
-		MaxBacklogBytes: backlog, MaxInflightBytes: perGroup, MaxApplyingBytes: perGroup / 2,
-		MaxMessageBytes:  min(perGroup, 1<<20),
-		CommitDelay:      commitDelay,
-		LogRetainEntries: n.cfg.LogRetainEntries, LogRetainBytes: n.cfg.LogRetainBytes,
-		DiskLow:    func() bool { return n.disk.ReadOnlyReason() != "" },
-		DiskAdmits: n.disk.AdmitsAppend,
-		IsDamage:   func(err error) bool { return errors.Is(err, engine.ErrCorrupt) },
-		Hooks: raft.Hooks{
-			OnDamaged: func(_ raft.GroupID, err error) { n.corruption.Raise(err) },
-			OnLeaderChange: func(g raft.GroupID, leader raft.NodeID, term uint64) {
-				n.metrics.elections.Inc()
-				onLeaderChange()
-			},
-			OnDiverged: func(g raft.GroupID, err error) { n.integrity.ReportDivergence(g, err) },
-			OnFatal:    func(g raft.GroupID, err error) { n.life.Fail(fmt.Errorf("raft group %d failed: %w", g, err)) },
+	return cache.OpenDisk(cache.DiskConfig{
+		Config: diskcache.Config{
+			Dirs:     n.cfg.DiskCacheDirs,
+			FS:       n.cfg.DiskCacheFS,
+			Capacity: n.cfg.driveCapacity,
+			// Cached chunks are evicted well before the disk is so full that the node rejects writes.
+			MinFree:    4 * int64(n.cfg.MinFreeDisk),
+			Reserved:   n.drives.Reserved,
+			MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry),
+			QueueBytes: int(n.cfg.Memory.DiskCacheQueue()),
+			Logger:     n.log,
 		},
+		DataDir: n.cfg.DataDir,
+		ShareID: n.cfg.cacheID(),
+		Members: n.cluster.Members,
 	})
 }
 
-// openGroups opens the meta group, the local replicas and the components that maintain them, each
-// after the ones that it uses. The only references to later components are in callbacks for events
-// that cannot occur before Raft starts.
-func (n *Node) openGroups(messages messageSender, seed uint64) (err error) {
-	routesChanged := syncutil.NewSignal()
-	placementChanged := syncutil.NewSignal()
-	n.members.Subscribe(routesChanged.Notify)
-	n.host, err = n.newHost(messages, seed, routesChanged.Notify)
-	if err != nil {
-		return err
-	}
+// openServices creates everything that builds on the Raft groups, and then makes it available to the gRPC
+// server all at once. The services that clients call come last, because each draws on several groups.
+func (n *Node) openServices(disk *diskcache.Cache) {
+	n.archive = n.newArchive()
+	n.cache = n.openCache(disk)
+	n.state = n.newState()
+	n.access.OpenSessions(access.SessionsConfig{
+		HostID:         n.cfg.HostID,
+		MaxInlineBytes: n.cfg.MaxInlineBytes,
+		ChunkGrace:     n.cfg.ChunkGrace,
+		OriginTTL:      n.cfg.OriginTTL,
+		Stores:         n.cfg.Stores,
+		Arena:          n.store.Arena,
+		Replicas:       n.store,
+		RoutesChanged:  n.store.RoutesChanged,
+		Cache:          n.cache.ReadThrough,
+		Creator:        n.api,
+	})
+	n.checkpoint = n.openCheckpoint()
+	n.store.OpenKV(store.KVConfig{
+		MaxInlineBytes: n.cfg.MaxInlineBytes,
+		LockTTL:        n.cfg.LockTTL,
+		Stores:         n.cfg.Stores,
+		Limiter:        n.access.Limiter,
+		Permits:        n.state,
+		WriteBack:      n.checkpoint.WriteBack,
+		Pieces:         n.checkpoint.Directory,
+		Cache:          n.cache.ReadThrough,
+	})
+	n.cache.OpenServices(n.store.KV, n.checkpoint.Reader, n.state)
+	n.api.SetBackend(&grpcapi.Backend{
+		Meta:       n.cluster.Meta,
+		Registrar:  n.cluster.Registrar,
+		Controller: n.cluster.Controller,
+		Sessions:   n.access.Sessions,
+		KV:         n.store.KV,
+		Queues:     n.store.Queues(),
+		Quotas:     n.store.Quotas,
+		Replicas:   n.store.Replicas,
+		Snapshots:  n.store.Snapshots,
+		Integrity:  n.store.Integrity,
+		Host:       n.store.Host,
+		Arena:      n.store.Arena,
+		Cache:      n.cache.Server,
+		Revisions:  n.cache.Revisions,
+		State:      n.state,
+		Pieces:     n.checkpoint.Manager,
+		Holder:     n.checkpoint.Holder,
+		WriteBack:  n.checkpoint.WriteBack,
+	})
+}
 
-	n.namespaces = meta.NewNamespaces(n.arena)
-	n.registry = meta.NewRegistry(n.members.Update)
-	n.shardMap = meta.NewShardMap(n.members.Spec(), placementChanged.Notify)
-	n.openMeta(meta.State{
-		Namespaces: n.namespaces,
-		Tokens:     n.tokens,
-		Registry:   n.registry,
-		Shards:     n.shardMap,
-		Link:       &n.link,
+func (n *Node) newArchive() *state.Archive {
+	spec := n.cluster.Members.Spec()
+	return state.NewArchive(n.cfg.Stores, func() string {
+		return cmp.Or(state.Name(n.cfg.State, spec, n.cluster.Link), spec.GetStateFrom())
 	})
-	n.replicas, err = replica.Open(replica.Config{
-		FS:           n.cfg.FS,
-		Dir:          n.cfg.DataDir,
-		Identity:     n.members.Identity(),
-		Engine:       n.engine,
-		Arena:        n.arena,
-		Host:         n.host,
-		Meta:         n.meta,
-		OnChange:     routesChanged.Notify,
-		OnUnreadable: n.corruption.Raise,
-		OnRemove: func() {
-			n.snapshots.Sweep()
-			n.integrity.ForgetRemoved()
-		},
-		Members: n.members,
-		Disk:    n.disk,
-		Life:    n.life,
-		Clock:   n.cfg.Clock,
-		Logger:  n.log,
-	})
-	if err != nil {
-		return err
-	}
+}
 
-	n.reconciler = replica.NewReconciler(n.replicas, n.shardMap, n.peers, placementChanged)
-	n.topology = session.NewTopology(n.members, n.replicas, n.shardMap, routesChanged)
-	n.snapshots = snapshot.Open(snapshot.Config{
-		Rate:       n.cfg.SnapshotRate,
-		Engine:     n.engine,
-		Conn:       n.peers.ConnTo,
-		Registerer: n.metrics.registry,
-		Lookup:     func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return n.replicas.Group(id) },
-		Members:    n.members,
-		Disk:       n.disk,
-		Life:       n.life,
-		Clock:      n.cfg.Clock,
-		Logger:     n.log,
+func (n *Node) openCache(disk *diskcache.Cache) *cache.Cache {
+	return cache.Open(cache.Config{
+		Cluster:        n.cluster,
+		Store:          n.store,
+		Limiter:        n.access.Limiter,
+		Disk:           disk,
+		Archive:        n.archive,
+		Stores:         n.cfg.Stores,
+		Providers:      n.peerProviders(),
+		FollowsOrigins: n.cfg.followsOrigins(),
+		ChunkGrace:     n.cfg.ChunkGrace,
+		Memory:         n.cfg.Memory,
+		ArenaBytes:     n.cfg.ArenaBytes,
+		FS:             n.cfg.FS,
+		DataDir:        n.cfg.DataDir,
+		Life:           n.life,
+		Logger:         n.log,
+		Metrics:        n.metrics.registry,
 	})
-	n.integrity, err = integrity.Open(integrity.Config{
-		FS:          n.cfg.FS,
-		Dir:         n.cfg.DataDir,
-		Engine:      n.engine,
-		ScrubPieces: func(ctx context.Context) (int, error) { return n.pieces.Scrub(ctx, nil) },
-		Alarm:       n.corruption,
-		Members:     n.members,
-		Replicas:    n.replicas,
-		Dial:        n.peers.ConnTo,
-		Life:        n.life,
-		Logger:      n.log,
-		Metrics:     n.metrics.registry,
+}
+
+// peerProviders returns the transports over which this node reads the memory of others: those that it
+// serves itself, except shared memory.
+func (n *Node) peerProviders() []rdma.Provider {
+	var providers []rdma.Provider
+	for _, p := range n.cfg.Providers {
+		if byPointer, ok := p.(*tcp.Provider); ok {
+			p = *byPointer
+		}
+		if overTCP, ok := p.(tcp.Provider); ok && overTCP.ServerTLS != nil && n.creds.TLS != nil {
+			overTCP.ClientTLS = n.creds.TLS.PeerReadConfig(n.cluster.Members.Hosts)
+			p = overTCP
+		}
+		if p.Name() != "shm" {
+			providers = append(providers, p)
+		}
+	}
+	return providers
+}
+
+func (n *Node) newState() *state.Service {
+	return state.New(state.Config{
+		Settings: n.cfg.stateSettings(),
+		Lease:    n.cfg.StateLease,
+		NodeID:   n.cluster.Members.NodeID(),
+		Spec:     n.cluster.Members.Spec(),
+		Members:  n.cluster.Members,
+		Meta:     n.cluster.Meta,
+		Leader:   n.cluster,
+		Link:     n.cluster.Link,
+		Catalogs: n.cache.Catalogs,
+		Queues:   n.store.Queues(),
+		Dialer:   n.cluster.Peers,
+		Life:     n.life,
+		Logger:   n.log,
 	})
-	return err
+}
+
+func (n *Node) openCheckpoint() *checkpoint.Checkpoint {
+	return checkpoint.Open(checkpoint.Config{
+		Cluster:          n.cluster,
+		Access:           n.access,
+		Store:            n.store,
+		Cache:            n.cache,
+		Permits:          n.state,
+		Drives:           n.drives,
+		Copies:           n.cfg.Copies,
+		PieceChunks:      n.cfg.PieceChunks,
+		WriteBufferBytes: n.cfg.WriteBufferBytes,
+		UploadBytes:      n.cfg.Memory.OriginWrites(),
+		RequestLifetime:  n.cfg.OriginRequestLifetime,
+		FollowsOrigins:   n.cfg.followsOrigins(),
+		WriteThrough:     n.cfg.WriteThroughNamespace,
+		FS:               n.cfg.FS,
+		DataDir:          n.cfg.DataDir,
+		Life:             n.life,
+		Clock:            n.cfg.Clock,
+		Logger:           n.log,
+		Metrics:          n.metrics.registry,
+	})
 }

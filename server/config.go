@@ -7,6 +7,9 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -15,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -350,3 +354,35 @@ func (c Config) validateLimits() error {
 	}
 	return nil
 }
+
+// sharedSettings returns the settings that must be the same on all nodes, by flag name. It lists
+// only the names of stores, because nodes may mount a directory at different paths.
+func (c Config) sharedSettings() map[string]string {
+	var stores []string
+	for _, s := range c.Stores {
+		stores = append(stores, s.Name)
+	}
+	slices.Sort(stores)
+	return map[string]string{
+		"auth":            string(cmp.Or(c.Auth.Mode, AuthOff)),
+		"copies":          strconv.Itoa(c.Copies),
+		"max-inline-size": strconv.Itoa(c.MaxInlineBytes),
+		"store":           cmp.Or(strings.Join(stores, ","), "none"),
+	}
+}
+
+func (c Config) isCache() bool { return c.Role == kvdv1.Role_ROLE_CACHE }
+
+// cacheID returns the share of chunks that a cache node asks for, or zero for a server.
+func (c Config) cacheID() uint64 {
+	if !c.isCache() {
+		return 0
+	}
+	return cache.ShareID(c.Host, c.ListenAddr)
+}
+
+// followsOrigins reports whether clients read what an origin has now instead of its current revision.
+func (c Config) followsOrigins() bool { return c.OriginTTL > 0 }
+
+// allowsOverlaps reports whether the node is private, and so uses one of its namespaces at a time.
+func (c Config) allowsOverlaps() bool { return c.WriteThroughNamespace != "" }

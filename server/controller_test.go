@@ -27,7 +27,7 @@ func withFastReplace(cfg *Config)   { cfg.ReplaceAfter = 2 * time.Second }
 func withSlowSnapshots(cfg *Config) { cfg.SnapshotRate = 64 << 10 }
 
 func (c *testCluster) stateOf(id uint64) kvdv1.NodeState {
-	return c.metaLeader().registry.Find(id).GetState()
+	return c.metaLeader().cluster.Registry.Find(id).GetState()
 }
 
 func (c *testCluster) drain(via int, req *kvdv1.DrainRequest) error {
@@ -68,7 +68,7 @@ func (c *testCluster) rounds(n int) {
 	c.t.Helper()
 	for range n {
 		now := time.Now()
-		eventually(c.t, "the scheduler runs", func() bool { return c.metaLeader().controller.LastRound().After(now) })
+		eventually(c.t, "the scheduler runs", func() bool { return c.metaLeader().cluster.Controller.LastRound().After(now) })
 	}
 }
 
@@ -148,7 +148,7 @@ func TestDrainLeadersOnly(t *testing.T) {
 func TestInvalidStateChanges(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startAlone(t, 1)
-		_, err := c.nodes[0].metaClient.ProposeNode(testContext(t), joinOp(5, freeAddrs(t, 1)[0]))
+		_, err := c.nodes[0].cluster.Meta.ProposeNode(testContext(t), joinOp(5, freeAddrs(t, 1)[0]))
 		require.NoError(t, err)
 		for _, req := range []*kvdv1.DrainRequest{
 			{NodeId: 1}, {NodeId: 1, LeadersOnly: true}, {NodeId: 2, Undo: true},
@@ -220,7 +220,7 @@ func TestFullLeaderOfMovingShard(t *testing.T) {
 		moving := func() bool { return slices.Contains(c.nodes[leader].shard(1).Raft.Status().Conf.GetLearners(), 4) }
 		eventually(t, "the move starts", moving)
 		disks[uint64(leader+1)].free.Store(1 << 20)
-		eventually(t, "the leader is read-only", func() bool { return c.nodes[leader].disk.ReadOnlyReason() != "" })
+		eventually(t, "the leader is read-only", func() bool { return c.nodes[leader].cluster.Disk.ReadOnlyReason() != "" })
 		eventually(t, "a new leader accepts writes", func() bool {
 			_, err := c.put("key", "again", nil)
 			return err == nil
@@ -238,7 +238,7 @@ func TestStoppingNodeGetsNoLeaders(t *testing.T) {
 		c.leadMeta(0)
 		n := c.nodes[1]
 		<-n.life.Proposals.Close() // reject new proposals, as Node.Stop does
-		n.replicas.TransferLeadership(testContext(t))
+		n.store.Replicas.TransferLeadership(testContext(t))
 		for range 500 {
 			require.Zero(t, c.leaderCount(1))
 			time.Sleep(10 * time.Millisecond)
@@ -348,7 +348,7 @@ func TestDecommissionWaitsForAllReplicas(t *testing.T) {
 		c.rounds(3)
 		for _, n := range c.nodes[:3] {
 			n.life.Set(lifecycle.Serving)
-			require.Equal(t, meta.Decommissioning, c.stateOf(n.members.NodeID()))
+			require.Equal(t, meta.Decommissioning, c.stateOf(n.cluster.Members.NodeID()))
 		}
 	})
 }
@@ -418,7 +418,7 @@ func TestDeadMetaVoterIsReplaced(t *testing.T) {
 		c.requireMetaCommits(3)
 		require.NoError(t, c.start(1))
 		require.NoError(t, c.start(2))
-		eventually(t, "node 2 catches up", func() bool { return c.nodes[1].namespaces.ByName("probe") != nil })
+		eventually(t, "node 2 catches up", func() bool { return c.nodes[1].cluster.Namespaces.ByName("probe") != nil })
 		eventually(t, "there are three voters", func() bool { return len(c.voters()) == 3 })
 	})
 }
@@ -499,7 +499,7 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 		c.putBulk(4)
 		g := c.nodes[leader].shard(1).Raft
 		eventually(t, "the log is truncated", func() bool {
-			require.NoError(t, errors.Join(c.nodes[leader].engine.Flush(), c.nodes[second].engine.Flush()))
+			require.NoError(t, errors.Join(c.nodes[leader].store.Engine.Flush(), c.nodes[second].store.Engine.Flush()))
 			_, err := c.put("small", "x", nil)
 			require.NoError(t, err)
 			return g.Status().FirstIndex > 9 && c.nodes[second].shard(1).Raft.Status().FirstIndex > 9
@@ -519,7 +519,7 @@ func TestNodeIsUnsafeToStopDuringPeerCatchUp(t *testing.T) {
 		// Check whether the node is safe to stop right after the leadership transfer, as kvctl
 		// drain does.
 		eventually(t, "leadership is transferred", func() bool {
-			_, err := c.nodes[leader].controller.TransferLeader(testContext(t),
+			_, err := c.nodes[leader].cluster.Controller.TransferLeader(testContext(t),
 				&kvdv1.TransferLeaderRequest{Shard: 1, ToNode: uint64(second + 1)})
 			return err == nil || c.nodes[second].shard(1).ServedTerm() != 0
 		})
@@ -544,14 +544,14 @@ func TestWrongShardMapDeletesNoReplica(t *testing.T) {
 		c := startCluster(t, 3, 2)
 		op := &kvdv1.ShardOp{Reports: []*kvdv1.ShardReport{{Shard: 1, ConfigId: 1 << 40, Voters: []uint64{7}}}}
 		leader, cmd := c.metaLeader(), &kvdv1.Command{Op: &kvdv1.Command_Shard{Shard: op}}
-		_, _, err := proposal.Submit(testContext(t), leader.life, 0, leader.host.Group(0), cmd)
+		_, _, err := proposal.Submit(testContext(t), leader.life, 0, leader.store.Host.Group(0), cmd)
 		require.NoError(t, err)
 		for _, n := range c.nodes {
-			eventually(t, "the report is applied", func() bool { return n.shardMap.Observed(1).GetConfigId() == 1<<40 })
+			eventually(t, "the report is applied", func() bool { return n.cluster.ShardMap.Observed(1).GetConfigId() == 1<<40 })
 			r := n.shard(1)
 			require.NotNil(t, r)
 			if !r.Raft.Status().Leading {
-				require.Error(t, n.reconciler.Step(testContext(t), r))
+				require.Error(t, n.store.Reconciler.Step(testContext(t), r))
 				require.Same(t, r, n.shard(1))
 			}
 		}

@@ -51,7 +51,7 @@ func (c *largeFixture) requireContents(key string, want []byte) {
 // defaultUsage returns the first node's usage of the default namespace.
 func (c *largeFixture) defaultUsage() (sum fsm.Usage) {
 	time.Sleep(20 * time.Millisecond) // let the node apply what the leaders have acknowledged
-	for _, r := range c.nodes[0].replicas.All() {
+	for _, r := range c.nodes[0].store.Replicas.All() {
 		u := r.Usage(1)
 		sum.Keys += u.Keys
 		sum.Bytes += u.Bytes
@@ -63,7 +63,7 @@ func (c *largeFixture) defaultUsage() (sum fsm.Usage) {
 
 // bookkeeping returns the numbers of upload records and references on the first node.
 func (c *largeFixture) bookkeeping() (records, references int) {
-	for _, r := range c.nodes[0].replicas.All() {
+	for _, r := range c.nodes[0].store.Replicas.All() {
 		require.NoError(c.t, r.Store.ScanAux('u', nil, nil, func(_, _ []byte) (bool, error) {
 			records++
 			return true, nil
@@ -290,7 +290,7 @@ func TestReaderHoldsValue(t *testing.T) {
 		r, err := reader.Open(ctx, c.key)
 		require.NoError(t, err)
 		c.requireStored(1 + 4)
-		shard := c.nodes[0].replicas.Get(c.shardOf(c.key))
+		shard := c.nodes[0].store.Replicas.Get(c.shardOf(c.key))
 		applied := shard.AppliedIndex()
 		time.Sleep(3 * testGrace)
 		require.Equal(t, applied, shard.AppliedIndex(), "holding a current value writes nothing")
@@ -390,10 +390,10 @@ func TestRecoverRestoresReferences(t *testing.T) {
 		_, err := c.sdk.Copy(ctx, []byte(src), []byte(dst))
 		require.NoError(t, err)
 		leader := c.nodes[c.leaderOf(1)]
-		refs, _, err := leader.replicas.Get(1).References(nil, 10)
+		refs, _, err := leader.store.Replicas.Get(1).References(nil, 10)
 		require.NoError(t, err)
 		require.Len(t, refs, 1)
-		forget := sweeper.RaftCluster{Replicas: leader.replicas, Life: leader.life, Clock: clock.System}
+		forget := sweeper.RaftCluster{Replicas: leader.store.Replicas, Life: leader.life, Clock: clock.System}
 		require.NoError(t, forget.Propose(ctx, 1, &kvdv1.SweepOp{Ended: refs}))
 		time.Sleep(testGrace)
 		require.NoError(t, c.sdk.Close())

@@ -69,32 +69,32 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n, err := newNode(cfg.Config.withDefaults(), cfg.BootID, cfg.Dial)
+	n, err := newNode(cfg.Config.withDefaults(), cfg.BootID, simulation{
+		dialNode:          cfg.Dial,
+		raftSeed:          cfg.Seed,
+		minPayloadBytes:   cfg.MinPayloadBytes,
+		segmentBytes:      cfg.SegmentBytes,
+		disableWALPrefill: true,
+		diskSlowAfter:     -1,
+		onStore:           cfg.OnStore,
+	})
 	if err != nil {
 		return nil, err
 	}
 	n.life.BeforeProposal = cfg.BeforeProposal
-	n.members.SetAddress(n.cfg.ListenAddr)
-	n.members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Role: cfg.Role, Opened: cfg.Reopened})
+	n.cluster.Members.SetAddress(n.cfg.ListenAddr)
+	n.cluster.Members.Assume(&datadir.Identity{Spec: cfg.Spec, NodeID: cfg.NodeID, Role: cfg.Role, Opened: cfg.Reopened})
 	c := &Core{n: n}
-	openStorage := func() error {
-		return n.openStorage(storageOptions{
-			disableWALPrefill: true, diskSlowAfter: -1, onStore: cfg.OnStore,
-			minPayloadBytes: cfg.MinPayloadBytes, segmentBytes: cfg.SegmentBytes,
-		})
-	}
-	openGroups := func() error { return n.openGroups(coreTransport{&cfg}, cfg.Seed) }
-	recordBoot := func() error { return n.members.RecordBoot(n.engine) }
-	loadBoots := func() error { return n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir) }
-	for _, step := range []func() error{loadBoots, n.openTransports, openStorage, recordBoot, openGroups} {
+	openGroups := func() error { return n.openGroups(coreTransport{&cfg}) }
+	loadBoots := func() error { return n.cluster.Members.LoadBoots(n.cfg.FS, n.cfg.DataDir) }
+	for _, step := range []func() error{loadBoots, n.openTransports, openGroups} {
 		if err := step(); err != nil {
 			_ = n.release() // the original error is more useful
 			return nil, err
 		}
 	}
-	n.diskCache = diskcache.Open(diskcache.Config{}) // without drives, which would need goroutines
-	n.openPieces()
-	n.openServices()
+	n.drives.Open(n.ClusterID())
+	n.openServices(diskcache.Open(diskcache.Config{})) // It has no drives, which would need goroutines.
 	n.life.Set(lifecycle.Serving)
 	return c, nil
 }
@@ -107,25 +107,25 @@ func (c *Core) Register(r grpc.ServiceRegistrar) {
 // Admit runs the checks that this node applies before it accepts a Raft stream from the given node.
 // It returns the function that receives the sender's Progress.
 func (c *Core) Admit(from *Core) (advance func(progress uint64), err error) {
-	id := from.n.members.Self()
-	if err := c.n.members.CheckPeer(id, c.n.members.Self().GetIncarnation()); err != nil {
+	id := from.n.cluster.Members.Self()
+	if err := c.n.cluster.Members.CheckPeer(id, c.n.cluster.Members.Self().GetIncarnation()); err != nil {
 		return nil, err
 	}
-	return c.n.members.RecordPeerBoot(id)
+	return c.n.cluster.Members.RecordPeerBoot(id)
 }
 
 // Progress returns the progress of the node's log.
-func (c *Core) Progress() uint64 { return c.n.members.Progress() }
+func (c *Core) Progress() uint64 { return c.n.cluster.Members.Progress() }
 
 // SaveProgress durably stores how far the node has seen its peers get.
-func (c *Core) SaveProgress() error { return c.n.members.SaveProgress() }
+func (c *Core) SaveProgress() error { return c.n.cluster.Members.SaveProgress() }
 
 // Scrub verifies the checksums of all stored data.
-func (c *Core) Scrub(ctx context.Context) error { return c.n.engine.Scrub(ctx, nil) }
+func (c *Core) Scrub(ctx context.Context) error { return c.n.store.Engine.Scrub(ctx, nil) }
 
 // Hash returns the applied index of the local replica of a shard and the hash of its state.
 func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, err error) {
-	s, err := c.n.engine.Group(uint64(shard)).OpenSnapshot()
+	s, err := c.n.store.Engine.Group(uint64(shard)).OpenSnapshot()
 	if err != nil {
 		return 0, 0, err
 	}
@@ -136,11 +136,11 @@ func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, er
 // Damage returns the corruption or divergence that the node has found while running, if any.
 func (c *Core) Damage() error {
 	err := c.n.life.Damage()
-	if meta := c.n.host.Group(0); meta != nil {
+	if meta := c.n.store.Host.Group(0); meta != nil {
 		err = cmp.Or(err, meta.Status().Halted)
 	}
-	for shard := range c.n.members.Spec().GetShards() {
-		if r := c.n.replicas.Get(shard + 1); r != nil {
+	for shard := range c.n.cluster.Members.Spec().GetShards() {
+		if r := c.n.store.Replicas.Get(shard + 1); r != nil {
 			err = cmp.Or(err, r.Raft.Status().Halted)
 		}
 	}
@@ -148,45 +148,45 @@ func (c *Core) Damage() error {
 }
 
 // Host returns the Raft host.
-func (c *Core) Host() *raft.Host { return c.n.host }
+func (c *Core) Host() *raft.Host { return c.n.store.Host }
 
 // Flush makes the applied state durable, which allows log truncation.
-func (c *Core) Flush() error { return c.n.engine.Flush() }
+func (c *Core) Flush() error { return c.n.store.Engine.Flush() }
 
 // Collect runs one round of disk garbage collection and returns the bytes it copied and freed.
 func (c *Core) Collect(ctx context.Context) (relocated, reclaimed uint64, err error) {
-	before := c.n.engine.Metrics()
-	err = c.n.collect(ctx)
-	after := c.n.engine.Metrics()
+	before := c.n.store.Engine.Metrics()
+	err = c.n.store.Collect(ctx)
+	after := c.n.store.Engine.Metrics()
 	return after.RelocatedBytes - before.RelocatedBytes, after.ReclaimedBytes - before.ReclaimedBytes, err
 }
 
 // Tick frees arena memory whose reuse delay has passed.
-func (c *Core) Tick() { c.n.arena.Tick() }
+func (c *Core) Tick() { c.n.store.Arena.Tick() }
 
 // Expire removes expired keys and the deduplication state of idle clients from the shards that this
 // node leads.
-func (c *Core) Expire(ctx context.Context) { c.n.kv.Expire(ctx) }
+func (c *Core) Expire(ctx context.Context) { c.n.store.KV.Expire(ctx) }
 
 // Sweep deletes unused chunks from the shards that this node leads. Calls must not overlap.
-func (c *Core) Sweep(ctx context.Context) error { return c.n.sweeper.Sweep(ctx) }
+func (c *Core) Sweep(ctx context.Context) error { return c.n.store.Sweeper.Sweep(ctx) }
 
 // RepairPieces runs one round of audits and repairs in the shards that this node leads. Calls must not
 // overlap.
-func (c *Core) RepairPieces(ctx context.Context) error { return c.n.keeper.Repair(ctx) }
+func (c *Core) RepairPieces(ctx context.Context) error { return c.n.checkpoint.Manager.Repair(ctx) }
 
 // SweepCopies deletes the node's copies that no piece names. Calls must not overlap.
-func (c *Core) SweepCopies(ctx context.Context) error { return c.n.holder.Sweep(ctx) }
+func (c *Core) SweepCopies(ctx context.Context) error { return c.n.checkpoint.Holder.Sweep(ctx) }
 
 // ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
 func (c *Core) ScrubCopies(ctx context.Context) error {
-	_, err := c.n.pieces.Scrub(ctx, nil)
+	_, err := c.n.drives.Scrub(ctx)
 	return err
 }
 
 // Pieces returns the records of all pieces in the local replica of a shard, which must exist.
 func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
-	err = c.n.replicas.Get(shard).ScanPieces(func(p *kvdv1.Piece) bool {
+	err = c.n.store.Replicas.Get(shard).ScanPieces(func(p *kvdv1.Piece) bool {
 		pieces = append(pieces, p)
 		return true
 	})
@@ -196,35 +196,35 @@ func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 // Upload starts working off the upload queues that this node has come to lead, in the background, and
 // stops the work of past terms.
 func (c *Core) Upload(context.Context) error {
-	c.n.writeBack.Elect(c.n.life.Context())
+	c.n.checkpoint.WriteBack.Elect(c.n.life.Context())
 	return nil
 }
 
 // Place proposes placement changes to the meta group, which this node must lead.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}
-	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.host.Group(0), cmd)
+	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.store.Host.Group(0), cmd)
 	return err
 }
 
 // Join proposes a new member to the meta group, which this node must lead.
 func (c *Core) Join(ctx context.Context, r *kvdv1.NodeRecord) error {
-	_, err := c.n.metaClient.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: r}})
+	_, err := c.n.cluster.Meta.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: r}})
 	return err
 }
 
 // Metadata returns a server's state of the meta group.
 func (c *Core) Metadata(ctx context.Context) (*kvdv1.Metadata, error) {
-	resp, err := c.n.metaClient.GetMetadata(ctx, &kvdv1.GetMetadataRequest{})
+	resp, err := c.n.cluster.Meta.GetMetadata(ctx, &kvdv1.GetMetadataRequest{})
 	return resp.GetMetadata(), err
 }
 
 // InstallMetadata gives a cache node a result of Metadata, unless it has a newer one.
-func (c *Core) InstallMetadata(md *kvdv1.Metadata) { c.n.mirror.Install(md) }
+func (c *Core) InstallMetadata(md *kvdv1.Metadata) { c.n.cluster.Mirror.Install(md) }
 
 // Configuration returns the local replica's view of a shard, or nil if there is no local replica.
 func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
-	sh := c.n.replicas.Get(shard)
+	sh := c.n.store.Replicas.Get(shard)
 	if sh == nil {
 		return nil
 	}
@@ -234,22 +234,22 @@ func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
 // Move runs one reconciler step for a shard: it advances a replica move or removes an obsolete
 // replica. Calls for the same shard must not overlap.
 func (c *Core) Move(ctx context.Context, shard uint32) error {
-	sh := c.n.replicas.Get(shard)
+	sh := c.n.store.Replicas.Get(shard)
 	if sh == nil {
 		return nil
 	}
-	return c.n.reconciler.Step(ctx, sh)
+	return c.n.store.Reconciler.Step(ctx, sh)
 }
 
 // StoredKeys returns the number of keys, including chunks, in the local replica of a shard, which
 // must exist.
 func (c *Core) StoredKeys(shard uint32) (uint64, error) {
-	stored, err := c.n.replicas.Get(shard).Store.Meta()
+	stored, err := c.n.store.Replicas.Get(shard).Store.Meta()
 	return stored.Keys, err
 }
 
 // Evictions returns the number of values evicted from the arena.
-func (c *Core) Evictions() uint64 { return c.n.arena.Stats().Evictions }
+func (c *Core) Evictions() uint64 { return c.n.store.Arena.Stats().Evictions }
 
 // Fatal returns a channel that delivers an unrecoverable error.
 func (c *Core) Fatal() <-chan error { return c.n.life.Fatal() }

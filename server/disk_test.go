@@ -47,7 +47,7 @@ func (r *fakeDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 func fillDisk(t *testing.T, n *Node) (restore func()) {
 	setFree := func(bytes uint64) {
 		n.cfg.FS.(*fakeDisk).free.Store(bytes)
-		_, err := n.disk.Refresh()
+		_, err := n.cluster.Disk.Refresh()
 		require.NoError(t, err)
 	}
 	setFree(0)
@@ -84,7 +84,7 @@ func TestFullDiskRejectsReplica(t *testing.T) {
 			c.rounds(1)
 			require.Nil(t, n.shard(1))
 			require.Equal(t, []uint64{1}, c.replicasOf(1))
-			require.NotContains(t, c.nodes[0].shardMap.Desired(1), uint64(2))
+			require.NotContains(t, c.nodes[0].cluster.ShardMap.Desired(1), uint64(2))
 		}
 		disk.free.Store(1 << 40)
 		within(t, time.Minute, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{2}) })
@@ -119,7 +119,7 @@ func TestFullDiskDoesNotBlockDrain(t *testing.T) {
 			op.Placements = append(op.Placements, &kvdv1.DesiredPlacement{Shard: number, Nodes: []uint64{2}})
 		}
 		n := c.nodes[0]
-		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), &kvdv1.Command{
+		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.store.Host.Group(0), &kvdv1.Command{
 			LeaderUnixMs: time.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op},
 		})
 		require.NoError(t, err)
@@ -149,7 +149,9 @@ func TestFullDiskShedsLeadership(t *testing.T) {
 		_, err := c.put(key, "value", nil)
 		require.NoError(t, err)
 		disks[uint64(lead+1)].free.Store(1 << 20)
-		eventually(t, "the leader becomes read-only", func() bool { return c.nodes[lead].disk.ReadOnlyReason() != "" })
+		eventually(t, "the leader becomes read-only", func() bool {
+			return c.nodes[lead].cluster.Disk.ReadOnlyReason() != ""
+		})
 		within(t, time.Minute, "a new leader accepts writes", func() bool {
 			_, err := c.put(key, "again", nil)
 			return err == nil
@@ -203,7 +205,7 @@ func TestFullDiskAllowsDeletes(t *testing.T) {
 	setFree := func(left uint64) {
 		disk.free.Store(left)
 		eventually(t, "the node detects the low disk space", func() bool {
-			return c.nodes[0].disk.ReadOnlyReason() != "" && c.nodes[0].disk.Critical() == (left < testMinFree/2)
+			return c.nodes[0].cluster.Disk.ReadOnlyReason() != "" && c.nodes[0].cluster.Disk.Critical() == (left < testMinFree/2)
 		})
 	}
 	setFree(testMinFree - 1)
@@ -224,7 +226,7 @@ func TestFullDiskRecoversAfterDeletes(t *testing.T) {
 		c := startCluster(t, 1, shards, func(cfg *Config) { withFakeDisk(cfg, testMinFree*3/2+capacity) })
 		n, value := c.nodes[0], strings.Repeat("v", 1<<20)
 		var keys []string
-		for n.disk.ReadOnlyReason() == "" {
+		for n.cluster.Disk.ReadOnlyReason() == "" {
 			key := fmt.Sprint("key-", len(keys))
 			_, err := c.put(key, value, nil)
 			require.NoError(t, err)
@@ -237,7 +239,7 @@ func TestFullDiskRecoversAfterDeletes(t *testing.T) {
 			require.NoError(t, err)
 		}
 		within(t, 10*time.Second, "the space returns", func() bool {
-			return n.engine.Metrics().ValueBytes == 0 && n.disk.ReadOnlyReason() == ""
+			return n.store.Engine.Metrics().ValueBytes == 0 && n.cluster.Disk.ReadOnlyReason() == ""
 		})
 		_, err := c.put("key", value, nil)
 		require.NoError(t, err)
@@ -265,8 +267,8 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 			_, err := sdk.Put(t.Context(), fmt.Append(nil, i), randomValue(2<<20))
 			require.NoError(t, err)
 		}
-		require.False(t, small.disk.CanBorrow(2<<20))
-		require.True(t, small.disk.CanBorrow(0), "the node must keep space to recover with")
+		require.False(t, small.cluster.Disk.CanBorrow(2<<20))
+		require.True(t, small.cluster.Disk.CanBorrow(0), "the node must keep space to recover with")
 		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.ReadOnly)), c.cfgs[2].DataDir)
 
 		for i := range 14 {
@@ -275,12 +277,12 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 		}
 		within(t, 2*time.Minute, "the node catches up and frees its disk", func() bool {
 			<-time.After(time.Second)
-			for _, r := range small.replicas.All() {
-				if r.AppliedIndex() < c.nodes[0].replicas.Get(r.Number).AppliedIndex() {
+			for _, r := range small.store.Replicas.All() {
+				if r.AppliedIndex() < c.nodes[0].store.Replicas.Get(r.Number).AppliedIndex() {
 					return false
 				}
 			}
-			return small.disk.CanBorrow(room / 2)
+			return small.cluster.Disk.CanBorrow(room / 2)
 		})
 	})
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -23,12 +24,12 @@ func TestCacheRebuiltNodeKeepsShare(t *testing.T) {
 			withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 				keys, _ := c.writeSamples(200)
 				c.warm(client.WarmOptions{})
-				lost := c.nodes[2].diskCache.Stats().Entries
+				lost := c.nodes[2].cache.Disk.Stats().Entries
 				c.stopNode(2)
 				require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
 				require.NoError(t, c.start(2))
 				time.Sleep(time.Minute)
-				require.EqualValues(t, 4, c.nodes[2].members.NodeID())
+				require.EqualValues(t, 4, c.nodes[2].cluster.Members.NodeID())
 				if keepDrive {
 					lost = 0
 				}
@@ -47,18 +48,18 @@ func TestCacheSharesFollowCapacity(t *testing.T) {
 		time.Sleep(2 * time.Second) // for the nodes to register their capacities
 		keys, _ := c.writeSamples(300)
 		c.warm(client.WarmOptions{})
-		require.InDelta(t, 200, c.nodes[0].diskCache.Stats().Entries, 40)
+		require.InDelta(t, 200, c.nodes[0].cache.Disk.Stats().Entries, 40)
 		require.Zero(t, c.epoch(c.dial("data"), keys...).Origin, "clients and warm-ups agree on the owners")
 
 		time.Sleep(2 * time.Second)
 		scope := c.cacheScope("data")
 		owned := 0
 		for _, key := range keys {
-			if c.nodes[0].ownedChunks()(scope.Placement(key, 0)) {
+			if cache.OwnedChunks(c.nodes[0].cluster.Members)(scope.Placement(key, 0)) {
 				owned++
 			}
 		}
-		require.Equal(t, c.nodes[0].diskCache.Stats().Entries, owned, "and so does the disk tier")
+		require.Equal(t, c.nodes[0].cache.Disk.Stats().Entries, owned, "and so does the disk tier")
 	}, func(cfg *Config) {
 		cfg.ArenaBytes = 32 << 20
 		cfg.DiskCacheBytes = 100 << 20
@@ -70,7 +71,8 @@ func TestCacheSharesFollowCapacity(t *testing.T) {
 
 func (c *cacheFixture) cacheScope(namespace string) layout.CacheScope {
 	n := c.nodes[0]
-	return layout.CacheScope{Seed: n.members.Spec().GetHashSeed(), Namespace: n.namespaces.ByName(namespace).GetId()}
+	seed := n.cluster.Members.Spec().GetHashSeed()
+	return layout.CacheScope{Seed: seed, Namespace: n.cluster.Namespaces.ByName(namespace).GetId()}
 }
 
 // frozenFS blocks the creation of files under a directory named "frozen" while thawed is set.

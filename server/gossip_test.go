@@ -78,14 +78,14 @@ func TestGossipLiveness(t *testing.T) {
 
 	c.stopNode(2)
 	c.awaitLiveness(0, 3, gossipLeft)
-	require.Equal(t, meta.Active, c.nodes[0].members.Node(3).GetState())
-	require.Len(t, c.nodes[0].host.Group(0).Status().Conf.GetVoters(), 3)
+	require.Equal(t, meta.Active, c.nodes[0].cluster.Members.Node(3).GetState())
+	require.Len(t, c.nodes[0].store.Host.Group(0).Status().Conf.GetVoters(), 3)
 	c.cfgs[2].Zone = "" // with no zone configured, the node keeps the zone it registered earlier
 	c.mustStart(2)
 	c.awaitAllAlive()
 	l := c.liveness(0, 3)
 	require.Equal(t, c.nodes[2].Address(), l.GetAddress())
-	require.Equal(t, "zone", c.nodes[0].members.Node(3).GetZone())
+	require.Equal(t, "zone", c.nodes[0].cluster.Members.Node(3).GetZone())
 	require.NotZero(t, l.GetSinceUnixMs())
 
 	// A full restart changes every gossip port, so all remembered addresses are stale.
@@ -145,10 +145,10 @@ func TestGossipDoesNotAffectQuorum(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3, 2, withGossip)
 	c.awaitAllAlive()
-	require.NoError(t, c.nodes[2].gossip.Close())
+	require.NoError(t, c.nodes[2].cluster.Gossip.Close())
 	c.awaitLiveness(0, 3, gossipDead)
 	c.awaitLiveness(1, 3, gossipDead)
 	c.stopNode(1)
 	c.replicateNamespace(0, "quorum")
-	require.ElementsMatch(t, []uint64{1, 2, 3}, c.nodes[0].host.Group(0).Status().Conf.GetVoters())
+	require.ElementsMatch(t, []uint64{1, 2, 3}, c.nodes[0].store.Host.Group(0).Status().Conf.GetVoters())
 }

@@ -103,7 +103,7 @@ func TestTagExposesOnlyItsOwnVersions(t *testing.T) {
 			stream, err := kvdv1.NewCacheClient(c.conns[0]).Fetch(c.ctx)
 			require.NoError(t, err)
 			require.NoError(t, stream.Send(&kvdv1.FetchRequest{
-				NamespaceId: c.nodes[0].namespaces.ByName("v").GetId(),
+				NamespaceId: c.nodes[0].cluster.Namespaces.ByName("v").GetId(),
 				Mode:        kvdv1.FetchRequest_MODE_READ,
 				Revision:    revision,
 				Chunks: []*kvdv1.FetchRequest_Chunk{

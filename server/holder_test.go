@@ -84,7 +84,7 @@ func (w placedFixture) awaitNoGarbage() {
 			wanted += len(p.GetCopies())
 		}
 		for i, n := range w.nodes {
-			if n != nil && n.pieces.Reserved() > 0 {
+			if n != nil && n.drives.Store().Reserved() > 0 {
 				return false
 			}
 			wanted -= len(w.copyFiles(i))
@@ -152,7 +152,7 @@ func TestDeadWriterLeavesNothing(t *testing.T) {
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		require.NotEmpty(t, w.copyFiles(0))
-		require.NotZero(t, w.nodes[0].pieces.Reserved())
+		require.NotZero(t, w.nodes[0].drives.Store().Reserved())
 		require.NoError(t, cl.Close())
 		within(t, time.Minute, "the upload to expire", func() bool { return len(w.records()) == 0 })
 		w.awaitNoGarbage()
@@ -298,7 +298,7 @@ func TestWriteDirs(t *testing.T) {
 		value := randomValue(4 * smallPiece)
 		w.writeFrom(0, "k", value)
 		require.Empty(t, w.copyFiles(0))
-		for _, d := range w.nodes[0].pieces.Drives() {
+		for _, d := range w.nodes[0].drives.Store().Drives() {
 			require.NotZero(t, d.Copies, d.Dir)
 		}
 

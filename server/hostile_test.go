@@ -147,7 +147,7 @@ func (c *hostileClient) attack(
 func TestHostileWriterOfPieces(t *testing.T) {
 	seed := testutil.Seed(t)
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
-		namespace := w.nodes[0].namespaces.ByName("runs").GetId()
+		namespace := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		c := &hostileClient{
 			Rand:      rand.New(rand.NewPCG(seed, 0)),
 			namespace: namespace,
@@ -177,7 +177,7 @@ func TestHostileRequests(t *testing.T) {
 		root := as(t.Context(), g.root)
 		_, err := g.kv(0).Put(root, &kvdv1.PutRequest{NamespaceId: theirs, Key: []byte("a"), Value: []byte("kept")})
 		require.NoError(t, err)
-		shard := g.nodes[0].replicas.Get(1)
+		shard := g.nodes[0].store.Replicas.Get(1)
 		usage := shard.Usage(theirs)
 		c := &hostileClient{
 			Rand: rand.New(rand.NewPCG(seed, 0)), namespace: g.namespace("mine"), ids: [][]byte{{3: 1, 15: 0}},

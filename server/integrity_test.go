@@ -269,10 +269,10 @@ func testUnnoticedRollback(t *testing.T, truncate bool) {
 			c.write("x", "conflicting")
 		}
 		for _, n := range c.nodes[1:] {
-			if g := n.replicas.Get(1).Raft; truncate {
+			if g := n.store.Replicas.Get(1).Raft; truncate {
 				last := g.Status().LastIndex
 				eventually(t, "the log is truncated", func() bool {
-					require.NoError(t, n.engine.Flush())
+					require.NoError(t, n.store.Engine.Flush())
 					g.TrimLog(last)
 					return g.Status().FirstIndex > last
 				})
@@ -280,8 +280,10 @@ func testUnnoticedRollback(t *testing.T, truncate bool) {
 		}
 		c.mustStart(0)
 		c.stopWhenDamaged(2) // node 1 has seen it get further
-		eventually(t, "the replica is halted", func() bool { return c.nodes[0].replicas.Get(1).Raft.Status().Halted != nil })
-		v, _, err := c.nodes[0].engine.Group(1).Get(1, []byte("x"))
+		eventually(t, "the replica is halted", func() bool {
+			return c.nodes[0].store.Replicas.Get(1).Raft.Status().Halted != nil
+		})
+		v, _, err := c.nodes[0].store.Engine.Group(1).Get(1, []byte("x"))
 		require.NoError(t, err)
 		require.Equal(t, "new", string(v.Data))
 		c.awaitHealth(health.Unavailable, health.Diverged)
@@ -305,7 +307,7 @@ func TestDamagedNodeStepsAside(t *testing.T) {
 			damaged := f.leaderOf(1)
 			wiped := (damaged + 1) % 3
 			if !crash {
-				require.NoError(t, f.nodes[damaged].engine.Flush())
+				require.NoError(t, f.nodes[damaged].store.Engine.Flush())
 			}
 			f.stopNode(wiped)
 			f.removeFiles(wiped, "")
@@ -347,7 +349,7 @@ func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
 				keys := map[uint32][]string{} // by shard, in order
 				for i := 0; len(keys[1]) < 20 || len(keys[2]) < 20; i++ {
 					key := fmt.Sprintf("k%03d", i)
-					shard := layout.HashKey(f.nodes[0].members.Spec().GetHashSeed(), []byte(key)).Shard(2)
+					shard := layout.HashKey(f.nodes[0].cluster.Members.Spec().GetHashSeed(), []byte(key)).Shard(2)
 					keys[shard] = append(keys[shard], key)
 					// This padding keeps the groups' records out of each other's table blocks.
 					f.write(key, string(randomValue(5001+i)))
@@ -410,7 +412,7 @@ func TestCorruptLeaderIsRebuilt(t *testing.T) {
 			c.write("b", string(value))
 			i := c.leaderOf(1)
 			n := c.nodes[i]
-			require.NoError(t, n.engine.Flush())
+			require.NoError(t, n.store.Engine.Flush())
 			synctest.Wait() // a compaction in progress would replace the damaged table
 			c.flip(i, pattern, value[100:120])
 			stopped := make(chan error, 1)
@@ -451,7 +453,7 @@ func TestCorruptNodeStaysWhileQuorumNeedsIt(t *testing.T) {
 func TestVerifyHaltsDivergedReplica(t *testing.T) {
 	withDamage(t, func(t *testing.T, c damageFixture) {
 		i := c.leaderOf(1)
-		store := c.nodes[i].engine.Group(1)
+		store := c.nodes[i].store.Engine.Group(1)
 		meta, err := store.Meta()
 		require.NoError(t, err)
 		b := store.NewBatch()

@@ -124,7 +124,7 @@ func TestReasons(t *testing.T) {
 			defer fillDisk(t, c.nodes[follower])()
 			at := kvdv1.NewKVClient(c.conns[follower])
 			_, err := at.Put(ctx, &kvdv1.PutRequest{NamespaceId: 1, Key: key})
-			require.Equal(t, c.nodes[leader].members.NodeID(),
+			require.Equal(t, c.nodes[leader].cluster.Members.NodeID(),
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER).GetLeaderNode())
 			_, err = at.OpenWriter(ctx, &kvdv1.OpenWriterRequest{Shard: shard})
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_NOT_LEADER)
@@ -162,7 +162,7 @@ func TestReasons(t *testing.T) {
 			})
 		})
 		step("leadership transfer ends the served term", func() {
-			r := c.nodes[leader].replicas.Get(shard)
+			r := c.nodes[leader].store.Replicas.Get(shard)
 			require.NoError(t, r.Raft.TransferLeader(ctx, raft.NodeID(follower+1)))
 			require.Zero(t, r.ServedTerm())
 			require.Equal(t, follower, c.leaderOf(shard))
@@ -224,7 +224,7 @@ func TestExpiryAndPages(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, applied, w.GetOutcome())
 	n := c.nodes[0]
-	n.kv.Expire(ctx)
+	n.store.KV.Expire(ctx)
 	meta, err := n.shard(1).Store.Meta()
 	require.NoError(t, err)
 	require.EqualValues(t, 6, meta.Keys)
@@ -238,10 +238,10 @@ func TestExpiryAndPages(t *testing.T) {
 	require.NoError(t, err)
 	s := n.shard(1)
 	manual.Advance(time.Hour - time.Millisecond)
-	n.kv.Expire(ctx)
+	n.store.KV.Expire(ctx)
 	require.Equal(t, 1, s.NumWriters())
 	manual.Advance(time.Millisecond)
-	n.kv.Expire(ctx)
+	n.store.KV.Expire(ctx)
 	require.Zero(t, s.NumWriters())
 	w, err = kv.Put(ctx, &kvdv1.PutRequest{
 		NamespaceId: 1, Key: []byte("key"), Writer: &kvdv1.WriterStamp{WriterId: o.GetWriterId(), Sequence: 1},
@@ -259,7 +259,7 @@ type manualNowClock struct {
 
 func (c manualNowClock) Now() time.Time { return c.now.Now() }
 func (c manualNowClock) NewTicker(d time.Duration) clock.Ticker {
-	if d == maintenanceInterval {
+	if d == tickInterval {
 		return c.now.NewTicker(1 << 60) // never fires
 	}
 	return c.Clock.NewTicker(d)

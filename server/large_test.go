@@ -87,7 +87,7 @@ func (c *largeFixture) requireStored(want int) {
 	c.t.Helper()
 	time.Sleep(3 * testGrace)
 	var keys uint64
-	for _, r := range c.nodes[0].replicas.All() {
+	for _, r := range c.nodes[0].store.Replicas.All() {
 		m, err := r.Store.Meta()
 		require.NoError(c.t, err)
 		keys += m.Keys
@@ -183,7 +183,7 @@ func TestLargeValueFailedWrites(t *testing.T) {
 
 		full := c.write(3500)
 		setFree(testMinFree / 2)
-		time.Sleep(2 * maintenanceInterval)
+		time.Sleep(2 * tickInterval)
 		require.ErrorIs(t, full.Close(), client.ErrReadOnly)
 		c.requireStored(5)
 		c.requireValue(4000)

@@ -47,7 +47,7 @@ func (c *testCluster) rotateLeaders(shards uint32, offset int) {
 		eventually(c.t, "the leadership to move", func() bool {
 			leader := c.leaderOf(shard)
 			if leader != want {
-				to := raft.NodeID(c.nodes[want].members.NodeID())
+				to := raft.NodeID(c.nodes[want].cluster.Members.NodeID())
 				_ = c.nodes[leader].shard(shard).Raft.TransferLeader(testContext(c.t), to)
 			}
 			return leader == want

@@ -135,14 +135,14 @@ func TestLeavingHolderWaitsForItsDrive(t *testing.T) {
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		value := randomValue(smallPiece)
 		w.writeFrom(1, "a", value)
-		holder := w.nodes[1].members.NodeID()
+		holder := w.nodes[1].cluster.Members.NodeID()
 		w.stopNode(3)
 		dir := filepath.Dir(w.copyFiles(1)[0])
 		away := filepath.Join(t.TempDir(), "away")
 		require.NoError(t, os.Rename(dir, away))
 		require.NoError(t, w.admin.Decommission(w.ctx, holder))
 		time.Sleep(10 * time.Second)
-		require.Equal(t, meta.Decommissioning, w.nodes[0].registry.Find(holder).GetState())
+		require.Equal(t, meta.Decommissioning, w.nodes[0].cluster.Registry.Find(holder).GetState())
 
 		require.NoError(t, os.Rename(away, dir))
 		w.refusal.Store(nil)

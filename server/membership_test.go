@@ -31,7 +31,7 @@ func (c *testCluster) addNodes(count int) *testCluster {
 		i := c.grow(c.nodes[0].Address())
 		require.NoError(c.t, c.start(i))
 		eventually(c.t, "the new node is active", func() bool {
-			return c.nodes[0].members.Node(c.nodes[i].members.NodeID()).GetState() == meta.Active
+			return c.nodes[0].cluster.Members.Node(c.nodes[i].cluster.Members.NodeID()).GetState() == meta.Active
 		})
 	}
 	return c
@@ -73,7 +73,9 @@ func (c *testCluster) replicateNamespace(i int, name string) {
 		return err == nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ALREADY_EXISTS
 	})
 	for _, n := range c.nodes {
-		eventually(c.t, "the namespace is replicated", func() bool { return n == nil || n.namespaces.ByName(name) != nil })
+		eventually(c.t, "the namespace is replicated", func() bool {
+			return n == nil || n.cluster.Namespaces.ByName(name) != nil
+		})
 	}
 }
 
@@ -83,7 +85,7 @@ func (c *testCluster) awaitAddresses() {
 	for _, n := range c.nodes {
 		for _, other := range c.nodes {
 			eventually(c.t, "the address is registered", func() bool {
-				return n.registry.Find(other.members.NodeID()).GetAddress() == other.Address()
+				return n.cluster.Registry.Find(other.cluster.Members.NodeID()).GetAddress() == other.Address()
 			})
 		}
 	}
@@ -91,7 +93,7 @@ func (c *testCluster) awaitAddresses() {
 
 // openIdleStream opens a Raft stream that sends only its handshake, like a process that hangs.
 func (c *testCluster) openIdleStream(ctx context.Context, from *kvdv1.Identity, to int) {
-	m := c.nodes[to].members
+	m := c.nodes[to].cluster.Members
 	eventually(c.t, "the old stream ends", func() bool { return !m.Connected(from.GetNodeId()) })
 	s, err := kvdv1.NewPeerClient(c.conns[to]).Raft(ctx)
 	require.NoError(c.t, err)
@@ -103,8 +105,10 @@ func (c *testCluster) openIdleStream(ctx context.Context, from *kvdv1.Identity, 
 func (c *testCluster) blockInbound(n *Node) {
 	n.life.Set(lifecycle.Starting)
 	for _, other := range c.nodes {
-		other.peers.Forget(n.Address())
-		eventually(c.t, "the stream ends", func() bool { return !n.members.Connected(other.members.NodeID()) })
+		other.cluster.Peers.Forget(n.Address())
+		eventually(c.t, "the stream ends", func() bool {
+			return !n.cluster.Members.Connected(other.cluster.Members.NodeID())
+		})
 	}
 }
 
@@ -115,7 +119,7 @@ func TestJoinSingleNodeCluster(t *testing.T) {
 		for i := range 3 {
 			c.mustStart(c.grow(c.nodes[i].Address())) // a node can join through any member
 		}
-		eventually(t, "all nodes are active", func() bool { return c.nodes[3].registry.Eligible() == 4 })
+		eventually(t, "all nodes are active", func() bool { return c.nodes[3].cluster.Registry.Eligible() == 4 })
 		c.awaitMetaVoters(3)
 		require.Equal(t, "host-3", c.member(3).GetNode().GetHost())
 		c.replicateNamespace(3, "joined")
@@ -153,7 +157,7 @@ func TestJoinRaisesReplication(t *testing.T) {
 		c.addNodes(1).awaitMetaVoters(3).awaitAddresses()
 		c.stop()
 		c.mustStart(0)
-		require.NotNil(t, c.nodes[0].members.Node(4))
+		require.NotNil(t, c.nodes[0].cluster.Members.Node(4))
 	})
 }
 
@@ -177,12 +181,12 @@ func TestJoinResumesAtNewAddress(t *testing.T) {
 		c := startAlone(t, 1)
 		i := c.grow(c.nodes[0].Address())
 		require.NoError(t, os.WriteFile(filepath.Join(c.cfgs[i].DataDir, "joining"), []byte("77"), 0o600))
-		_, err := c.nodes[0].metaClient.ProposeNode(testContext(t), &kvdv1.NodeOp{
+		_, err := c.nodes[0].cluster.Meta.ProposeNode(testContext(t), &kvdv1.NodeOp{
 			Change: &kvdv1.NodeOp_Join{Join: &kvdv1.NodeRecord{Incarnation: 77, Address: freeAddrs(t, 1)[0]}},
 		})
 		require.NoError(t, err)
 		c.mustStart(i)
-		require.EqualValues(t, 2, c.nodes[i].members.NodeID())
+		require.EqualValues(t, 2, c.nodes[i].cluster.Members.NodeID())
 	})
 }
 
@@ -220,7 +224,7 @@ func TestJoinRequiresPeerCredentials(t *testing.T) {
 			// A certificate for another host is rejected before the node contacts the cluster.
 			require.ErrorIs(t, start(c.grow(c.nodes[0].Address()), cert(nodeCA, "client.example")), ErrConfig)
 			require.NoError(t, start(c.grow(c.nodes[0].Address()), tc.valid))
-			require.Len(t, c.nodes[0].registry.Nodes(), 2, "rejected nodes get no ID")
+			require.Len(t, c.nodes[0].cluster.Registry.Nodes(), 2, "rejected nodes get no ID")
 		}
 	})
 }
@@ -233,7 +237,7 @@ func TestAddressChange(t *testing.T) {
 			c.cfgs[1].ListenAddr = addr
 			c.mustStart(1)
 			c.awaitAddresses()
-			got, _ := c.nodes[0].members.AddressOf(2)
+			got, _ := c.nodes[0].cluster.Members.AddressOf(2)
 			require.Equal(t, addr, got)
 			c.leadMeta(0)
 			c.replicateNamespace(0, fmt.Sprint("moved-", i))
@@ -261,7 +265,7 @@ func TestAddressChangeWithoutQuorum(t *testing.T) {
 				streams, endStreams := context.WithCancel(t.Context())
 				defer endStreams()
 				for _, i := range tc.restart {
-					self := c.nodes[i].members.Self()
+					self := c.nodes[i].cluster.Members.Self()
 					c.stopNode(i)
 					if tc.staleStreams {
 						c.openIdleStream(streams, self, 0)
@@ -353,9 +357,9 @@ func TestPartitionedNodeAcceptsNewMembers(t *testing.T) {
 		n := c.nodes[2]
 		c.blockInbound(n)
 		c.addNodes(2).awaitMetaVoters(5).leadMeta(3)
-		require.Nil(t, n.registry.Find(4))
+		require.Nil(t, n.cluster.Registry.Find(4))
 		n.life.Set(lifecycle.Serving)
-		eventually(t, "the node catches up", func() bool { return n.registry.Find(4) != nil })
+		eventually(t, "the node catches up", func() bool { return n.cluster.Registry.Find(4) != nil })
 	})
 }
 
@@ -373,13 +377,13 @@ func TestRemovedNodeStops(t *testing.T) {
 				_, err := c.cluster(0).Decommission(testContext(t), &kvdv1.DecommissionRequest{NodeId: 4})
 				require.NoError(t, err)
 				eventually(t, "the node leaves the meta group", func() bool {
-					return c.nodes[0].registry.Find(4).GetState() == meta.Removed &&
-						len(c.nodes[0].host.Group(0).Status().Conf.GetLearners()) == 0
+					return c.nodes[0].cluster.Registry.Find(4).GetState() == meta.Removed &&
+						len(c.nodes[0].store.Host.Group(0).Status().Conf.GetLearners()) == 0
 				})
 				if partitioned {
 					n.life.Set(lifecycle.Serving)
 					for _, other := range c.nodes {
-						n.peers.Forget(other.Address()) // a real partition also breaks the outbound streams
+						n.cluster.Peers.Forget(other.Address()) // a real partition also breaks the outbound streams
 					}
 				}
 				eventually(t, "the node fails", func() bool { return len(n.Fatal()) > 0 })
@@ -402,7 +406,7 @@ func TestMembersReportLastSeen(t *testing.T) {
 			require.LessOrEqual(t, m.GetLastSeenAgoMs(), uint64(400))
 			require.EqualValues(t, membership.Protocol, m.GetProtocol())
 		}
-		self := c.nodes[0].members.Self()
+		self := c.nodes[0].cluster.Members.Self()
 		c.stopNode(0)
 		for _, connected := range []bool{false, true} {
 			if connected {

@@ -129,9 +129,9 @@ func TestDropNamespace(t *testing.T) {
 		c.requireStored(1)
 		require.ErrorIs(t, c.putNumbered(9, 1), client.ErrUnknownNamespace)
 		for i, n := range c.nodes {
-			within(t, time.Minute, "memory is released", func() bool { return len(n.arena.Namespace(id).Regions()) == 0 })
-			require.Zero(t, n.sessions.Count())
-			require.NoError(t, n.engine.Flush())
+			within(t, time.Minute, "memory is released", func() bool { return len(n.store.Arena.Namespace(id).Regions()) == 0 })
+			require.Zero(t, n.access.Sessions.Count())
+			require.NoError(t, n.store.Engine.Flush())
 			c.stopNode(i)
 			require.NoError(t, c.start(i))
 		}
@@ -158,7 +158,7 @@ func TestReadsAfterRegionsAreReleased(t *testing.T) {
 	for i := range keys {
 		require.NoError(t, c.putNumbered(i, twentieth))
 	}
-	memory := c.nodes[0].arena.Namespace(id)
+	memory := c.nodes[0].store.Arena.Namespace(id)
 	allOneSided := func() bool {
 		before := c.sdk.Stats().Fallbacks
 		for i := range keys {

@@ -4,55 +4,39 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/nodehealth"
-	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/access"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/access/session"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/cache/catalog"
-	"github.com/kvd-io/kvd/server/internal/cache/chunks"
-	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
-	"github.com/kvd-io/kvd/server/internal/cache/revision"
+	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/checkpoint"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
-	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
-	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
-	"github.com/kvd-io/kvd/server/internal/cluster/controller"
+	"github.com/kvd-io/kvd/server/internal/cluster"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/gossip"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
-	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/cluster/peer"
-	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/state"
-	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/server/internal/store/integrity"
-	"github.com/kvd-io/kvd/server/internal/store/kv"
-	"github.com/kvd-io/kvd/server/internal/store/quota"
+	"github.com/kvd-io/kvd/server/internal/store"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/server/internal/store/snapshot"
-	"github.com/kvd-io/kvd/server/internal/store/sweeper"
-	"github.com/kvd-io/kvd/storage/arena"
-	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/engine"
-	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // fenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a killed
 // process can briefly keep serving reads.
 const fenceDelay = 250 * time.Millisecond
 
-// Node is a running kvd node. It only holds the components, each of which owns its state.
+// tickInterval is how often Node.tick runs.
+const tickInterval = time.Second
+
+// Node is a running kvd node. It only holds the groups of components, and starts and stops them in order.
 type Node struct {
 	cfg       Config
 	log       *slog.Logger
@@ -62,65 +46,22 @@ type Node struct {
 	drainOnce sync.Once
 	stopOnce  sync.Once
 
-	// These components exist from the start, because the node needs them to join a cluster.
-	creds      auth.Credentials
-	tokens     *meta.Tokens
-	trust      *auth.Trust
-	issuer     *auth.Issuer
-	limiter    *admission.Limiter
-	disk       *datadir.DiskMonitor
-	corruption *integrity.Alarm
-	stalls     lifecycle.Stalls
-	members    *membership.Manager
-	gossip     *membership.Gossip
-	peers      *peer.Transport
-	health     nodehealth.Table // of the other nodes
-	export     *session.Exporter
-	api        *grpcapi.Server
+	creds  auth.Credentials
+	stalls lifecycle.Stalls
+	dir    *datadir.Dir // nil until the data directory is locked
 
-	// Storage.
-	dir       *datadir.Dir
-	engine    *engine.Engine
-	arena     *arena.Arena
-	diskCache *diskcache.Cache // nil if no stores are configured
-	pieces    *piece.Store
+	// These exist from the start, because the node needs them to join a cluster.
+	cluster *cluster.Cluster
+	access  *access.Access
+	drives  *holder.Drives
+	store   *store.Store
+	api     *grpcapi.Server
 
-	writeDirLocks []io.Closer
-
-	// The Raft groups and the meta group's replicated state.
-	host       *raft.Host
-	meta       *fsm.StateMachine // nil on a cache node
-	mirror     *meta.Mirror      // nil on a server
-	namespaces *meta.Namespaces
-	registry   *meta.Registry
-	shardMap   *meta.ShardMap
-	link       meta.Link
-	replicas   *replica.Manager
-	reconciler *replica.Reconciler
-	topology   *session.Topology
-	snapshots  *snapshot.Manager
-	integrity  *integrity.Monitor
-
-	// Services.
-	router     *router.Router
-	metaClient *meta.Client
-	registrar  *membership.Registrar
-	controller *controller.Controller
-	sessions   *session.Manager
+	// These are nil until the Raft groups are open, and are then created together.
 	archive    *state.Archive
-	catalogs   *catalog.Store
+	cache      *cache.Cache
 	state      *state.Service
-	kv         *kv.Service
-	keeper     *pieces.Keeper
-	directory  *pieces.Directory
-	holder     *holder.Service
-	chunks     *chunks.Reader
-	cache      *readthrough.Service
-	revisions  *revision.Service
-	writeBack  *writeback.Service
-	quotas     *quota.Manager
-	sweeper    *sweeper.Sweeper
-	backend    atomic.Pointer[grpcapi.Backend] // nil until all of the above exist
+	checkpoint *checkpoint.Checkpoint
 }
 
 // Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once
@@ -138,11 +79,11 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 }
 
 func start(ctx context.Context, cfg Config) (*Node, error) {
-	n, err := newNode(cfg.withDefaults(), membership.RandomID(), nil)
+	n, err := newNode(cfg.withDefaults(), membership.RandomID(), simulation{})
 	if err != nil {
 		return nil, err
 	}
-	checkFixed := func(context.Context) error { return cfg.checkFixed(n.members.Spec()) }
+	checkFixed := func(context.Context) error { return cfg.checkFixed(n.cluster.Members.Spec()) }
 	for _, step := range []func(context.Context) error{n.load, n.enterCluster, checkFixed, n.open, n.serve} {
 		if err := step(ctx); err != nil {
 			if next := n.prepareRestart(err); next != nil {
@@ -151,10 +92,10 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 			return nil, errors.Join(err, n.release())
 		}
 	}
-	n.log.Info("node is serving", "cluster", n.ClusterID(), "node", n.members.NodeID(),
+	n.log.Info("node is serving", "cluster", n.ClusterID(), "node", n.cluster.Members.NodeID(),
 		"role", membership.RoleName(n.cfg.Role),
 		"boot", fmt.Sprintf("%016x", n.bootID), "address", n.Address(),
-		"transports", n.export.Transports(), "shards", len(n.replicas.All()))
+		"transports", n.access.Exporter.Transports(), "shards", len(n.store.Replicas.All()))
 	return n, nil
 }
 
@@ -164,8 +105,8 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
 	}
-	if err := n.lockWriteDirs(); err != nil {
-		return err
+	if err := n.drives.Lock(); err != nil {
+		return configError(err)
 	}
 	if err := n.dir.Fence(ctx, fenceDelay, n.log); err != nil {
 		return err
@@ -176,13 +117,13 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.dir.DiscardObsolete(); err != nil {
 		return err
 	}
-	if err := n.members.Load(n.dir); err != nil {
+	if err := n.cluster.Members.Load(n.dir); err != nil {
 		return err
 	}
-	if err := n.trust.Load(); err != nil {
+	if err := n.access.Trust.Load(); err != nil {
 		n.log.Warn("failed to load when the tokens were last confirmed; accepting none without a quorum", "err", err)
 	}
-	if err := n.members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
+	if err := n.cluster.Members.LoadBoots(n.cfg.FS, n.cfg.DataDir); err != nil {
 		return err
 	}
 	if err := replica.CheckFormat(n.cfg.FS, n.cfg.DataDir); err != nil {
@@ -197,13 +138,13 @@ func (n *Node) enterCluster(ctx context.Context) error {
 	if err := n.listen(ctx); err != nil {
 		return configError(err)
 	}
-	if err := n.gossip.Prepare(ctx, n.creds.PeerProof); err != nil {
+	if err := n.cluster.Gossip.Prepare(ctx, n.creds.PeerProof); err != nil {
 		return configError(err)
 	}
-	if n.members.Identity() == nil {
+	if n.cluster.Members.Identity() == nil {
 		// Opening the transports requires a node ID, which the node gets when it joins the cluster.
 		// Until then, only check that the transports can be opened.
-		if err := n.export.Preflight(); err != nil {
+		if err := n.access.Exporter.Preflight(); err != nil {
 			return configError(err)
 		}
 		if err := n.join(ctx); err != nil {
@@ -213,10 +154,10 @@ func (n *Node) enterCluster(ctx context.Context) error {
 	if err := n.openTransports(); err != nil {
 		return err
 	}
-	if err := n.members.Verify(ctx); err != nil {
+	if err := n.cluster.Members.Verify(ctx); err != nil {
 		return err
 	}
-	err := n.gossip.Start(ctx, n.metrics.registry)
+	err := n.cluster.Gossip.Start(ctx, n.metrics.registry)
 	if errors.Is(err, gossip.ErrConfig) {
 		return configError(err)
 	}
@@ -235,7 +176,7 @@ func (n *Node) listen(ctx context.Context) error {
 	case err != nil:
 		return fmt.Errorf("listen on %s: %w", n.cfg.ListenAddr, err)
 	}
-	n.members.Advertise(ctx, n.cfg.AdvertiseAddr, n.cfg.ListenAddr, l.Addr())
+	n.cluster.Members.Advertise(ctx, n.cfg.AdvertiseAddr, n.cfg.ListenAddr, l.Addr())
 	if err := n.creds.TLS.SetAddress(n.Address()); err != nil {
 		return errors.Join(err, l.Close())
 	}
@@ -245,23 +186,15 @@ func (n *Node) listen(ctx context.Context) error {
 
 // open opens storage, the local replicas and the services that use them.
 func (n *Node) open(context.Context) error {
-	if err := n.openStorage(storageOptions{}); err != nil {
+	if err := n.openGroups(n.cluster.Peers); err != nil {
 		return err
 	}
-	if err := n.members.RecordBoot(n.engine); err != nil {
+	if err := n.cluster.Members.MarkOpened(); err != nil {
 		return err
 	}
-	if err := n.openGroups(n.peers, 0); err != nil {
-		return err
-	}
-	if err := n.members.MarkOpened(); err != nil {
-		return err
-	}
-	n.openPieces()
-	n.openDiskCache()
-	n.registerStats()
-	n.openServices()
-	return n.refreshDisk()
+	n.drives.Open(n.ClusterID())
+	n.openServices(n.openDiskTier())
+	return n.store.RefreshDisk()
 }
 
 // serve starts Raft and the background tasks.
@@ -269,60 +202,69 @@ func (n *Node) serve(ctx context.Context) error {
 	// Once the node enters the Hosting phase, it stops with an error if it learns that it was
 	// removed from the cluster. CheckNotRemoved catches a removal that arrived before this phase.
 	n.life.Set(lifecycle.Hosting)
-	if err := n.members.CheckNotRemoved(); err != nil {
+	if err := n.cluster.Members.CheckNotRemoved(); err != nil {
 		return err
 	}
-	if n.members.Identity().Joined == 0 {
+	if n.cluster.Members.Identity().Joined == 0 {
 		n.life.Set(lifecycle.Ready) // a founding member already has the meta group's state
 	}
-	n.host.Start()
-	n.members.ConnectPeers()
-	n.life.Go(n.members.KeepProgress)
+	n.store.Host.Start()
 	n.life.Go(n.stalls.Run)
-	n.life.Go(n.registrar.Run)
-	if n.cfg.isCache() {
-		n.life.Go(n.mirror.Run)
-	}
-	if err := n.registrar.AwaitRegistered(ctx, n.registry); err != nil {
+	if err := n.cluster.Register(ctx); err != nil {
 		return err
 	}
 	if err := n.loadState(ctx); err != nil {
 		return err
 	}
 	n.life.Set(lifecycle.Serving)
-	n.life.Go(n.runMaintenance)
-	n.life.Go(func(ctx context.Context) { session.WatchStaleMappings(ctx, n.members.Self(), n.cfg.Clock, n.log) })
-	n.life.Go(n.runExpiry)
-	n.life.Go(n.issuer.Run)
-	n.life.Go(n.runSweeper)
-	n.life.Go(n.keeper.Run)
-	n.life.Go(n.runCopySweeper)
-	n.life.Go(n.runLeftoverSweeper)
-	n.life.Go(n.holder.RunScrubber)
-	n.life.Go(n.revisions.Run)
-	n.life.Go(n.writeBack.Run)
-	n.life.Go(n.runQuotas)
-	n.life.Go(n.runCollector)
+	n.life.Go(func(ctx context.Context) { clock.Every(ctx, n.cfg.Clock, tickInterval, n.tick) })
 	n.life.Go(n.runCleaner)
-	n.life.Go(n.integrity.Run)
-	n.life.Go(n.integrity.RunScrubber)
-	n.life.Go(n.topology.Run)
-	n.life.Go(n.export.Run)
-	n.life.Go(n.reconciler.Run)
-	if !n.cfg.isCache() {
-		n.controller.Start()
-	}
+	n.access.Start()
+	n.store.Start()
+	n.cache.Start()
+	n.checkpoint.Start()
+	n.cluster.Start()
 	return nil
+}
+
+// tick performs the periodic tasks that never wait for another node. They share one timer, so that an idle
+// node wakes up as rarely as possible.
+func (n *Node) tick() {
+	n.store.Tick()
+	n.access.Tick()
+	n.cache.Tick()
+	n.checkpoint.Tick()
 }
 
 // Fatal returns a channel that delivers an unrecoverable error. The caller should then call Stop.
 func (n *Node) Fatal() <-chan error { return n.life.Fatal() }
 
 // Address returns the node's advertised gRPC address.
-func (n *Node) Address() string { return n.members.Address() }
+func (n *Node) Address() string { return n.cluster.Members.Address() }
 
 // ClusterID returns the ID of the node's cluster.
-func (n *Node) ClusterID() string { return n.members.ClusterID() }
+func (n *Node) ClusterID() string { return n.cluster.Members.ClusterID() }
+
+// Flush waits until the origins of all writable namespaces have the writes that were acknowledged before
+// the call. It passes what it still waits for to progress, several times per second. It returns the
+// backlogs that are left because ctx is done or because they need an operator. If no leader answered
+// and this node has no replica of the queue, a backlog has an error but no size.
+//
+// Stop does not wait for origins, so call Flush first if the cluster may not come back.
+func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	return n.checkpoint.Flush(ctx, progress)
+}
+
+// BeginWriteThrough discards the unacknowledged changes that an earlier process has left in
+// [Config.WriteThroughNamespace], and returns their number. It must succeed once, before any client writes
+// there. That namespace uploads nothing until then.
+func (n *Node) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
+	return n.checkpoint.WriteBack.BeginWriteThrough(ctx)
+}
+
+// ShedLoad frees the memory held by client writes that have not been admitted yet, and briefly
+// rejects large requests. Call it when the process is about to exceed its memory limit.
+func (n *Node) ShedLoad() { n.api.ShedLoad() }
 
 // Stop transfers leadership, waits for requests in flight, closes all sessions and releases the
 // node's resources. If ctx ends, it skips the remaining waits. Later calls do nothing and return
@@ -347,7 +289,7 @@ func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
 	if n.life.Err() == nil {
 		n.drainOnce.Do(func() { n.drain(ctx) })
 	}
-	return n.writeBack.Stranded(ctx)
+	return n.checkpoint.WriteBack.Stranded(ctx)
 }
 
 func (n *Node) drain(ctx context.Context) {
@@ -355,10 +297,10 @@ func (n *Node) drain(ctx context.Context) {
 		n.state.Leave(ctx)
 	}
 	n.life.Drain()
-	n.writeBack.Drain()
+	n.checkpoint.WriteBack.Drain()
 	var leaving sync.WaitGroup
 	defer leaving.Wait()
-	leaving.Go(func() { n.gossip.Leave(ctx) })
+	leaving.Go(func() { n.cluster.Gossip.Leave(ctx) })
 
 	// A proposal in flight during a leadership transfer has an unknown outcome, so wait for all
 	// proposals before transferring.
@@ -372,7 +314,7 @@ func (n *Node) drain(ctx context.Context) {
 	}
 	transferCtx, cancel := context.WithTimeout(ctx, 2*electionTimeout)
 	defer cancel()
-	n.replicas.TransferLeadership(transferCtx)
+	n.store.Replicas.TransferLeadership(transferCtx)
 
 	select {
 	case <-n.life.Requests.Close():
@@ -387,53 +329,25 @@ func (n *Node) drain(ctx context.Context) {
 func (n *Node) release() error {
 	var errs []error
 	n.life.Set(lifecycle.Starting)
-	// Invalidate the control records first, so that clients can no longer count this node toward
-	// the quorum for a one-sided read.
-	if n.replicas != nil {
-		for _, sh := range n.replicas.All() {
-			sh.Record.Retire()
-		}
-	}
+	n.store.RetireRecords()
 	n.life.Cancel()
-	errs = append(errs, n.gossip.Close())
-	n.peers.StopStreams()
+	errs = append(errs, n.cluster.Gossip.Close())
+	n.cluster.Peers.StopStreams()
 	// Close the Raft host before waiting for RPC handlers. If the host has failed, a handler in
 	// RemoveGroup would otherwise block forever.
-	if n.host != nil {
-		errs = append(errs, n.host.Close())
-	}
+	errs = append(errs, n.store.StopRaft())
 	n.api.Stop()
-	if n.snapshots != nil {
-		errs = append(errs, n.snapshots.Close())
-	}
-	n.peers.Close()
-	exportErr := n.export.Close()
+	errs = append(errs, n.store.StopSnapshots())
+	n.cluster.Peers.Close()
+	exportErr := n.access.Exporter.Close()
 	errs = append(errs, exportErr)
 	n.life.Wait()
 	if n.cache != nil {
-		n.writeBack.Close()
-		n.cache.Close()
+		n.checkpoint.Close()
+		errs = append(errs, n.cache.Close())
 		n.archive.Close()
-		errs = append(errs, n.chunks.Close())
 	}
-	if n.diskCache != nil {
-		n.diskCache.Close()
-	}
-	if n.pieces != nil {
-		n.pieces.Close()
-	}
-	for _, lock := range n.writeDirLocks {
-		errs = append(errs, lock.Close())
-	}
-	if n.arena != nil {
-		errs = append(errs, n.arena.Close())
-	}
-	if n.engine != nil {
-		if n.replicas != nil {
-			errs = append(errs, n.engine.Flush(), n.replicas.Close())
-		}
-		errs = append(errs, n.engine.Close())
-	}
+	errs = append(errs, n.drives.Close(), n.store.Close())
 	if n.dir != nil {
 		// If the transports failed to close, memory may still be readable. The shutdown then counts
 		// as unclean, so that the next start waits for this process to exit.

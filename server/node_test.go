@@ -87,7 +87,7 @@ func TestStartFailsBeforeJoining(t *testing.T) {
 		require.ErrorIs(t, err, tc.want)
 		require.ErrorContains(t, err, tc.mentions)
 		require.NoFileExists(t, filepath.Join(dir, datadir.IdentityFile))
-		require.Nil(t, c.nodes[0].members.Node(2))
+		require.Nil(t, c.nodes[0].cluster.Members.Node(2))
 	}
 }
 
@@ -96,7 +96,7 @@ func TestStartRejectsLostFiles(t *testing.T) {
 		for _, lost := range [][]string{{"state"}, {"log"}, {"log", "state"}, {datadir.IdentityFile}} {
 			c := startAlone(t, 2)
 			c.requireWritable()
-			require.True(t, c.nodes[0].members.Identity().Opened)
+			require.True(t, c.nodes[0].cluster.Members.Identity().Opened)
 			c.stop()
 			for _, name := range lost {
 				require.NoError(t, os.RemoveAll(filepath.Join(c.cfgs[0].DataDir, name)))
@@ -188,13 +188,13 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	require.Error(t, err)
 	require.Error(t, <-n.Fatal())
 
-	conn, err := c.nodes[0].peers.ConnTo(2)
+	conn, err := c.nodes[0].cluster.Peers.ConnTo(2)
 	require.NoError(t, err)
 	rpcErr := make(chan error, 1)
 	go func() {
 		_, err := kvdv1.NewPeerClient(conn).Replica(ctx, &kvdv1.ReplicaRequest{
-			From:          c.nodes[0].members.Self(),
-			ToIncarnation: c.nodes[0].members.Node(2).GetIncarnation(),
+			From:          c.nodes[0].cluster.Members.Self(),
+			ToIncarnation: c.nodes[0].cluster.Members.Node(2).GetIncarnation(),
 			Shard:         4,
 			Term:          1000,
 			ConfigId:      1000,

@@ -81,7 +81,7 @@ func (f *sickFixture) heal() {
 // reporting returns the indexes of the nodes that report a fault of the origin.
 func (f *sickFixture) reporting() (nodes []int) {
 	for i, n := range f.nodes {
-		for _, fault := range n.cache.OriginFaults() {
+		for _, fault := range n.cache.ReadThrough.OriginFaults() {
 			require.Equal(f.t, "sick", fault.Namespace)
 			nodes = append(nodes, i)
 		}

@@ -20,7 +20,7 @@ import (
 func TestInvalidRaftStream(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		c := startCluster(t, 3, 1)
-		sender, incarnation := c.nodes[0].members.Self, c.nodes[1].members.Self().GetIncarnation()
+		sender, incarnation := c.nodes[0].cluster.Members.Self, c.nodes[1].cluster.Members.Self().GetIncarnation()
 		open := func(from *kvdv1.Identity, incarnation uint64, messages ...*kvdv1.GroupMessage) error {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 			defer cancel()
@@ -95,7 +95,7 @@ func startForeignCluster(t *testing.T, addr string, shards uint32) *testCluster 
 		}
 		require.NoError(t, c.start(i))
 	}
-	require.Equal(t, uint64(3), c.nodes[2].members.NodeID())
+	require.Equal(t, uint64(3), c.nodes[2].cluster.Members.NodeID())
 	eventually(t, "replicas are balanced", func() bool {
 		for _, n := range c.nodes {
 			if len(n.localShards()) != int(shards)/3 {
@@ -127,12 +127,12 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 		require.Zero(t, c.member(3).GetBytes())
 		require.Zero(t, c.member(3).GetLeaders())
 		for number := uint32(1); number <= shards; number++ {
-			require.ElementsMatch(t, []uint64{1, 2, 3}, leader.shardMap.Observed(number).GetVoters(), "shard %d", number)
+			require.ElementsMatch(t, []uint64{1, 2, 3}, leader.cluster.ShardMap.Observed(number).GetVoters(), "shard %d", number)
 		}
 
 		// Another cluster's node now listens at node 3's address. It must reject requests meant for
 		// node 3.
-		conn, err := leader.peers.ConnTo(3)
+		conn, err := leader.cluster.Peers.ConnTo(3)
 		require.NoError(t, err)
 		_, err = kvdv1.NewClusterClient(conn).CreateNamespace(testContext(t),
 			&kvdv1.CreateNamespaceRequest{Name: "ours"})
@@ -149,9 +149,9 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 
 		// Members reject peer RPCs with a wrong sender or recipient.
 		rpc := kvdv1.NewPeerClient(c.conns[slices.Index(c.nodes, leader)])
-		to := leader.members.Identity().Incarnation()
+		to := leader.cluster.Members.Identity().Incarnation()
 		for _, from := range []*kvdv1.Identity{
-			nil, other.nodes[2].members.Self(), {ClusterId: leader.ClusterID(), NodeId: 3, Incarnation: 1},
+			nil, other.nodes[2].cluster.Members.Self(), {ClusterId: leader.ClusterID(), NodeId: 3, Incarnation: 1},
 		} {
 			_, err = rpc.GetReplicaStats(testContext(t),
 				&kvdv1.GetReplicaStatsRequest{From: from, ToIncarnation: to})
@@ -161,7 +161,7 @@ func TestForeignNodeAtMemberAddress(t *testing.T) {
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 		}
 		_, err = rpc.GetReplicaStats(testContext(t),
-			&kvdv1.GetReplicaStatsRequest{From: leader.members.Self(), ToIncarnation: to + 1})
+			&kvdv1.GetReplicaStatsRequest{From: leader.cluster.Members.Self(), ToIncarnation: to + 1})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_WRONG_CLUSTER)
 		for _, n := range c.nodes[:2] {
 			require.Len(t, n.localShards(), shards)

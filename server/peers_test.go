@@ -132,11 +132,13 @@ func (c *hostsFixture) writeOwnedBy(node uint64, files, size int) []client.Item 
 	return c.list("owned/")
 }
 
-func (c *cacheFixture) namespaceID() uint32 { return c.nodes[0].namespaces.ByName("data").GetId() }
+func (c *cacheFixture) namespaceID() uint32 {
+	return c.nodes[0].cluster.Namespaces.ByName("data").GetId()
+}
 
 // owned returns how many chunks of a file a node owns while all are healthy.
 func (c *cacheFixture) owned(key string, size int, node uint64) (chunks int) {
-	reader := c.nodes[0].chunks
+	reader := c.nodes[0].cache.Chunks
 	for i := range int64(size / layout.ChunkSize) {
 		if reader.Owner(reader.Nodes(), c.namespaceID(), key, i) == node {
 			chunks++
@@ -246,7 +248,7 @@ func TestRanksShareWhenMemoryIsFull(t *testing.T) {
 		const size = layout.RunChunks * layout.ChunkSize
 		files := c.writeOwnedBy(2, 5, size)
 		c.warm(client.WarmOptions{})
-		evictions := c.nodes[0].arena.Stats().Evictions
+		evictions := c.nodes[0].store.Arena.Stats().Evictions
 		for _, file := range files {
 			require.Equal(t, client.ChunkStats{Peer: layout.RunChunks}, c.load(c.sdk, file))
 		}
@@ -255,7 +257,7 @@ func TestRanksShareWhenMemoryIsFull(t *testing.T) {
 			chunks := c.load(other, file)
 			require.EqualValues(t, layout.RunChunks, chunks.OneSided+chunks.Memory)
 		}
-		require.Equal(t, evictions, c.nodes[0].arena.Stats().Evictions)
+		require.Equal(t, evictions, c.nodes[0].store.Arena.Stats().Evictions)
 	}, func(cfg *Config) { cfg.ArenaBytes = twoSlotArena })
 }
 
@@ -273,7 +275,7 @@ func TestEvictRemovesLocalCopies(t *testing.T) {
 func (c *hostsFixture) damageMemory() {
 	m, err := layout.DecodeManifest(c.model.Handle)
 	require.NoError(c.t, err)
-	memory := c.nodes[2].arena.OpenNamespace(c.namespaceID())
+	memory := c.nodes[2].store.Arena.OpenNamespace(c.namespaceID())
 	for i := range m.Chunks() {
 		key := layout.MakeCacheKey(m.ID, i)
 		if at, _, ok := memory.OpenLocal().LocateValue(key[:], layout.ChunkSize); ok {
@@ -378,7 +380,7 @@ func TestReadThroughReportsErrorsAndSurvivesItsNode(t *testing.T) {
 func TestOverloadedHostsNodeIsBypassed(t *testing.T) {
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		file := c.writeOwnedBy(2, 1, 2*layout.ChunkSize)[0]
-		c.nodes[0].limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
+		c.nodes[0].access.Limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
 		ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
 		defer cancel()
 		require.NoError(t, c.sdk.GetMany(ctx, []client.Item{file}, nil)[0].Err)
@@ -394,8 +396,8 @@ func TestNodesThatDisagreeAboutTheOwner(t *testing.T) {
 		c.onOrigin(func(string) error { time.Sleep(time.Second); return nil })
 		var requests sync.WaitGroup
 		for i, n := range c.nodes[:2] {
-			n.health.Of(uint64(i + 1)).Fail()
-			n.health.Of(3).Fail()
+			n.cluster.Health.Of(uint64(i + 1)).Fail()
+			n.cluster.Health.Of(3).Fail()
 			requests.Go(func() { assert.Equal(t, kvdv1.Tier_TIER_ORIGIN, c.readThrough(i, item).GetTier()) })
 		}
 		requests.Wait()
@@ -452,7 +454,7 @@ func TestJoinersAskThePreviousOwners(t *testing.T) {
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		joiner := c.nodes[5]
-		require.False(t, joiner.chunks.HasPredecessors(joiner.namespaces.ByName("later")))
+		require.False(t, joiner.cache.Chunks.HasPredecessors(joiner.cluster.Namespaces.ByName("later")))
 	})
 }
 
@@ -499,8 +501,8 @@ func TestReadThroughWithTLSAndTokens(t *testing.T) {
 	require.Equal(t, 2, peerChunks(t, c.nodes[0], "tcp"))
 
 	// An owner that is overloaded refuses other nodes, as it would refuse their clients.
-	c.nodes[1].limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
-	conn, err := c.nodes[0].peers.ConnTo(2)
+	c.nodes[1].access.Limiter.SetLimits(admission.Cost{Streams: admission.DefaultLimits.Streams})
+	conn, err := c.nodes[0].cluster.Peers.ConnTo(2)
 	require.NoError(t, err)
 	stream, err := kvdv1.NewCacheClient(conn).Fetch(c.ctx)
 	require.NoError(t, err)

@@ -60,7 +60,7 @@ func (w placedFixture) records() (pieces []*kvdv1.Piece) {
 			if n == nil {
 				continue
 			}
-			if r := n.replicas.Get(w.runs.ShardOf([]byte("k"))); r != nil && r.ServedTerm() != 0 {
+			if r := n.store.Replicas.Get(w.runs.ShardOf([]byte("k"))); r != nil && r.ServedTerm() != 0 {
 				return r.ScanPieces(func(p *kvdv1.Piece) bool {
 					pieces = append(pieces, p)
 					return true
@@ -116,8 +116,8 @@ func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
 			return slices.Equal(nodes, []uint64{2, 4})
 		})
 		for _, n := range w.nodes {
-			for _, r := range n.replicas.All() {
-				require.Zero(t, r.Usage(n.namespaces.ByName("runs").GetId()).Chunks, "a chunk went through Raft")
+			for _, r := range n.store.Replicas.All() {
+				require.Zero(t, r.Usage(n.cluster.Namespaces.ByName("runs").GetId()).Chunks, "a chunk went through Raft")
 			}
 		}
 
@@ -147,7 +147,7 @@ func TestPiecesStayWithTheWriterAndItsPartner(t *testing.T) {
 
 func TestWrittenValuesHaveNoReplicatedChunks(t *testing.T) {
 	withPlaced(t, 1, func(t *testing.T, w placedFixture) {
-		namespace := w.nodes[0].namespaces.ByName("runs").GetId()
+		namespace := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		replicated := layout.Manifest{ID: layout.ValueID{3: 1, 15: 1}, Size: smallPiece, ChunkSize: smallChunk}
 		_, err := w.kv(0).Put(as(w.ctx, writableRoot), &kvdv1.PutRequest{
 			NamespaceId: namespace,
@@ -211,7 +211,7 @@ func TestTwoDamagedCopiesMakeAnIntactOne(t *testing.T) {
 			require.NoError(t, err)
 			data[i*(len(data)-1)] ^= 1 // in the first chunk, or the last
 			require.NoError(t, os.WriteFile(path, data, 0o600))
-			_, scrubErr := w.nodes[i].pieces.Scrub(w.ctx, nil)
+			_, scrubErr := w.nodes[i].drives.Store().Scrub(w.ctx, nil)
 			require.NoError(t, scrubErr)
 		}
 		within(t, time.Minute, "new copies", func() bool {
@@ -259,7 +259,7 @@ func TestPiecesLeaveDrainingPartners(t *testing.T) {
 		}
 		for _, id := range partners {
 			within(t, time.Minute, "the removal", func() bool {
-				return w.nodes[0].registry.Find(id).GetState() == meta.Removed
+				return w.nodes[0].cluster.Registry.Find(id).GetState() == meta.Removed
 			})
 			w.awaitHolders(0, "a node was removed too early", func(nodes []uint64) bool {
 				return !slices.Contains(nodes, id)
@@ -278,23 +278,23 @@ func TestCacheNodesHoldPieces(t *testing.T) {
 		})
 		value := randomValue(2 * smallPiece)
 		w.writeFrom(1, "a", value)
-		writer := w.nodes[1].members.NodeID()
-		partner := w.nodes[3].members.NodeID()
+		writer := w.nodes[1].cluster.Members.NodeID()
+		partner := w.nodes[3].cluster.Members.NodeID()
 		require.Equal(t, []uint64{writer, partner}, holdersOf(w.records()[0]))
 
 		// While they have the only copies, silent nodes are not forgotten.
 		w.stopNode(1)
 		w.stopNode(3)
 		time.Sleep(70 * time.Second)
-		require.NotNil(t, w.nodes[0].registry.Find(writer))
+		require.NotNil(t, w.nodes[0].cluster.Registry.Find(writer))
 		w.mustStart(3)
 		within(t, time.Minute, "the repaired node to be forgotten", func() bool {
-			return w.nodes[0].registry.Find(writer) == nil
+			return w.nodes[0].cluster.Registry.Find(writer) == nil
 		})
 
 		require.NoError(t, w.admin.Decommission(w.ctx, partner))
 		within(t, time.Minute, "the removal", func() bool {
-			return w.nodes[0].registry.Find(partner).GetState() == meta.Removed
+			return w.nodes[0].cluster.Registry.Find(partner).GetState() == meta.Removed
 		})
 		w.awaitHolders(0, "the node was removed too early", func(nodes []uint64) bool {
 			return len(nodes) == 2 && !slices.Contains(nodes, partner)
@@ -314,7 +314,7 @@ func TestStoppingCacheNodeHandsOverItsPieces(t *testing.T) {
 
 		// Both holders stop, one right after the other, while the origin is down.
 		for _, id := range holdersOf(w.records()[0]) {
-			i := slices.IndexFunc(w.nodes, func(n *Node) bool { return n != nil && n.members.NodeID() == id })
+			i := slices.IndexFunc(w.nodes, func(n *Node) bool { return n != nil && n.cluster.Members.NodeID() == id })
 			require.Empty(t, w.nodes[i].Flush(w.ctx, func(*kvdv1.Backlog) {}))
 			w.stopNode(i)
 			w.awaitHolders(0, "the node stopped too early", func(nodes []uint64) bool {

@@ -19,7 +19,7 @@ func TestIdleNodesQuiesce(t *testing.T) {
 		stats := func() (all []raft.Stats) {
 			for _, n := range c.nodes {
 				if n != nil {
-					all = append(all, n.host.Stats())
+					all = append(all, n.store.Host.Stats())
 				}
 			}
 			return all

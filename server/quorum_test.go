@@ -75,7 +75,7 @@ func TestCacheIsReadableWithoutQuorum(t *testing.T) {
 		c.epoch(c.sdk, first, second, unlisted)
 		time.Sleep(time.Minute)
 		require.Equal(t, 1, log.count("no quorum answers"))
-		require.Equal(t, []string{"data"}, c.nodes[0].revisions.ReadWithoutQuorum())
+		require.Equal(t, []string{"data"}, c.nodes[0].cache.Revisions.ReadWithoutQuorum())
 
 		linearizable := client.WithConsistency(client.Linearizable)
 		_, err = job.Get(c.ctx, first, linearizable)

@@ -93,7 +93,7 @@ func TestSmallRangesOnDisk(t *testing.T) {
 		key, want := c.write("big", size), randomValue(size)
 		warmed := c.warm(client.WarmOptions{})
 		require.Equal(t, warmed.TotalBytes, warmed.CachedBytes)
-		disk := c.nodes[0].diskCache
+		disk := c.nodes[0].cache.Disk
 		before := disk.Stats().ReadBytes
 		s := readSmallRanges(t, c.sdk, key, want, reads)
 		require.Zero(t, s.Chunks.Origin)

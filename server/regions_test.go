@@ -47,7 +47,8 @@ func TestReadsLoadRegions(t *testing.T) {
 		_, err := writer.Put(t.Context(), []byte{byte(i)}, value(i))
 		require.NoError(t, err)
 	}
-	require.Greater(t, len(node.arena.Namespace(defaultNamespaceID).Regions()), 16, "a session starts with 16 regions")
+	require.Greater(t, len(node.store.Arena.Namespace(defaultNamespaceID).Regions()), 16,
+		"a session starts with 16 regions")
 	for _, p := range providers {
 		for _, level := range []client.Consistency{client.Linearizable, client.Stale} {
 			c := dial(p.Name())
@@ -86,7 +87,7 @@ func benchmarkConnect(b *testing.B, p rdma.Provider, regions int) {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}).nodes[0]
 	for i := range regions {
-		require.NoError(b, node.export.AddRegion(defaultNamespaceID, rdma.RegionID(i+1), page))
+		require.NoError(b, node.access.Exporter.AddRegion(defaultNamespaceID, rdma.RegionID(i+1), page))
 	}
 	connect := func() {
 		c, err := client.Dial(b.Context(), client.Config{

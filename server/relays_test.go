@@ -39,7 +39,7 @@ type relayFixture struct {
 
 // addFile writes a file of one chunk whose owner and relay have the given indexes.
 func (c *relayFixture) addFile(prefix string, owner, relay int) client.Item {
-	reader := c.nodes[relay].chunks
+	reader := c.nodes[relay].cache.Chunks
 	for i := 0; ; i++ {
 		key := fmt.Sprint(prefix, i)
 		relays := reader.Relays(reader.Nodes(), c.namespaceID(), &chunks.Chunk{Object: origin.Object{Key: key}})

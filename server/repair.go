@@ -71,7 +71,7 @@ func (n *Node) markIfDamaged(cause error) error {
 	if !repair.IsDamage(cause) {
 		return nil
 	}
-	if err := repair.Mark(n.dir, n.members, cause); err != nil {
+	if err := repair.Mark(n.dir, n.cluster.Members, cause); err != nil {
 		return err
 	}
 	n.log.Error("data is damaged; setting it aside and rebuilding this node from its peers", "err", cause)
@@ -84,19 +84,19 @@ func (n *Node) join(ctx context.Context) error {
 	var previous *datadir.Quarantine
 	if all := n.dir.Quarantined(); len(all) > 0 {
 		previous = &all[len(all)-1]
-		n.corruption.Count() // the restart has reset the metrics
+		n.store.Alarm.Count() // the restart has reset the metrics
 		n.life.SetDamaged(errors.New(previous.Reason))
 		defer n.life.SetDamaged(nil)
 	}
-	return n.members.Join(ctx, n.gossip, previous)
+	return n.cluster.Members.Join(ctx, n.cluster.Gossip, previous)
 }
 
 func (n *Node) runCleaner(ctx context.Context) {
 	repair.Cleaner{
-		Self:      n.members.Self(),
-		Shards:    n.members.Spec().GetShards(),
-		Members:   n.controller.Members,
-		Available: n.disk.Available,
+		Self:      n.cluster.Members.Self(),
+		Shards:    n.cluster.Members.Spec().GetShards(),
+		Members:   n.cluster.Controller.Members,
+		Available: n.cluster.Disk.Available,
 		Clock:     n.cfg.Clock,
 		Logger:    n.log,
 	}.Run(ctx, n.dir.Quarantined())

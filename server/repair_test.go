@@ -29,10 +29,10 @@ func (c *testCluster) awaitRebuilt(i int, old uint64) {
 	c.t.Helper()
 	n := c.nodes[i]
 	eventually(c.t, "the old ID is removed and its data deleted", func() bool {
-		return n.registry.Find(old).GetState() == meta.Removed && len(n.dir.Quarantined()) == 0
+		return n.cluster.Registry.Find(old).GetState() == meta.Removed && len(n.dir.Quarantined()) == 0
 	})
 	require.True(c.t, c.spread(c.cfgs[i].Shards, func(voters []uint64) bool {
-		return len(voters) == 3 && slices.Contains(voters, n.members.NodeID())
+		return len(voters) == 3 && slices.Contains(voters, n.cluster.Members.NodeID())
 	}))
 	c.awaitMetaVoters(3)
 }
@@ -107,7 +107,7 @@ func TestRecoverFromDataSetAside(t *testing.T) {
 		eventually(t, "replication is restored", func() bool { return len(c.replicasOf(1)) == 3 })
 		c.requireReadable()
 		require.NotEqual(t, old, c.nodes[1].ClusterID())
-		require.NotNil(t, c.nodes[1].namespaces.ByName("kept"))
+		require.NotNil(t, c.nodes[1].cluster.Namespaces.ByName("kept"))
 		require.Len(t, c.nodes[1].dir.Quarantined(), 1)
 		c.stop()
 		_, err = Recover(t.Context(), []string{dirs[0], dirs[2]}, "")

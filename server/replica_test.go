@@ -123,7 +123,7 @@ func TestGrowUnderLoad(t *testing.T) {
 	})
 	l.end()
 	for key, value := range l.wrote {
-		number := layout.HashKey(c.nodes[0].members.Spec().GetHashSeed(), []byte(key)).Shard(shards)
+		number := layout.HashKey(c.nodes[0].cluster.Members.Spec().GetHashSeed(), []byte(key)).Shard(shards)
 		g, err := c.get(key)
 		require.NoError(t, err)
 		for _, n := range c.nodes {
@@ -162,7 +162,7 @@ func TestReplicaRemovedAndRecreated(t *testing.T) {
 			eventually(t, "the shard moves", func() bool { return slices.Equal(c.replicasOf(1), []uint64{node}) })
 			eventually(t, "the old replica is removed", func() bool { return c.nodes[2-node].shard(1) == nil })
 			eventually(t, "its data is deleted", func() bool {
-				stored, err := c.nodes[2-node].engine.Group(1).Meta()
+				stored, err := c.nodes[2-node].store.Engine.Group(1).Meta()
 				return err == nil && stored.Conf == nil
 			})
 			g, err := c.get("key")
@@ -180,14 +180,14 @@ func TestReplicaRemovedAndRecreated(t *testing.T) {
 			NamespaceId: 1, Key: []byte("key"), Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
 		})
 		requireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
-		meta, err := c.nodes[joiner].engine.Group(1).Meta()
+		meta, err := c.nodes[joiner].store.Engine.Group(1).Meta()
 		require.NoError(t, err)
 		require.Zero(t, meta)
-		log, err := c.nodes[joiner].engine.OpenLog(1)
+		log, err := c.nodes[joiner].store.Engine.OpenLog(1)
 		require.NoError(t, err)
 		require.Equal(t, log.Truncated, log.Last)
 		require.GreaterOrEqual(t, log.Hard.GetTerm(), term, "removal must preserve the term")
-		route := c.nodes[joiner].topology.Route(1, 1)
+		route := c.nodes[joiner].access.Topology.Route(1, 1)
 		require.Nil(t, route.GetLocal())
 		require.Equal(t, []uint64{1}, route.GetVoters(), "the former member must route to the new one")
 		to(2)
@@ -202,9 +202,9 @@ func (c *testCluster) setNodeState(id uint64, to kvdv1.NodeState) {
 	c.t.Helper()
 	eventually(c.t, "the meta group commits the state change", func() bool {
 		for _, n := range c.nodes {
-			if n != nil && n.host.Group(0).Status().Leading {
+			if n != nil && n.store.Host.Group(0).Status().Leading {
 				ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-				_, err := n.metaClient.ProposeNode(ctx, meta.StateChange(id, to))
+				_, err := n.cluster.Meta.ProposeNode(ctx, meta.StateChange(id, to))
 				cancel()
 				return err == nil
 			}
@@ -233,7 +233,7 @@ func TestDrainWithUnreachableNode(t *testing.T) {
 				}
 			}
 			for number := uint32(1); number <= 8; number++ {
-				if m := c.nodes[0].shardMap; !meta.Settled(m.Desired(number), m.Observed(number)) {
+				if m := c.nodes[0].cluster.ShardMap; !meta.Settled(m.Desired(number), m.Observed(number)) {
 					return false
 				}
 			}
@@ -242,7 +242,7 @@ func TestDrainWithUnreachableNode(t *testing.T) {
 		c.leadMeta(0)
 		c.stopNode(4)
 		c.setNodeState(2, meta.Draining)
-		// A move to the stopped node may have to wait for replica.LearnerTimeout.
+		// A move to the stopped node may have to wait for meta.LearnerTimeout.
 		within(t, 3*time.Minute, "the drained node has no replicas", func() bool {
 			return len(c.nodes[1].localShards()) == 0
 		})
@@ -287,9 +287,9 @@ func TestReadEvictedValues(t *testing.T) {
 
 // recreateReplica sends the request by which a leader replaces a replica with an empty one.
 func recreateReplica(ctx context.Context, from, to *Node, shard uint32, term uint64) error {
-	_, err := to.replicas.Replica(ctx, &kvdv1.ReplicaRequest{
-		From:          from.members.Self(),
-		ToIncarnation: to.members.Self().GetIncarnation(),
+	_, err := to.store.Replicas.Replica(ctx, &kvdv1.ReplicaRequest{
+		From:          from.cluster.Members.Self(),
+		ToIncarnation: to.cluster.Members.Self().GetIncarnation(),
 		Shard:         shard,
 		Term:          term,
 		ConfigId:      1,
@@ -309,5 +309,5 @@ func requireResident(t *testing.T, r *replica.Replica, key string) string {
 	return string(v.Data)
 }
 
-func (n *Node) shard(number uint32) *replica.Replica { return n.replicas.Get(number) }
-func (n *Node) localShards() []*replica.Replica      { return n.replicas.All() }
+func (n *Node) shard(number uint32) *replica.Replica { return n.store.Replicas.Get(number) }
+func (n *Node) localShards() []*replica.Replica      { return n.store.Replicas.All() }

@@ -55,7 +55,7 @@ func (c *cacheFixture) revisionIDs() (ids []string) {
 
 func (c *cacheFixture) indexKeys() (keys [][]byte) {
 	for _, n := range c.nodes {
-		ids, err := n.kv.LedIndexes(n.namespaces.ByName("data").GetId())
+		ids, err := n.store.KV.LedIndexes(n.cluster.Namespaces.ByName("data").GetId())
 		require.NoError(c.t, err)
 		for _, id := range ids {
 			keys = append(keys, layout.IndexKey(c.namespaceID(), id))
@@ -66,7 +66,7 @@ func (c *cacheFixture) indexKeys() (keys [][]byte) {
 
 func (c *cacheFixture) damageIndex() {
 	_, err := kvdv1.NewKVClient(c.conns[0]).Put(c.ctx, &kvdv1.PutRequest{
-		NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
+		NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(), Key: c.indexKeys()[0], Value: []byte("garbage"),
 	})
 	require.NoError(c.t, err)
 }
@@ -274,7 +274,7 @@ func TestJobOutlivesClientAndNode(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.EqualValues(t, 1000, j.Objects, "progress")
 		require.Empty(t, c.revisionIDs())
-		c.stopNode(slices.IndexFunc(c.nodes, func(n *Node) bool { return n.members.NodeID() == j.Node }))
+		c.stopNode(slices.IndexFunc(c.nodes, func(n *Node) bool { return n.cluster.Members.NodeID() == j.Node }))
 
 		time.Sleep(40 * time.Second)
 		jobs, err := c.sdk.Jobs(c.ctx)
@@ -300,7 +300,7 @@ func TestJobsShareHeartbeats(t *testing.T) {
 		}
 		catalogIndex := func() uint64 {
 			req := &kvdv1.GetRequest{NamespaceId: c.namespaceID(), Key: layout.CatalogKey(c.namespaceID())}
-			resp, err := c.nodes[0].kv.ReadRecord(c.ctx, req)
+			resp, err := c.nodes[0].store.KV.ReadRecord(c.ctx, req)
 			require.NoError(t, err)
 			return resp.GetVersion()
 		}
@@ -384,7 +384,7 @@ func TestForgedVersionsAreNotCached(t *testing.T) {
 		genuine, err := layout.DecodeManifest(c.list("")[0].Handle)
 		require.NoError(t, err)
 		time.Sleep(time.Second)
-		before := c.nodes[0].diskCache.Stats()
+		before := c.nodes[0].cache.Disk.Stats()
 		for i := range 100 {
 			forged := genuine
 			forged.OriginVersion += fmt.Sprint(i)
@@ -393,7 +393,7 @@ func TestForgedVersionsAreNotCached(t *testing.T) {
 			require.ErrorIs(t, r.Err, client.ErrChanged)
 		}
 		time.Sleep(time.Second)
-		require.Equal(t, before.Entries, c.nodes[0].diskCache.Stats().Entries)
+		require.Equal(t, before.Entries, c.nodes[0].cache.Disk.Stats().Entries)
 		require.Zero(t, counted(t, c.nodes[0], "kvd_origin_read_bytes_total", "data"))
 		require.Zero(t, c.epoch(other, key).Origin)
 	})

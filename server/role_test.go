@@ -45,13 +45,13 @@ func (c *testCluster) addCacheNodes(count int, change ...func(*Config)) (added [
 func (c *testCluster) awaitListed(nodes ...int) {
 	c.t.Helper()
 	for _, i := range nodes {
-		id := c.nodes[i].members.NodeID()
+		id := c.nodes[i].cluster.Members.NodeID()
 		for _, n := range c.nodes {
 			eventually(c.t, "the node is listed", func() bool {
 				if n == nil {
 					return true
 				}
-				r := n.registry.Find(id)
+				r := n.cluster.Registry.Find(id)
 				return r != nil && (r.GetCacheBytes() > 0 || len(n.cfg.Stores) == 0)
 			})
 		}
@@ -68,7 +68,7 @@ func (c *cacheFixture) dialThrough(i int, namespace string) *client.Client {
 func TestCacheNodeServesClients(t *testing.T) {
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		i := c.addCacheNodes(1)[0]
-		require.Nil(t, c.nodes[i].host.Group(0))
+		require.Nil(t, c.nodes[i].store.Host.Group(0))
 		keys, _ := c.writeSamples(100)
 
 		cfg := c.cfg
@@ -82,13 +82,13 @@ func TestCacheNodeServesClients(t *testing.T) {
 		_, err = sdk.Warm(c.ctx, nil, client.WarmOptions{})
 		require.NoError(t, err)
 		require.Zero(t, c.epoch(sdk, keys...).Origin)
-		require.NotZero(t, c.nodes[i].diskCache.Stats().Entries)
+		require.NotZero(t, c.nodes[i].cache.Disk.Stats().Entries)
 
 		replicated := c.dialThrough(i, "default")
 		_, err = replicated.Put(c.ctx, []byte("key"), []byte("value"))
 		require.NoError(t, err)
 		c.requireReadable()
-		require.Empty(t, c.nodes[i].replicas.All())
+		require.Empty(t, c.nodes[i].store.Replicas.All())
 	})
 }
 
@@ -133,9 +133,9 @@ func TestGrowingWithCacheNodesMovesNoReplica(t *testing.T) {
 	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		configurations := func() (ids []uint64) {
-			ids = append(ids, c.nodes[0].host.Group(0).Status().ConfigID)
-			for _, r := range c.nodes[0].replicas.All() {
-				require.Empty(t, c.nodes[0].shardMap.Desired(r.Number))
+			ids = append(ids, c.nodes[0].store.Host.Group(0).Status().ConfigID)
+			for _, r := range c.nodes[0].store.Replicas.All() {
+				require.Empty(t, c.nodes[0].cluster.ShardMap.Desired(r.Number))
 				ids = append(ids, r.Raft.Status().ConfigID)
 			}
 			return ids
@@ -165,12 +165,12 @@ func TestCacheNodeKeepsItsDrive(t *testing.T) {
 		i := c.addCacheNodes(1, func(cfg *Config) { cfg.DiskCacheDirs = []string{drive} })[0]
 		keys, _ := c.writeSamples(100)
 		c.warm(client.WarmOptions{})
-		require.NotZero(t, c.nodes[i].diskCache.Stats().Entries)
+		require.NotZero(t, c.nodes[i].cache.Disk.Stats().Entries)
 		c.epoch(c.sdk, keys...)
 		restart := func(wantID uint64) {
 			c.mustStart(i)
 			c.awaitListed(i)
-			require.Equal(t, wantID, c.nodes[i].members.NodeID())
+			require.Equal(t, wantID, c.nodes[i].cluster.Members.NodeID())
 			require.Len(t, c.members(0).GetMembers(), 2)
 			stats := c.epoch(c.dial("data"), keys...)
 			require.Zero(t, stats.Origin)
@@ -203,18 +203,18 @@ func TestForgottenCacheNodeReturnsWithoutRestart(t *testing.T) {
 			}
 		})[0]
 		cut.Store(true)
-		c.nodes[i].peers.Forget(c.nodes[0].Address())
-		eventually(t, "the node is forgotten", func() bool { return c.nodes[0].registry.Find(2) == nil })
+		c.nodes[i].cluster.Peers.Forget(c.nodes[0].Address())
+		eventually(t, "the node is forgotten", func() bool { return c.nodes[0].cluster.Registry.Find(2) == nil })
 
 		other := c.grow(c.cfgs[0].Join...)
 		c.mustStart(other)
-		require.EqualValues(t, 3, c.nodes[other].members.NodeID(), "IDs are not reused")
+		require.EqualValues(t, 3, c.nodes[other].cluster.Members.NodeID(), "IDs are not reused")
 
 		cut.Store(false)
 		c.awaitListed(i, other)
 		time.Sleep(10 * time.Second)
 		require.True(t, c.member(2).GetLive())
-		require.True(t, c.nodes[i].members.Connected(1))
+		require.True(t, c.nodes[i].cluster.Members.Connected(1))
 	})
 }
 

@@ -162,7 +162,7 @@ func TestSessionLifetime(t *testing.T) {
 				return err != nil
 			})
 			eventually(t, "the node to close the connection", func() bool {
-				return c.nodes[0].export.Stats()[p.Name()].Connections == 0
+				return c.nodes[0].access.Exporter.Stats()[p.Name()].Connections == 0
 			})
 			_, err = s.access.Regions(testContext(t), &kvdv1.RegionsRequest{
 				SessionId: s.opened.GetSessionId(), Transport: p.Name(),
@@ -304,7 +304,7 @@ func TestCreateNamespaceOnLaggingNode(t *testing.T) {
 	c := startCluster(t, 3, 1)
 	c.leadMeta(0)
 	behind := c.nodes[1]
-	defer behind.meta.Pause()() // simulates a snapshot installation or a stalled disk
+	defer behind.store.Meta.Pause()() // simulates a snapshot installation or a stalled disk
 	r, err := c.cluster(1).CreateNamespace(testContext(t), &kvdv1.CreateNamespaceRequest{Name: "mine"})
 	require.NoError(t, err)
 	require.Equal(t, "mine", r.GetNamespace().GetName())
@@ -453,7 +453,7 @@ func TestSessionRevokesNICReads(t *testing.T) {
 
 	s, conn = open()
 	old := s.regions(nic.Name())
-	require.NoError(t, c.nodes[0].export.RotateKeys(1))
+	require.NoError(t, c.nodes[0].access.Exporter.RotateKeys(1))
 	_, err = read(conn, 0, 0, layout.RecordSize)
 	require.ErrorIs(t, err, rdma.ErrRevoked, "access must be revoked before RotateKeys returns")
 	fails(other, "revocation of the namespace's other connections")
@@ -550,7 +550,7 @@ func TestSessionKeyRotationUnderLoad(t *testing.T) {
 					return
 				case <-time.After(5 * time.Millisecond):
 				}
-				if err := n.export.RotateKeys(1); err != nil {
+				if err := n.access.Exporter.RotateKeys(1); err != nil {
 					t.Error(err)
 				}
 			}
@@ -619,12 +619,12 @@ func TestSessionLeaks(t *testing.T) {
 		return nil
 	}
 	quiet := func() bool {
-		for _, st := range n.export.Stats() {
+		for _, st := range n.access.Exporter.Stats() {
 			if st.Connections != 0 {
 				return false
 			}
 		}
-		return n.sessions.Count() == 0
+		return n.access.Sessions.Count() == 0
 	}
 	round := func(sessions int) footprint {
 		// Use a subtest so that its cleanup functions are released before the heap is measured.
@@ -652,7 +652,7 @@ func TestSessionLeaks(t *testing.T) {
 	})
 	require.EqualValues(t, len(providers)*len(openSession(t, c, "").regions("tcp")), before.regions)
 	accepted := uint64(0)
-	for _, st := range n.export.Stats() {
+	for _, st := range n.access.Exporter.Stats() {
 		accepted += st.Accepted
 	}
 	require.EqualValues(t, 11*warmup*len(providers), accepted)

@@ -264,7 +264,7 @@ func moveShard(t *testing.T, bytes int64) (sender, receiver peaks) {
 		Term: proto.Uint64(5),
 	}
 	done := make(chan bool, 1)
-	c.n.snapshots.SendSnapshot(2, 1, m, func(ok bool) { done <- ok })
+	c.n.store.Snapshots.SendSnapshot(2, 1, m, func(ok bool) { done <- ok })
 	require.True(t, <-done)
 	sent := time.Since(began)
 	sender = end()

@@ -82,11 +82,13 @@ func startLagging(t *testing.T, mib int, change ...func(*Config)) *laggingCluste
 	return c
 }
 
-func (c *laggingCluster) replica(node int) *replica.Replica { return c.nodes[node].replicas.Get(1) }
+func (c *laggingCluster) replica(node int) *replica.Replica {
+	return c.nodes[node].store.Replicas.Get(1)
+}
 
 // truncateLog writes keys until the leader has truncated its Raft log past the given index.
 func (c *laggingCluster) truncateLog(index uint64) {
-	require.NoError(c.t, c.nodes[c.lead].engine.Flush())
+	require.NoError(c.t, c.nodes[c.lead].store.Engine.Flush())
 	eventually(c.t, "the leader truncates its log", func() bool {
 		_, err := c.put("filler", "value", nil)
 		require.NoError(c.t, err)
@@ -146,7 +148,7 @@ func TestSnapshotCatchUp(t *testing.T) {
 		requireResident(t, r, "small")
 		_, resident = r.Space(1).Lookup([]byte("key-0"))
 		require.False(t, resident, "a follower keeps no bulk values in memory")
-		require.NotNil(t, c.nodes[c.follower].topology.Route(1, 1).GetLocal().GetTable())
+		require.NotNil(t, c.nodes[c.follower].access.Topology.Route(1, 1).GetLocal().GetTable())
 
 		// An empty replica drops a snapshot that predates the leader's term, so a newly elected
 		// leader must not transfer one.
@@ -193,7 +195,7 @@ func TestSnapshotWaitsForDiskSpace(t *testing.T) {
 		disks[c.follower].free.Store(testMinFree*3/2 + 2<<20)
 		require.NoError(t, c.start(c.follower))
 		failures := func() float64 { return c.leaderMetric("kvd_snapshots_sent_total", "failed") }
-		eventually(t, "the disk fills", func() bool { return c.nodes[c.follower].disk.FullReason() != "" })
+		eventually(t, "the disk fills", func() bool { return c.nodes[c.follower].cluster.Disk.FullReason() != "" })
 		time.Sleep(2 * time.Second)
 		received, failed := c.received(), failures()
 		require.InDelta(t, 3<<20, received, 2<<20)
@@ -221,7 +223,7 @@ func TestSnapshotRetainsLog(t *testing.T) {
 			_, err := c.put("filler", "value", nil)
 			require.NoError(t, err)
 			if writes%50 == 0 {
-				require.NoError(t, c.nodes[c.lead].engine.Flush())
+				require.NoError(t, c.nodes[c.lead].store.Engine.Flush())
 			}
 			time.Sleep(5 * time.Millisecond)
 		}

@@ -227,8 +227,10 @@ func (c *cacheFixture) stage(namespace string, item client.Item) *kvdv1.FetchRes
 	stream, err := kvdv1.NewCacheClient(c.conns[0]).Fetch(c.ctx)
 	require.NoError(c.t, err)
 	require.NoError(c.t, stream.Send(&kvdv1.FetchRequest{
-		NamespaceId: c.nodes[0].namespaces.ByName(namespace).GetId(), Mode: kvdv1.FetchRequest_MODE_READ, OneSided: true,
-		Chunks: []*kvdv1.FetchRequest_Chunk{{Key: item.Key, Version: []byte(m.OriginVersion), Size: m.Size}},
+		NamespaceId: c.nodes[0].cluster.Namespaces.ByName(namespace).GetId(),
+		Mode:        kvdv1.FetchRequest_MODE_READ,
+		OneSided:    true,
+		Chunks:      []*kvdv1.FetchRequest_Chunk{{Key: item.Key, Version: []byte(m.OriginVersion), Size: m.Size}},
 	}))
 	for {
 		resp, err := stream.Recv()
@@ -318,7 +320,7 @@ func TestStagedChunkIsEvicted(t *testing.T) {
 func TestStagedNamespaceIsDropped(t *testing.T) {
 	withStaging(t, func(t *testing.T, c *stagedFixture) {
 		onDisk := c.overflow()
-		memory := c.nodes[0].arena.Namespace(c.nodes[0].namespaces.ByName("data").GetId())
+		memory := c.nodes[0].store.Arena.Namespace(c.nodes[0].cluster.Namespaces.ByName("data").GetId())
 		c.skipLookups(onDisk)
 		_, err := c.readLate(onDisk[10], func() { require.NoError(t, c.admin.DropNamespace(c.ctx, "data")) })
 		if err != nil {
@@ -353,7 +355,7 @@ func TestStagedSegmentIsCorrupt(t *testing.T) {
 		s := c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) })
 		require.EqualValues(t, 1, s.StagingFailures, "the node does not hash what it stages")
 		require.Equal(t, client.ChunkStats{Origin: 1}, s.Chunks)
-		require.EqualValues(t, 1, c.nodes[0].diskCache.Stats().Corruptions)
+		require.EqualValues(t, 1, c.nodes[0].cache.Disk.Stats().Corruptions)
 		require.Zero(t, c.statsOf(func() { c.epoch(c.sdk, onDisk[0]) }).StagingFailures, "the damaged entry is gone")
 
 		// With free memory the node admits what it reads, which must not give damage a valid checksum.
@@ -378,8 +380,8 @@ func TestStagedMissWaitsForOrigin(t *testing.T) {
 		}
 		<-paused
 		time.Sleep(10*slotExpiry + time.Millisecond)
-		require.Zero(t, c.nodes[0].limiter.InUse().Bytes)
-		require.Zero(t, c.nodes[0].limiter.InUse().Requests)
+		require.Zero(t, c.nodes[0].access.Limiter.InUse().Bytes)
+		require.Zero(t, c.nodes[0].access.Limiter.InUse().Requests)
 		for _, key := range onDisk {
 			require.Zero(t, c.statsOf(func() { c.epoch(c.sdk, key) }).ChunkRPCBytes, "the waiting readers share one slot")
 		}

@@ -51,9 +51,9 @@ func TestSuccessorHasTheState(t *testing.T) {
 		first := old.requireSamples("v1", 20)
 		s.write("data/train/new", "sample")
 		second := old.refreshAndTag("v2")
-		spec := old.nodes[0].members.Spec()
-		id := old.nodes[0].namespaces.ByName("data").GetId()
-		lastID := old.nodes[0].namespaces.LastID()
+		spec := old.nodes[0].cluster.Members.Spec()
+		id := old.nodes[0].cluster.Namespaces.ByName("data").GetId()
+		lastID := old.nodes[0].cluster.Namespaces.LastID()
 		old.kill()
 
 		s.write("data/train/unlisted", "sample")
@@ -73,15 +73,15 @@ func TestSuccessorHasTheState(t *testing.T) {
 		require.ErrorIs(t, err, client.ErrDenied)
 
 		n := next.nodes[0]
-		require.Equal(t, spec.GetHashSeed(), n.members.Spec().GetHashSeed())
-		require.Equal(t, spec.GetGeneration()+1, n.members.Spec().GetGeneration())
-		require.Equal(t, id, n.namespaces.ByName("data").GetId())
-		require.Nil(t, n.namespaces.ByName("replicated"))
-		require.Nil(t, n.namespaces.ByName("dropped"))
+		require.Equal(t, spec.GetHashSeed(), n.cluster.Members.Spec().GetHashSeed())
+		require.Equal(t, spec.GetGeneration()+1, n.cluster.Members.Spec().GetGeneration())
+		require.Equal(t, id, n.cluster.Namespaces.ByName("data").GetId())
+		require.Nil(t, n.cluster.Namespaces.ByName("replicated"))
+		require.Nil(t, n.cluster.Namespaces.ByName("dropped"))
 
 		next.awaitReasons()
 		next.create(admin.NamespaceSpec{Name: "replicated"})
-		require.Greater(t, next.metaLeader().namespaces.ByName("replicated").GetId(), lastID+1)
+		require.Greater(t, next.metaLeader().cluster.Namespaces.ByName("replicated").GetId(), lastID+1)
 	})
 }
 
@@ -176,7 +176,7 @@ func TestSecondClusterOnlyReads(t *testing.T) {
 		second.requireSamples("v2", 21)
 		_, err = second.dial("data").At(second.ctx, "v1")
 		require.ErrorIs(t, err, client.ErrUnknownRevision)
-		require.Nil(t, second.nodes[0].namespaces.ByName("runs"))
+		require.Nil(t, second.nodes[0].cluster.Namespaces.ByName("runs"))
 	})
 }
 
@@ -189,7 +189,7 @@ func TestRevocationWaitsForTheLease(t *testing.T) {
 		require.NoError(t, err)
 		second := s.start(1)
 		require.ErrorContains(t, second.admin.RevokeToken(second.ctx, info.ID), "only serves reads")
-		require.NotNil(t, second.nodes[0].tokens.Find(info.ID))
+		require.NotNil(t, second.nodes[0].cluster.Tokens.Find(info.ID))
 
 		first.terminate()
 		second.awaitReasons()
@@ -255,7 +255,7 @@ func TestClusterThatWasDownLearnsOfItsSuccessor(t *testing.T) {
 		old.run()
 		require.ErrorIs(t, old.save(old.dial("runs"), "refused"), client.ErrReplaced)
 		old.awaitReasons(health.Replaced)
-		require.NotZero(t, old.nodes[0].trust.Deadline(), "revocations go to the successor")
+		require.NotZero(t, old.nodes[0].access.Trust.Deadline(), "revocations go to the successor")
 	})
 }
 
@@ -295,8 +295,8 @@ func TestUnreachableState(t *testing.T) {
 				c.kill()
 				next := s.start(1)
 				next.requireSamples("late", 20)
-				require.NotNil(t, next.nodes[0].namespaces.ByName("late"))
-				require.Nil(t, next.nodes[0].tokens.Find(info.ID))
+				require.NotNil(t, next.nodes[0].cluster.Namespaces.ByName("late"))
+				require.Nil(t, next.nodes[0].cluster.Tokens.Find(info.ID))
 			})
 		})
 	}
@@ -462,8 +462,9 @@ func TestJobsCopyASharedState(t *testing.T) {
 				cfg.StateFrom = "states/main"
 			})
 			require.Equal(t, revision, c.requireSamples("v1", 20))
-			require.Empty(t, c.nodes[0].tokens.Records())
-			require.NotEqual(t, shared.nodes[0].members.Spec().GetHashSeed(), c.nodes[0].members.Spec().GetHashSeed())
+			require.Empty(t, c.nodes[0].cluster.Tokens.Records())
+			require.NotEqual(t, shared.nodes[0].cluster.Members.Spec().GetHashSeed(),
+				c.nodes[0].cluster.Members.Spec().GetHashSeed())
 			return c
 		}
 		for _, c := range []*stateCluster{start(""), start("states/job")} {
@@ -508,24 +509,24 @@ func TestIndexesAreReadFromTheState(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(1)
 		cache := c.nodes[c.addCacheNodes(1)[0]]
-		id := c.nodes[0].namespaces.ByName("data").GetId()
-		catalog, err := cache.catalogs.Read(c.ctx, id)
+		id := c.nodes[0].cluster.Namespaces.ByName("data").GetId()
+		catalog, err := cache.cache.Catalogs.Read(c.ctx, id)
 		require.NoError(t, err)
 		indexID := catalog.Head.Parts[0].Index
 		requireIndex := func(n *Node) {
-			reader := index.NewReader(n.catalogs.OpenIndex(id, indexID), index.NewCache(1<<20))
+			reader := index.NewReader(n.cache.Catalogs.OpenIndex(id, indexID), index.NewCache(1<<20))
 			entries, err := index.NewView(index.Part{Reader: reader}).Find(c.ctx, []string{"train/7"})
 			require.NoError(t, err)
 			require.EqualValues(t, len("sample"), entries[0].Size)
 		}
 		op := &kvdv1.DeleteOp{NamespaceId: id, Key: layout.IndexKey(id, indexID)}
-		_, err = c.nodes[0].kv.WriteRecord(c.ctx, &kvdv1.WriteRecordRequest{
+		_, err = c.nodes[0].store.KV.WriteRecord(c.ctx, &kvdv1.WriteRecordRequest{
 			Shard:   c.shardOf(op.Key),
 			Command: &kvdv1.Command{Op: &kvdv1.Command_Delete{Delete: op}},
 		})
 		require.NoError(t, err)
 		requireIndex(c.nodes[0])
-		_, err = c.nodes[0].catalogs.OpenIndex(id, indexID+1).Size(c.ctx)
+		_, err = c.nodes[0].cache.Catalogs.OpenIndex(id, indexID+1).Size(c.ctx)
 		require.ErrorIs(t, err, index.ErrDamaged)
 		c.stopNode(0)
 		requireIndex(cache)
@@ -651,7 +652,7 @@ func TestWritesWaitForAKeeperUnlessTheStateIsUnreachable(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(3)
 		n := c.nodes[0]
-		runs := n.namespaces.ByName("runs").GetId()
+		runs := n.cluster.Namespaces.ByName("runs").GetId()
 		c.stopNode(1)
 		c.stopNode(2)
 		time.Sleep(testLease)
@@ -686,8 +687,8 @@ func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
 		c.awaitReasons()
 		require.NoError(t, c.flush(c.dial("runs"), time.Minute))
 		require.True(t, s.has("runs/salvaged"))
-		require.NotNil(t, c.nodes[0].tokens.Find(kept.ID))
-		require.Nil(t, c.nodes[0].tokens.Find(revoked.ID))
+		require.NotNil(t, c.nodes[0].cluster.Tokens.Find(kept.ID))
+		require.Nil(t, c.nodes[0].cluster.Tokens.Find(revoked.ID))
 	})
 }
 

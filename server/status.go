@@ -16,7 +16,7 @@ func (n *Node) CheckReady(ctx context.Context) error {
 	if err := n.life.CheckHealth(); err != nil || n.cfg.isCache() {
 		return err
 	}
-	return n.controller.CheckCaughtUp(ctx)
+	return n.cluster.Controller.CheckCaughtUp(ctx)
 }
 
 // Authenticate verifies the credentials of an HTTP request. It reports whether the caller is an
@@ -27,7 +27,7 @@ func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.Na
 	if err != nil {
 		return false, nil, err
 	}
-	for _, ns := range n.namespaces.List() {
+	for _, ns := range n.cluster.Namespaces.List() {
 		if p.Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
 			visible = append(visible, ns)
 		}

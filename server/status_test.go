@@ -77,14 +77,14 @@ func TestReadyOnceCaughtUp(t *testing.T) {
 		c := startCluster(t, 3, shards)
 		ctx := context.Background()
 		ready := func() bool { return c.nodes[2].CheckReady(ctx) == nil }
-		old := c.nodes[2].members.NodeID()
+		old := c.nodes[2].cluster.Members.NodeID()
 		c.stopNode(2)
 		require.NoError(t, os.RemoveAll(c.cfgs[2].DataDir))
 		c.mustStart(2)
 		within(t, time.Minute, "the successor to be ready", ready)
 		for shard := uint32(1); shard <= shards; shard++ {
-			voters := c.nodes[c.leaderOf(shard)].replicas.Get(shard).Report().GetVoters()
-			require.Contains(t, voters, c.nodes[2].members.NodeID())
+			voters := c.nodes[c.leaderOf(shard)].store.Replicas.Get(shard).Report().GetVoters()
+			require.Contains(t, voters, c.nodes[2].cluster.Members.NodeID())
 			require.NotContains(t, voters, old)
 		}
 

@@ -206,10 +206,10 @@ func TestNamespaceRequiresTLS(t *testing.T) {
 		},
 	}
 	eventually(t, "the meta group to accept the proposal", func() bool {
-		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.host.Group(0), cmd)
+		_, _, err = proposal.Submit(testContext(t), n.life, 0, n.store.Host.Group(0), cmd)
 		return err == nil
 	})
-	ns := n.namespaces.ByName("strict").GetId()
+	ns := n.cluster.Namespaces.ByName("strict").GetId()
 	_, err = plain.kv(0).Get(testContext(t), &kvdv1.GetRequest{NamespaceId: ns, Key: []byte("k")})
 	requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED)
 	_, err = plain.kv(0).Put(testContext(t), putIn(ns, "k", "v"))

@@ -85,7 +85,7 @@ func TestTokenInvalidation(t *testing.T) {
 			open := func(node int, token string) opened {
 				eventually(t, "the token to be replicated", func() bool {
 					id, _ := hashToken(t, token)
-					return g.nodes[node].tokens.Find(id) != nil && g.nodes[node].namespaces.ByName("a") != nil
+					return g.nodes[node].cluster.Tokens.Find(id) != nil && g.nodes[node].cluster.Namespaces.ByName("a") != nil
 				})
 				c := &testCluster{t: t, conns: g.conns[node : node+1]}
 				o := opened{clientSession: openSessionAs(t, c, "a", token)}
@@ -120,7 +120,7 @@ func TestTokenInvalidation(t *testing.T) {
 				}
 				_, err = streams[i].Recv()
 				requireReason(t, err, kvdv1.ErrorDetail_REASON_UNAUTHENTICATED)
-				eventually(t, "the node has applied all changes", func() bool { return g.nodes[i].wouldKnowToken("") })
+				eventually(t, "the node has applied all changes", func() bool { return g.nodes[i].cluster.WouldKnowToken("") })
 				_, err = o.access.Connect(testContext(t), &kvdv1.ConnectRequest{
 					SessionId: o.opened.GetSessionId(), Transport: "tcp",
 				})
@@ -134,15 +134,15 @@ func TestTokenInvalidation(t *testing.T) {
 			}
 			for i, n := range g.nodes {
 				eventually(t, "only the other token's connections to remain", func() bool {
-					for _, st := range n.export.Stats() {
+					for _, st := range n.access.Exporter.Stats() {
 						if st.Connections != 1 {
 							return false
 						}
 					}
-					return n.sessions.Count() == 1
+					return n.access.Sessions.Count() == 1
 				})
 				others[i].close()
-				eventually(t, "all sessions to close", func() bool { return n.sessions.Count() == 0 })
+				eventually(t, "all sessions to close", func() bool { return n.access.Sessions.Count() == 0 })
 			}
 			eventually(t, "the token to be removed", func() bool {
 				r, err := g.cluster(1).ListTokens(as(testContext(t), g.root), &kvdv1.ListTokensRequest{})
@@ -168,7 +168,7 @@ func TestRevokeWaits(t *testing.T) {
 		s := openSessionAs(t, g.testCluster, "", token)
 		conn := s.connect(tcp.Provider{})
 		g.revoke(token)
-		require.Zero(t, g.nodes[0].sessions.Count())
+		require.Zero(t, g.nodes[0].access.Sessions.Count())
 		_, err := read(conn, 0, 0, layout.RecordSize)
 		require.Error(t, err)
 	}
@@ -315,13 +315,13 @@ func TestPeerSecret(t *testing.T) {
 			require.NoError(t, err)
 		}
 		n := g.nodes[0]
-		claim := g.nodes[1].members.Self()
+		claim := g.nodes[1].cluster.Members.Self()
 		for name, ctx := range map[string]context.Context{
 			"anonymous": testContext(t), "operator": as(testContext(t), g.root),
 		} {
 			s, err := kvdv1.NewPeerClient(g.conns[0]).Raft(ctx)
 			require.NoError(t, err)
-			_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.members.Identity().Incarnation()})
+			_ = s.Send(&kvdv1.RaftBatch{From: claim, ToIncarnation: n.cluster.Members.Identity().Incarnation()})
 			_, err = s.CloseAndRecv()
 			requireReason(t, err, kvdv1.ErrorDetail_REASON_DENIED, name)
 		}

@@ -18,7 +18,7 @@ func TestUnlistedKeys(t *testing.T) {
 		keys, _ := c.writeSamples(20)
 		applied := func() (total uint64) {
 			for shard := range uint32(cacheShards) {
-				total += c.nodes[0].replicas.Get(shard + 1).AppliedIndex()
+				total += c.nodes[0].store.Replicas.Get(shard + 1).AppliedIndex()
 			}
 			return total
 		}
@@ -39,7 +39,7 @@ func TestUnlistedKeys(t *testing.T) {
 		// A client's own count of invalidations has no effect on later ones.
 		for _, conn := range c.conns {
 			req := &kvdv1.DescribeRequest{
-				NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(), Invalidations: 1 << 40,
+				NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(), Invalidations: 1 << 40,
 				Keys: []*kvdv1.DescribeRequest_Key{{Key: late}},
 			}
 			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))
@@ -137,7 +137,7 @@ func TestReaderCannotReplaceReadableVersion(t *testing.T) {
 		c.write("key", 1)
 		for _, conn := range c.conns {
 			req := &kvdv1.DescribeRequest{
-				NamespaceId: c.nodes[0].namespaces.ByName("data").GetId(),
+				NamespaceId: c.nodes[0].cluster.Namespaces.ByName("data").GetId(),
 				Keys:        []*kvdv1.DescribeRequest_Key{{Key: key, OutdatedVersion: []byte(cached.Version)}},
 			}
 			require.NoError(t, conn.Invoke(c.ctx, kvdv1.Cache_Describe_FullMethodName, req, &kvdv1.DescribeResponse{}))

@@ -33,7 +33,7 @@ func asBucket(s *origin.Store) {
 func (w *writableFixture) queueUsage() fsm.Usage {
 	shard := w.runs.ShardOf([]byte("k"))
 	node := w.nodes[w.leaderOf(shard)]
-	return node.replicas.Get(shard).Usage(node.namespaces.ByName("runs").GetId())
+	return node.store.Replicas.Get(shard).Usage(node.cluster.Namespaces.ByName("runs").GetId())
 }
 
 func (w *writableFixture) healthCodes() (codes []health.Code) {
@@ -50,7 +50,7 @@ func (w *writableFixture) healthCodes() (codes []health.Code) {
 func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 	virtual(t, func(t *testing.T) {
 		w := newWritableFixture(t, 1, 0, asBucket)
-		id := w.nodes[0].namespaces.ByName("runs").GetId()
+		id := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		root := as(w.ctx, writableRoot)
 		uploads := kvdv1.NewUploadsClient(w.conns[0])
 		longest := strings.Repeat(strings.Repeat("d", 99)+"/", 9) + strings.Repeat("f", 100)
@@ -252,7 +252,7 @@ func TestPossibleLossIsReportedUntilAcknowledged(t *testing.T) {
 			require.Contains(t, w.healthCodes(), health.PossibleLoss)
 			left := w.nodes[0].Flush(w.ctx, func(*kvdv1.Backlog) {})
 			require.NotNil(t, left[0].GetLoss())
-			require.Empty(t, w.nodes[0].namespaces.ByName("data").GetPossibleLoss())
+			require.Empty(t, w.nodes[0].cluster.Namespaces.ByName("data").GetPossibleLoss())
 
 			require.NoError(t, w.admin.AcknowledgeLoss(w.ctx, "runs"))
 			w.flush()
@@ -267,7 +267,7 @@ func TestRestoreReportsAPossibleLoss(t *testing.T) {
 			Namespaces: []*kvdv1.NamespaceInfo{{Name: "restored", Origin: "writable", Writable: true}},
 		}
 		for range 2 { // a restore can be repeated
-			_, err := w.nodes[0].metaClient.Import(w.ctx, backup)
+			_, err := w.nodes[0].cluster.Meta.Import(w.ctx, backup)
 			require.NoError(t, err)
 		}
 		require.ErrorIs(t, w.dial("restored").Flush(w.ctx, nil, nil), client.ErrPossibleLoss)

@@ -178,9 +178,9 @@ func (w *writableFixture) requireOrigin(want map[string][]byte) {
 
 // record returns the manifest under a written key, and whether the key has a record at all.
 func (w *writableFixture) record(key string) (m layout.Manifest, found bool) {
-	ns := w.nodes[0].namespaces.ByName("runs")
+	ns := w.nodes[0].cluster.Namespaces.ByName("runs")
 	stored := layout.WrittenKey(ns.GetId(), []byte(key))
-	resp, err := w.nodes[w.leaderOf(w.shardOf(stored))].kv.ReadRecord(w.ctx,
+	resp, err := w.nodes[w.leaderOf(w.shardOf(stored))].store.KV.ReadRecord(w.ctx,
 		&kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: stored})
 	require.NoError(w.t, err)
 	m, _ = layout.DecodeManifest(resp.GetManifest())
@@ -426,10 +426,10 @@ func TestBlockedUploadsLoseNothing(t *testing.T) {
 		require.NoError(t, w.start(leader))
 		w.refusal.Store(&origin.ErrDenied)
 		w.store("lost", randomValue(2<<20))
-		id := w.nodes[0].namespaces.ByName("runs").GetId()
+		id := w.nodes[0].cluster.Namespaces.ByName("runs").GetId()
 		require.NoError(t, w.admin.ForceDropNamespace(w.ctx, "runs"))
 		within(t, 3*time.Minute, "the queue and its pieces to be deleted", func() bool {
-			return !slices.ContainsFunc(w.nodes[leader].replicas.All(), func(r *replica.Replica) bool {
+			return !slices.ContainsFunc(w.nodes[leader].store.Replicas.All(), func(r *replica.Replica) bool {
 				return r.Usage(id) != fsm.Usage{}
 			})
 		})

@@ -17,17 +17,24 @@ import (
 
 const modulePrefix = "github.com/kvd-io/kvd/"
 
-// layers orders the components of the server and the client from lowest to highest. A component may
-// import only those before it, and never the parent package that wires them together.
+// layers orders the packages in a directory from lowest to highest. A package may import only those
+// before it, and never the parent package that wires them together. The server has two levels: its
+// groups, and the components of each group.
 var layers = map[string][]string{
-	"server": {
-		"activity", "gossip", "placement",
-		"rpcerr", "router", "lifecycle", "proposal", "datadir", "admission", "fsm", "meta", "auth", "peer", "membership",
-		"repair", "salvage", "locate",
-		"snapshot", "replica", "integrity", "session", "read", "write", "kv", "pieces", "chunks", "holder",
-		"catalog", "cache", "revision", "writeback", "state",
-		"sweeper", "quota", "controller", "grpcapi",
+	"server": {"base", "cluster", "access", "store", "cache", "checkpoint", "state", "grpcapi"},
+
+	"server/internal/base": {"rpcerr", "lifecycle", "proposal"},
+	"server/internal/cluster": {
+		"datadir", "health", "gossip", "peer", "router", "meta", "membership", "repair", "placement", "controller",
 	},
+	"server/internal/access": {"admission", "auth", "locate", "session"},
+	"server/internal/store": {
+		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
+	},
+	"server/internal/cache":      {"chunks", "catalog", "readthrough", "revision"},
+	"server/internal/checkpoint": {"pieces", "holder", "writeback"},
+	"server/internal/grpcapi":    {"activity"},
+
 	"cmd/kvd-csi": {"link", "mounter", "plugin"},
 	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",
 		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
@@ -103,11 +110,47 @@ func matches(pkg string, patterns ...string) bool {
 	})
 }
 
+// pieceImporters may use the files in which pieces are stored. Package salvage reads those of stopped nodes.
+var pieceImporters = []string{"server/internal/checkpoint/...", "server/internal/store/salvage", "internal/test/..."}
+
+// layerOf returns the entry of layers[dir] that contains a package, or "" if the package is not below dir.
+func layerOf(dir, pkg string) string {
+	rest, ok := strings.CutPrefix(pkg, dir+"/")
+	if !ok {
+		return ""
+	}
+	if !strings.Contains(dir, "/internal/") {
+		rest, ok = strings.CutPrefix(rest, "internal/")
+		if !ok {
+			return ""
+		}
+	}
+	layer, _, _ := strings.Cut(rest, "/")
+	return layer
+}
+
+// checkLayers returns an error if an import goes upward in one of the orders in layers.
+func checkLayers(from, to string) error {
+	for dir, order := range layers {
+		importer := layerOf(dir, from)
+		imported := layerOf(dir, to)
+		switch {
+		case importer == "":
+		case to == dir:
+			return fmt.Errorf("%s imports its parent", importer)
+		case imported == "" || imported == importer:
+		case !slices.Contains(order, imported) || slices.Index(order, imported) > slices.Index(order, importer):
+			return fmt.Errorf("%s is not listed as a layer below %s", imported, importer)
+		}
+	}
+	return nil
+}
+
 // checkImport returns an error if the given file must not import the given package. Both paths are
 // relative to the module root.
 func checkImport(file, to string) error {
 	from := path.Dir(file)
-	parent, component, isComponent := strings.Cut(from, "/internal/")
+	parent, _, isComponent := strings.Cut(from, "/internal/")
 	if strings.HasSuffix(file, "_test.go") {
 		lowLevel := matches(from, "api/...", "raft/...", "rdma/...", "storage/...")
 		if (isComponent && to == parent) || (lowLevel && matches(to, "server/...", "client/...", "jepsen/...")) {
@@ -121,10 +164,11 @@ func checkImport(file, to string) error {
 	if matches(to, utilities...) {
 		return nil
 	}
-	if other, ok := strings.CutPrefix(to, parent+"/internal/"); ok && isComponent {
-		if i := slices.Index(layers[parent], other); i < 0 || i >= slices.Index(layers[parent], component) {
-			return fmt.Errorf("%s: %s is not listed as a layer below %s", file, other, component)
-		}
+	if to == "storage/piece" && !matches(from, pieceImporters...) {
+		return fmt.Errorf("%s: only the checkpoint group may use the files of pieces", file)
+	}
+	if err := checkLayers(from, to); err != nil {
+		return fmt.Errorf("%s: %w", file, err)
 	}
 	for dir := from; dir != "."; dir = path.Dir(dir) {
 		if patterns, ok := allowed[dir]; ok {
@@ -178,10 +222,15 @@ func TestCheckImportRejects(t *testing.T) {
 		{"client/internal/chunk/a.go", "client/internal/object"},
 		{"app/agent/a.go", "client/internal/object"},
 		{"server/a.go", "internal/test/testutil"},
-		{"server/internal/fsm/a.go", "server"},
-		{"server/internal/fsm/a_test.go", "server"},
-		{"server/internal/fsm/a.go", "server/internal/kv"},
-		{"server/internal/kv/a.go", "server/internal/unlisted"},
+		{"server/internal/store/fsm/a.go", "server"},
+		{"server/internal/store/fsm/a_test.go", "server"},
+		{"server/internal/store/fsm/a.go", "server/internal/store"},
+		{"server/internal/store/fsm/a.go", "server/internal/store/kv"},
+		{"server/internal/store/kv/a.go", "server/internal/checkpoint/writeback"},
+		{"server/internal/store/a.go", "server/internal/cache"},
+		{"server/internal/store/kv/a.go", "server/internal/unlisted"},
+		{"server/internal/store/unlisted/a.go", "server/internal/store/fsm"},
+		{"server/internal/cache/readthrough/a.go", "storage/piece"},
 		{"internal/clock/a.go", "rdma"},
 		{"unlisted/a.go", "raft"},
 	} {

@@ -32,7 +32,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 		Address:   s.cfg.Members.Address(),
 	}
 	if ready {
-		resp.Members, _ = s.backend().Topology.Members()
+		resp.Members, _ = s.cfg.Members.Members()
 	}
 	if !auth.FromContext(ctx).IsOperator() {
 		return resp, nil
@@ -114,10 +114,21 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 	resp := &kvdv1.UsageResponse{}
 	for _, ns := range s.backend().Meta.Namespaces.List() {
 		if auth.FromContext(ctx).Allows(meta.RightRead|meta.RightWrite|meta.RightAdmin, ns.GetName()) {
-			resp.Namespaces = append(resp.Namespaces, s.backend().Quotas.Usage(ns))
+			resp.Namespaces = append(resp.Namespaces, s.backend().usage(ns))
 		}
 	}
 	return resp, nil
+}
+
+// usage returns this node's share of a namespace's usage.
+func (b *Backend) usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
+	u := b.Quotas.Usage(ns)
+	if ns.GetOrigin() != "" {
+		b.Cache.FillUsage(u)
+		b.Revisions.FillUsage(ns, u)
+		u.Backlog = b.WriteBack.LedBacklog(ns)
+	}
+	return u
 }
 
 // RevokeToken returns once this node has closed the token's sessions. Other nodes close theirs when
@@ -178,7 +189,11 @@ func (s *Server) isKept(namespace uint32) bool {
 func (s clusterService) CreateNamespace(
 	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
 ) (*kvdv1.CreateNamespaceResponse, error) {
-	return change(ctx, s.Server, req.GetOrigin() != "", req, s.backend().Meta.CreateNamespace)
+	origins := newOrigins{backend: s.backend(), allowOverlaps: s.cfg.AllowOverlaps}
+	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
+		return s.backend().Meta.CreateNamespace(ctx, req, origins)
+	}
+	return change(ctx, s.Server, req.GetOrigin() != "", req, create)
 }
 
 // CreateNamespace creates a namespace as a part of another request, whose caller must be an operator.
@@ -198,7 +213,7 @@ func (s clusterService) DropNamespace(
 	ctx context.Context, req *kvdv1.DropNamespaceRequest,
 ) (*kvdv1.DropNamespaceResponse, error) {
 	if !req.GetForce() {
-		if err := s.backend().WriteBack.CheckClean(ctx, req.GetNamespaceId()); err != nil {
+		if err := s.backend().Queues.CheckClean(ctx, req.GetNamespaceId()); err != nil {
 			return nil, err
 		}
 	}

@@ -201,7 +201,7 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 		return p, rpcerr.ErrStarting
 	}
 	forClients := r.audience == clients || r.audience == operators
-	if forClients && !r.duringStartup && !s.cfg.Restored() {
+	if forClients && !r.duringStartup && !s.cfg.Link.Restored(s.cfg.Members.Spec()) {
 		return p, rpcerr.ErrStarting
 	}
 	return p, nil

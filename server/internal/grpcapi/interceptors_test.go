@@ -34,6 +34,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 const (
@@ -60,14 +61,13 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 	log := slog.New(slog.NewTextHandler(&f.log, nil))
 	life := lifecycle.New(log)
 	f.Server = New(Config{
-		Restored: func() bool { return true },
+		Link: new(meta.Link),
 		Auth: &auth.Authenticator{
 			Config: auth.Config{Mode: mode, AllowPlaintext: true}, Credentials: auth.Credentials{PeerProof: peerProof},
 			PeerHosts: func() []string { return nil },
 		},
 		Limiter: admission.NewLimiter(admission.DefaultLimits),
 		Members: membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
-		Backend: func() *Backend { return nil },
 		Stalls:  new(lifecycle.Stalls),
 		Life:    life,
 		Clock:   clock.System,

@@ -44,7 +44,7 @@ func (s relayService) Tunnel(stream kvdv1.Relay_TunnelServer) error {
 		return err
 	}
 	addr := first.GetAddress()
-	members, _ := s.backend().Topology.Members()
+	members, _ := s.cfg.Members.Members()
 	if !slices.ContainsFunc(members, func(m *kvdv1.Member) bool { return m.GetAddress() == addr }) {
 		return rpcerr.Invalid("cannot relay the connection to %.256q: not the address of a member of this cluster", addr)
 	}

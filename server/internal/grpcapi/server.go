@@ -17,6 +17,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -75,17 +76,17 @@ type Config struct {
 	Limiter *admission.Limiter
 
 	Activity *activity.Recorder
-	// Backend returns nil until the node has opened its storage, and always the same value once it
-	// has. The Server listens before then, because a node gets its identity from its peers. A node
-	// that is hosting or ready has a Backend, so only methods served during startup need to check.
-	Backend  func() *Backend
 	Members  *membership.Manager
 	Gossip   *membership.Gossip
 	Exporter *session.Exporter
 	Disk     *datadir.DiskMonitor
 	Stalls   *lifecycle.Stalls
-	// Restored reports whether the cluster has loaded its state. It is called only once Life is ready.
-	Restored func() bool
+	// Link says whether the cluster has loaded its state. It is used only once Life is ready.
+	Link *meta.Link
+
+	// AllowOverlaps lets the origins of writable namespaces overlap. That is safe on a private node,
+	// which uses one of its namespaces at a time.
+	AllowOverlaps bool
 
 	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
 	// it. The default is peer.WindowBytes.
@@ -107,14 +108,14 @@ type Config struct {
 // Backend holds the components that need the node's storage.
 type Backend struct {
 	KV         *kv.Service
-	Cache      *readthrough.Service
+	Cache      *readthrough.Server
 	Revisions  *revision.Service
 	WriteBack  *writeback.Service
 	Pieces     kvdv1.PiecesServer
 	Holder     *holder.Service
 	State      *state.Service
 	Sessions   *session.Manager
-	Topology   *session.Topology
+	Queues     kv.Queues
 	Quotas     *quota.Manager
 	Meta       *meta.Client
 	Registrar  *membership.Registrar
@@ -130,6 +131,7 @@ type Backend struct {
 type Server struct {
 	cfg     Config
 	started time.Time
+	current atomic.Pointer[Backend]
 	grpc    *grpc.Server // nil until Serve
 
 	unauthenticated            *connlimit.Set // see maxUnauthenticated
@@ -168,7 +170,13 @@ func New(cfg Config) *Server {
 	}
 }
 
-func (s *Server) backend() *Backend { return s.cfg.Backend() }
+// SetBackend makes the services that need the node's storage available, all at once. It must be called
+// once, before the node is hosting or ready.
+func (s *Server) SetBackend(b *Backend) { s.current.Store(b) }
+
+// backend returns nil until SetBackend has been called. The Server listens before then, because a node
+// gets its identity from its peers, so the methods that are served during startup must check for nil.
+func (s *Server) backend() *Backend { return s.current.Load() }
 
 // Serve accepts connections on l in the background and takes ownership of l.
 func (s *Server) Serve(l net.Listener) {

@@ -366,7 +366,7 @@ func (t *tenure) following(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	next.Number++
 	next.ClusterId = t.cfg.Spec.GetClusterId()
 	next.Tenure = t.id
-	next.Address = t.cfg.Address()
+	next.Address = t.cfg.Members.Address()
 	next.LeaseMs = t.cfg.Lease.Milliseconds()
 	next.Released = false
 	return next
@@ -400,7 +400,7 @@ func (t *tenure) closingLocked() bool {
 	voters := t.cfg.Meta.Group.Status().Conf.GetVoters()
 	remaining := 0
 	for _, id := range voters {
-		if t.mu.stopping[id] == 0 && (id == t.cfg.NodeID || t.cfg.Connected(id)) {
+		if t.mu.stopping[id] == 0 && (id == t.cfg.NodeID || t.cfg.Members.Connected(id)) {
 			remaining++
 		}
 	}
@@ -517,7 +517,7 @@ func (t *tenure) handOver(ctx context.Context) {
 		if probe(ctx, t.cfg) == nil {
 			return // no node would do better
 		}
-		if err := t.cfg.TransferLeader(ctx, raft.NodeID(voter)); err == nil {
+		if err := t.cfg.Leader.TransferMetaLeader(ctx, raft.NodeID(voter)); err == nil {
 			t.cfg.Logger.Warn("handed the meta group to another node, because this one cannot keep the state",
 				"node", voter, "err", rpcerr.Item(fault).GetMessage())
 			return
@@ -526,7 +526,7 @@ func (t *tenure) handOver(ctx context.Context) {
 }
 
 func (t *tenure) probeAt(ctx context.Context, node uint64) error {
-	conn, err := t.cfg.Dial(raft.NodeID(node))
+	conn, err := t.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return err
 	}

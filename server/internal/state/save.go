@@ -270,7 +270,7 @@ func (t *tenure) findClean(ctx context.Context) map[uint32]time.Time {
 	errs := make([]error, len(ids))
 	var wg sync.WaitGroup
 	for i, id := range ids {
-		wg.Go(func() { errs[i] = t.cfg.CheckClean(ctx, id) })
+		wg.Go(func() { errs[i] = t.cfg.Queues.CheckClean(ctx, id) })
 	}
 	wg.Wait()
 	for i, id := range ids {

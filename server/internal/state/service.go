@@ -8,8 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/logutil"
 	"github.com/kvd-io/kvd/raft"
@@ -17,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
@@ -31,6 +30,26 @@ const (
 	stopTimeout = 3 * time.Second
 )
 
+// Members describes the cluster's nodes. membership.Manager implements it.
+type Members interface {
+	// Address returns the address that this node advertises.
+	Address() string
+	// Connected reports whether this node is connected to another.
+	Connected(node uint64) bool
+}
+
+// Leadership moves the leadership of the meta group. cluster.Cluster implements it.
+type Leadership interface {
+	// TransferMetaLeader hands the meta group, which this node must lead, to another voter.
+	TransferMetaLeader(context.Context, raft.NodeID) error
+}
+
+// Queues reads the upload queues of writable namespaces. kv.Queues implements it.
+type Queues interface {
+	// CheckClean returns nil if the origin has every write to a namespace that was committed before the call.
+	CheckClean(ctx context.Context, namespace uint32) error
+}
+
 // Config configures a Service. All fields are required.
 type Config struct {
 	// Settings are those of this node. If they name no state, the cluster's applies.
@@ -38,19 +57,16 @@ type Config struct {
 	// Lease is how long a successor waits for this cluster.
 	Lease time.Duration
 
-	NodeID  uint64
-	Address func() string
-	Spec    *kvdv1.ClusterSpec
+	NodeID uint64
+	Spec   *kvdv1.ClusterSpec
 
+	Members  Members
 	Meta     *meta.Client
+	Leader   Leadership
 	Link     *meta.Link
 	Catalogs *catalog.Store
-	// CheckClean returns nil if the origin has every write to a namespace that was committed before.
-	CheckClean func(ctx context.Context, namespace uint32) error
-	// TransferLeader hands the meta group to another voter.
-	TransferLeader func(context.Context, raft.NodeID) error
-	Connected      func(node uint64) bool
-	Dial           func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Queues   Queues
+	Dialer   peer.Dialer
 
 	Life   *lifecycle.State
 	Logger *slog.Logger
@@ -73,9 +89,7 @@ func (c *Config) standing() kvdv1.StateLink_Standing {
 }
 
 // restored reports whether the cluster has loaded the states that it was created with.
-func (c *Config) restored() bool {
-	return c.Link.Get() != nil || (c.Spec.GetState() == "" && c.Spec.GetStateFrom() == "")
-}
+func (c *Config) restored() bool { return c.Link.Restored(c.Spec) }
 
 func (c *Config) renewInterval() time.Duration { return c.Lease / 4 }
 

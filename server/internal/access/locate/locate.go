@@ -37,13 +37,22 @@ type Place struct {
 	Prefix    string // empty or ends in a slash
 }
 
+// Namespaces lists the cluster's namespaces. meta.Client implements it.
+type Namespaces interface {
+	// LatestList returns all namespaces in order of creation. It does not need a quorum.
+	LatestList(context.Context) []*kvdv1.NamespaceInfo
+}
+
+// A Creator creates a namespace on behalf of the principal in the context. grpcapi.Server implements it.
+type Creator interface {
+	CreateNamespace(context.Context, *kvdv1.CreateNamespaceRequest) error
+}
+
 // A Finder is safe for concurrent use. Its errors are gRPC status errors.
 type Finder struct {
-	Stores []origin.Store
-	// Namespaces returns all namespaces in order of creation. It must not need a quorum.
-	Namespaces func(context.Context) []*kvdv1.NamespaceInfo
-	// Create creates a namespace on behalf of the caller.
-	Create func(context.Context, *kvdv1.CreateNamespaceRequest) error
+	Stores     []origin.Store
+	Namespaces Namespaces
+	Creator    Creator
 
 	creating  singleflight.Group // by name
 	following singleflight.Group // by URL
@@ -64,7 +73,7 @@ func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place,
 		return Place{}, rpcerr.Invalid("%v", err)
 	}
 	caller := auth.FromContext(ctx)
-	all := f.Namespaces(ctx)
+	all := f.Namespaces.LatestList(ctx)
 	url, err = f.spelling(ctx, all, url, writable)
 	if err != nil {
 		return Place{}, err
@@ -181,7 +190,7 @@ func (f *Finder) create(ctx context.Context, url string, writable bool) (Place, 
 	result := f.creating.DoChan(req.GetName(), func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
 		defer cancel()
-		return nil, f.Create(ctx, req)
+		return nil, f.Creator.CreateNamespace(ctx, req)
 	})
 	select {
 	case r := <-result:
@@ -193,7 +202,7 @@ func (f *Finder) create(ctx context.Context, url string, writable bool) (Place, 
 		return Place{Namespace: req.GetName()}, nil
 	}
 	if mayHaveLostRace(err) {
-		if ns, _ := f.cover(f.Namespaces(ctx), url, caller); suits(ns, writable) {
+		if ns, _ := f.cover(f.Namespaces.LatestList(ctx), url, caller); suits(ns, writable) {
 			return f.placeIn(ns, url), nil
 		}
 	}
@@ -232,11 +241,16 @@ func nameFor(url string, writable bool) string {
 	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
 }
 
+// Overlaps implements meta.Overlaps for the origins in some stores.
+type Overlaps struct {
+	Stores []origin.Store
+}
+
 // CheckApart returns an error if a new namespace is writable and overlaps another writable one.
-func CheckApart(stores []origin.Store, all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
+func (o Overlaps) CheckApart(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error {
 	for _, other := range all {
 		bothWritable := ns.GetWritable() && other.GetWritable() && ns.GetName() != other.GetName()
-		if bothWritable && origin.Overlap(stores, ns.GetOrigin(), other.GetOrigin()) {
+		if bothWritable && origin.Overlap(o.Stores, ns.GetOrigin(), other.GetOrigin()) {
 			return OverlapError(ns, other)
 		}
 	}

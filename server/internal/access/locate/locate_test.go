@@ -11,16 +11,23 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+// racedCluster is a cluster in which another client creates a writable namespace first.
+type racedCluster struct {
+	Overlaps
+	namespaces []*kvdv1.NamespaceInfo
+}
+
+func (c *racedCluster) LatestList(context.Context) []*kvdv1.NamespaceInfo { return c.namespaces }
+
+func (c *racedCluster) CreateNamespace(_ context.Context, req *kvdv1.CreateNamespaceRequest) error {
+	c.namespaces = []*kvdv1.NamespaceInfo{{Name: "runs", Origin: "s3/b/runs", Writable: true}}
+	return c.CheckApart(c.namespaces, &kvdv1.NamespaceInfo{Name: req.GetName(), Origin: req.GetOrigin(), Writable: true})
+}
+
 func TestFindUsesTheNamespaceThatWonTheRace(t *testing.T) {
-	var all []*kvdv1.NamespaceInfo
-	f := &Finder{
-		Stores:     []origin.Store{{Name: "s3", URL: "s3://"}},
-		Namespaces: func(context.Context) []*kvdv1.NamespaceInfo { return all },
-	}
-	f.Create = func(_ context.Context, req *kvdv1.CreateNamespaceRequest) error {
-		all = []*kvdv1.NamespaceInfo{{Name: "runs", Origin: "s3/b/runs", Writable: true}}
-		return CheckApart(f.Stores, all, &kvdv1.NamespaceInfo{Name: req.GetName(), Origin: req.GetOrigin(), Writable: true})
-	}
+	stores := []origin.Store{{Name: "s3", URL: "s3://"}}
+	c := &racedCluster{Overlaps: Overlaps{Stores: stores}}
+	f := &Finder{Stores: stores, Namespaces: c, Creator: c}
 	operator := auth.NewContext(t.Context(), auth.Principal{Unrestricted: true})
 	place, err := f.Find(operator, "s3://b/runs/1", true)
 	require.NoError(t, err)

@@ -31,8 +31,22 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
+
+// Cache describes the chunks that this node caches. readthrough.Service implements it.
+type Cache interface {
+	// Table returns the location of the hash index of a namespace's chunks in the arena, or nil.
+	Table(namespace uint32) *kvdv1.IndexTable
+}
+
+// A NamespaceWatcher reports new namespaces. meta.Namespaces implements it.
+type NamespaceWatcher interface {
+	// Watch returns all namespaces, and a channel that is closed when one is created.
+	Watch() ([]*kvdv1.NamespaceInfo, <-chan struct{})
+}
 
 // Config configures a Manager.
 type Config struct {
@@ -43,18 +57,12 @@ type Config struct {
 	ChunkGrace     time.Duration
 	OriginTTL      time.Duration // likewise
 
-	// OnReads, if set, is called when a client reports its one-sided reads. It receives the keys'
-	// layout.KeyTag values and the total bytes read. It returns whether the namespace has spare
-	// memory.
-	OnReads func(namespace uint32, keys []uint64, bytes uint64) (spare bool)
-	// ChunkTable, if set, returns the index of the chunks that the node caches for a namespace, or nil.
-	ChunkTable func(namespace uint32) *kvdv1.IndexTable
-	// MaxNameSize returns the length in bytes of the longest name that a writable namespace's origin accepts.
-	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
+	// Stores are the configured stores, which limit the length of names in writable namespaces.
+	Stores []origin.Store
 
-	// WatchNamespaces returns all namespaces, and a channel that is closed when one is created.
-	WatchNamespaces func() ([]*kvdv1.NamespaceInfo, <-chan struct{})
-
+	Arena      *arena.Arena
+	Cache      Cache
+	Watcher    NamespaceWatcher
 	Members    Membership
 	Namespaces auth.Namespaces
 	URLs       *locate.Finder
@@ -176,7 +184,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 			m.cfg.Members.NodeID())
 	}
 	_, _, sent, _ := m.cfg.Topology.since(0) // only topology changes after this point are sent as events
-	members, version := m.cfg.Topology.Members()
+	members, version := m.cfg.Members.Members()
 	opened := &kvdv1.SessionOpened{
 		SessionId:      []byte(s.id),
 		ClusterId:      spec.GetClusterId(),
@@ -204,10 +212,10 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	opened.Generation = spec.GetGeneration()
 	opened.ClusterCreatedUnixMs = spec.GetCreatedUnixMs()
 	if ns.GetWritable() {
-		opened.MaxNameBytes = uint32(m.cfg.MaxNameSize(ns))
+		opened.MaxNameBytes = uint32(origin.Locate(m.cfg.Stores, ns.GetOrigin()).MaxNameSize())
 	}
-	if m.cfg.ChunkTable != nil && opened.GetOneSided() {
-		opened.ChunkTable = m.cfg.ChunkTable(ns.GetId())
+	if m.cfg.Cache != nil && opened.GetOneSided() {
+		opened.ChunkTable = m.cfg.Cache.Table(ns.GetId())
 	}
 	if err := stream.Send(&kvdv1.SessionEvent{Event: &kvdv1.SessionEvent_Opened{Opened: opened}}); err != nil {
 		return err
@@ -342,7 +350,7 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 	if err != nil {
 		return nil, err
 	}
-	members, version := m.cfg.Topology.Members()
+	members, version := m.cfg.Members.Members()
 	r := &kvdv1.RoutesResponse{Members: members, MembersVersion: version}
 	shards := req.GetShards()
 	if len(shards) > maxRoutesPerRequest {
@@ -376,8 +384,9 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	}
 	m.loaders.record(s.namespace.GetName(), req.GetLoaders())
 	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
-	if s.canRead && m.cfg.OnReads != nil {
-		resp.SpareMemory = m.cfg.OnReads(s.namespace.GetId(), req.GetHits(), req.GetUsage().GetReadBytes())
+	if s.canRead && m.cfg.Arena != nil {
+		memory := m.cfg.Arena.OpenNamespace(s.namespace.GetId())
+		resp.SpareMemory = memory.RecordReads(req.GetHits(), req.GetUsage().GetReadBytes())
 	}
 	return resp, nil
 }
@@ -389,7 +398,7 @@ func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer
 	if s.urlPrefix == nil || s.namespace.GetWritable() {
 		return nil
 	}
-	all, changed := m.cfg.WatchNamespaces()
+	all, changed := m.cfg.Watcher.Watch()
 	warning := m.cfg.URLs.Bypassed(all, s.namespace, *s.urlPrefix)
 	if warning == "" {
 		return changed

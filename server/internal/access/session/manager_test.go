@@ -15,7 +15,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -23,10 +22,9 @@ import (
 type fakeCluster struct{ auth.Namespaces }
 
 func (fakeCluster) NodeID() uint64                         { return 2 }
-func (fakeCluster) AddressOf(uint64) (string, bool)        { return "", false }
-func (fakeCluster) Get(uint32) *replica.Replica            { return nil }
-func (fakeCluster) All() []*replica.Replica                { return nil }
-func (c fakeCluster) Nodes() ([]*kvdv1.NodeRecord, uint64) { return c.Spec().GetNodes(), 0 }
+func (fakeCluster) Members() ([]*kvdv1.Member, uint64)     { return nil, 0 }
+func (fakeCluster) ReplicaStates() map[uint32]ReplicaState { return nil }
+func (fakeCluster) LocalRoute(_, _ uint32) *kvdv1.Route    { return nil }
 
 func (fakeCluster) Spec() *kvdv1.ClusterSpec {
 	return &kvdv1.ClusterSpec{Shards: 2, Replication: 1, Nodes: []*kvdv1.NodeRecord{{NodeId: 1}}}

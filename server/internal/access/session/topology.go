@@ -11,26 +11,32 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Membership is the node's view of the cluster.
 type Membership interface {
 	NodeID() uint64
 	Spec() *kvdv1.ClusterSpec
-	// Nodes returns the node records and the meta group index at which they were current.
-	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
-	// AddressOf returns a node's latest known address, which can be newer than the address in the
-	// node registry.
-	AddressOf(id uint64) (string, bool)
+	// Members returns the cluster's members and the version of that list, which is zero until the
+	// node has heard from the meta group.
+	Members() (members []*kvdv1.Member, version uint64)
 }
 
-// Replicas provides the node's shard replicas.
+// Replicas describes this node's replicas. store.Store implements it.
 type Replicas interface {
-	// Get returns the local replica of a shard, or nil.
-	Get(shard uint32) *replica.Replica
-	All() []*replica.Replica
+	// ReplicaStates returns the state of each replica, by shard.
+	ReplicaStates() map[uint32]ReplicaState
+	// LocalRoute returns a shard's route as this node's replica sees it, with the location of a
+	// namespace's index table. It returns nil if the node has no replica of the shard.
+	LocalRoute(shard, namespace uint32) *kvdv1.Route
+}
+
+// A ReplicaState holds the properties of a replica whose changes are pushed to clients.
+type ReplicaState struct {
+	Leader     uint64 // zero if the replica knows of none
+	ServedTerm uint64 // zero unless the replica serves as leader
+	ConfigID   uint64
+	Slot       uint32 // the position of the replica's control record in the arena
 }
 
 // Topology tracks changes to leaders, replicas and members, so that sessions can push them to
@@ -56,13 +62,10 @@ type Topology struct {
 	}
 }
 
-// routeState holds the properties of a replica whose changes are pushed to clients.
+// routeState is the latest state of a replica, with the last leader that the replica knew of.
 type routeState struct {
-	seq        uint64
-	leader     uint64 // last known leader
-	servedTerm uint64
-	configID   uint64
-	slot       uint32
+	ReplicaState
+	seq uint64 // sequence number of the change that led to this state
 }
 
 const (
@@ -112,29 +115,19 @@ func (t *Topology) Run(ctx context.Context) {
 
 // poll records the changes since the previous poll and wakes the sessions if there are any.
 func (t *Topology) poll() (changed bool) {
-	members, version := t.Members()
-	current := map[uint32]routeState{}
-	for _, sh := range t.replicas.All() {
-		st := sh.Raft.Status()
-		current[sh.Number] = routeState{
-			leader:     uint64(st.Leader),
-			servedTerm: sh.ServedTerm(),
-			configID:   st.ConfigID,
-			slot:       sh.Record.Slot(),
-		}
-	}
+	members, version := t.members.Members()
+	current := t.replicas.ReplicaStates()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	next := t.mu.seq + 1
-	for number, m := range current {
+	for number, state := range current {
 		prev, known := t.mu.routes[number]
-		if m.leader == 0 {
-			m.leader = prev.leader // notify clients only once there is a new leader
+		if state.Leader == 0 {
+			state.Leader = prev.Leader // notify clients only once there is a new leader
 		}
-		m.seq = prev.seq
-		if !known || m != prev {
-			m.seq, changed = next, true
-			t.mu.routes[number] = m
+		if !known || state != prev.ReplicaState {
+			changed = true
+			t.mu.routes[number] = routeState{ReplicaState: state, seq: next}
 			delete(t.mu.removed, number)
 		}
 	}
@@ -189,7 +182,7 @@ func (t *Topology) eventSince(
 	}
 	event = &kvdv1.Topology{}
 	if members {
-		event.Members, event.MembersVersion = t.Members()
+		event.Members, event.MembersVersion = t.members.Members()
 	}
 	for _, number := range shards {
 		if r := t.Route(number, namespace); r != nil {
@@ -205,55 +198,11 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 	if number == 0 || number > t.members.Spec().GetShards() {
 		return nil
 	}
-	r := &kvdv1.Route{Shard: number}
-	sh := t.replicas.Get(number)
-	if sh == nil {
-		// Without a local replica, use the configuration recorded by the meta group.
-		conf := t.shardMap.Observed(number)
-		r.Voters = conf.GetVoters()
-		r.VotersOutgoing = conf.GetVotersOutgoing()
+	if r := t.replicas.LocalRoute(number, namespace); r != nil {
 		return r
 	}
-	st := sh.Raft.Status()
-	r.LeaderNode, r.ConfigId = uint64(st.Leader), st.ConfigID
-	r.Voters = st.Conf.GetVoters()
-	r.VotersOutgoing = st.Conf.GetVotersOutgoing()
-	r.Local = &kvdv1.LocalReplica{Slot: sh.Record.Slot(), Record: layout.AppendRecord(nil, sh.Record.Load())}
-	if sp := sh.Space(namespace); sp != nil {
-		if table, gen, ok := sp.Table(); ok {
-			r.Local.Table = &kvdv1.IndexTable{
-				LayoutGen: gen,
-				TableId:   table.ID,
-				Region:    table.Place.Region,
-				Offset:    table.Place.Offset,
-				Buckets:   table.Buckets,
-				Overflow:  table.Overflow,
-			}
-		}
-	}
+	// Without a local replica, use the configuration recorded by the meta group.
+	conf := t.shardMap.Observed(number)
+	r := &kvdv1.Route{Shard: number, Voters: conf.GetVoters(), VotersOutgoing: conf.GetVotersOutgoing()}
 	return r
-}
-
-// Members returns the cluster's members and the meta group index at which the list was current. The
-// index is 0 if the list comes from the cluster's bootstrap spec.
-func (t *Topology) Members() (ms []*kvdv1.Member, version uint64) {
-	nodes, index := t.members.Nodes()
-	shares := meta.CacheShares(nodes)
-	for _, m := range nodes {
-		if m.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED {
-			continue
-		}
-		if addr, ok := t.members.AddressOf(m.GetNodeId()); ok {
-			share := shares[m.GetNodeId()]
-			ms = append(ms, &kvdv1.Member{
-				NodeId:      m.GetNodeId(),
-				Address:     addr,
-				CacheId:     share.ID,
-				CacheWeight: share.Weight,
-				Role:        m.GetRole(),
-				HostId:      m.GetHostId(),
-			})
-		}
-	}
-	return ms, index
 }

@@ -9,12 +9,12 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 const (
@@ -25,17 +25,27 @@ const (
 	maxExchangeBytes = maxCatalogBytes
 )
 
+// Namespaces knows which namespaces have been dropped. meta.Namespaces implements it.
+type Namespaces interface {
+	// Dropped reports whether a namespace is gone for good.
+	Dropped(namespace uint32) bool
+}
+
+// Members knows which nodes are reachable. membership.Manager implements it.
+type Members interface {
+	// ConnectedPeers returns the IDs of the other nodes that this node is connected to.
+	ConnectedPeers() []uint64
+}
+
 // CopiesConfig configures Copies. All fields are required.
 type CopiesConfig struct {
-	FS        vfs.FS
-	Dir       string
-	ClusterID string
-	// Dropped reports whether a namespace is gone for good.
-	Dropped func(namespace uint32) bool
-	// Peers returns the IDs of the other nodes that are reachable.
-	Peers  func() []uint64
-	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
-	Logger *slog.Logger
+	FS         vfs.FS
+	Dir        string
+	ClusterID  string
+	Namespaces Namespaces
+	Members    Members
+	Dialer     peer.Dialer
+	Logger     *slog.Logger
 }
 
 // Copies holds this node's copy of each catalog, so that reads need no quorum. A copy is a committed
@@ -140,7 +150,7 @@ func (cs *Copies) Spread(ctx context.Context, namespace uint32, c Catalog) {
 	defer cancel()
 	req := &kvdv1.CatalogCopies{Catalogs: map[uint32]*kvdv1.Catalog{namespace: c.forReaders()}}
 	var calls sync.WaitGroup
-	for _, peer := range cs.cfg.Peers() {
+	for _, peer := range cs.cfg.Members.ConnectedPeers() {
 		calls.Go(func() { cs.call(ctx, peer, req) })
 	}
 	calls.Wait()
@@ -148,7 +158,7 @@ func (cs *Copies) Spread(ctx context.Context, namespace uint32, c Catalog) {
 
 // pull asks a random peer for newer copies.
 func (cs *Copies) pull(ctx context.Context, namespaces []uint32) {
-	peers := cs.cfg.Peers()
+	peers := cs.cfg.Members.ConnectedPeers()
 	if len(peers) == 0 || len(namespaces) == 0 {
 		return
 	}
@@ -163,7 +173,7 @@ func (cs *Copies) pull(ctx context.Context, namespaces []uint32) {
 
 // call exchanges copies with a peer. Later calls make up for a failure.
 func (cs *Copies) call(ctx context.Context, peer uint64, req *kvdv1.CatalogCopies) {
-	conn, err := cs.cfg.Dial(raft.NodeID(peer))
+	conn, err := cs.cfg.Dialer.ConnTo(raft.NodeID(peer))
 	if err != nil {
 		return
 	}
@@ -176,7 +186,9 @@ func (cs *Copies) call(ctx context.Context, peer uint64, req *kvdv1.CatalogCopie
 func (cs *Copies) save() error {
 	cs.mu.Lock()
 	before := len(cs.catalogs)
-	maps.DeleteFunc(cs.catalogs, func(namespace uint32, _ *kvdv1.Catalog) bool { return cs.cfg.Dropped(namespace) })
+	maps.DeleteFunc(cs.catalogs, func(namespace uint32, _ *kvdv1.Catalog) bool {
+		return cs.cfg.Namespaces.Dropped(namespace)
+	})
 	changed := cs.unsaved || len(cs.catalogs) < before
 	copies := &kvdv1.CatalogCopies{Catalogs: maps.Clone(cs.catalogs)}
 	cs.unsaved = false

@@ -25,9 +25,13 @@ type noArchive struct{}
 
 func (noArchive) OpenIndex(uint64) index.File { return nil }
 
+type onlyVoter struct{}
+
+func (onlyVoter) Voters(uint32) []uint64 { return []uint64{1} }
+
 // A refresh replaces a damaged index, but would wait forever for one that seems to be unavailable.
 func TestCorruptIndexIsDamaged(t *testing.T) {
-	alone := &router.Router{NodeID: 1, Voters: func(uint32) []uint64 { return []uint64{1} }}
+	alone := &router.Router{NodeID: 1, Shards: onlyVoter{}}
 	s := &Store{
 		Chunks:  chunks.NewReader(chunks.Config{Replicas: corruptRecords{}, Router: alone}),
 		Archive: noArchive{},

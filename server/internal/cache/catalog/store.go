@@ -23,7 +23,7 @@ const (
 	maxCatalogBytes = 1 << 20
 )
 
-// Records reads and writes the shards of this node. kv.Service implements it.
+// Records reads and writes the shards of this node. kv.Shards implements it.
 type Records interface {
 	ShardOf(key []byte) uint32
 	Leads(key []byte) bool

@@ -38,7 +38,7 @@ type exchange func(ctx context.Context, conn grpc.ClientConnInterface, progress 
 
 // call runs an exchange with another node, ends it if the node hangs, and records the node's health.
 func (r *Reader) call(ctx context.Context, node uint64, f exchange) error {
-	conn, err := r.cfg.Dial(raft.NodeID(node))
+	conn, err := r.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err == nil {
 		err = r.watch(ctx, node, func(ctx context.Context, progress func()) error { return f(ctx, conn, progress) })
 	}
@@ -87,7 +87,7 @@ func (r *Reader) watch(ctx context.Context, node uint64, f func(ctx context.Cont
 
 // hangs reports whether a node has been silent for much longer than the others.
 func (r *Reader) hangs(node uint64) bool {
-	silence, seen := r.cfg.SinceLastSeen(node)
+	silence, seen := r.cfg.Members.SinceLastSeen(node)
 	if !seen {
 		silence = maxStall
 	}
@@ -97,9 +97,9 @@ func (r *Reader) hangs(node uint64) bool {
 	// A full link can lose heartbeats while it delivers the data that fills it.
 	silence = min(silence, time.Since(r.links.active(node)))
 	var others []time.Duration
-	members, _ := r.cfg.Members()
+	members, _ := r.cfg.Members.Members()
 	for _, m := range members {
-		if other, seen := r.cfg.SinceLastSeen(m.GetNodeId()); seen && m.GetNodeId() != node {
+		if other, seen := r.cfg.Members.SinceLastSeen(m.GetNodeId()); seen && m.GetNodeId() != node {
 			others = append(others, other)
 		}
 	}

@@ -13,17 +13,24 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// newWatchingReader returns a Reader that has not heard node 2 for the given time, but hears node 3.
+// silentMember is a cluster in which node 2 has not been heard for some time, but node 3 has.
+type silentMember struct{ silence time.Duration }
+
+func (silentMember) Members() ([]*kvdv1.Member, uint64) {
+	return []*kvdv1.Member{{NodeId: 2}, {NodeId: 3}}, 0
+}
+
+func (silentMember) Node(uint64) *kvdv1.NodeRecord { return nil }
+
+func (m silentMember) SinceLastSeen(node uint64) (time.Duration, bool) {
+	if node == 2 {
+		return m.silence, true
+	}
+	return 0, true
+}
+
 func newWatchingReader(silence time.Duration) *Reader {
-	return NewReader(Config{
-		Members: func() ([]*kvdv1.Member, uint64) { return []*kvdv1.Member{{NodeId: 2}, {NodeId: 3}}, 0 },
-		SinceLastSeen: func(node uint64) (time.Duration, bool) {
-			if node == 2 {
-				return silence, true
-			}
-			return 0, true
-		},
-	})
+	return NewReader(Config{Members: silentMember{silence}})
 }
 
 func TestWaitForMemoryIsNotAStall(t *testing.T) {

@@ -14,23 +14,29 @@ package chunks
 
 import (
 	"cmp"
-	"context"
 	"log/slog"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"golang.org/x/sync/semaphore"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/nodehealth"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
-	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
-	"github.com/kvd-io/kvd/storage/piece"
 )
+
+// Members describes the cluster's nodes. membership.Manager implements it.
+type Members interface {
+	// Members returns the nodes that can own chunks, and the version of that list.
+	Members() ([]*kvdv1.Member, uint64)
+	// Node returns a node's entry in the registry, or nil.
+	Node(id uint64) *kvdv1.NodeRecord
+	// SinceLastSeen returns the time since a node's last heartbeat, or false if there was none.
+	SinceLastSeen(id uint64) (time.Duration, bool)
+}
 
 // Config configures a Reader. All fields except Providers, ReadBytes and Metrics are required.
 type Config struct {
@@ -38,22 +44,9 @@ type Config struct {
 	HashSeed uint64
 	Replicas Replicas
 	Router   *router.Router
-	// Maintain serves a request for Cache.Maintain on this node.
-	Maintain func(context.Context, *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
-
-	// Pieces holds this node's copies of pieces, and Locate finds the others.
-	Pieces     *piece.Store
-	Locate     func(context.Context, *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error)
-	Namespaces auth.Namespaces
-
-	// Members lists the cluster's nodes, and Dial connects to one.
-	Members func() ([]*kvdv1.Member, uint64)
-	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
-	// SinceLastSeen returns the time since a node's last heartbeat, or false if there was none.
-	SinceLastSeen func(node uint64) (time.Duration, bool)
-	Health        *nodehealth.Table
-	// Record returns a node's entry in the registry, or nil.
-	Record func(node uint64) *kvdv1.NodeRecord
+	Members  Members
+	Dialer   peer.Dialer
+	Health   *health.Table
 
 	// Providers lists the transports for one-sided READs, in order of preference.
 	Providers []rdma.Provider
@@ -70,7 +63,6 @@ type Reader struct {
 	links    *links
 	reading  *semaphore.Weighted // in bytes
 	lateness lateness
-	known    knownPieces
 	bytes    *prometheus.CounterVec
 }
 

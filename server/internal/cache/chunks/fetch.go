@@ -39,7 +39,7 @@ type Read struct {
 // has been used, has an Err, or is one for which this node is the best that works.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
-	_ = r.callOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
+	_ = r.CallOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
 		if node != r.cfg.NodeID {
 			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)
 		}
@@ -52,7 +52,7 @@ func (r *Reader) HasPredecessors(ns *kvdv1.NamespaceInfo) bool {
 }
 
 func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
-	joined := r.cfg.Record(node).GetJoinedUnixMs()
+	joined := r.cfg.Members.Node(node).GetJoinedUnixMs()
 	return joined != 0 && joined >= ns.GetCreatedUnixMs()
 }
 
@@ -137,7 +137,7 @@ type transfer struct {
 func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread []*Chunk, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // which releases the node's slots
-	req := newRequest(t.read.Namespace.GetId(), t.mode, batch)
+	req := NewRequest(t.read.Namespace.GetId(), t.mode, batch)
 	req.OneSided = l != nil
 	req.Revision = t.read.Revision
 	req.ReadAhead = t.read.ReadAhead
@@ -199,7 +199,7 @@ func (t *transfer) collect(
 	var size int64
 	for i, c := range answered {
 		if results[i].GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT {
-			size = min(size+int64(c.size()), t.reader.cfg.ReadBytes)
+			size = min(size+int64(c.Size()), t.reader.cfg.ReadBytes)
 		}
 	}
 	if size > 0 {
@@ -216,7 +216,7 @@ func (t *transfer) collect(
 		case kvdv1.FetchResponse_DELIVERY_UNSPECIFIED:
 			continue
 		case kvdv1.FetchResponse_DELIVERY_INLINE:
-			n := min(c.size(), len(inline))
+			n := min(c.Size(), len(inline))
 			t.accept(c, result, inlineTransport, copyOf(inline[:n]))
 			inline = inline[n:]
 		case kvdv1.FetchResponse_DELIVERY_SLOT:
@@ -273,7 +273,7 @@ func (t *transfer) readSlot(ctx context.Context, l *link, c *Chunk, result *kvdv
 	if l == nil || ctx.Err() != nil {
 		return
 	}
-	data := protoalias.Buffers.Get(c.size())
+	data := protoalias.Buffers.Get(c.Size())
 	read := rdma.Read{Region: rdma.RegionID(result.GetRegion()), Offset: result.GetOffset(), Dst: *data}
 	if err := l.read(ctx, read); err != nil {
 		protoalias.Buffers.Put(data)
@@ -286,7 +286,7 @@ func (t *transfer) readSlot(ctx context.Context, l *link, c *Chunk, result *kvdv
 func (t *transfer) accept(c *Chunk, result *kvdv1.FetchResponse_Result, transport string, data *[]byte) {
 	t.progress()
 	t.reader.bytes.WithLabelValues(t.read.Namespace.GetName(), transport).Add(float64(len(*data)))
-	if len(*data) != c.size() || layout.ValueSum(*data) != result.GetChecksum() {
+	if len(*data) != c.Size() || layout.ValueSum(*data) != result.GetChecksum() {
 		protoalias.Buffers.Put(data)
 		return
 	}

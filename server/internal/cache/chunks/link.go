@@ -153,7 +153,7 @@ func (ls *links) run(key linkKey, namespace string, l *link) {
 // open opens a session that lasts until ctx is done, and connects with the first transport that works.
 // It calls endSession if the node ends the session.
 func (ls *links) open(ctx context.Context, endSession func(), node uint64, namespace string, l *link) error {
-	conn, err := ls.cfg.Dial(raft.NodeID(node))
+	conn, err := ls.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return err
 	}

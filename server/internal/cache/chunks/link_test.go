@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/tcp"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 // A firewall that drops packets makes every attempt to connect time out.
@@ -22,10 +23,10 @@ func TestReadsWaitOnceForLinkThatNeverOpens(t *testing.T) {
 		ls := newLinks(&Config{
 			Providers: []rdma.Provider{tcp.Provider{}},
 			Logger:    slog.New(slog.DiscardHandler),
-			Dial: func(raft.NodeID) (grpc.ClientConnInterface, error) {
+			Dialer: peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) {
 				time.Sleep(connectTimeout)
 				return nil, errors.New("timed out")
-			},
+			}),
 		})
 		var waited time.Duration
 		for range 60 {

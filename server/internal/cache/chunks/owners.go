@@ -2,9 +2,7 @@ package chunks
 
 import (
 	"context"
-	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/internal/failover"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -40,7 +37,7 @@ func (n Node) score(placement layout.KeyHash) float64 { return placement.Score(n
 
 // Nodes returns the current members.
 func (r *Reader) Nodes() []Node {
-	members, _ := r.cfg.Members()
+	members, _ := r.cfg.Members.Members()
 	nodes := make([]Node, len(members))
 	for i, m := range members {
 		nodes[i] = Node{
@@ -65,7 +62,8 @@ type Chunk struct {
 	Used bool
 }
 
-func (c *Chunk) size() int {
+// Size returns the length of the chunk in bytes.
+func (c *Chunk) Size() int {
 	if c.Upload.InPieces() {
 		return int(c.Object.Size)
 	}
@@ -93,10 +91,10 @@ func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
 	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
 }
 
-// callOwners passes some chunks to attempt, which sets their outcomes, together with their owners or,
+// CallOwners passes some chunks to attempt, which sets their outcomes, together with their owners or,
 // if those fail, the next best nodes. It does not wait out an outage of the origin. It returns an
 // error only if ctx is done.
-func (r *Reader) callOwners(
+func (r *Reader) CallOwners(
 	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
 ) error {
 	placements := make(map[*Chunk]layout.KeyHash, len(chunks))
@@ -140,7 +138,8 @@ func byNode(chunks []*Chunk, attempt func(node uint64, batch []*Chunk)) {
 	}
 }
 
-func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
+// NewRequest returns a request for some whole chunks of a namespace.
+func NewRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk) *kvdv1.FetchRequest {
 	req := &kvdv1.FetchRequest{NamespaceId: namespace, Mode: mode}
 	for _, c := range chunks {
 		wanted := &kvdv1.FetchRequest_Chunk{
@@ -157,65 +156,10 @@ func newRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 	return req
 }
 
-// Maintain has the owners warm or locate a batch of chunks, and sets their outcomes. It returns an
-// error only if ctx is done. The revision may be empty; see kvdv1.FetchRequest.
-func (r *Reader) Maintain(
-	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, chunks []*Chunk,
-) error {
-	return r.callOwners(ctx, namespace, chunks, func(node uint64, owned []*Chunk) {
-		req := newRequest(namespace, mode, owned)
-		req.Revision = revision
-		resp, err := r.maintainAt(ctx, node, req)
-		results := resp.GetResults()
-		if err == nil && len(results) != len(owned) {
-			err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
-		}
-		for i, c := range owned {
-			c.Err = err
-			if err == nil {
-				c.Tier = results[i].GetTier()
-				c.Err = rpcerr.FromItem(results[i].GetError())
-			}
-		}
-	})
-}
-
-// IsCached reports whether the owners have all chunks of an object.
-func (r *Reader) IsCached(ctx context.Context, namespace uint32, o origin.Object) bool {
-	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
-	for first := int64(0); first < count; first += layout.MaxCacheBatch {
-		batch := make([]*Chunk, min(count-first, layout.MaxCacheBatch))
-		for i := range batch {
-			batch[i] = &Chunk{Object: o, Index: first + int64(i)}
-		}
-		err := r.Maintain(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
-		isMissing := func(c *Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
-		if err != nil || slices.ContainsFunc(batch, isMissing) {
-			return false
-		}
-	}
-	return true
-}
-
-// Drop removes a batch of chunks from all nodes, since any may have cached one. It skips nodes that
-// fail, where newer data eventually replaces them.
-func (r *Reader) Drop(ctx context.Context, namespace uint32, chunks []*Chunk) {
-	req := newRequest(namespace, kvdv1.FetchRequest_MODE_DROP, chunks)
-	var wg sync.WaitGroup
-	for _, n := range r.Nodes() {
-		if n.Health() != nodehealth.Failed {
-			wg.Go(func() { _, _ = r.maintainAt(ctx, n.ID, req) })
-		}
-	}
-	wg.Wait()
-}
-
-func (r *Reader) maintainAt(
+// MaintainAt sends a request for Cache.Maintain to another node.
+func (r *Reader) MaintainAt(
 	ctx context.Context, node uint64, req *kvdv1.FetchRequest,
 ) (resp *kvdv1.FetchResponse, err error) {
-	if node == r.cfg.NodeID {
-		return r.cfg.Maintain(ctx, req)
-	}
 	err = r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error {
 		stream, err := kvdv1.NewCacheClient(conn).Maintain(ctx, req)
 		if err == nil {

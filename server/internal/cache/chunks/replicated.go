@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
-// Replicas reads this node's replicas. kv.Service implements it.
+// Replicas reads this node's replicas. kv.Shards implements it.
 type Replicas interface {
 	ShardOf(key []byte) uint32
 	ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.GetResponse, error)

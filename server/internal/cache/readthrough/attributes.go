@@ -117,7 +117,7 @@ func (r attributesRecord) chunk(index int64, size int) *chunk {
 
 func (r attributesRecord) load(ctx context.Context) (attributes string, ok bool) {
 	head := r.chunk(0, layout.AttributesHeadSize)
-	r.tiers.readCached(ctx, []*chunk{head}, &reply{})
+	r.tiers.readLocal(ctx, []*chunk{head}, &reply{})
 	if head.inline == nil {
 		return "", false
 	}
@@ -126,7 +126,7 @@ func (r attributesRecord) load(ctx context.Context) (attributes string, ok bool)
 		return string(start), true
 	}
 	whole := r.chunk(1, length)
-	r.tiers.readCached(ctx, []*chunk{whole}, &reply{})
+	r.tiers.readLocal(ctx, []*chunk{whole}, &reply{})
 	if whole.inline == nil {
 		return "", false
 	}

@@ -135,7 +135,7 @@ func (st *store) describeExclusively(
 		length: layout.DescriptionSize,
 	}
 	id := st.lookupID(key.GetKey(), invalidations)
-	st.readCached(ctx, []*chunk{c}, &reply{})
+	st.readLocal(ctx, []*chunk{c}, &reply{})
 	var cached layout.Description
 	if c.answered() {
 		cached = layout.DecodeDescription((*[layout.DescriptionSize]byte)(*c.inline))
@@ -178,7 +178,7 @@ func (st *store) isUnreadable(ctx context.Context, key *kvdv1.DescribeRequest_Ke
 		return false
 	}
 	o := origin.Object{Key: string(key.GetKey()), Size: d.Size, Version: d.Version}
-	return d.Version != "" && !st.cluster.IsCached(ctx, st.namespace, o)
+	return d.Version != "" && !st.isCachedAtOwners(ctx, o)
 }
 
 // lookUp makes one request to the origin. If read is set, that also fetches the object's first chunk.

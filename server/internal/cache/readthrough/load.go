@@ -25,12 +25,13 @@ type demand interface {
 }
 
 type readDemand struct {
-	store *store
+	store   *store
+	backing backingStore
 	*reply
 }
 
 func (d readDemand) cached(ctx context.Context, c *chunk) bool {
-	d.store.readCached(ctx, []*chunk{c}, d.reply)
+	d.backing.readLocal(ctx, []*chunk{c}, d.reply)
 	return c.answered()
 }
 
@@ -86,10 +87,6 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 // load answers for chunks that were not in the cache, as their owner, and calls done for each,
 // concurrently. Neighbors share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk)) {
-	if len(chunks) > 0 && chunks[0].written() {
-		st.loadWritten(ctx, chunks, d, done)
-		return
-	}
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		for _, neighbors := range splitRuns(st.askPredecessors(ctx, chunks, finish)) {
 			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })

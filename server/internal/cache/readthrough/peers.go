@@ -128,7 +128,7 @@ func (st *store) loadCopies(ctx context.Context, wanted []*chunk, asRelay bool, 
 				owned = append(owned, r.wanted[request])
 			}
 		}
-		st.load(ctx, owned, d, done)
+		d.backing.load(ctx, owned, d, done)
 	}
 	l := loader{flights: &st.copies, fill: fill, keep: func(context.Context, *chunk, blocks) {}}
 	if asRelay {

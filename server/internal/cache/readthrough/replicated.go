@@ -16,7 +16,7 @@ type Replicas interface {
 }
 
 // fetchReplicated serves a request with MODE_READ_REPLICATED.
-func (s *Service) fetchReplicated(
+func (s *Server) fetchReplicated(
 	stream kvdv1.Cache_FetchServer, ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, r *reply,
 ) error {
 	ctx := stream.Context()
@@ -46,7 +46,7 @@ func (s *Service) fetchReplicated(
 
 // stageReplicated reads a chunk from the value log straight into a slot, if the client wants all of it.
 // A client that finds it damaged gets it from the replica, which then notices the damage.
-func (s *Service) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, c *chunk, r *reply) bool {
+func (s *Server) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, c *chunk, r *reply) bool {
 	if c.length < c.size {
 		return false // the value log has no block checksums
 	}
@@ -54,7 +54,7 @@ func (s *Service) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, 
 	if slot == nil {
 		return false
 	}
-	hash, ok := s.cfg.Replicas.StageChunk(ctx, ns, key, slot.data)
+	hash, ok := s.replicas.StageChunk(ctx, ns, key, slot.data)
 	if !ok {
 		slot.release()
 		return false
@@ -67,7 +67,7 @@ func (s *Service) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, 
 
 // readReplicated reads and verifies a chunk of the node's replica, however stale, because chunks
 // never change. Only the leader can confirm that one is missing.
-func (s *Service) readReplicated(ctx context.Context, namespace uint32, key []byte, c *chunk, r *reply) error {
+func (s *Server) readReplicated(ctx context.Context, namespace uint32, key []byte, c *chunk, r *reply) error {
 	req := &kvdv1.GetRequest{
 		NamespaceId: namespace,
 		Key:         key,
@@ -77,10 +77,10 @@ func (s *Service) readReplicated(ctx context.Context, namespace uint32, key []by
 	if !r.oneSided {
 		req.Range = &kvdv1.ByteRange{Offset: uint32(c.skip), Length: uint32(c.length)}
 	}
-	resp, err := s.cfg.Replicas.Get(ctx, auth.FromContext(ctx), req)
+	resp, err := s.replicas.Get(ctx, auth.FromContext(ctx), req)
 	if err == nil && !resp.GetFound() {
 		req.Consistency = kvdv1.Consistency_CONSISTENCY_LINEARIZABLE
-		resp, err = s.cfg.Replicas.Get(ctx, auth.FromContext(ctx), req)
+		resp, err = s.replicas.Get(ctx, auth.FromContext(ctx), req)
 	}
 	if err != nil {
 		return err

@@ -57,7 +57,6 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // maxOriginRequests limits the goroutines of one request.
@@ -69,6 +68,11 @@ const (
 	defaultReserveBytes = 32 << 20
 )
 
+// Members lists the cluster's nodes. membership.Manager implements it.
+type Members interface {
+	Members() ([]*kvdv1.Member, uint64)
+}
+
 // Config configures a Service.
 type Config struct {
 	NodeID     uint64
@@ -76,12 +80,10 @@ type Config struct {
 	Stores     []origin.Store
 	Namespaces auth.Namespaces
 	Catalogs   *catalog.Store
-	Replicas   Replicas
 	Arena      *arena.Arena
 	Disk       *diskcache.Cache // may be nil if the node has no stores
-	Pieces     *piece.Store
 	Chunks     *chunks.Reader
-	Members    func() ([]*kvdv1.Member, uint64)
+	Members    Members
 	Limiter    *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
@@ -93,7 +95,7 @@ type Config struct {
 	Metrics        prometheus.Registerer
 }
 
-// Service implements kvdv1.CacheServer.
+// Service caches the objects of origins on this node. [Server] offers it to clients.
 type Service struct {
 	kvdv1.UnimplementedCacheServer
 	cfg          Config
@@ -158,7 +160,8 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
 		}
 		st.tagged.catalogs = s.cfg.Catalogs
-		st.pieces = s.cfg.Pieces
+		st.nodeID = s.cfg.NodeID
+		st.limiter = s.cfg.Limiter
 		st.info = ns
 		st.hasPredecessors = s.cfg.Chunks.HasPredecessors(ns)
 		st.reserve = &s.reserve
@@ -252,7 +255,7 @@ func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 
 // applyQuota limits a namespace's disk tier to this node's share of its storage quota.
 func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
-	members, _ := s.cfg.Members()
+	members, _ := s.cfg.Members.Members()
 	var own, total float64
 	for _, m := range members {
 		total += float64(m.GetCacheWeight())

@@ -8,22 +8,23 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
-	"github.com/kvd-io/kvd/storage/piece"
 )
 
 // store holds the chunks that this node caches for one namespace.
 type store struct {
+	nodeID    uint64
 	namespace uint32
 	scope     layout.CacheScope
 	source    *meteredOrigin
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
-	pieces    *piece.Store
+	limiter   *admission.Limiter
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena
 	backfill  *backfill  // shared by the node's stores
@@ -54,7 +55,7 @@ type store struct {
 // object's bytes under another object's key. It returns false if the request is invalid.
 func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) > 0 {
-		return st.identifyWritten(c, wanted)
+		return false // The chunk belongs to a piece, not to an origin object.
 	}
 	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}
 	c.index = wanted.GetIndex()
@@ -72,23 +73,19 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 	if _, ok := st.memory.Lookup(c.key[:]); ok {
 		return kvdv1.Tier_TIER_MEMORY
 	}
-	if st.disk.Contains(st.diskKey(c)) || (c.written() && st.pieces.Has(st.pieceChunk(c))) {
+	if st.disk.Contains(st.diskKey(c)) {
 		return kvdv1.Tier_TIER_DISK
 	}
 	return kvdv1.Tier_TIER_ORIGIN
 }
 
-// readCached answers for the chunks that are in memory or on disk.
-func (st *store) readCached(ctx context.Context, chunks []*chunk, r *reply) {
+// readLocal answers for the chunks that are in memory or on disk.
+func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
 	var staged []stagedRead
 	var reads []func()
 	for _, c := range chunks {
 		if st.readMemory(c, r) {
 			c.result.Tier = kvdv1.Tier_TIER_MEMORY
-			continue
-		}
-		if c.written() {
-			reads = append(reads, func() { st.readHeld(ctx, c, r) })
 			continue
 		}
 		key := st.diskKey(c)

@@ -45,7 +45,7 @@ func TestSlotOutlivesAbandonedDiskRead(t *testing.T) {
 		c.key = layout.MakeCacheKey(layout.ValueID{1}, 0)
 		require.NoError(t, disk.Store(t.Context(), st.diskKey(c), data))
 
-		st.readCached(t.Context(), []*chunk{c}, &reply{memory: memory, oneSided: true, held: &heldSlots{}})
+		st.readLocal(t.Context(), []*chunk{c}, &reply{memory: memory, oneSided: true, held: &heldSlots{}})
 		early := memory.NewSlot(staging)
 		close(thawed)
 		synctest.Wait()

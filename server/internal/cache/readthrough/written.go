@@ -8,15 +8,59 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/storage/diskcache"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// A written chunk is a cached chunk whose origin is the holders of its piece. It is cached only as a local
-// copy, so checkpoints never displace a dataset.
+// Pieces reads the large values of writable namespaces. holder.Reader implements it.
+type Pieces interface {
+	// Copy gives access to a written chunk in this node's own copy of its piece, which may not exist.
+	Copy(namespace uint32, c *chunks.Chunk) Copy
+	// FromHolders reads written chunks from the holders of their pieces. Afterwards, each chunk has
+	// been used or has a status error.
+	FromHolders(context.Context, chunks.Read)
+}
 
-// identifyWritten is identify for a chunk that is in a piece. A wrong size or index finds no chunk.
-func (st *store) identifyWritten(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
+// A Copy is one written chunk on this node's drives.
+type Copy interface {
+	// Exists reports whether this node has the chunk. It does no I/O.
+	Exists() bool
+	// BufferSize returns the size of the buffer that Read needs for n bytes at offset off.
+	BufferSize(off, n int) int
+	// Read reads and verifies the blocks that cover n bytes at offset off. found is false if this node
+	// has no intact copy. An error means that the node may have one, but cannot read it now.
+	Read(ctx context.Context, off, n int, buf Buffer) (e diskcache.Extent, found bool, err error)
+	// MarkRead records that a client has read the chunk, and WasRead reports whether one has.
+	MarkRead()
+	WasRead() bool
+}
+
+// A Buffer is reference-counted memory. A drive that hangs may write to it after the read has given
+// up, so the read retains it for as long as that is possible.
+type Buffer interface {
+	Bytes() []byte
+	Retain()
+	Release()
+}
+
+// sharedBuffer implements Buffer.
+type sharedBuffer struct{ buf *buffer }
+
+func (b sharedBuffer) Bytes() []byte { return b.buf.data }
+func (b sharedBuffer) Retain()       { b.buf.retain() }
+func (b sharedBuffer) Release()      { b.buf.release() }
+
+// writtenChunks implements backingStore for the chunks that are in pieces. They are cached only as
+// local copies, so a checkpoint never displaces a dataset.
+type writtenChunks struct {
+	store  *store
+	pieces Pieces
+}
+
+func (c *chunk) written() bool { return c.upload.InPieces() }
+
+// identify can trust the size and index in the request, because wrong ones find no chunk in any piece.
+func (w writtenChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
 	}
@@ -24,81 +68,89 @@ func (st *store) identifyWritten(c *chunk, wanted *kvdv1.FetchRequest_Chunk) boo
 	c.index = wanted.GetIndex()
 	c.size = int(wanted.GetSize())
 	c.key = layout.MakeCacheKey(c.upload, c.index)
-	return c.written() && c.index >= 0 && st.info.GetWritable()
+	return c.written() && c.index >= 0 && w.store.info.GetWritable()
 }
 
-func (c *chunk) written() bool { return c.upload.InPieces() }
-
-func (st *store) pieceChunk(c *chunk) piece.Chunk {
-	return piece.Chunk{Namespace: st.namespace, Upload: c.upload, Index: c.index, Size: c.size}
+func (w writtenChunks) copyOf(c *chunk) Copy {
+	return w.pieces.Copy(w.store.namespace, c.peerRequest())
 }
 
-// pieceBuffer implements piece.Buffer.
-type pieceBuffer struct{ buf *buffer }
+func (w writtenChunks) locate(c *chunk) kvdv1.Tier {
+	tier := w.store.locate(c)
+	if tier == kvdv1.Tier_TIER_ORIGIN && w.copyOf(c).Exists() {
+		return kvdv1.Tier_TIER_DISK
+	}
+	return tier
+}
 
-func (b pieceBuffer) Bytes() []byte { return b.buf.data }
-func (b pieceBuffer) Retain()       { b.buf.retain() }
-func (b pieceBuffer) Release()      { b.buf.release() }
+func (w writtenChunks) readLocal(ctx context.Context, wanted []*chunk, r *reply) {
+	var onDisk []*chunk
+	for _, c := range wanted {
+		if w.store.readMemory(c, r) {
+			c.result.Tier = kvdv1.Tier_TIER_MEMORY
+		} else {
+			onDisk = append(onDisk, c)
+		}
+	}
+	parallel(onDisk, maxDiskReads, func(c *chunk) { w.readCopy(ctx, c, r) })
+}
 
-// readHeld answers for a written chunk if the node has a copy of its piece.
-func (st *store) readHeld(ctx context.Context, c *chunk, r *reply) {
-	if c.heldTried {
+// readCopy answers for a written chunk if the node has a copy of its piece.
+func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
+	if c.copyTried {
 		return
 	}
-	c.heldTried = true
-	if !r.cachedOnly || !r.peer { // another holder can answer instead
+	c.copyTried = true
+	if !r.cachedOnly || !r.peer { // If this drive is slow, another holder can answer instead.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, chunks.OwnCopyTimeout)
 		defer cancel()
 	}
-	// Most checkpoints are read once or never, and filling memory costs more than reading the drive.
-	wanted := st.pieceChunk(c)
-	keep := !r.peer && st.pieces.WasRead(wanted) && st.memory.HasSpareMemory()
+	// Most checkpoints are read once or never, and filling memory costs more than reading the drive,
+	// so a chunk enters memory only on its second read.
+	own := w.copyOf(c)
+	keep := !r.peer && own.WasRead() && w.store.memory.HasSpareMemory()
 	off, n := c.skip, c.length
 	if keep {
 		off, n = 0, c.size
 	}
 	var buf *buffer
-	if st.pieces.Has(wanted) {
-		buf = r.newSlot(wanted.BufferSize(off, n))
+	if own.Exists() {
+		buf = r.newSlot(own.BufferSize(off, n))
 	}
 	if buf == nil {
-		buf = newHeapBuffer(wanted.BufferSize(off, n))
+		buf = newHeapBuffer(own.BufferSize(off, n))
 	}
-	found, err := st.pieces.Read(ctx, wanted, off, n, pieceBuffer{buf})
-	if err != nil {
+	e, found, err := own.Read(ctx, off, n, sharedBuffer{buf})
+	if !found {
 		buf.release()
-		if r.cachedOnly && !piece.Lacks(err) { // a denial could make the value count as lost
+		// If a holder merely declined the chunk, the caller could conclude that the value is lost.
+		if err != nil && r.cachedOnly {
 			c.fail(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "%v", err))
 		}
 		return
 	}
-	b := blocks{
-		buf:       buf,
-		at:        found.Offset,
-		start:     found.Start,
-		length:    found.Length,
-		checksum:  found.Checksum,
-		blockSums: found.BlockSums,
-	}
+	b := blocks{buf: buf, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums}
+	// A sequential reader asks for a chunk in several ranges. Only the last one counts as a read.
+	reachesEnd := c.skip+c.length == c.size
 	if keep {
-		st.admitCopy(c, b)
-	} else if !r.peer && c.skip+c.length == c.size { // only one part of a sequential read ends the chunk
-		st.pieces.MarkRead(wanted)
+		w.store.admitCopy(c, b)
+	} else if !r.peer && reachesEnd {
+		own.MarkRead()
 	}
 	c.result.Tier = kvdv1.Tier_TIER_DISK
 	r.deliver(c, b)
 }
 
-// loadWritten is load for written chunks.
-func (st *store) loadWritten(ctx context.Context, wanted []*chunk, d demand, done func(*chunk)) {
+func (w writtenChunks) load(ctx context.Context, wanted []*chunk, d demand, done func(*chunk)) {
+	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
 		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.reserve.serve(c, finish) })
 		if len(wanted) == 0 {
 			return
 		}
 		r := st.newPeerRead(wanted, finish)
-		st.cluster.FromHolders(ctx, r.Read)
+		w.pieces.FromHolders(ctx, r.Read)
 		for _, request := range r.Chunks {
 			if !request.Used {
 				finish(r.wanted[request], blocks{}, request.Err)

@@ -42,6 +42,7 @@ func requests(batch []*chunk) []*chunks.Chunk {
 // fleet divides the chunks of a job into requests to the nodes. It is safe for concurrent use.
 type fleet struct {
 	reader    *chunks.Reader
+	cache     Cache
 	namespace uint32
 	revision  string
 
@@ -50,7 +51,7 @@ type fleet struct {
 
 // newFleet returns the fleet of a run that has opened its revision.
 func (s *Service) newFleet(r *run) *fleet {
-	return &fleet{reader: s.cfg.Chunks, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
+	return &fleet{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
 }
 
 func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.reader.Nodes()), 1) }
@@ -147,7 +148,7 @@ func (f *fleet) sendToOwners(
 func (f *fleet) dropEverywhere(ctx context.Context, view index.View) error {
 	var b batch
 	flush := func() {
-		f.reader.Drop(ctx, f.namespace, requests(b.chunks))
+		f.cache.DropEverywhere(ctx, f.namespace, requests(b.chunks))
 		b = batch{}
 	}
 	for c, err := range chunksOf(ctx, view) {

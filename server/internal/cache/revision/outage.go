@@ -28,7 +28,7 @@ func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunk
 	fetches := f.fetches.Load()
 	delays := backoff.Backoff{Min: time.Second, Max: 10 * time.Second}
 	for rounds := 0; rounds < maxRounds; {
-		if err := f.reader.Maintain(ctx, f.namespace, f.revision, mode, requests(chunks)); err != nil {
+		if err := f.cache.MaintainAtOwners(ctx, f.namespace, f.revision, mode, requests(chunks)); err != nil {
 			return err
 		}
 		for _, c := range chunks {

@@ -49,9 +49,13 @@ const (
 	tagTimeout = 4 * time.Second
 )
 
-// Cache gives access to origins. readthrough.Service implements it.
+// Cache gives access to origins and to the chunks that the nodes cache. readthrough.Service implements it.
 type Cache interface {
 	Origin(ns *kvdv1.NamespaceInfo) (readthrough.Origin, error)
+	MaintainAtOwners(
+		ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
+	) error
+	DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk)
 }
 
 // State is where the cluster saves its catalogs, if anywhere. state.Service implements it.

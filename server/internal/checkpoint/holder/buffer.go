@@ -39,7 +39,7 @@ func (s *Service) Prefault(namespaces []*kvdv1.NamespaceInfo) {
 		}
 	}
 	if newest != nil {
-		s.cfg.KeepStaging(newest)
+		s.cfg.Cache.Open(newest)
 		size := s.buffer.fromWriters.limit + s.buffer.fromHolders.limit
 		s.cfg.Arena.OpenNamespace(newest.GetId()).PrepareSlots(int(min(size, maxPrefault)))
 	}

@@ -40,6 +40,24 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
+// A Reporter tells the leader of a shard which copies this node has. pieces.Client implements it.
+type Reporter interface {
+	// Report returns those of the reported copies that this node may delete.
+	Report(context.Context, *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error)
+}
+
+// Cache owns the staging memory of namespaces. readthrough.Service implements it.
+type Cache interface {
+	// Open keeps the arena from freeing a namespace's staging memory between checkpoints.
+	Open(*kvdv1.NamespaceInfo)
+}
+
+// Sessions reads the memory that clients on this host have lent. session.Manager implements it.
+type Sessions interface {
+	// ReadLent fills dst from the memory that one of the caller's sessions has lent.
+	ReadLent(ctx context.Context, session, dst []byte, offset uint64) error
+}
+
 // Config configures a Service. All fields except BufferBytes and Metrics are required.
 type Config struct {
 	NodeID     uint64
@@ -50,12 +68,11 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// BufferBytes limits the write buffer. The default is half of the arena's staging memory.
 	BufferBytes uint64
-	// KeepStaging keeps the arena from freeing a namespace's staging memory between checkpoints.
-	KeepStaging func(*kvdv1.NamespaceInfo)
-	// ReadLent fills dst from the memory that one of the caller's sessions has lent.
-	ReadLent func(ctx context.Context, session, dst []byte, offset uint64) error
-	// Report sends Pieces.Report to the leader of a shard.
-	Report func(context.Context, *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error)
+
+	Reader    *Reader
+	Directory Reporter
+	Cache     Cache
+	Sessions  Sessions
 
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
@@ -173,7 +190,7 @@ func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	s.cfg.KeepStaging(ns)
+	s.cfg.Cache.Open(ns)
 	p := req.GetAssignment().GetPiece()
 	c := &openCopy{id: id, piece: p, owner: req.GetOwner()}
 	if !c.isFirst() {

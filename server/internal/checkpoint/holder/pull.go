@@ -81,7 +81,7 @@ func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id pie
 	for i := range b.Chunks() {
 		read.Chunks = append(read.Chunks, chunks.WrittenChunk(id.Upload, b.First+int64(i), len(b.Data(i))))
 	}
-	s.cfg.Chunks.FromHolders(ctx, read)
+	s.cfg.Reader.FromHolders(ctx, read)
 	for _, c := range read.Chunks {
 		if !c.Used {
 			return c.Err

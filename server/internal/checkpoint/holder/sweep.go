@@ -43,7 +43,7 @@ func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) erro
 		reported := &kvdv1.ReportCopiesRequest_Copy{UploadId: id.Upload[:], FirstChunk: id.First, Id: id.Copy}
 		req.Copies = append(req.Copies, reported)
 	}
-	resp, err := s.cfg.Report(ctx, req)
+	resp, err := s.cfg.Directory.Report(ctx, req)
 	for _, id := range ids {
 		if slices.Contains(resp.GetReleased(), id.Copy) {
 			s.close(id)

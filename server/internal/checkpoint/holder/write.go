@@ -47,7 +47,7 @@ func (s *Service) WriteLent(
 	read := func(_ *delivery, b *buffer) (string, error) {
 		offset := req.GetOffset()
 		for i := range b.Chunks() {
-			if err := s.cfg.ReadLent(ctx, req.GetSessionId(), b.Data(i), offset); err != nil {
+			if err := s.cfg.Sessions.ReadLent(ctx, req.GetSessionId(), b.Data(i), offset); err != nil {
 				return "", err
 			}
 			offset += uint64(len(b.Data(i)))

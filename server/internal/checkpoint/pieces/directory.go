@@ -1,14 +1,21 @@
 package pieces
 
 import (
+	"cmp"
 	"context"
+	"log/slog"
+	"maps"
 	"slices"
-	"time"
+	"sync"
+	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/chaos"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
-	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -16,45 +23,181 @@ import (
 const (
 	// maxLocated limits the pieces in a response to Locate.
 	maxLocated = 1024
-	// reportTimeout is short, because a node reports to one shard after another and soon does so again.
-	reportTimeout = 2 * time.Second
 )
 
-// A Directory lets any node consult the records of pieces. Errors are status errors.
+// Replicas provides access to the node's shard replicas. replica.Manager implements it.
+type Replicas interface {
+	// Get returns nil if the node has no replica of the shard.
+	Get(shard uint32) *replica.Replica
+	All() []*replica.Replica
+}
+
+// Shards orders reads after writes. kv.Shards implements it.
+type Shards interface {
+	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
+	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
+}
+
+// Registry lists the cluster's nodes. membership.Manager implements it.
+type Registry interface {
+	// Nodes returns all nodes, including removed ones, and a number that changes with them.
+	Nodes() ([]*kvdv1.NodeRecord, uint64)
+}
+
+// DirectoryConfig configures a Directory. All fields are required.
+type DirectoryConfig struct {
+	// Copies is how many synced copies a piece needs, if the cluster has that many nodes.
+	Copies int
+
+	Replicas Replicas
+	Shards   Shards
+	Registry Registry
+	Health   *health.Table
+
+	Life   *lifecycle.State
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// A Directory knows the state of the pieces in the shards that a node leads: whether each is open,
+// dirty or uploaded, and which of its copies can be read or will stay. No other component judges a
+// piece. It is safe for concurrent use.
 type Directory struct {
-	Router *router.Router
-	Local  kvdv1.PiecesServer // this node's Keeper
+	cfg     DirectoryConfig
+	members atomic.Pointer[members]
+
+	mu       sync.Mutex
+	leading  map[uint32]*leader  // by shard
+	monitors map[uint32]*Monitor // by namespace ID
 }
 
-// Locate sends Pieces.Locate to the leader of the upload's shard, or to any replica if it allows that.
-func (d *Directory) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
-	id, err := parsePieceID(req)
-	if err != nil {
-		return nil, err
+// NewDirectory returns a Directory.
+func NewDirectory(cfg DirectoryConfig) *Directory {
+	return &Directory{cfg: cfg, leading: map[uint32]*leader{}, monitors: map[uint32]*Monitor{}}
+}
+
+// view returns what the Directory now knows about the cluster's nodes.
+func (d *Directory) view() view {
+	records, version := d.cfg.Registry.Nodes()
+	m := d.members.Load()
+	if m == nil || m.version != version {
+		m = newMembers(records, version)
+		d.members.Store(m)
 	}
-	route := router.Route{Shard: id.upload.Shard()}
-	return router.Call(ctx, d.Router, route, kvdv1.Pieces_Locate_FullMethodName, req, d.Local.Locate)
+	return view{
+		members:  m,
+		health:   d.cfg.Health.HolderStates(d.cfg.Clock.Now()),
+		required: min(d.cfg.Copies, max(m.staying, 1)),
+	}
 }
 
-// Report sends Pieces.Report to the leader of the request's shard.
-func (d *Directory) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
-	route := router.Route{Shard: req.GetShard(), Timeout: reportTimeout}
-	return router.Call(ctx, d.Router, route, kvdv1.Pieces_Report_FullMethodName, req, d.Local.Report)
+// leaderOf returns the state of a shard that this node serves as leader, or a status error.
+func (d *Directory) leaderOf(shard uint32) (*leader, error) {
+	r := d.cfg.Replicas.Get(shard)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if r == nil {
+		delete(d.leading, shard)
+		return nil, rpcerr.NoReplica(shard)
+	}
+	term := r.ServedTerm()
+	if term == 0 {
+		delete(d.leading, shard)
+		return nil, notServing(r)
+	}
+	l := d.leading[shard]
+	if l == nil || l.replica != r || l.term != term {
+		l = newLeader(&d.cfg, r, term)
+		d.leading[shard] = l
+	}
+	return l, nil
 }
 
-// Locate implements kvdv1.PiecesServer.
-func (k *Keeper) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
+// leaders returns the shards with pieces that this node leads, in order.
+func (d *Directory) leaders() (leaders []*leader) {
+	for _, r := range d.cfg.Replicas.All() {
+		if len(r.CopiesByNode()) == 0 {
+			continue
+		}
+		if l, err := d.leaderOf(r.Number); err == nil {
+			leaders = append(leaders, l)
+		}
+	}
+	slices.SortFunc(leaders, func(a, b *leader) int { return cmp.Compare(a.replica.Number, b.replica.Number) })
+	return leaders
+}
+
+// notServing returns the error of a replica that does not serve as leader.
+func notServing(r *replica.Replica) error {
+	if r.Raft.Status().Leading {
+		return rpcerr.FromRaft(raft.ErrNotReady, r.Number, r.Raft)
+	}
+	return rpcerr.NotLeader(r.Number, r.Raft)
+}
+
+// Unavailable reports whether no node that answers has a synced copy of a piece whose shard this node
+// leads. It does not block, and notices a node's failure within seconds.
+func (d *Directory) Unavailable(p *kvdv1.Piece) bool { return d.view().condition(p) >= Unreachable }
+
+// Monitor returns a Monitor for the pieces of a namespace, which lasts for one term of r, the leader
+// of the namespace's shard. The caller must call its Run method.
+func (d *Directory) Monitor(r *replica.Replica, term uint64, ns *kvdv1.NamespaceInfo) *Monitor {
+	m := NewMonitor(MonitorConfig{
+		Namespace: ns.GetId(),
+		Shard:     r.Shard,
+		Cluster:   monitoredShard{directory: d, replica: r, term: term, namespace: ns.GetId()},
+		Logger:    d.cfg.Logger.With("namespace", ns.GetName()),
+	})
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	maps.DeleteFunc(d.monitors, func(_ uint32, old *Monitor) bool { return old.hasStopped() })
+	d.monitors[ns.GetId()] = m
+	return m
+}
+
+// monitoredShard implements Cluster for one term of a shard's leader.
+type monitoredShard struct {
+	directory *Directory
+	replica   *replica.Replica
+	term      uint64
+	namespace uint32
+}
+
+func (s monitoredShard) Condition(p *kvdv1.Piece) Condition { return s.directory.view().condition(p) }
+
+func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
+	cfg := &s.directory.cfg
+	op := &kvdv1.WriteBackOp{NamespaceId: s.namespace, Term: s.term, Steps: steps}
+	return s.replica.CommitWriteBack(ctx, cfg.Life, cfg.Clock.Now(), op)
+}
+
+// abandon reports whether readers should stop waiting for a piece whose holders do not answer, because
+// the origin has all values that use it. Before it returns true, it replaces those values by stubs, which
+// send readers to the origin. Evicting them only when a reader asks keeps them cached through a restart
+// of the whole cluster.
+func (d *Directory) abandon(ctx context.Context, r *replica.Replica, p *kvdv1.Piece) bool {
+	d.mu.Lock()
+	m := d.monitors[p.GetNamespaceId()]
+	d.mu.Unlock()
+	if m == nil || isDirty(r.Shard, p) {
+		return false
+	}
+	return m.EvictForReader(ctx) == nil
+}
+
+// locate serves Pieces.Locate.
+func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
 	id, err := parsePieceID(req)
 	if err != nil {
 		return nil, err
 	}
 	shard := id.upload.Shard()
-	r := k.cfg.Replicas.Get(shard)
+	r := d.cfg.Replicas.Get(shard)
 	if r == nil {
 		return nil, rpcerr.NoReplica(shard)
 	}
 	if !req.GetStale() {
-		if r, err = k.cfg.Barrier(ctx, shard); err != nil {
+		if r, err = d.cfg.Shards.Barrier(ctx, shard); err != nil {
 			return nil, err
 		}
 	}
@@ -67,10 +210,10 @@ func (k *Keeper) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*k
 	if req.GetStale() {
 		return resp, nil // only a leader polls the holders
 	}
-	v := k.view()
-	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != dead }
+	v := d.view()
+	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != health.Dead }
 	for _, p := range resp.Pieces {
-		abandoned := v.condition(p) >= Unreachable && k.cfg.Abandon != nil && k.cfg.Abandon(ctx, p)
+		abandoned := v.condition(p) >= Unreachable && d.abandon(ctx, r, p)
 		if abandoned || !slices.ContainsFunc(v.holding(p), mayReturn) {
 			resp.Lost = append(resp.Lost, p.GetFirstChunk())
 		}
@@ -89,22 +232,22 @@ func checkRead(r *replica.Replica, err error) error {
 	return nil
 }
 
-// Report implements kvdv1.PiecesServer.
-func (k *Keeper) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
-	l, err := k.leaderOf(req.GetShard())
+// report serves Pieces.Report.
+func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
+	l, err := d.leaderOf(req.GetShard())
 	if err != nil {
 		return nil, err
 	}
 	// A barrier would wake an idle shard, and a stale read that finds a copy only delays its collection.
-	released, err := k.review(l, req)
+	released, err := d.review(l, req)
 	if err != nil {
 		return nil, err
 	}
 	if len(released) > 0 && !chaos.Broken(chaos.SweepStale) {
-		if _, err := k.cfg.Barrier(ctx, req.GetShard()); err != nil {
+		if _, err := d.cfg.Shards.Barrier(ctx, req.GetShard()); err != nil {
 			return nil, err
 		}
-		if released, err = k.review(l, req); err != nil {
+		if released, err = d.review(l, req); err != nil {
 			return nil, err
 		}
 	}
@@ -113,8 +256,8 @@ func (k *Keeper) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*k
 
 // review returns the reported copies that are in no piece. It also notes those that their piece cannot
 // find elsewhere, as happens when a node returns under a new ID.
-func (k *Keeper) review(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
-	v := k.view()
+func (d *Directory) review(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
+	v := d.view()
 	for _, reported := range req.GetCopies() {
 		id, err := parsePieceID(reported)
 		if err != nil {

@@ -104,13 +104,13 @@ func (g goal) met(v view, p *kvdv1.Piece) bool {
 // adds what is missing, and only then drops what is not needed.
 //
 // The outcome is that of Pieces.Seal. A status error means that the piece lacks copies, but may yet get them.
-func (k *Keeper) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
+func (k *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
 	unlock, err := l.lock(ctx, id)
 	if err != nil {
 		return 0, err
 	}
 	defer unlock()
-	t := &task{view: k.view, holders: k.holders, leader: l, id: id, goal: g, refused: refusals{}}
+	t := &task{view: k.directory.view, holders: k.holders, leader: l, id: id, goal: g, refused: refusals{}}
 	if t.piece, err = l.piece(id); err != nil {
 		return 0, err
 	}
@@ -122,7 +122,7 @@ func (k *Keeper) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvd
 			return 0, err
 		}
 	}
-	v := k.view()
+	v := k.directory.view()
 	switch holders := len(v.holding(t.piece)); {
 	case !fsm.Sealed(t.piece):
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil
@@ -206,7 +206,7 @@ func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error
 			answers[i].Synced = slices.Contains(synced, true)
 		}
 	})
-	dirty := t.leader.replica.Queue(t.piece.GetNamespaceId()).Needs(t.piece.GetUploadId())
+	dirty := isDirty(t.leader.replica.Shard, t.piece)
 	u := &kvdv1.PieceOp_Update{}
 	for i, c := range copies {
 		answer := answers[i]

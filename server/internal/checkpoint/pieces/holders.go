@@ -18,95 +18,48 @@ const (
 	// confirmTimeout is how long a holder may take to sync a piece before another node gets a copy.
 	confirmTimeout = 10 * time.Second
 	pullTimeout    = 2 * time.Minute
-
-	// penalty is how long a node that has failed a request is chosen only for want of another.
-	penalty = 10 * time.Second
-	// ReplaceAfter is how long a holder may be unreachable before its copies are replaced.
-	ReplaceAfter = 30 * time.Second
 )
 
-// health is how a node has been answering. Higher is worse.
-type health int
-
-const (
-	healthy   health = iota
-	penalized        // it has recently failed a request
-	departing        // it answers, but is about to stop
-	down             // it did not answer the last poll
-	dead             // it has answered none for ReplaceAfter
-)
-
-// holders sends requests to holders, and remembers how they went. It relies on its own polls, because
-// what matters is whether this node can reach a holder, and whether that has restarted.
+// holders sends requests to holders, and records the outcomes in the node's health table. It polls the
+// holders itself, because what matters is whether this node can reach one, and whether it has restarted.
 type holders struct {
-	cfg *Config
+	cfg *ManagerConfig
 
-	mu    sync.Mutex
-	nodes map[uint64]holderState
+	mu sync.Mutex
+	// generations has each holder's latest answer to a poll. A new generation means that the holder may
+	// have lost copies; see kvdv1.ConfirmCopiesResponse.
+	generations map[uint64]uint64
 }
 
-type holderState struct {
-	generation uint64    // see ConfirmCopiesResponse
-	departing  bool      // likewise
-	failedAt   time.Time // of the last failed request
-	downSince  time.Time // zero if it answered the last poll
-}
-
-func newHolders(cfg *Config) *holders { return &holders{cfg: cfg, nodes: map[uint64]holderState{}} }
-
-// health returns the nodes that are not healthy.
-func (h *holders) health() map[uint64]health {
-	now := h.cfg.Clock.Now()
-	result := map[uint64]health{}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for node, s := range h.nodes {
-		switch {
-		case !s.downSince.IsZero() && now.Sub(s.downSince) >= ReplaceAfter:
-			result[node] = dead
-		case !s.downSince.IsZero():
-			result[node] = down
-		case s.departing:
-			result[node] = departing
-		case now.Sub(s.failedAt).Abs() < penalty:
-			result[node] = penalized
-		}
-	}
-	return result
+func newHolders(cfg *ManagerConfig) *holders {
+	return &holders{cfg: cfg, generations: map[uint64]uint64{}}
 }
 
 func (h *holders) generation(node uint64) uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.nodes[node].generation
-}
-
-func (h *holders) update(node uint64, f func(*holderState)) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	s := h.nodes[node]
-	f(&s)
-	h.nodes[node] = s
+	return h.generations[node]
 }
 
 // forgetUnless drops what is known about the nodes that are no longer members.
 func (h *holders) forgetUnless(isMember func(node uint64) bool) {
+	h.cfg.Health.RetainHolders(isMember)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	maps.DeleteFunc(h.nodes, func(node uint64, _ holderState) bool { return !isMember(node) })
+	maps.DeleteFunc(h.generations, func(node, _ uint64) bool { return !isMember(node) })
 }
 
 // call sends a request of the Copies service to a node, given its full method name and local handler.
 func call[Req, Resp any](
-	ctx context.Context, cfg *Config, node uint64, timeout time.Duration,
+	ctx context.Context, cfg *ManagerConfig, node uint64, timeout time.Duration,
 	method string, req *Req, handler func(kvdv1.CopiesServer, context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if node == cfg.NodeID {
-		return handler(cfg.Holder(), ctx, req)
+		return handler(cfg.Holder, ctx, req)
 	}
-	conn, err := cfg.Dial(raft.NodeID(node))
+	conn, err := cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return nil, err
 	}
@@ -121,24 +74,21 @@ func (h *holders) poll(ctx context.Context, node uint64) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
-	h.update(node, func(s *holderState) {
-		switch {
-		case err == nil && !s.downSince.IsZero(): // its failures are explained
-			*s = holderState{generation: resp.GetGeneration(), departing: resp.GetDeparting()}
-		case err == nil:
-			s.generation = resp.GetGeneration()
-			s.departing = resp.GetDeparting()
-		case s.downSince.IsZero():
-			s.downSince = h.cfg.Clock.Now()
-		}
-	})
-	return err
+	if err != nil {
+		h.cfg.Health.PollFailed(node, h.cfg.Clock.Now())
+		return err
+	}
+	h.mu.Lock()
+	h.generations[node] = resp.GetGeneration()
+	h.mu.Unlock()
+	h.cfg.Health.PollAnswered(node, resp.GetDeparting())
+	return nil
 }
 
 // penalize records the failure of a request, unless there was none or its caller gave up.
 func (h *holders) penalize(ctx context.Context, node uint64, err error) {
 	if err != nil && ctx.Err() == nil {
-		h.update(node, func(s *holderState) { s.failedAt = h.cfg.Clock.Now() })
+		h.cfg.Health.Penalize(node, h.cfg.Clock.Now())
 	}
 }
 

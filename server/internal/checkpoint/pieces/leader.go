@@ -34,12 +34,12 @@ func idOf(p *kvdv1.Piece) pieceID {
 	return pieceID{layout.ValueID(p.GetUploadId()), p.GetFirstChunk()}
 }
 
-// A leader holds what a Keeper knows about one shard for one term.
+// A leader holds what a Directory knows about one shard for one term.
 type leader struct {
-	cfg     *Config
+	cfg     *DirectoryConfig
 	replica *replica.Replica
 	term    uint64
-	last    lastPass // only Keeper.repairShard uses it
+	last    lastPass // only Manager.repairShard uses it
 
 	mu       sync.Mutex
 	queue    []*queuedStep
@@ -56,7 +56,7 @@ type queuedStep struct {
 	err     error
 }
 
-func newLeader(cfg *Config, r *replica.Replica, term uint64) *leader {
+func newLeader(cfg *DirectoryConfig, r *replica.Replica, term uint64) *leader {
 	return &leader{
 		cfg:       cfg,
 		replica:   r,

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -93,69 +94,21 @@ func pair(ms []*member) {
 	}
 }
 
-// A view is what a Keeper knows about the nodes at one moment.
+// A view is what a Directory knows about the nodes at one moment.
 type view struct {
 	*members
-	health   map[uint64]health
+	health   map[uint64]health.HolderState
 	required int // synced copies of each piece
 }
 
 func (v view) isMember(node uint64) bool { return v.byID[node] != nil }
 
 // answers reports whether a node is a member that is not known to be down.
-func (v view) answers(node uint64) bool { return v.isMember(node) && v.health[node] < down }
+func (v view) answers(node uint64) bool { return v.isMember(node) && v.health[node] < health.Down }
 
 // ready reports whether nothing speaks against giving a member a copy.
 func (v view) ready(m *member) bool {
-	return m.GetState() == meta.Active && v.health[m.GetNodeId()] == healthy
-}
-
-// holding returns the members that have a synced copy of a piece, each once.
-func (v view) holding(p *kvdv1.Piece) (holders []*member) {
-	for _, c := range p.GetCopies() {
-		if m := v.byID[c.GetNodeId()]; m != nil && c.GetSynced() && !slices.Contains(holders, m) {
-			holders = append(holders, m)
-		}
-	}
-	return holders
-}
-
-func (v view) answering(ms []*member) (n int) {
-	for _, m := range ms {
-		if v.answers(m.GetNodeId()) {
-			n++
-		}
-	}
-	return n
-}
-
-func (v view) condition(p *kvdv1.Piece) Condition {
-	holders := v.holding(p)
-	switch answering := v.answering(holders); {
-	case answering >= v.required:
-		return Safe
-	case answering > 0:
-		return Degraded
-	case len(holders) > 0:
-		return Unreachable
-	}
-	return Lost
-}
-
-// keepers returns up to n holders of a piece whose copies can stay, on as many hosts as possible.
-func (v view) keepers(p *kvdv1.Piece, n int) (kept []*member) {
-	var doubled []*member
-	for _, m := range v.holding(p) {
-		switch {
-		case m.leaving(), v.health[m.GetNodeId()] == departing, v.health[m.GetNodeId()] == dead:
-		case sharesHost(m, kept):
-			doubled = append(doubled, m)
-		default:
-			kept = append(kept, m)
-		}
-	}
-	kept = append(kept, doubled...)
-	return kept[:min(n, len(kept))]
+	return m.GetState() == meta.Active && v.health[m.GetNodeId()] == health.Healthy
 }
 
 func sharesHost(m *member, others []*member) bool {

@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -28,9 +29,9 @@ func testRecords(hosts, nodesPerHost int) (records []*kvdv1.NodeRecord) {
 	return records
 }
 
-func testView(records []*kvdv1.NodeRecord, health map[uint64]health) view {
+func testView(records []*kvdv1.NodeRecord, states map[uint64]health.HolderState) view {
 	m := newMembers(records, 1)
-	return view{members: m, health: health, required: min(2, max(m.staying, 1))}
+	return view{members: m, health: states, required: min(2, max(m.staying, 1))}
 }
 
 func anyMember(*member) bool { return true }
@@ -75,11 +76,14 @@ func TestChoiceOfHolders(t *testing.T) {
 		require.EqualValues(t, 4, first(v, choice{piece: id, local: []uint64{3, 4}, failed: []uint64{3}}))
 
 		writer := v.byID[1]
-		v.health = map[uint64]health{writer.partner.GetNodeId(): down}
+		v.health = map[uint64]health.HolderState{writer.partner.GetNodeId(): health.Down}
 		standIns[first(v, choice{piece: id, beside: []*member{writer}})] = true
-		v.health = map[uint64]health{3: down, 4: down, 5: down, 6: down, 7: down, 8: penalized}
+		v.health = map[uint64]health.HolderState{8: health.Penalized}
+		for node := uint64(3); node < 8; node++ {
+			v.health[node] = health.Down
+		}
 		require.EqualValues(t, 8, first(v, choice{piece: id, beside: []*member{writer}}), "another host comes first")
-		v.health[8] = down
+		v.health[8] = health.Down
 		require.EqualValues(t, 2, first(v, choice{piece: id, beside: []*member{writer}}), "any two nodes will do")
 	}
 	require.Len(t, owners, len(records))
@@ -92,18 +96,18 @@ func TestRepairConverges(t *testing.T) {
 	states := []kvdv1.NodeState{meta.Active, meta.Active, meta.Active, meta.Draining, meta.Removed}
 	for range 2000 {
 		records := testRecords(1+rnd.IntN(4), 1+rnd.IntN(2))
-		health := map[uint64]health{}
+		holders := map[uint64]health.HolderState{}
 		p := &kvdv1.Piece{UploadId: make([]byte, len(layout.ValueID{}))}
 		for _, r := range records {
 			r.State = states[rnd.IntN(len(states))]
 			if rnd.IntN(4) == 0 {
-				health[r.NodeId] = dead
+				holders[r.NodeId] = health.Dead
 			}
 			for rnd.IntN(3) == 0 {
 				p.Copies = append(p.Copies, &kvdv1.PieceCopy{Id: rnd.Uint64(), NodeId: r.NodeId, Synced: rnd.IntN(4) > 0})
 			}
 		}
-		v := testView(records, health)
+		v := testView(records, holders)
 		g := goal{spare: rnd.IntN(2) == 0}
 		readable := v.answering(v.holding(p)) > 0
 

@@ -11,6 +11,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -34,7 +36,7 @@ const (
 // lastPass is what the previous pass over a shard's pieces saw. While it holds, there is nothing to do.
 type lastPass struct {
 	members *members
-	health  map[uint64]health
+	health  map[uint64]health.HolderState
 	audited map[uint64]audit // by node
 	next    time.Time        // when another pass is due anyway
 }
@@ -46,57 +48,30 @@ type audit struct {
 }
 
 // Run polls holders and repairs pieces until ctx is done.
-func (k *Keeper) Run(ctx context.Context) {
+func (k *Manager) Run(ctx context.Context) {
 	// Polls have their own goroutine, so that the pieces' conditions stay current during a long repair.
 	var polling sync.WaitGroup
 	defer polling.Wait()
-	polling.Go(func() { k.every(ctx, func() { k.poll(ctx) }) })
-	k.every(ctx, func() {
+	polling.Go(func() { clock.Every(ctx, k.cfg.Clock, pollInterval, func() { k.poll(ctx) }) })
+	clock.Every(ctx, k.cfg.Clock, pollInterval, func() {
 		if err := k.repair(ctx); err != nil && ctx.Err() == nil {
 			k.cfg.Logger.Info("failed to repair pieces; will retry", "err", err)
 		}
 	})
 }
 
-func (k *Keeper) every(ctx context.Context, f func()) {
-	ticker := k.cfg.Clock.NewTicker(pollInterval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ticker.C():
-			f()
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
 // Repair does one round of Run's work. Calls must not overlap with each other, or with Run.
-func (k *Keeper) Repair(ctx context.Context) error {
+func (k *Manager) Repair(ctx context.Context) error {
 	k.poll(ctx)
 	return k.repair(ctx)
 }
 
-// leaders returns the shards with pieces that this node leads, in order.
-func (k *Keeper) leaders() (leaders []*leader) {
-	for _, r := range k.cfg.Replicas.All() {
-		if len(r.CopiesByNode()) == 0 {
-			continue
-		}
-		if l, err := k.leaderOf(r.Number); err == nil {
-			leaders = append(leaders, l)
-		}
-	}
-	slices.SortFunc(leaders, func(a, b *leader) int { return cmp.Compare(a.replica.Number, b.replica.Number) })
-	return leaders
-}
-
 // poll asks the nodes that have copies whether they are still there, and the others whether they are back.
-func (k *Keeper) poll(ctx context.Context) {
-	v := k.view()
+func (k *Manager) poll(ctx context.Context) {
+	v := k.directory.view()
 	k.holders.forgetUnless(v.isMember)
 	nodes := sortedKeys(v.health)
-	for _, l := range k.leaders() {
+	for _, l := range k.directory.leaders() {
 		nodes = append(nodes, sortedKeys(l.replica.CopiesByNode())...)
 	}
 	slices.Sort(nodes)
@@ -104,17 +79,17 @@ func (k *Keeper) poll(ctx context.Context) {
 	concurrently(nodes, func(_ int, node uint64) { _ = k.holders.poll(ctx, node) }) // it records the result
 }
 
-func (k *Keeper) repair(ctx context.Context) error {
-	leaders := k.leaders()
+func (k *Manager) repair(ctx context.Context) error {
+	leaders := k.directory.leaders()
 	errs := make([]error, len(leaders))
 	concurrently(leaders, func(i int, l *leader) { errs[i] = k.repairShard(ctx, l) })
 	return cmp.Or(errs...)
 }
 
 // repairShard calls ensure for each of a shard's pieces that needs it.
-func (k *Keeper) repairShard(ctx context.Context, l *leader) error {
+func (k *Manager) repairShard(ctx context.Context, l *leader) error {
 	now := k.cfg.Clock.Now()
-	v := k.view()
+	v := k.directory.view()
 	sightings := l.takeSightings()
 	audits := k.dueAudits(l, v, now)
 	unchanged := v.members == l.last.members && maps.Equal(v.health, l.last.health)
@@ -129,10 +104,10 @@ func (k *Keeper) repairShard(ctx context.Context, l *leader) error {
 	var pieces []*kvdv1.Piece
 	unsealed := false
 	err := l.replica.ScanPieces(func(p *kvdv1.Piece) bool {
-		if fsm.Sealed(p) {
-			pieces = append(pieces, p)
-		} else {
+		if isOpen(p) {
 			unsealed = true
+		} else {
+			pieces = append(pieces, p)
 		}
 		return true
 	})
@@ -166,7 +141,7 @@ func (k *Keeper) repairShard(ctx context.Context, l *leader) error {
 }
 
 // dueAudits returns the nodes that should answer for all their copies, with what to record if they do.
-func (k *Keeper) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
+func (k *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 	due := map[uint64]audit{}
 	copies := l.replica.CopiesByNode()
 	maps.DeleteFunc(l.last.audited, func(node uint64, _ audit) bool { return copies[node] == 0 })
@@ -181,7 +156,7 @@ func (k *Keeper) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 }
 
 // audit asks some nodes about their synced copies, and returns the pieces for which one denies having it.
-func (k *Keeper) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
+func (k *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
 	byNode := map[uint64][]*kvdv1.Assignment{}
 	for _, p := range pieces {
 		for _, c := range p.GetCopies() {

@@ -57,7 +57,7 @@ type writerRequest interface {
 }
 
 // checkWriter authorizes and validates a writer's request. The log entry checks that the upload is its own.
-func (k *Keeper) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
+func (k *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, k.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, pieceID{}, err
@@ -71,7 +71,7 @@ func (k *Keeper) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.Nam
 }
 
 // Open implements kvdv1.PiecesServer.
-func (k *Keeper) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
+func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
 	ns, id, err := k.checkWriter(ctx, req)
 	if err != nil {
 		return nil, err
@@ -79,11 +79,11 @@ func (k *Keeper) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.
 	if size := req.GetChunkSize(); size == 0 || size > layout.ChunkSize {
 		return nil, rpcerr.Invalid("chunk size is %d bytes; it must be 1 to %d", size, layout.ChunkSize)
 	}
-	l, err := k.leaderOf(id.upload.Shard())
+	l, err := k.directory.leaderOf(id.upload.Shard())
 	if err != nil {
 		return nil, err
 	}
-	if err := k.cfg.CheckRoom(ns); err != nil {
+	if err := k.cfg.Quotas.CheckChunk(ns, 0); err != nil {
 		return nil, err
 	}
 	owner := auth.FromContext(ctx).ID()
@@ -91,7 +91,7 @@ func (k *Keeper) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.
 	for {
 		p := k.place(req, id, refused)
 		if p == nil {
-			return nil, refused.err(k.view().required)
+			return nil, refused.err(k.directory.view().required)
 		}
 		if chaos.Broken(chaos.FileBeforeRow) {
 			_ = k.holders.prepare(ctx, p, p.Copies[0], owner)
@@ -121,8 +121,8 @@ func (k *Keeper) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.
 }
 
 // place returns the record of a new piece, or nil if too many nodes have refused it.
-func (k *Keeper) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
-	v := k.view()
+func (k *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
+	v := k.directory.view()
 	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
 	p := &kvdv1.Piece{
 		NamespaceId:    req.GetNamespaceId(),
@@ -159,7 +159,7 @@ func newCopy(holder *member) *kvdv1.PieceCopy {
 }
 
 // Seal implements kvdv1.PiecesServer.
-func (k *Keeper) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
+func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
 	_, id, err := k.checkWriter(ctx, req)
 	if err != nil {
 		return nil, err
@@ -167,7 +167,7 @@ func (k *Keeper) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.
 	if req.GetSize() < 0 {
 		return nil, rpcerr.Invalid("a piece cannot have %d bytes", req.GetSize())
 	}
-	l, err := k.leaderOf(id.upload.Shard())
+	l, err := k.directory.leaderOf(id.upload.Shard())
 	if err != nil {
 		return nil, err
 	}

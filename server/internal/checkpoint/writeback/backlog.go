@@ -5,8 +5,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/dustin/go-humanize"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -32,7 +30,7 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		return nil, err
 	}
 	if ns.GetPossibleLoss() != "" {
-		ns = s.cfg.Latest(ctx, ns) // so that a flush that follows the acknowledgment succeeds
+		ns = s.cfg.Meta.Latest(ctx, ns) // so that a flush that follows the acknowledgment succeeds
 	}
 	return s.backlog(ctx, ns, req)
 }
@@ -80,7 +78,10 @@ func (s *Service) backlog(
 		b.AgeMs = max(b.AgeMs, s.ageMs(c))
 		return true
 	})
-	return s.complete(ns, r, b, err)
+	if err != nil {
+		return nil, rpcerr.FromEngine(err)
+	}
+	return s.complete(ns, r, b)
 }
 
 // awaitWatermark waits for up to maxWait until the changes up to an index have left a queue.
@@ -100,24 +101,22 @@ func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, inde
 // wholeBacklog describes a replica's queue without reading more than its first change.
 func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
 	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: meta.DirtyLimit(ns)}
-	usage := r.Usage(ns.GetId())
-	b.Changes = usage.DirtyChanges
-	b.Bytes = usage.DirtyBytes
-	err := r.Queue(ns.GetId()).Scan(0, func(oldest *kvdv1.Change) bool {
-		b.AgeMs = s.ageMs(oldest)
-		b.Changes = max(b.Changes, 1) // the usage changes before readers see that a value is clean
-		return false
-	})
-	return s.complete(ns, r, b, err)
+	size, err := r.QueueSize(ns.GetId())
+	if err != nil {
+		return nil, err
+	}
+	b.Changes = size.Changes
+	b.Bytes = size.Bytes
+	if size.Oldest != nil {
+		b.AgeMs = s.ageMs(size.Oldest)
+	}
+	return s.complete(ns, r, b)
 }
 
-// complete adds what the uploader knows to a backlog that was read from r with the given outcome.
-func (s *Service) complete(
-	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog, err error,
-) (*kvdv1.Backlog, error) {
-	if err == nil {
-		b.Replacements, err = r.Queue(ns.GetId()).Replacements()
-	}
+// complete adds what the uploader knows to a backlog that was read from r.
+func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog) (*kvdv1.Backlog, error) {
+	var err error
+	b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	switch {
 	case err != nil:
 		return nil, rpcerr.FromEngine(err)
@@ -127,7 +126,7 @@ func (s *Service) complete(
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "namespace %s was dropped", ns.GetName())
 	}
 	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
-	b.WritersWaiting = s.cfg.Shards.WritersWaiting(ns.GetId())
+	b.WritersWaiting = s.claims.writersWaiting(ns.GetId())
 	b.Loss = lossOf(ns)
 	if b.Changes == 0 {
 		return b, nil
@@ -152,9 +151,9 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
 }
 
-// Obstacle says why the uploads of a namespace whose queue this node leads were blocked a moment ago. It
+// BlockedReason says why the uploads of a namespace whose queue this node leads were blocked a moment ago. It
 // returns "" if they were not. It is cheap enough for every write.
-func (s *Service) Obstacle(namespace uint32) string {
+func (s *Service) BlockedReason(namespace uint32) string {
 	if obstacles := s.obstacles.Load(); obstacles != nil {
 		return (*obstacles)[namespace].message
 	}
@@ -219,25 +218,6 @@ func (s *Service) askLeader(
 	}
 	route := router.Route{Shard: s.shardOf(ns), Timeout: leaderTimeout}
 	return router.Call(ctx, s.cfg.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
-}
-
-// CheckClean returns a status error unless the origin has all writes to a namespace. It does not stop
-// further writes.
-func (s *Service) CheckClean(ctx context.Context, namespace uint32) error {
-	ns, err := s.cfg.Directory.NamespaceByID(ctx, namespace)
-	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
-		return nil
-	}
-	if err != nil || !ns.GetWritable() {
-		return err
-	}
-	b, err := s.askLeader(ctx, ns, &kvdv1.BacklogRequest{NamespaceId: namespace})
-	if err != nil || b.GetChanges() == 0 {
-		return err
-	}
-	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
-		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
-		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
 }
 
 // blockedReason returns the label under which metrics report an error.

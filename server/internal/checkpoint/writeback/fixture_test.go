@@ -283,6 +283,7 @@ func (w *world) elect() {
 		shard:         w.shard,
 		origin:        n,
 		cluster:       n,
+		monitor:       w.newMonitor(n),
 		clock:         clock.System,
 		log:           slog.New(slog.DiscardHandler),
 		uploadedBytes: counter,
@@ -522,6 +523,11 @@ func (n *node) addPart(u origin.Upload) error {
 }
 
 func (*node) Alone() bool { return false }
+
+func (w *world) newMonitor(cluster pieces.Cluster) *pieces.Monitor {
+	log := slog.New(slog.DiscardHandler)
+	return pieces.NewMonitor(pieces.MonitorConfig{Namespace: 1, Shard: w.shard, Cluster: cluster, Logger: log})
+}
 
 func (n *node) Condition(p *kvdv1.Piece) pieces.Condition {
 	n.mu.Lock()

@@ -47,7 +47,7 @@ func (s *Service) handOver(ctx context.Context) {
 }
 
 func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOriginRequest) error {
-	conn, err := s.cfg.Dial(raft.NodeID(node))
+	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return err
 	}
@@ -59,7 +59,7 @@ func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOrig
 
 // Probe implements kvdv1.WriteBackServer.
 func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kvdv1.ProbeOriginResponse, error) {
-	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}

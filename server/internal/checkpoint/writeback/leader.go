@@ -7,11 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
-	"github.com/kvd-io/kvd/server/internal/base/proposal"
-	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
-	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
-	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -52,17 +48,7 @@ func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) e
 		NamespaceId: l.ns.GetId(), Term: l.term, Steps: steps,
 		SettledUnixMs: clock.Latest(l.cfg.Clock).Add(l.cfg.RequestLifetime).UnixMilli(),
 	}
-	cmd := &kvdv1.Command{
-		LeaderUnixMs: l.cfg.Clock.Now().UnixMilli(), Format: fsm.WriteBackFormat, Op: &kvdv1.Command_WriteBack{WriteBack: op},
-	}
-	result, _, err := proposal.Submit(ctx, l.cfg.Life, l.replica.Number, l.replica.Raft, cmd)
-	if r, _ := result.(fsm.WriteResult); err == nil && r.Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
-		err = rpcerr.NotLeader(l.replica.Number, l.replica.Raft)
-	}
-	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN { // every caller can try again
-		err = rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", rpcerr.Item(err).GetMessage())
-	}
-	return err
+	return l.replica.CommitWriteBack(ctx, l.cfg.Life, l.cfg.Clock.Now(), op)
 }
 
 // Describe implements Cluster.
@@ -103,7 +89,7 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 
 // Read implements Cluster.
 func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
-	segments, free, err := l.cfg.Chunks.LoadWritten(ctx, l.ns.GetId(), m)
+	segments, free, err := l.cfg.Reader.LoadWritten(ctx, l.ns.GetId(), m)
 	if err != nil {
 		return nil, err
 	}
@@ -136,10 +122,7 @@ func (l *leader) SendPart(
 }
 
 // Alone implements Cluster.
-func (l *leader) Alone() bool { return l.cfg.Alone() }
-
-// Condition implements Cluster.
-func (l *leader) Condition(p *kvdv1.Piece) pieces.Condition { return l.cfg.Condition(p) }
+func (l *leader) Alone() bool { return l.cfg.Members.Alone() }
 
 // bind returns a context for a request that also ends with the term.
 func (l *leader) bind(ctx context.Context) (context.Context, context.CancelFunc) {

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -26,11 +27,28 @@ const (
 	cleanUpTimeout     = 4 * time.Second
 )
 
+// unavailableChanges returns the changes that cannot be uploaded because no node can serve one of
+// their pieces, in order.
+func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
+	report := u.monitor.Report()
+	if report == nil || len(report.Queued) == 0 {
+		return nil
+	}
+	copyFailed := map[uint64]bool{}
+	for _, t := range u.currentTasks() {
+		copyFailed[t.index] = t.cannotCopy.Load()
+	}
+	needsNoPieces := func(v pieces.UnavailableValue) bool { return v.Copyable && !copyFailed[v.Index] }
+	return slices.DeleteFunc(slices.Clone(report.Queued), needsNoPieces)
+}
+
 // lostIndexes returns the changes that have lost their data, in order. Some may have left the queue since.
-// A survey finds those that lack pieces, and a task those whose records a recovery has lost.
+// The monitor finds those that lack pieces, and a task those whose records a recovery has lost.
 func (u *uploader) lostIndexes() (indexes []uint64) {
-	if s := u.surveyed.Load(); s != nil {
-		indexes = slices.Clone(s.queued.lost)
+	for _, v := range u.unavailableChanges() {
+		if v.Lost {
+			indexes = append(indexes, v.Index)
+		}
 	}
 	for _, t := range u.currentTasks() {
 		if f := t.failure.Load(); f != nil && f.isLoss() {
@@ -54,8 +72,8 @@ func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 // checkEarlier fails while a change before an index has lost its data, or waits for a holder.
 func (u *uploader) checkEarlier(index uint64) error {
 	lacking := u.lostIndexes()
-	if s := u.surveyed.Load(); s != nil {
-		lacking = append(lacking, s.queued.waiting...)
+	for _, v := range u.unavailableChanges() {
+		lacking = append(lacking, v.Index)
 	}
 	for _, earlier := range lacking {
 		if earlier >= index {

@@ -7,6 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -32,7 +34,7 @@ func (w *world) loseCheckpoint() {
 	w.put("latest", "new")
 	w.delete("old/data")
 	w.setDown("rank 0", true)
-	pass(lostAfter / 2)
+	pass(health.DeadAfter / 2)
 	require.Zero(w.t, w.backlog().LostChanges, "the holders may be restarting")
 	require.EqualValues(w.t, 1, w.backlog().Pieces.LackingCopies)
 	w.setFault(nil)
@@ -87,20 +89,30 @@ func TestReturningHolderEndsALoss(t *testing.T) {
 	})
 }
 
-// A survey can find a piece without copies just before they are confirmed and its value is committed.
-func TestSurveyJudgesQueuedPiecesAgain(t *testing.T) {
+// confirmedDuringScan reports a piece as unreachable the first time that it is asked, and then as safe.
+type confirmedDuringScan struct {
+	pieces.Committer
+	asked int
+}
+
+func (c *confirmedDuringScan) Condition(*kvdv1.Piece) pieces.Condition {
+	c.asked++
+	if c.asked == 1 {
+		return pieces.Unreachable
+	}
+	return pieces.Safe
+}
+
+// A scan can find a piece without copies just before they are confirmed and its value is committed.
+func TestScanJudgesQueuedPiecesAgain(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.elect()
 		w.setFault(func(string, string) error { return origin.ErrUnavailable })
 		w.putLarge("log", "line", "")
-		w.setDown("line", true)
-		s, err := w.uploader.surveyPieces(nil)
-		require.NoError(w.t, err)
-		require.Len(w.t, s.unserved, 1)
-
-		w.setDown("line", false)
-		require.NoError(w.t, w.uploader.surveyQueued(s))
-		require.Zero(w.t, s.queued)
+		monitor := w.newMonitor(&confirmedDuringScan{})
+		monitor.Scan()
+		require.EqualValues(w.t, 1, monitor.Report().Dirty.LackingCopies)
+		require.Empty(w.t, monitor.Report().Queued)
 	})
 }
 
@@ -161,13 +173,13 @@ func TestCleanValueWithoutCopiesIsReadFromTheOrigin(t *testing.T) {
 		w.putLarge("wanted", "wanted", "")
 		w.settle()
 		w.setDown("lost", true)
-		pass(lostAfter / 2)
+		pass(health.DeadAfter / 2)
 		require.EqualValues(w.t, 3*largeSize, w.shard.Usage(1).CleanBytes, "the holders may be restarting")
-		pass(lostAfter)
+		pass(health.DeadAfter)
 		require.Equal(w.t, "lost", w.originVersion("lost"))
 
 		w.setDown("wanted", true)
-		require.NoError(w.t, w.uploader.evictForReader(w.t.Context()))
+		require.NoError(w.t, w.uploader.monitor.EvictForReader(w.t.Context()))
 		require.Equal(w.t, "wanted", w.originVersion("wanted"))
 		require.EqualValues(w.t, largeSize, w.shard.Usage(1).CleanBytes)
 		require.Zero(w.t, w.backlog().Pieces.LackingCopies)

@@ -37,7 +37,7 @@ func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	defer cancel()
 	req := &kvdv1.ProbeOriginRequest{NamespaceId: ns.GetId(), MarkOnly: true}
 	var wg sync.WaitGroup
-	for _, node := range s.cfg.Nodes() {
+	for _, node := range s.connectedNodes() {
 		wg.Go(func() {
 			if node == s.cfg.NodeID {
 				_ = s.checkMark(ctx, ns)

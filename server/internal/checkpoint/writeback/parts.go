@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -30,12 +31,12 @@ func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
 	var most int64
 	for _, e := range m.Slice(0, m.Size) {
 		first, end := fsm.ChunkRange(e)
-		pieces, err := shard.Pieces(e.ID, first, end-first)
+		records, err := shard.Pieces(e.ID, first, end-first)
 		if err != nil {
 			return nil, err
 		}
-		for _, p := range pieces {
-			for _, node := range syncedHolders(p) {
+		for _, p := range records {
+			for _, node := range pieces.SyncedHolders(p) {
 				held[node] += min(end, fsm.EndChunk(p)) - max(first, p.GetFirstChunk())
 				most = max(most, held[node])
 			}
@@ -45,17 +46,6 @@ func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
 	return slices.Sorted(maps.Keys(held)), nil
 }
 
-// syncedHolders returns the distinct nodes that have a synced copy of a piece, in order.
-func syncedHolders(p *kvdv1.Piece) (nodes []uint64) {
-	for _, c := range p.GetCopies() {
-		if c.GetSynced() {
-			nodes = append(nodes, c.GetNodeId())
-		}
-	}
-	slices.Sort(nodes)
-	return slices.Compact(nodes)
-}
-
 // sendPartFrom has a node upload a part, and returns the part's tag.
 func (s *Service) sendPartFrom(
 	ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64,
@@ -63,7 +53,7 @@ func (s *Service) sendPartFrom(
 	if node == s.cfg.NodeID {
 		return s.sendPart(ctx, req)
 	}
-	conn, err := s.cfg.Dial(raft.NodeID(node))
+	conn, err := s.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return "", err
 	}
@@ -83,7 +73,7 @@ func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kv
 }
 
 func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag string, err error) {
-	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return "", err
 	}
@@ -101,7 +91,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 		return "", err
 	}
 	defer release()
-	segments, free, err := s.cfg.Chunks.LoadWritten(ctx, ns.GetId(), m)
+	segments, free, err := s.cfg.Reader.LoadWritten(ctx, ns.GetId(), m)
 	if err != nil {
 		return "", err
 	}
@@ -120,5 +110,5 @@ func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxYield)
 	defer cancel()
-	s.cfg.AwaitWriters(ctx)
+	s.cfg.Holder.AwaitWriters(ctx)
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 )
 
 const (
@@ -40,8 +41,8 @@ type partJob struct {
 // no link but the one to the origin. Older changes go first, because later ones cannot complete before.
 type senders struct {
 	self   uint64
-	nodes  func() []uint64   // those that are connected, and this one
-	health *nodehealth.Table // shared with the node's readers
+	nodes  func() []uint64 // those that are connected, and this one
+	health *health.Table   // shared with the node's readers
 	// failures is not shared, because a node that cannot write to this origin may still serve reads.
 	failures nodehealth.Table
 
@@ -62,7 +63,7 @@ type waiter struct {
 	granted    chan uint64
 }
 
-func newSenders(self uint64, nodes func() []uint64, health *nodehealth.Table) *senders {
+func newSenders(self uint64, nodes func() []uint64, health *health.Table) *senders {
 	return &senders{self: self, nodes: nodes, health: health, busy: map[uint64]int{}, latest: map[uint64]sentPart{}}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -45,7 +46,7 @@ func TestSenders(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
-				var health nodehealth.Table
+				var health health.Table
 				s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3, 4} }, &health)
 				var mu sync.Mutex
 				var senders []uint64
@@ -81,7 +82,7 @@ func TestSenders(t *testing.T) {
 
 func TestOlderChangesAreSentFirst(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, func() []uint64 { return []uint64{1} }, &nodehealth.Table{})
+		s := newSenders(1, func() []uint64 { return []uint64{1} }, &health.Table{})
 		for range partsPerNode {
 			_, err := s.acquire(t.Context(), partJob{})
 			require.NoError(t, err)

@@ -39,22 +39,20 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/logutil"
-	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
-	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -72,13 +70,11 @@ const (
 	defaultMemoryBytes = 256 << 20
 )
 
-// Shards gives access to this node's replicas. kv.Service implements it.
+// Shards gives access to this node's replicas. kv.Shards implements it.
 type Shards interface {
 	ShardOf(key []byte) uint32
 	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
-	// WritersWaiting reports whether this node has just told a write to a namespace to wait for room.
-	WritersWaiting(namespace uint32) bool
 }
 
 // Cache gives access to origins. readthrough.Service implements it.
@@ -88,6 +84,53 @@ type Cache interface {
 	DescribeAtOwner(
 		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
 	) (layout.Description, error)
+}
+
+// Replicas provides access to the node's shard replicas. replica.Manager implements it.
+type Replicas interface {
+	// Get returns nil if the node has no replica of the shard.
+	Get(shard uint32) *replica.Replica
+}
+
+// Meta looks up namespaces in the meta group. meta.Client implements it.
+type Meta interface {
+	auth.Namespaces
+	// Latest returns the current record of a namespace, or the given one if the meta group is unavailable.
+	Latest(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
+}
+
+// Members describes the other nodes. membership.Manager implements it.
+type Members interface {
+	// Alone reports whether the cluster has no other member.
+	Alone() bool
+	// ConnectedPeers returns the IDs of the other nodes that this node is connected to.
+	ConnectedPeers() []uint64
+}
+
+// A Reader reads values that are in pieces. holder.Reader implements it.
+type Reader interface {
+	// LoadWritten returns the bytes of a value as consecutive segments, which are valid until free is called.
+	LoadWritten(ctx context.Context, namespace uint32, m layout.Manifest) (segments [][]byte, free func(), err error)
+}
+
+// Drives describes the space for written values on this node. holder.Drives implements it.
+type Drives interface {
+	// Available returns how many more bytes this node can store.
+	Available() uint64
+	// Bytes returns the size of this node's copies of pieces.
+	Bytes() uint64
+}
+
+// Holder receives the chunks of writers. holder.Service implements it.
+type Holder interface {
+	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is done.
+	AwaitWriters(context.Context)
+}
+
+// Permits keeps two clusters from uploading at once. state.Service implements it.
+type Permits interface {
+	// AwaitUploadable returns nil once this node may send a request that changes a namespace's origin.
+	AwaitUploadable(ctx context.Context, namespace uint32) error
 }
 
 // Config configures a Service. All fields except MemoryBytes and Metrics are required.
@@ -104,36 +147,27 @@ type Config struct {
 	// Its uploads wait for BeginWriteThrough.
 	WriteThrough string
 
-	Namespaces *meta.Namespaces
-	Directory  auth.Namespaces
-	// Latest returns the current record of a namespace, or the given one if the meta group is unavailable.
-	Latest func(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
-	Shards Shards
-	// Replica returns this node's replica of a shard, or nil.
-	Replica  func(shard uint32) *replica.Replica
-	Catalogs *catalog.Store
-	Cache    Cache
-	Chunks   *chunks.Reader
-	Router   *router.Router
-	// Condition judges the copies of a piece whose shard this node leads.
-	Condition func(*kvdv1.Piece) pieces.Condition
-	// Alone reports whether the cluster has no other member.
-	Alone func() bool
 	// HandsOver means that other nodes take this node's copies of pieces during Flush.
 	HandsOver bool
-	// Nodes returns the IDs of this node and of those that it is connected to.
-	Nodes  func() []uint64
-	Health *nodehealth.Table
-	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
-	// DiskAvailable returns how many more bytes this node can store.
-	DiskAvailable func() uint64
-	// PieceBytes returns the size of this node's copies of pieces.
-	PieceBytes func() uint64
-	Sightings  origin.Sightings
-	// AwaitPermit returns nil once this node may send a request that changes a namespace's origin.
-	AwaitPermit func(ctx context.Context, namespace uint32) error
-	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is done.
-	AwaitWriters func(context.Context)
+
+	Namespaces *meta.Namespaces
+	Meta       Meta
+	Members    Members
+	Health     *health.Table
+	Router     *router.Router
+	Dialer     peer.Dialer
+
+	Shards   Shards
+	Replicas Replicas
+	Catalogs *catalog.Store
+	Cache    Cache
+
+	Pieces    *pieces.Directory
+	Reader    Reader
+	Drives    Drives
+	Holder    Holder
+	Permits   Permits
+	Sightings origin.Sightings
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
@@ -146,6 +180,7 @@ type Service struct {
 	kvdv1.UnimplementedWriteBackServer
 	cfg    Config
 	memory *origin.Memory
+	claims *claimTable
 
 	uploadedBytes *prometheus.CounterVec
 
@@ -173,6 +208,7 @@ func New(cfg Config) *Service {
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
 		cfg:          cfg,
+		claims:       newClaimTable(),
 		throughBegun: make(chan struct{}),
 		memory:       origin.NewMemory(int64(cmp.Or(cfg.MemoryBytes, defaultMemoryBytes))),
 		uploadedBytes: metrics.NewCounterVec(prometheus.CounterOpts{
@@ -253,7 +289,7 @@ func (s *Service) retireLeaders() {
 // hurryForWriters uploads the deferred logs of the namespaces in which writers wait for room.
 func (s *Service) hurryForWriters() {
 	for _, ns := range s.cfg.Namespaces.List() {
-		if l := s.leaderOf(ns.GetId()); l != nil && s.cfg.Shards.WritersWaiting(ns.GetId()) {
+		if l := s.leaderOf(ns.GetId()); l != nil && s.claims.writersWaiting(ns.GetId()) {
 			l.uploader.hurry(l.replica.AppliedIndex())
 		}
 	}
@@ -276,7 +312,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		replica: r,
 		term:    term,
 		stat:    o.Stat,
-		senders: newSenders(s.cfg.NodeID, s.cfg.Nodes, s.cfg.Health),
+		senders: newSenders(s.cfg.NodeID, s.connectedNodes, s.cfg.Health),
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
@@ -285,6 +321,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		shard:         r.Shard,
 		origin:        o,
 		cluster:       l,
+		monitor:       s.cfg.Pieces.Monitor(r, term, ns),
 		clock:         s.cfg.Clock,
 		log:           s.cfg.Logger.With("namespace", ns.GetName()),
 		uploadedBytes: s.uploadedBytes.WithLabelValues(ns.GetName()),
@@ -308,6 +345,11 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	})
 }
 
+// connectedNodes returns the IDs of this node and of the nodes that it is connected to.
+func (s *Service) connectedNodes() []uint64 {
+	return append([]uint64{s.cfg.NodeID}, s.cfg.Members.ConnectedPeers()...)
+}
+
 func (s *Service) leaderOf(namespace uint32) *leader {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -326,7 +368,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 		return nil, err
 	}
 	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.Sightings)
-	o.RequirePermit(func(ctx context.Context) error { return s.cfg.AwaitPermit(ctx, ns.GetId()) })
+	o.RequirePermit(func(ctx context.Context) error { return s.cfg.Permits.AwaitUploadable(ctx, ns.GetId()) })
 	s.mu.origins[ns.GetId()] = o
 	return o, nil
 }
@@ -340,18 +382,18 @@ func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
 	if !ns.GetWritable() {
 		return nil
 	}
-	return s.cfg.Replica(s.shardOf(ns))
+	return s.cfg.Replicas.Get(s.shardOf(ns))
 }
 
 // makeRoom keeps each namespace's clean values from taking more of this node's disks than it has left.
 func (s *Service) makeRoom(ctx context.Context) {
 	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
 	for _, ns := range writable {
-		available := s.cfg.DiskAvailable()
+		available := s.cfg.Drives.Available()
 		hasReplica := s.localReplica(ns) != nil
 		most := uint64(meta.DirtyLimit(ns)) // that the clean values can take here
 		if !hasReplica {
-			most = min(most, s.cfg.PieceBytes())
+			most = min(most, s.cfg.Drives.Bytes())
 		}
 		if available >= most {
 			continue
@@ -371,7 +413,7 @@ func (s *Service) makeRoom(ctx context.Context) {
 }
 
 func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint32) (*kvdv1.NamespaceInfo, error) {
-	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Directory, want, namespace)
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, want, namespace)
 	if err == nil && !ns.GetWritable() {
 		return nil, rpcerr.Invalid("namespace %s does not write to an origin", ns.GetName())
 	}
@@ -439,19 +481,6 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 	return plan, err
 }
 
-// Abandon reports whether readers should stop waiting for a piece whose holders do not answer, because the origin
-// has all values that use it. Those have become stubs by then. Evicting them only on demand keeps them through
-// a restart of the cluster.
-func (s *Service) Abandon(ctx context.Context, p *kvdv1.Piece) bool {
-	l := s.leaderOf(p.GetNamespaceId())
-	if l == nil || l.uploader.queue.Needs(p.GetUploadId()) {
-		return false
-	}
-	ctx, cancel := l.bind(ctx)
-	defer cancel()
-	return l.uploader.evictForReader(ctx) == nil
-}
-
 // Prune implements kvdv1.WriteBackServer.
 func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
@@ -465,7 +494,7 @@ func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.Pr
 
 // Evict implements kvdv1.WriteBackServer.
 func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.EvictResponse, error) {
-	ns, err := s.cfg.Directory.NamespaceByID(ctx, req.GetNamespaceId())
+	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -87,10 +88,10 @@ func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) err
 	var total int64
 	var failure error
 	err := l.uploader.queue.ScanClean(func(c *kvdv1.Change) bool {
-		var pieces []*kvdv1.Piece
-		pieces, failure = l.uploader.queue.CleanPieces(c)
-		bytes := bytesOn(req.GetNodeId(), pieces)
-		if len(pieces) == 0 && req.GetHasReplica() {
+		var used []*kvdv1.Piece
+		used, failure = l.uploader.queue.CleanPieces(c)
+		bytes := bytesOn(req.GetNodeId(), used)
+		if len(used) == 0 && req.GetHasReplica() {
 			bytes = c.Size
 		}
 		if bytes > 0 {
@@ -110,31 +111,17 @@ func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) err
 		evicted = append(evicted, v.version)
 		total -= v.bytes
 	}
-	return l.uploader.evictVersions(ctx, evicted)
+	return pieces.Evict(ctx, l, evicted)
 }
 
 // bytesOn returns the size of the pieces of which a node has a copy.
-func bytesOn(node uint64, pieces []*kvdv1.Piece) (total int64) {
-	for _, p := range pieces {
-		if slices.Contains(syncedHolders(p), node) {
+func bytesOn(node uint64, all []*kvdv1.Piece) (total int64) {
+	for _, p := range all {
+		if slices.Contains(pieces.SyncedHolders(p), node) {
 			total += p.GetSize()
 		}
 	}
 	return total
-}
-
-// evictVersions replaces the clean values with the given versions by stubs.
-func (u *uploader) evictVersions(ctx context.Context, versions []uint64) error {
-	for batch := range slices.Chunk(versions, maxSteps) {
-		var steps []*kvdv1.WriteBackOp_Step
-		for _, version := range batch {
-			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_EVICT, Index: version})
-		}
-		if err := u.cluster.Commit(ctx, steps...); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // pruneInputs changes whenever pruning may have new work.

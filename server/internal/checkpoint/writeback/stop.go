@@ -33,7 +33,7 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 		if loss := lossOf(ns); loss != nil && b == nil {
 			b = &kvdv1.Backlog{Namespace: ns.GetName(), Loss: loss}
 		}
-		if len(s.cfg.Nodes()) > 1 {
+		if len(s.connectedNodes()) > 1 {
 			syncutil.Sleep(ctx, linger)
 		}
 		return b
@@ -85,7 +85,7 @@ func (s *Service) hasHandedOver(b *kvdv1.Backlog) bool {
 // awaitsRepair reports whether repair may be about to copy a dirty piece from this node, because the node
 // is handing its copies over or may have the last one.
 func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
-	return s.cfg.HandsOver || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Alone() && s.holdsDirty(b))
+	return s.cfg.HandsOver || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
 }
 
 // holdsDirty reports whether this node has a copy of a piece that the origin lacks.

@@ -13,7 +13,7 @@ import (
 // returns their number. They were never acknowledged, and the origin may have newer objects by now. The
 // namespace uploads nothing before this call has succeeded, and no client may write to it until then.
 func (s *Service) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
-	ns, err := s.cfg.Directory.NamespaceByName(ctx, s.cfg.WriteThrough)
+	ns, err := s.cfg.Meta.NamespaceByName(ctx, s.cfg.WriteThrough)
 	switch {
 	case err == nil:
 		discarded, err = s.discardQueue(ctx, ns)

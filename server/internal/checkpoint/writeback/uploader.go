@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -64,8 +63,6 @@ type Cluster interface {
 	SendPart(ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
 	// Alone reports whether this node is the only one, and so holds all pieces.
 	Alone() bool
-	// Condition judges the copies of a piece.
-	Condition(*kvdv1.Piece) pieces.Condition
 }
 
 // uploaderConfig configures an uploader. All fields are required.
@@ -75,6 +72,7 @@ type uploaderConfig struct {
 	shard   *fsm.Shard
 	origin  Origin
 	cluster Cluster
+	monitor *pieces.Monitor
 	clock   clock.Clock
 	log     *slog.Logger
 	// writeThrough means that the client discards and reports a refused change, so no operator is needed.
@@ -89,11 +87,9 @@ type uploaderConfig struct {
 // each of the oldest changes, and keeps nothing that its successor cannot rebuild from the log.
 type uploader struct {
 	uploaderConfig
-	queue    fsm.Queue
-	copies   *semaphore.Weighted
-	pauses   chan pause
-	readers  chan chan<- error      // see evictForReader
-	surveyed atomic.Pointer[survey] // nil until run has made the first
+	queue  fsm.Queue
+	copies *semaphore.Weighted
+	pauses chan pause
 
 	mu    sync.Mutex
 	tasks []*task // in order of their changes
@@ -111,19 +107,20 @@ func newUploader(cfg uploaderConfig) *uploader {
 		queue:          cfg.shard.Queue(cfg.scope.Namespace),
 		copies:         semaphore.NewWeighted(maxCopies),
 		pauses:         make(chan pause),
-		readers:        make(chan chan<- error, maxReaders),
 	}
 }
 
 // run uploads changes until ctx is done.
 func (u *uploader) run(ctx context.Context) {
+	var monitoring sync.WaitGroup
+	defer monitoring.Wait()
+	monitoring.Go(func() { u.monitor.Run(ctx) })
 	for ctx.Err() == nil {
-		u.survey() // before any task can overtake a lost change
+		u.monitor.Scan() // A lost change must be known before any task can overtake it.
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() { u.dispatch(working, &wg) })
 		wg.Go(func() { u.learn(working) })
-		wg.Go(func() { u.watch(working) })
 		var p pause
 		select {
 		case p = <-u.pauses:
@@ -242,8 +239,8 @@ func (u *uploader) currentTasks() []*task {
 
 // describe adds to a backlog the state of its pieces, and the progress and first failure of its tasks.
 func (u *uploader) describe(b *kvdv1.Backlog) {
-	if s := u.surveyed.Load(); s != nil {
-		b.Pieces = s.pieces
+	if report := u.monitor.Report(); report != nil {
+		b.Pieces = report.Dirty
 	}
 	lost := u.lostChanges()
 	b.LostChanges = int64(len(lost))

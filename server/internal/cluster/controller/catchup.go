@@ -6,8 +6,6 @@ import (
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
 // CheckCaughtUp returns nil if this server has got what it missed while it was away, so that another can
@@ -38,14 +36,4 @@ func (c *Controller) CheckCaughtUp(ctx context.Context) error {
 	}
 	c.caughtUp.Store(true)
 	return nil
-}
-
-// lagging returns the followers that a leader with status st does not consider caught up.
-func lagging(st raft.Status) (nodes []uint64) {
-	for _, id := range slices.Concat(st.Conf.GetVoters(), st.Conf.GetLearners()) {
-		if id != uint64(st.Leader) && !replica.CaughtUp(st, id) {
-			nodes = append(nodes, id)
-		}
-	}
-	return nodes
 }

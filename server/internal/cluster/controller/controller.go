@@ -18,8 +18,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -27,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
@@ -44,6 +42,11 @@ type Members interface {
 	HelloAll(context.Context) map[uint64]*kvdv1.HelloResponse
 }
 
+// Replicas reports on this node's replicas. replica.Manager implements it.
+type Replicas interface {
+	Stats() []*kvdv1.ReplicaStats
+}
+
 // Config configures a Controller.
 type Config struct {
 	// ReplaceAfter is how long a node may be unreachable before other nodes take over its replicas
@@ -53,15 +56,14 @@ type Config struct {
 	DisableBalancing bool
 
 	Members  Members
-	Dial     func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Dialer   peer.Dialer
 	Meta     *meta.Client
 	Registry *meta.Registry
 	ShardMap *meta.ShardMap
 	Host     *raft.Host
 	Arena    *arena.Arena
 	Disk     *datadir.DiskMonitor
-	// Replicas returns the replicas on this node.
-	Replicas func() []*replica.Replica
+	Replicas Replicas
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -68,7 +68,7 @@ func (c *Controller) dismissIfDue(
 	var op *kvdv1.NodeOp
 	var message string
 	switch id := node.GetNodeId(); {
-	case node.GetState() == meta.Decommissioning && (silence > pieces.ReplaceAfter || shards().hasNoCopies(id)):
+	case node.GetState() == meta.Decommissioning && (silence > health.DeadAfter || shards().hasNoCopies(id)):
 		op = meta.StateChange(id, meta.Removed)
 		message = "removed decommissioned node"
 	case silence > c.cfg.ReplaceAfter, silence > forgetAfter && shards().copiesOn(id) == 0:

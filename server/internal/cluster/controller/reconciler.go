@@ -13,7 +13,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
 const reconcileInterval = 500 * time.Millisecond
@@ -90,7 +89,7 @@ func (c *Controller) nextMetaChange(st raft.Status) metaChange {
 		}
 		live := progress(st, id).Active
 		dead := !live && p != nil && p.downFor(id) > c.cfg.ReplaceAfter
-		return metaMember{live: live, caughtUp: replica.CaughtUp(st, id), dead: dead}
+		return metaMember{live: live, caughtUp: st.CaughtUp(id), dead: dead}
 	})
 }
 
@@ -121,7 +120,7 @@ func successor(st raft.Status, eligible func(uint64) bool) raft.NodeID {
 	st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
 		return !eligible(uint64(f.Node))
 	})
-	return replica.BestFollower(st)
+	return st.BestFollower()
 }
 
 // metaChange is one change to the meta group's membership. It either adds a learner, activates a

@@ -6,10 +6,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/placement"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
 // MaxMoves is the number of shards that may move at the same time.
@@ -182,9 +181,9 @@ func (v *view) stalled(s *shard, target uint64) bool {
 	if since, full := v.fullSince[target]; full {
 		// The target's disk is full. If the target is already a learner, wait before giving up,
 		// because this move's own snapshot may be what filled the disk.
-		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > replica.LearnerTimeout
+		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > meta.LearnerTimeout
 	}
-	return v.downFor(target) > replica.LearnerTimeout || v.lost(target)
+	return v.downFor(target) > meta.LearnerTimeout || v.lost(target)
 }
 
 // urgentTransfers returns the leadership transfers that cannot wait until a shard's replica move
@@ -212,7 +211,7 @@ func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 		id := r.GetNodeId()
 		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
 		// The copies of a dead node cannot be saved, and must not keep an operator from removing it.
-		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < pieces.ReplaceAfter
+		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < health.DeadAfter
 		empty := !hasCopies && !slices.ContainsFunc(v.shards, mayHaveReplica)
 		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && empty {
 			ids = append(ids, id)

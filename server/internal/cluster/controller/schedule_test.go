@@ -12,7 +12,6 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/cluster/placement"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
 type stats = kvdv1.GetReplicaStatsResponse
@@ -76,11 +75,11 @@ func TestSchedule(t *testing.T) {
 		}},
 		"move target briefly down": {setup: func(v *view, s *shard) {
 			s.desired = ids(1, 2, 4)
-			v.setDown(4, replica.LearnerTimeout/2)
+			v.setDown(4, meta.LearnerTimeout/2)
 		}},
 		"move target timed out": {nodes: ids(1, 2, 3), setup: func(v *view, s *shard) {
 			s.desired = ids(1, 2, 4)
-			v.setDown(4, replica.LearnerTimeout+time.Second)
+			v.setDown(4, meta.LearnerTimeout+time.Second)
 		}},
 		"move target full": {nodes: ids(1, 2, 3), setup: func(v *view, s *shard) {
 			s.desired, v.fullSince[4] = ids(1, 2, 4), v.at

@@ -132,7 +132,7 @@ func (c *Controller) transferLeaders(ctx context.Context, transfers []placement.
 			req := &kvdv1.TransferLeaderRequest{Shard: t.Shard, ToNode: t.To}
 			if t.From == c.cfg.Members.NodeID() {
 				_, _ = c.TransferLeader(ctx, req)
-			} else if conn, err := c.cfg.Dial(raft.NodeID(t.From)); err == nil {
+			} else if conn, err := c.cfg.Dialer.ConnTo(raft.NodeID(t.From)); err == nil {
 				_, _ = kvdv1.NewClusterClient(conn).TransferLeader(ctx, req)
 			}
 		})

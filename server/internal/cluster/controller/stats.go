@@ -40,17 +40,7 @@ func (c *Controller) localStats() *kvdv1.GetReplicaStatsResponse {
 	} else if available := c.cfg.Disk.Available(); available < unlimitedBytes {
 		resp.AvailableBytes = &available
 	}
-	for _, r := range c.cfg.Replicas() {
-		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0}
-		if stats.IsLeader {
-			stats.Copies = r.CopiesByNode()
-			stats.Lagging = lagging(r.Raft.Status())
-		}
-		if m, err := r.Store.Meta(); err == nil {
-			stats.Bytes = m.Bytes
-		}
-		resp.Replicas = append(resp.Replicas, stats)
-	}
+	resp.Replicas = c.cfg.Replicas.Stats()
 	return resp
 }
 
@@ -61,7 +51,7 @@ func (c *Controller) fetchStats(ctx context.Context, node *kvdv1.NodeRecord) *kv
 	if id == c.cfg.Members.NodeID() {
 		return c.localStats()
 	}
-	conn, err := c.cfg.Dial(raft.NodeID(id))
+	conn, err := c.cfg.Dialer.ConnTo(raft.NodeID(id))
 	if err != nil {
 		return nil
 	}

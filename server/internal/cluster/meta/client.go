@@ -44,6 +44,12 @@ type Machine interface {
 	WaitApplied(ctx context.Context, index uint64) error
 }
 
+// Overlaps compares the origins of namespaces without doing I/O. locate.Overlaps implements it.
+type Overlaps interface {
+	// CheckApart returns a status error if the new namespace ns conflicts with an existing one.
+	CheckApart(existing []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error
+}
+
 // Client reads and changes the meta group's state from any node, forwarding to the leader where
 // necessary. It does not authorize requests. Its errors are gRPC status errors.
 //
@@ -59,12 +65,8 @@ type Client struct {
 	Router     *router.Router
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
-	// CheckOrigin, which is optional, returns a status error unless a namespace's origin is usable.
-	CheckOrigin func(context.Context, *kvdv1.NamespaceInfo) error
-	// CheckApart, which is optional, returns a status error if a new namespace conflicts with one of all.
-	CheckApart func(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo) error
-	// MarkOrigin, which is optional, is called on one node when a writable namespace has been created.
-	MarkOrigin func(context.Context, *kvdv1.NamespaceInfo) error
+	// Overlaps, which is optional, keeps the origins of writable namespaces apart.
+	Overlaps Overlaps
 
 	Life   *lifecycle.State
 	Clock  clock.Clock

@@ -13,9 +13,18 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
+// Origins does the part of creating a namespace that needs access to its origin. Its errors are
+// status errors.
+type Origins interface {
+	// Check returns an error unless a new namespace may use its origin.
+	Check(context.Context, *kvdv1.NamespaceInfo) error
+	// Mark stores the mark of a writable namespace in its origin, once the namespace exists.
+	Mark(context.Context, *kvdv1.NamespaceInfo) error
+}
+
 // CreateNamespace creates a namespace and waits until this node has applied the change.
 func (c *Client) CreateNamespace(
-	ctx context.Context, req *kvdv1.CreateNamespaceRequest,
+	ctx context.Context, req *kvdv1.CreateNamespaceRequest, origins Origins,
 ) (*kvdv1.CreateNamespaceResponse, error) {
 	ns := &kvdv1.NamespaceInfo{
 		Name:              req.GetName(),
@@ -37,8 +46,8 @@ func (c *Client) CreateNamespace(
 	}
 	// That a namespace exists is the more useful error. A restore skips this check, so that it does not
 	// depend on any origin.
-	if ns.GetOrigin() != "" && c.CheckOrigin != nil && c.Namespaces.ByName(ns.GetName()) == nil {
-		if err := c.CheckOrigin(ctx, ns); err != nil {
+	if ns.GetOrigin() != "" && c.Namespaces.ByName(ns.GetName()) == nil {
+		if err := origins.Check(ctx, ns); err != nil {
 			return nil, err
 		}
 	}
@@ -59,8 +68,8 @@ func (c *Client) CreateNamespace(
 	case err != nil:
 		return nil, err
 	}
-	if ns.GetWritable() && c.MarkOrigin != nil && !IsForwarded(ctx) {
-		if err := c.MarkOrigin(ctx, resp.GetNamespace()); err != nil {
+	if ns.GetWritable() && !IsForwarded(ctx) {
+		if err := origins.Mark(ctx, resp.GetNamespace()); err != nil {
 			return nil, err
 		}
 	}
@@ -176,7 +185,7 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 // proposeCreation checks a writable namespace against all that precede it in the log. If one that the check
 // did not see gets there first, it starts over.
 func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
-	if !ns.GetWritable() || c.CheckApart == nil {
+	if !ns.GetWritable() || c.Overlaps == nil {
 		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
 	}
 	c.creating.Lock()
@@ -186,7 +195,7 @@ func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 			return NamespaceResult{}, err
 		}
 		all := c.Namespaces.List()
-		if err := c.CheckApart(all, ns); err != nil {
+		if err := c.Overlaps.CheckApart(all, ns); err != nil {
 			return NamespaceResult{}, err
 		}
 		r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns, CheckedThrough: highestID(all)})

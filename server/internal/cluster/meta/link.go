@@ -96,3 +96,9 @@ func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied b
 	return Propose[bool](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_State{State: op}},
 		"the state may or may not have been loaded")
 }
+
+// Restored reports whether a cluster has loaded the states that its spec names. Until then, it must
+// not tell a client that a token, namespace or revision does not exist.
+func (l *Link) Restored(spec *kvdv1.ClusterSpec) bool {
+	return l.Get() != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
+}

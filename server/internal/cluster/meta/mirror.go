@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -16,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 const (
@@ -37,14 +37,19 @@ type Members interface {
 	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
 }
 
+// A Registrar registers this node with its cluster. membership.Registrar implements it.
+type Registrar interface {
+	// Rejoin registers the node again if the cluster has forgotten it. A Mirror calls it when no
+	// server has answered, because servers do not answer a node that they have forgotten.
+	Rejoin(context.Context) error
+}
+
 // MirrorConfig configures a Mirror. All fields but State.Store are required.
 type MirrorConfig struct {
 	// State holds the caches that the Mirror fills.
 	State   State
 	Members Members
-	Dial    func(raft.NodeID) (grpc.ClientConnInterface, error)
-	// Rejoin is called when no server has answered, which is what a forgotten node sees.
-	Rejoin func(context.Context) error
+	Dialer  peer.Dialer
 	// FS and Dir are where the copy is saved, so that the node can serve after a restart without servers.
 	FS     vfs.FS
 	Dir    string
@@ -81,14 +86,14 @@ func NewMirror(cfg MirrorConfig) *Mirror {
 }
 
 // Run keeps the copy current until ctx is done.
-func (m *Mirror) Run(ctx context.Context) {
+func (m *Mirror) Run(ctx context.Context, registrar Registrar) {
 	for ctx.Err() == nil {
 		answered := false
 		for _, server := range m.servers() {
 			answered = m.follow(ctx, server) || answered
 		}
 		if !answered {
-			if err := m.cfg.Rejoin(ctx); err != nil && ctx.Err() == nil {
+			if err := registrar.Rejoin(ctx); err != nil && ctx.Err() == nil {
 				m.cfg.Logger.Warn("no server sends the cluster's metadata; will retry", "err", err)
 			}
 		}
@@ -124,7 +129,7 @@ func (m *Mirror) follow(ctx context.Context, server *kvdv1.NodeRecord) (answered
 }
 
 func (m *Mirror) poll(ctx context.Context, server *kvdv1.NodeRecord) (*kvdv1.GetMetadataResponse, error) {
-	conn, err := m.cfg.Dial(raft.NodeID(server.GetNodeId()))
+	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(server.GetNodeId()))
 	if err != nil {
 		return nil, err
 	}

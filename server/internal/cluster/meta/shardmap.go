@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -154,3 +155,10 @@ func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 	have := slices.Sorted(slices.Values(at.GetVoters()))
 	return slices.Equal(have, slices.Sorted(slices.Values(desired)))
 }
+
+// LearnerTimeout is how long a learner may be unresponsive before its leader removes it. The
+// learner's node may have lost the replica, which must then be created again.
+const LearnerTimeout = time.Minute
+
+// Voters returns the voters in the last configuration that was observed for a shard.
+func (m *ShardMap) Voters(shard uint32) []uint64 { return m.Observed(shard).GetVoters() }

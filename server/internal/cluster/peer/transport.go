@@ -22,7 +22,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
-	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
 // Config configures a Transport. Its functions are called concurrently.
@@ -43,8 +42,8 @@ type Config struct {
 	// only after it returns.
 	OnStreamEnd func(ctx context.Context, to raft.NodeID, opened time.Time, err error)
 
-	// Credentials authenticate this node. They are empty if the cluster uses neither TLS nor tokens.
-	Credentials auth.Credentials
+	// Credentials are the dial options that authenticate this node. They may be empty.
+	Credentials []grpc.DialOption
 	// Dial, if set, replaces the TCP dialer.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// DialNode, if set, replaces the default way of connecting to a cluster member. The simulator

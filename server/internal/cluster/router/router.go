@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 const (
@@ -41,12 +42,17 @@ type Route struct {
 	Unrepeatable bool
 }
 
+// Shards knows where the replicas of each shard are. meta.ShardMap implements it.
+type Shards interface {
+	// Voters returns the last known voters of a shard.
+	Voters(shard uint32) []uint64
+}
+
 // Router finds leaders. All exported fields are required. It is safe for concurrent use.
 type Router struct {
 	NodeID uint64
-	// Voters returns the last known voters of a shard.
-	Voters func(shard uint32) []uint64
-	Dial   func(raft.NodeID) (grpc.ClientConnInterface, error)
+	Shards Shards
+	Dialer peer.Dialer
 
 	// turn varies the voter that is asked first, so that one that hangs does not delay every request.
 	turn atomic.Uint64
@@ -75,7 +81,7 @@ func (r *Router) Do(
 		if node == r.NodeID {
 			return local(ctx)
 		}
-		conn, err := r.Dial(raft.NodeID(node))
+		conn, err := r.Dialer.ConnTo(raft.NodeID(node))
 		if err != nil {
 			return err
 		}
@@ -120,7 +126,7 @@ func (r *Router) retries(route Route, err error) bool {
 		kvdv1.ErrorDetail_REASON_INVALID_ARGUMENT:
 		return false
 	case kvdv1.ErrorDetail_REASON_CORRUPT:
-		return len(r.Voters(route.Shard)) > 1 // another replica can answer
+		return len(r.Shards.Voters(route.Shard)) > 1 // another replica can answer
 	}
 	return true
 }
@@ -130,7 +136,7 @@ func (r *Router) candidate(shard uint32, turn uint64) uint64 {
 	if shard == 0 {
 		return r.NodeID // every node follows the meta group
 	}
-	nodes := r.Voters(shard)
+	nodes := r.Shards.Voters(shard)
 	if !slices.Contains(nodes, r.NodeID) { // the shard may have moved here since the last report
 		nodes = append(slices.Clone(nodes), r.NodeID)
 	}

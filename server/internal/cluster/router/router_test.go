@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 type answer func(context.Context) error
@@ -40,7 +41,9 @@ type nodeConn struct {
 // route sends a request from node 1, and returns the nodes that were asked.
 func route(t *testing.T, r *Router, route Route, nodes map[uint64]answer) (asked []uint64, err error) {
 	r.NodeID = 1
-	r.Dial = func(id raft.NodeID) (grpc.ClientConnInterface, error) { return nodeConn{node: uint64(id)}, nil }
+	r.Dialer = peer.DialerFunc(func(id raft.NodeID) (grpc.ClientConnInterface, error) {
+		return nodeConn{node: uint64(id)}, nil
+	})
 	ask := func(ctx context.Context, node uint64) error {
 		asked = append(asked, node)
 		return nodes[node](ctx)
@@ -51,8 +54,12 @@ func route(t *testing.T, r *Router, route Route, nodes map[uint64]answer) (asked
 	return asked, err
 }
 
+type fixedVoters []uint64
+
+func (v fixedVoters) Voters(uint32) []uint64 { return v }
+
 func withVoters(voters ...uint64) *Router {
-	return &Router{Voters: func(uint32) []uint64 { return voters }}
+	return &Router{Shards: fixedVoters(voters)}
 }
 
 var (

@@ -175,17 +175,11 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return withoutLoss(q.shard.PiecesOf(m))
 }
 
-// PiecesToSend returns the pieces from which a queued change must be uploaded. There are none if canCopy is
-// set and the origin has the same bytes under the change's source key.
-func (q Queue) PiecesToSend(c *kvdv1.Change, canCopy bool) ([]*kvdv1.Piece, error) {
+// PiecesToSend returns the pieces that hold the value of a queued change. It returns none for a small
+// value, a delete, or a change that has left the queue.
+func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	if len(c.ValueId) == 0 {
 		return nil, nil
-	}
-	if canCopy && c.SourceIndex != 0 {
-		source, err := q.OriginState(c.SourceKey)
-		if err != nil || (len(source.GetVersion()) > 0 && source.GetIndex() == c.SourceIndex) {
-			return nil, err
-		}
 	}
 	data, err := q.Data(c)
 	if err != nil {
@@ -196,6 +190,18 @@ func (q Queue) PiecesToSend(c *kvdv1.Change, canCopy bool) ([]*kvdv1.Piece, erro
 		return nil, err
 	}
 	return withoutLoss(q.shard.PiecesOf(m))
+}
+
+// OriginCanCopy reports whether a queued change copies another key whose value the origin already has.
+func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
+	if c.SourceIndex == 0 {
+		return false, nil
+	}
+	source, err := q.OriginState(c.SourceKey)
+	if err != nil {
+		return false, err
+	}
+	return len(source.GetVersion()) > 0 && source.GetIndex() == c.SourceIndex, nil
 }
 
 // withoutLoss ignores missing records, because a scan of the queue races with their deletion.

@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -53,20 +54,25 @@ type Replicas interface {
 	Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine)
 }
 
+// Copies are the files in which this node stores pieces. holder.Drives implements it.
+type Copies interface {
+	// Scrub verifies all copies and returns the number of damaged ones.
+	Scrub(context.Context) (damaged int, err error)
+}
+
 // Config configures a Monitor.
 type Config struct {
-	FS     vfs.FS
-	Dir    string // the data directory
-	Engine *engine.Engine
-	// ScrubPieces verifies the node's copies of pieces and counts the damaged ones.
-	ScrubPieces func(context.Context) (int, error)
-	Alarm       *Alarm
-	Members     Members
-	Replicas    Replicas
-	Dial        func(raft.NodeID) (grpc.ClientConnInterface, error)
-	Life        *lifecycle.State
-	Logger      *slog.Logger
-	Metrics     prometheus.Registerer
+	FS       vfs.FS
+	Dir      string // the data directory
+	Engine   *engine.Engine
+	Copies   Copies
+	Alarm    *Alarm
+	Members  Members
+	Replicas Replicas
+	Dialer   peer.Dialer
+	Life     *lifecycle.State
+	Logger   *slog.Logger
+	Metrics  prometheus.Registerer
 }
 
 // Monitor implements kvdv1.IntegrityServer. It is safe for concurrent use.
@@ -154,9 +160,9 @@ func (m *Monitor) handOver(ctx context.Context, peers map[uint64]*kvdv1.HelloRes
 		st := g.Status()
 		st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
 			peer := peers[uint64(f.Node)]
-			return peer == nil || peer.GetDamaged() || !replica.CaughtUp(st, uint64(f.Node))
+			return peer == nil || peer.GetDamaged() || !st.CaughtUp(uint64(f.Node))
 		})
-		if to := replica.BestFollower(st); to != 0 {
+		if to := st.BestFollower(); to != 0 {
 			transfers.Go(func() { _ = g.TransferLeader(ctx, to) }) // Run tries again
 		}
 	}
@@ -202,7 +208,7 @@ func (m *Monitor) sendHalt(ctx context.Context, req *kvdv1.HaltRequest) error {
 	if req.GetNodeId() == m.cfg.Members.Self().GetNodeId() {
 		return m.halt(req.GetShard(), req.GetReason())
 	}
-	conn, err := m.cfg.Dial(raft.NodeID(req.GetNodeId()))
+	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(req.GetNodeId()))
 	if err != nil {
 		return err
 	}

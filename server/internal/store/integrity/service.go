@@ -28,7 +28,7 @@ func (m *Monitor) Scrub(ctx context.Context, _ *kvdv1.ScrubRequest) (*kvdv1.Scru
 	case err != nil:
 		return nil, rpcerr.FromEngine(err)
 	}
-	damaged, err := m.cfg.ScrubPieces(ctx)
+	damaged, err := m.cfg.Copies.Scrub(ctx)
 	if err != nil || damaged == 0 {
 		return &kvdv1.ScrubResponse{}, err
 	}

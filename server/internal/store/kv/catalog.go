@@ -17,7 +17,7 @@ import (
 // methods in this file serve them, and perform no authorization.
 
 // ReadRecord is like Get, but always reads the whole stored value from the engine.
-func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
+func (s *Shards) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	r, err := s.replica(s.ShardOf(req.GetKey()))
 	if err != nil {
 		return nil, err
@@ -41,28 +41,28 @@ func (s *Service) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1
 
 // WriteRecord commits a command in a shard that this node leads. It sets the command's time and
 // format, and the deadline of an upload.
-func (s *Service) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
+func (s *Shards) WriteRecord(ctx context.Context, req *kvdv1.WriteRecordRequest) (*kvdv1.WriteResponse, error) {
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.UploadFormat, Op: req.GetCommand().GetOp()}
 	if cmd.GetCatalog() == nil && cmd.GetUpload() == nil && cmd.GetPut() == nil && cmd.GetDelete() == nil {
 		return nil, rpcerr.Invalid("command %T does not write a catalog or an index", cmd.GetOp())
 	}
 	if op := proto.CloneOf(cmd.GetUpload()); op != nil {
-		op.DeadlineUnixMs = s.deadlineMs(s.cfg.UploadTTL.Milliseconds())
+		op.DeadlineUnixMs = s.deadlineMs(s.uploadTTL.Milliseconds())
 		cmd.Op = &kvdv1.Command_Upload{Upload: op}
 	}
 	return s.writeShard(ctx, req.GetShard(), cmd)
 }
 
 // Leads reports whether this node leads the shard of a key. The answer may be outdated.
-func (s *Service) Leads(key []byte) bool {
-	r := s.cfg.Replicas.Get(s.ShardOf(key))
+func (s *Shards) Leads(key []byte) bool {
+	r := s.replicas.Get(s.ShardOf(key))
 	return r != nil && r.ServedTerm() != 0
 }
 
 // LedIndexes returns the IDs of a cache namespace's indexes in the shards that this node leads.
-func (s *Service) LedIndexes(namespace uint32) ([]uint64, error) {
+func (s *Shards) LedIndexes(namespace uint32) ([]uint64, error) {
 	var ids []uint64
-	for _, r := range s.cfg.Replicas.All() {
+	for _, r := range s.replicas.All() {
 		if r.ServedTerm() == 0 || r.Usage(namespace).Keys == 0 {
 			continue
 		}

@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/base/proposal"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
@@ -27,15 +25,15 @@ const (
 // does not start another iteration. Otherwise a sustained backlog on one shard would delay the next
 // call, and with it expiry on the other shards.
 func (s *Service) Expire(ctx context.Context) {
-	deadline := s.cfg.Clock.Now().Add(ExpiryInterval)
-	for pending := s.cfg.Replicas.All(); len(pending) > 0; {
+	deadline := s.clock.Now().Add(ExpiryInterval)
+	for pending := s.replicas.All(); len(pending) > 0; {
 		var backlogged []*replica.Replica
 		for _, r := range pending {
 			if ctx.Err() == nil && r.Raft.Status().Leading && s.expireBatch(ctx, r) {
 				backlogged = append(backlogged, r)
 			}
 		}
-		if !s.cfg.Clock.Now().Before(deadline) {
+		if !s.clock.Now().Before(deadline) {
 			return
 		}
 		pending = backlogged
@@ -59,14 +57,4 @@ func (s *Service) expireBatch(ctx context.Context, r *replica.Replica) (more boo
 		return false
 	}
 	return len(op.Keys) == expireBatchSize
-}
-
-// Remove commits a deletion that the node itself initiated, such as expiry or eviction. It proceeds
-// even when disk space is low, because deleting frees space.
-func (s *Service) Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error {
-	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
-	defer cancel()
-	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Expire{Expire: op}}
-	_, _, err := proposal.Submit(ctx, s.cfg.Life, r.Number, r.Raft, cmd)
-	return err
 }

@@ -42,7 +42,7 @@ func (s *Service) Explain(
 		return nil, err
 	}
 	resp := &kvdv1.ExplainResponse{}
-	r := s.cfg.Replicas.Get(s.ShardOf(req.GetKey()))
+	r := s.replicas.Get(s.ShardOf(req.GetKey()))
 	if r == nil {
 		resp.Reason = whyNoReplica
 		resp.Detail = "this node has no replica of the key's shard"

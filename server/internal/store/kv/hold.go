@@ -68,7 +68,7 @@ func (s *Service) HoldValue(
 		return &kvdv1.UploadResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED}, nil
 	}
 	now := s.deadlineMs(0)
-	ttl := s.cfg.UploadTTL.Milliseconds()
+	ttl := s.uploadTTL.Milliseconds()
 	remaining := ttl
 	if rec.GetDeadlineUnixMs() != 0 {
 		remaining = min(ttl, rec.GetDeadlineUnixMs()-now)
@@ -86,7 +86,7 @@ func (s *Service) HoldValue(
 		NamespaceId: ns.GetId(),
 		Key:         req.GetKey(),
 	}
-	return s.proposeUpload(ctx, r.Number, op, s.cfg.UploadTTL)
+	return s.proposeUpload(ctx, r.Number, op, s.uploadTTL)
 }
 
 // holdTable counts the holds that this node has granted to read-only tokens. It is not replicated:

@@ -79,7 +79,7 @@ func (s *Service) checkShards(shards []uint32) error {
 		return rpcerr.Invalid("list request names no shards")
 	}
 	for i, shard := range shards {
-		if shard == 0 || shard > s.cfg.Spec.GetShards() {
+		if shard == 0 || shard > s.spec.GetShards() {
 			return rpcerr.NoReplica(shard)
 		}
 		if i > 0 && shard <= shards[i-1] {

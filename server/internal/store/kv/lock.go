@@ -51,7 +51,7 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
 	// Leases expire however little disk space is left, so they must be renewable too.
-	result, _, err := proposal.Submit(ctx, s.cfg.Life, shard, r.Raft, cmd)
+	result, _, err := proposal.Submit(ctx, s.life, shard, r.Raft, cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -130,7 +130,7 @@ func (s *Service) ExpireLeases(ctx context.Context) {
 	defer s.silences.mu.Unlock()
 	previous := s.silences.shards
 	s.silences.shards = map[uint32]*silences{}
-	for _, r := range s.cfg.Replicas.All() {
+	for _, r := range s.replicas.All() {
 		if r.ServedTerm() == 0 {
 			continue
 		}
@@ -175,7 +175,7 @@ func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous
 	}
 	if len(op.Leases) > 0 {
 		cmd := &kvdv1.Command{Format: fsm.LockFormat, Op: &kvdv1.Command_ExpireLeases{ExpireLeases: op}}
-		_, _, err = proposal.Submit(ctx, s.cfg.Life, r.Number, r.Raft, cmd)
+		_, _, err = proposal.Submit(ctx, s.life, r.Number, r.Raft, cmd)
 	}
 	return seen, err
 }

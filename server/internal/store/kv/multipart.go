@@ -37,7 +37,7 @@ func (s *Service) CommitPart(
 	case m.Size > layout.MaxPartSize:
 		return nil, rpcerr.Invalid("part %d has %d bytes; the limit is %d", number, m.Size, int64(layout.MaxPartSize))
 	}
-	if err := s.cfg.CheckQuota(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
+	if err := s.cfg.Quotas.Check(ns, m.OwnBytes()+int64(len(req.GetPart().GetManifest())), 0); err != nil {
 		return nil, err
 	}
 	if err := s.checkCopies(req.GetKey(), m, false); err != nil {
@@ -104,7 +104,7 @@ func (s *Service) ListMultiparts(
 // AbortDropped aborts some of the multipart uploads that dropped namespaces have in the shards that this
 // node leads. Their pieces would otherwise stay for multipartTTL.
 func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint32) bool) error {
-	for _, r := range s.cfg.Replicas.All() {
+	for _, r := range s.replicas.All() {
 		for _, namespace := range r.NamespacesWithPieces() {
 			if r.ServedTerm() == 0 || !dropped(namespace) {
 				continue

@@ -28,87 +28,85 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
-	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
-	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Replicas provides access to the node's shard replicas.
-type Replicas interface {
-	// Get returns nil if the node has no replica of the shard.
-	Get(shard uint32) *replica.Replica
-	All() []*replica.Replica
+// Quotas enforces storage quotas. quota.Manager implements it. Its errors are status errors.
+type Quotas interface {
+	// Check returns an error if a write would exceed the namespace's storage quota. size and
+	// replaced are the sizes in bytes of the new data and of the data that the write replaces.
+	Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error
+	// CheckChunk is like Check for a chunk that makes its upload at least uploadBytes long.
+	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
 }
 
-// Disk reports whether there is enough free space for writes.
-type Disk interface {
-	// ReadOnlyReason explains why puts must be rejected. It is empty if they are allowed.
-	ReadOnlyReason() string
-	// Critical reports whether disk space is so low that even deletes must be rejected.
-	Critical() bool
+// Permits says whether this cluster may accept writes for an origin. state.Service implements it.
+type Permits interface {
+	// AwaitWritable returns a status error unless a write to the namespace may be acknowledged.
+	AwaitWritable(ctx context.Context, namespace uint32) error
+}
+
+// WriteBack admits writes to the upload queues that this node leads. writeback.Service implements it.
+type WriteBack interface {
+	// CheckLoss returns a status error while a namespace's queue has a change that has lost its data.
+	CheckLoss(namespace uint32) error
+	// BlockedReason says why a namespace's uploads are blocked, or returns "" if they are not.
+	BlockedReason(namespace uint32) string
+	// ClaimRoom returns the number of bytes that a write may add to a namespace, or a status error.
+	// The bytes count as used until the caller calls release, which it does once the write has
+	// been applied or has failed. queue is the replica that leads the namespace's queue.
+	ClaimRoom(ns *kvdv1.NamespaceInfo, queue *replica.Replica, c Claim) (bytes int64, release func(), err error)
+}
+
+// Pieces knows which nodes have the large values of writable namespaces. pieces.Directory implements it.
+type Pieces interface {
+	// Unavailable reports whether no reachable node has a copy of a piece whose shard this node leads.
+	Unavailable(*kvdv1.Piece) bool
 }
 
 // Config configures a Service. All fields except Metrics are required.
 type Config struct {
-	Spec *kvdv1.ClusterSpec
-	// BootID identifies this run of the node. It tells clients which process's memory the value
-	// locations in responses refer to.
-	BootID         uint64
+	Shards *Shards
+
 	MaxInlineBytes int
 	ArenaBytes     uint64
-	// UploadTTL is how long an upload stays open, or a replaced value readable, without being
-	// renewed.
-	UploadTTL time.Duration
 	// LockTTL is how long a lease protects its locks without being renewed.
 	LockTTL time.Duration
-	// CheckQuota returns an error if a write would exceed the namespace's storage quota. Its
-	// arguments are the sizes in bytes of the new data and of the data that the write replaces.
-	CheckQuota func(ns *kvdv1.NamespaceInfo, size, replaced int64) error
-	// CheckChunk is like CheckQuota for a chunk that makes its upload at least uploadBytes long.
-	CheckChunk func(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
-	// MaxNameSize returns the length in bytes of the longest name that a namespace's origin accepts.
-	MaxNameSize func(ns *kvdv1.NamespaceInfo) int
-	// UploadsBlocked says why a queue that this node leads is not moving, or returns "".
-	UploadsBlocked func(namespace uint32) string
-	// CheckLoss returns a status error while such a queue has a change that has lost its data.
-	CheckLoss func(namespace uint32) error
-	// Unserved reports whether no node that answers has a piece of a shard that this node leads.
-	Unserved func(*kvdv1.Piece) bool
-	// AwaitWritable returns a status error unless the cluster may take writes for a namespace's origin.
-	AwaitWritable func(ctx context.Context, namespace uint32) error
+	// Stores are the configured stores, which limit the length of names in writable namespaces.
+	Stores []origin.Store
 
-	Replicas   Replicas
 	Namespaces auth.Namespaces
-	Disk       Disk
 	Limiter    *admission.Limiter
-	Life       *lifecycle.State
-	Clock      clock.Clock
+	Quotas     Quotas
+	Permits    Permits
+	WriteBack  WriteBack
+	Pieces     Pieces
 	Logger     *slog.Logger
 	Metrics    prometheus.Registerer
 }
 
-// Service serves key-value operations. It is safe for concurrent use.
+// Service serves the key-value operations of clients. It is safe for concurrent use.
 type Service struct {
+	*Shards
 	cfg       Config
 	fallbacks *fallbackCounts
 	getBytes  *prometheus.CounterVec
 	putBytes  *prometheus.CounterVec
 	holds     holdTable
 	silences  silenceTable
-	claims    claimTable
 }
 
 // New returns a Service.
 func New(cfg Config) *Service {
 	return &Service{
+		Shards:    cfg.Shards,
 		cfg:       cfg,
-		claims:    claimTable{pending: map[uint32]int64{}, waited: map[uint32]time.Time{}},
 		fallbacks: newFallbackCounts(cfg.Metrics),
 		getBytes: promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_get_bytes_total", Help: "Bytes of replicated values read over gRPC.",
@@ -119,15 +117,10 @@ func New(cfg Config) *Service {
 	}
 }
 
-// ShardOf returns the shard that stores key.
-func (s *Service) ShardOf(key []byte) uint32 {
-	return layout.HashKey(s.cfg.Spec.GetHashSeed(), key).Shard(s.cfg.Spec.GetShards())
-}
-
 // admit applies admission control to a request with a payload of the given size. On success, the
 // caller must call the release function.
 func (s *Service) admit(p auth.Principal, payloadBytes int) (release func(), err error) {
-	if !s.cfg.Life.Ready() {
+	if !s.life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
 	return s.cfg.Limiter.Acquire(p.Account(), admission.Request(payloadBytes))
@@ -154,7 +147,7 @@ func (s *Service) checkKey(
 		if err := checkWrittenKey(ns, req.GetKey()); err != nil {
 			return nil, err
 		}
-		return ns, s.cfg.AwaitWritable(ctx, ns.GetId())
+		return ns, s.cfg.Permits.AwaitWritable(ctx, ns.GetId())
 	}
 	_, isIndex := layout.ParseIndexKey(ns.GetId(), req.GetKey())
 	restoresIndex := isIndex && p.IsOperator()
@@ -178,26 +171,5 @@ func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
 		"namespace %s is a read-only cache of origin %s; change the object in the origin, then run kvctl refresh",
 		ns.GetName(), ns.GetOrigin())
 }
-
-func (s *Service) replica(shard uint32) (*replica.Replica, error) {
-	r := s.cfg.Replicas.Get(shard)
-	if r == nil {
-		return nil, rpcerr.NoReplica(shard)
-	}
-	return r, nil
-}
-
-func (s *Service) location(l arena.Location) *kvdv1.Location {
-	return &kvdv1.Location{
-		BootId: s.cfg.BootID, LayoutGen: l.LayoutGen,
-		Region: l.Place.Region, Offset: l.Place.Offset, Length: uint32(l.Length),
-	}
-}
-
-func (s *Service) nowMs() int64 { return s.cfg.Clock.Now().UnixMilli() }
-
-// deadlineMs returns the time at which ttlMs milliseconds have passed on every clock that may be
-// right; see clock.Cluster.
-func (s *Service) deadlineMs(ttlMs int64) int64 { return clock.Latest(s.cfg.Clock).UnixMilli() + ttlMs }
 
 func (s *Service) expired(expiryMs int64) bool { return expiryMs != 0 && expiryMs <= s.nowMs() }

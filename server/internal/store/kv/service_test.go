@@ -58,6 +58,8 @@ func (stub) Load(engine.Meta) error { return nil }
 func (stub) ReadOnlyReason() string { return "" }
 func (stub) Critical() bool         { return false }
 
+func (stub) AwaitWritable(context.Context, uint32) error { return nil }
+
 func (stub) NamespaceByID(_ context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
 	return &kvdv1.NamespaceInfo{Id: id, Name: meta.DefaultNamespace}, nil
 }
@@ -94,15 +96,11 @@ func newFixture(t *testing.T) *fixture {
 	}
 	f := &fixture{t: t, clock: &hookClock{clock.NewManual(time.Unix(1, 0)), func() {}}}
 	f.Service = New(Config{
-		AwaitWritable:  func(context.Context, uint32) error { return nil },
-		Spec:           spec,
+		Shards:         NewShards(ShardsConfig{Spec: spec, Replicas: replicas, Disk: stub{}, Life: life, Clock: f.clock}),
 		MaxInlineBytes: 1 << 20,
-		Replicas:       replicas,
 		Namespaces:     stub{},
-		Disk:           stub{},
 		Limiter:        admission.NewLimiter(admission.DefaultLimits),
-		Life:           life,
-		Clock:          f.clock,
+		Permits:        stub{},
 		Logger:         log,
 	})
 	return f
@@ -121,7 +119,7 @@ func (f *fixture) fill(shard uint32, n int, ttl time.Duration) {
 }
 
 func (f *fixture) storedKeys(shard uint32) uint64 {
-	m, err := f.cfg.Replicas.Get(shard).Store.Meta()
+	m, err := f.replicas.Get(shard).Store.Meta()
 	require.NoError(f.t, err)
 	return m.Keys
 }
@@ -150,7 +148,7 @@ func TestDirectCallsAreChecked(t *testing.T) {
 	require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, rpcerr.ReasonOf(errOf(f.Snapshot(ctx, auth.Principal{}, 1))))
 	f.cfg.Limiter.SetLimits(admission.Cost{})
 	requireAll(admin, kvdv1.ErrorDetail_REASON_EXHAUSTED)
-	f.cfg.Life.Set(lifecycle.Hosting)
+	f.life.Set(lifecycle.Hosting)
 	requireAll(admin, kvdv1.ErrorDetail_REASON_NOT_READY)
 }
 
@@ -176,7 +174,7 @@ func TestGetIsChargedForItsValue(t *testing.T) {
 }
 
 func TestValidateRead(t *testing.T) {
-	r := newFixture(t).cfg.Replicas.Get(1)
+	r := newFixture(t).replicas.Get(1)
 	term, err := readBarrier(t.Context(), r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
 	require.NoError(t, err)
 	require.NotZero(t, term)
@@ -221,7 +219,7 @@ func (c hookContext) Done() <-chan struct{} {
 // read is in flight.
 func TestReadsRecheckTerm(t *testing.T) {
 	f, key := newFixture(t), []byte("key")
-	r := f.cfg.Replicas.Get(f.ShardOf(key))
+	r := f.replicas.Get(f.ShardOf(key))
 	ctx := hookContext{t.Context(), func() { r.Record.SetServedTerm(r.ServedTerm() + 1) }}
 	get := &kvdv1.GetRequest{NamespaceId: 1, Key: key}
 	for name, err := range map[string]error{

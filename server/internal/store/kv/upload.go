@@ -48,12 +48,12 @@ func (s *Service) BeginUpload(
 		}
 	}
 	if req.GetMultipart() == nil {
-		return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
+		return s.updateUpload(ctx, p, req, op, s.uploadTTL)
 	}
 	if _, err := layout.DecodeAttributes(req.GetMultipart().GetAttributes()); err != nil {
 		return nil, rpcerr.Invalid("%v", err)
 	}
-	if err := s.cfg.CheckQuota(ns, int64(len(req.GetKey())+len(req.GetMultipart().GetAttributes())), 0); err != nil {
+	if err := s.cfg.Quotas.Check(ns, int64(len(req.GetKey())+len(req.GetMultipart().GetAttributes())), 0); err != nil {
 		return nil, err
 	}
 	op.Multipart = &kvdv1.Multipart{Attributes: req.GetMultipart().GetAttributes(), CreatedUnixMs: s.nowMs()}
@@ -65,7 +65,7 @@ func (s *Service) RenewUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
 	op := &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_RENEW, Id: req.GetId(), ReservedBytes: req.GetReserveBytes()}
-	return s.updateUpload(ctx, p, req, op, s.cfg.UploadTTL)
+	return s.updateUpload(ctx, p, req, op, s.uploadTTL)
 }
 
 // AbortUpload discards an upload unless it has been committed.
@@ -176,7 +176,7 @@ func (s *Service) PutChunk(
 	// Reject an upload that will exceed the quota now rather than when it is committed. Earlier
 	// chunks are at least as large as this one, which gives a lower bound on the upload's size.
 	if ns.GetStorageQuotaBytes() > 0 {
-		if err := s.cfg.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
+		if err := s.cfg.Quotas.CheckChunk(ns, (req.GetIndex()+1)*int64(len(req.GetData()))); err != nil {
 			return nil, err
 		}
 	}
@@ -189,7 +189,7 @@ func (s *Service) PutChunk(
 // an upload could never be garbage collected.
 func (s *Service) checkUploadID(id []byte) error {
 	if len(id) == len(layout.ValueID{}) {
-		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.cfg.Spec.GetShards() {
+		if shard := layout.ValueID(id).Shard(); shard >= 1 && shard <= s.spec.GetShards() {
 			return nil
 		}
 	}
@@ -216,7 +216,7 @@ func (s *Service) checkContents(req valueRequest) error {
 
 // FindReleased returns those of the given uploads that have retired or been deleted. Only nodes
 // call it, so it performs no authorization.
-func (s *Service) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
+func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	r, err := s.replica(req.GetShard())
 	if err != nil {
 		return nil, err

@@ -15,7 +15,7 @@ import (
 // yet applied. Otherwise garbage collection would delete the upload's chunks.
 func TestFindReleasedIsLinearizable(t *testing.T) {
 	f := newFixture(t)
-	r, open, unknown := f.cfg.Replicas.Get(1), []byte{15: 1}, []byte{15: 2}
+	r, open, unknown := f.replicas.Get(1), []byte{15: 1}, []byte{15: 2}
 	resume := r.Pause()
 	defer resume()
 	begun := make(chan error, 1)

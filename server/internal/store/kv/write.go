@@ -62,7 +62,7 @@ func (s *Service) StartPut(
 	if err != nil {
 		return nil, err
 	}
-	return proposal.Add(b, s.cfg.Life, shard, g, cmd, func(result any, index uint64, err error) {
+	return proposal.Add(b, s.life, shard, g, cmd, func(result any, index uint64, err error) {
 		release()
 		resp, err := s.writeResponse(shard, result, index, err)
 		s.countPut(ns, size, resp)
@@ -183,7 +183,7 @@ func (s *Service) Delete(
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
 	if layout.IsWrittenKey(op.GetKey()) {
-		if err := s.cfg.CheckLoss(ns.GetId()); err != nil {
+		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 			return nil, err
 		}
 		op.Arrival = s.arrival(op.GetKey())
@@ -221,7 +221,7 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) err
 	if ns.GetStorageQuotaBytes() == 0 {
 		return nil
 	}
-	r := s.cfg.Replicas.Get(s.ShardOf(req.GetKey()))
+	r := s.replicas.Get(s.ShardOf(req.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
 		return nil
 	}
@@ -230,7 +230,7 @@ func (s *Service) checkQuota(ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest) err
 		m, _ := layout.DecodeManifest(req.GetValue()) // validated by checkContents
 		size += m.OwnBytes()
 	}
-	return s.cfg.CheckQuota(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
+	return s.cfg.Quotas.Check(ns, int64(len(req.GetKey()))+size, r.UsageOf(ns.GetId(), req.GetKey()))
 }
 
 func checkWriter(w *kvdv1.WriterStamp) error {
@@ -249,17 +249,17 @@ func (s *Service) checkValue(value []byte) error {
 	return nil
 }
 
-func (s *Service) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
+func (s *Shards) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
 	return s.writeShard(ctx, s.ShardOf(key), cmd)
 }
 
-func (s *Service) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
+func (s *Shards) writeShard(ctx context.Context, shard uint32, cmd *kvdv1.Command) (*kvdv1.WriteResponse, error) {
 	result, index, err := s.propose(ctx, shard, cmd)
 	return s.writeResponse(shard, result, index, err)
 }
 
 // writeResponse converts the result of a Raft proposal to a WriteResponse.
-func (s *Service) writeResponse(shard uint32, result any, index uint64, err error) (*kvdv1.WriteResponse, error) {
+func (s *Shards) writeResponse(shard uint32, result any, index uint64, err error) (*kvdv1.WriteResponse, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -281,26 +281,26 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 }
 
 // propose submits a client's command if there is enough disk space.
-func (s *Service) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command) (result any, index uint64, err error) {
+func (s *Shards) propose(ctx context.Context, shard uint32, cmd *kvdv1.Command) (result any, index uint64, err error) {
 	g, err := s.writableGroup(shard, cmd)
 	if err != nil {
 		return nil, 0, err
 	}
-	return proposal.Submit(ctx, s.cfg.Life, shard, g, cmd)
+	return proposal.Submit(ctx, s.life, shard, g, cmd)
 }
 
 // writableGroup returns a shard's Raft group if there is enough disk space for cmd.
-func (s *Service) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, error) {
+func (s *Shards) writableGroup(shard uint32, cmd *kvdv1.Command) (*raft.Group, error) {
 	r, err := s.replica(shard)
 	if err != nil {
 		return nil, err
 	}
 	// When disk space is low, reject only puts. Deletes free space, so deletes and the OpenWriter
 	// requests that precede them are accepted until space is critically low.
-	if cmd.GetPut() != nil || s.cfg.Disk.Critical() {
+	if cmd.GetPut() != nil || s.disk.Critical() {
 		// Only a leader reports its full disk. On a follower, Submit redirects the client to the
 		// leader, which may have space.
-		if reason := s.cfg.Disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
+		if reason := s.disk.ReadOnlyReason(); reason != "" && r.Raft.Status().Leading {
 			return nil, readOnlyError(reason, len(r.Raft.Status().Conf.Voters))
 		}
 	}

@@ -8,14 +8,16 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
 )
 
 // These exceed what any origin has.
@@ -32,11 +34,13 @@ func (s *Service) acknowledge(
 	if err != nil || !ns.GetWritable() {
 		return resp, err
 	}
-	if err := s.cfg.AwaitWritable(ctx, ns.GetId()); err != nil {
+	if err := s.cfg.Permits.AwaitWritable(ctx, ns.GetId()); err != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
 			"the write may never reach origin %s: %s", ns.GetOrigin(), rpcerr.Item(err).GetMessage())
 	}
-	s.noteObstacle(ns, resp)
+	if resp != nil {
+		resp.UploadsBlocked = s.cfg.WriteBack.BlockedReason(ns.GetId())
+	}
 	return resp, nil
 }
 
@@ -62,7 +66,8 @@ func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
 // checkNewObject refuses a name or encoded attributes that the origin would reject. Deletes are not
 // subject to it, because the origin has accepted whatever they delete.
 func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) error {
-	if err := layout.CheckNewName(objectName(key), s.cfg.MaxNameSize(ns)); err != nil {
+	maxNameSize := origin.Locate(s.cfg.Stores, ns.GetOrigin()).MaxNameSize()
+	if err := layout.CheckNewName(objectName(key), maxNameSize); err != nil {
 		return errInvalidName(ns, key, err)
 	}
 	attributes, err := layout.DecodeAttributes(encoded)
@@ -79,14 +84,14 @@ func checkWrittenSize(ns *kvdv1.NamespaceInfo, size int64) error {
 	if size > layout.MaxWrittenSize {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
 			"origin %s cannot store an object of more than %s; split it",
-			ns.GetOrigin(), formatBytes(layout.MaxWrittenSize))
+			ns.GetOrigin(), humanize.IBytes(layout.MaxWrittenSize))
 	}
 	return nil
 }
 
 // checkWrittenPut applies the rules for a namespace with an origin to a valid put of a written key.
 func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
-	if err := s.cfg.CheckLoss(ns.GetId()); err != nil {
+	if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 		return err
 	}
 	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
@@ -110,14 +115,17 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 		isCopy := len(op.GetSourceKey()) > 0
 		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
 	}
-	r := s.cfg.Replicas.Get(s.ShardOf(op.GetKey()))
+	r := s.replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
 		return nil // the write is redirected
 	}
 	// Admission control bounds the inline values in flight, so their claims need not last.
-	bytes, err := s.claimRoom(ns, r, claim{bytes: int64(len(op.GetValue()))})
-	s.settleClaim(ns, bytes)
-	return err
+	_, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, Claim{Bytes: int64(len(op.GetValue()))})
+	if err != nil {
+		return err
+	}
+	release()
+	return nil
 }
 
 // checkInPieces refuses a written value that has replicated chunks, which could not be uploaded.
@@ -138,7 +146,7 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	if !m.ID.InPieces() {
 		return nil
 	}
-	r := s.cfg.Replicas.Get(s.ShardOf(key))
+	r := s.replicas.Get(s.ShardOf(key))
 	if r == nil || r.ServedTerm() == 0 {
 		return nil // the write is redirected
 	}
@@ -154,7 +162,7 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 		return nil
 	}
 	pieces, _ := r.PiecesOf(m) // the log entry refuses a value whose uploads have ended
-	if slices.ContainsFunc(pieces, s.cfg.Unserved) {
+	if slices.ContainsFunc(pieces, s.cfg.Pieces.Unavailable) {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"a piece of the value is on no node that answers; start the nodes that are down, or write the value again")
 	}
@@ -187,7 +195,7 @@ func (s *Service) checkSource(
 // arrival returns the position of the log in which a change of a written key will be queued. It is nil
 // unless this node knows of all commits.
 func (s *Service) arrival(key []byte) *kvdv1.Arrival {
-	r := s.cfg.Replicas.Get(s.ShardOf(key))
+	r := s.replicas.Get(s.ShardOf(key))
 	if r == nil {
 		return nil
 	}
@@ -196,16 +204,6 @@ func (s *Service) arrival(key []byte) *kvdv1.Arrival {
 		return nil
 	}
 	return &kvdv1.Arrival{Term: term, Commit: max(r.Raft.Status().Commit, r.MaxVisibleIndex())}
-}
-
-// Barrier returns the replica of a shard that this node leads, once its engine has every write that was
-// acknowledged before the call. It performs no authorization.
-func (s *Service) Barrier(ctx context.Context, shard uint32) (*replica.Replica, error) {
-	r, err := s.replica(shard)
-	if err != nil {
-		return nil, err
-	}
-	return r, readLinearizable(ctx, r, func() error { return nil })
 }
 
 // prefixItem returns the item for the common prefix of the cursor's next key.

@@ -79,7 +79,7 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 // after the drop by writes that were already in flight.
 func (m *Manager) purge(ctx context.Context) (err error) {
 	pending := map[uint32][]*replica.Replica{}
-	for _, r := range m.cfg.Replicas() {
+	for _, r := range m.cfg.Replicas.All() {
 		for id, space := range r.Spaces() {
 			if !m.cfg.Namespaces.Dropped(id) {
 				continue
@@ -158,7 +158,7 @@ func (m *Manager) remove(ctx context.Context, keys []candidate) error {
 	var g errgroup.Group
 	g.SetLimit(removeConcurrency)
 	for r, keys := range byShard {
-		g.Go(func() error { return m.cfg.Remove(ctx, r, &kvdv1.ExpireOp{Keys: keys, Evict: true}) })
+		g.Go(func() error { return m.cfg.Remover.Remove(ctx, r, &kvdv1.ExpireOp{Keys: keys, Evict: true}) })
 	}
 	return g.Wait()
 }

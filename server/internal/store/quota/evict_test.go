@@ -1,7 +1,6 @@
 package quota
 
 import (
-	"context"
 	"fmt"
 	"testing"
 
@@ -9,7 +8,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/test/testutil"
-	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
 // The quota is 4000 bytes, so eviction aims for 3800, of which each shard's share is 1900.
@@ -46,11 +44,10 @@ func TestEvictSparesNewerWrite(t *testing.T) {
 		f := newFixture(t)
 		f.create(&kvdv1.NamespaceInfo{StorageQuotaBytes: 99, Evict: true})
 		f.fill(1, 1)
-		remove, calls := f.cfg.Remove, 0
-		f.cfg.Remove = func(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error {
+		calls := 0
+		f.beforeRemove = func() {
 			calls++
 			f.fill(1, 1)
-			return remove(ctx, r, op)
 		}
 		require.NoError(t, f.Reconcile(t.Context()))
 		require.Equal(t, 1, calls)

@@ -88,11 +88,11 @@ func (m *Manager) exchange(
 		}
 		req.Leading[r.Number] = bytes
 	}
-	leader := m.cfg.MetaLeader()
+	leader := m.cfg.Meta.MetaLeader()
 	if uint64(leader) == m.cfg.NodeID {
 		return m.ledger.exchange(req, m.cfg.Clock.Now())
 	}
-	conn, err := m.cfg.Dial(leader)
+	conn, err := m.cfg.Dialer.ConnTo(leader)
 	if err != nil {
 		return nil
 	}

@@ -1,6 +1,10 @@
 package quota
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
 
 var (
 	memoryDesc = newDesc("kvd_namespace_memory_bytes", "Arena memory that the namespace uses on this node.")
@@ -15,15 +19,28 @@ func newDesc(name, help string) *prometheus.Desc {
 	return prometheus.NewDesc(name, help, []string{"namespace"}, nil)
 }
 
+// Cache knows how much of the disk tier each namespace uses. readthrough.Service implements it.
+type Cache interface {
+	// FillUsage adds the figures of the cache to the usage of the namespace that u names.
+	FillUsage(u *kvdv1.NamespaceUsage)
+}
+
+// A Collector exports each namespace's usage and quotas as metrics.
+type Collector struct {
+	Manager *Manager
+	Cache   Cache
+}
+
 // Describe implements prometheus.Collector.
-func (m *Manager) Describe(ch chan<- *prometheus.Desc) {
+func (Collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{memoryDesc, storedDesc, diskDesc, memoryQuotaDesc, storageQuotaDesc} {
 		ch <- d
 	}
 }
 
 // Collect implements prometheus.Collector.
-func (m *Manager) Collect(ch chan<- prometheus.Metric) {
+func (c Collector) Collect(ch chan<- prometheus.Metric) {
+	m := c.Manager
 	// Register this scrape as a request in flight, so that shutdown does not free the arena while
 	// the scrape reads it.
 	if !m.cfg.Life.Ready() || !m.cfg.Life.Requests.Enter() {
@@ -32,6 +49,7 @@ func (m *Manager) Collect(ch chan<- prometheus.Metric) {
 	defer m.cfg.Life.Requests.Leave()
 	for _, ns := range m.cfg.Namespaces.List() {
 		u := m.Usage(ns)
+		c.Cache.FillUsage(u)
 		for d, value := range map[*prometheus.Desc]uint64{
 			memoryDesc: u.GetMemoryBytes(), storedDesc: u.GetStoredBytes(), diskDesc: u.GetDiskTierBytes(),
 			memoryQuotaDesc: ns.GetMemoryQuotaBytes(), storageQuotaDesc: ns.GetStorageQuotaBytes(),

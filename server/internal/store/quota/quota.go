@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
@@ -23,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -34,20 +34,33 @@ const Interval = time.Second
 // minChunkHeadroom lets a namespace with a small quota replace its values quickly; see CheckChunk.
 const minChunkHeadroom = 16 << 30
 
+// Replicas lists this node's replicas. replica.Manager implements it.
+type Replicas interface {
+	All() []*replica.Replica
+}
+
+// A Remover deletes keys. kv.Shards implements it.
+type Remover interface {
+	// Remove deletes the keys in op by committing it to a shard that this node leads.
+	Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
+}
+
+// MetaGroup locates the meta group's leader, which adds up the usage. cluster.Cluster implements it.
+type MetaGroup interface {
+	// MetaLeader returns the leader's ID, or 0 if there is no leader.
+	MetaLeader() raft.NodeID
+}
+
 // Config configures a Manager. All fields are required.
 type Config struct {
 	NodeID     uint64
 	Shards     int // number of data shards in the cluster
 	Namespaces *meta.Namespaces
 	Arena      *arena.Arena
-	Replicas   func() []*replica.Replica
-	// Remove deletes the keys in op by committing it to a shard that this node leads.
-	Remove func(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
-	// MetaLeader returns the node that sums up the usage, or 0 if there is none.
-	MetaLeader func() raft.NodeID
-	Dial       func(raft.NodeID) (grpc.ClientConnInterface, error)
-	// CacheUsage fills in the usage of a cache namespace's disk tier and origin.
-	CacheUsage func(*kvdv1.NamespaceInfo, *kvdv1.NamespaceUsage)
+	Replicas   Replicas
+	Remover    Remover
+	Meta       MetaGroup
+	Dialer     peer.Dialer
 	Life       *lifecycle.State
 	Clock      clock.Clock
 }
@@ -70,7 +83,7 @@ type view struct {
 // New returns a Manager.
 func New(cfg Config) *Manager {
 	m := &Manager{cfg: cfg, cursors: map[cursorKey][]byte{}}
-	m.view.Store(&view{local: cfg.Replicas()})
+	m.view.Store(&view{local: cfg.Replicas.All()})
 	return m
 }
 
@@ -115,7 +128,7 @@ func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
 }
 
 func (m *Manager) leading() []*replica.Replica {
-	return slices.DeleteFunc(m.cfg.Replicas(), func(r *replica.Replica) bool { return r.ServedTerm() == 0 })
+	return slices.DeleteFunc(m.cfg.Replicas.All(), func(r *replica.Replica) bool { return r.ServedTerm() == 0 })
 }
 
 // Check returns a status error if a write would exceed the namespace's storage quota. Its arguments
@@ -161,7 +174,7 @@ func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 		ns.GetName(), humanize.IBytes(uint64(stored)), humanize.IBytes(uint64(quota)), meta.RaiseCommand(ns, quota))
 }
 
-// Usage returns this node's share of a namespace's usage.
+// Usage returns this node's share of a namespace's memory and replicated data.
 func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	st := m.cfg.Arena.OpenNamespace(ns.GetId()).Stats()
 	u := &kvdv1.NamespaceUsage{
@@ -176,9 +189,6 @@ func (m *Manager) Usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 		u.StoredBytes += uint64(stored.Bytes)
 		u.LogicalBytes += uint64(stored.LogicalBytes)
 	}
-	if ns.GetOrigin() != "" {
-		m.cfg.CacheUsage(ns, u)
-	}
 	return u
 }
 
@@ -188,7 +198,7 @@ func (m *Manager) Reconcile(ctx context.Context) (err error) {
 	limited := slices.DeleteFunc(m.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
 		return limit(ns) == 0
 	})
-	v := &view{local: m.cfg.Replicas()}
+	v := &view{local: m.cfg.Replicas.All()}
 	if len(limited) > 0 {
 		v.remote = m.exchange(ctx, limited, v.local)
 	}

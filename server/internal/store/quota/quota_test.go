@@ -36,6 +36,8 @@ type fixture struct {
 	*Manager
 	raft.Transport
 	grpc.ClientConnInterface
+	beforeRemove func()
+
 	t      *testing.T
 	shard  *replica.Replica
 	meta   *engine.Group
@@ -96,14 +98,25 @@ func newFixture(t *testing.T) *fixture {
 		Arena:      a,
 		Life:       lifecycle.New(log),
 		Clock:      clock.System,
-		Replicas:   func() []*replica.Replica { return []*replica.Replica{f.shard} },
-		MetaLeader: func() raft.NodeID { return 2 },
-		Dial:       func(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil },
-		Remove: func(_ context.Context, _ *replica.Replica, op *kvdv1.ExpireOp) error {
-			return f.submit(&kvdv1.Command{Op: &kvdv1.Command_Expire{Expire: op}})
-		},
+		Replicas:   f,
+		Meta:       f,
+		Dialer:     f,
+		Remover:    f,
 	})
 	return f
+}
+
+func (f *fixture) All() []*replica.Replica { return []*replica.Replica{f.shard} }
+
+func (f *fixture) MetaLeader() raft.NodeID { return 2 }
+
+func (f *fixture) ConnTo(raft.NodeID) (grpc.ClientConnInterface, error) { return f, nil }
+
+func (f *fixture) Remove(_ context.Context, _ *replica.Replica, op *kvdv1.ExpireOp) error {
+	if f.beforeRemove != nil {
+		f.beforeRemove()
+	}
+	return f.submit(&kvdv1.Command{Op: &kvdv1.Command_Expire{Expire: op}})
 }
 
 func (f *fixture) submit(cmd *kvdv1.Command) error {

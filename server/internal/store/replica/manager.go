@@ -218,7 +218,7 @@ func (m *Manager) TransferLeadership(ctx context.Context) {
 	for g := range m.groups {
 		if st := g.Status(); st.Leading {
 			wg.Go(func() {
-				if to := BestFollower(st); to != 0 && g.TransferLeader(ctx, to) == nil {
+				if to := st.BestFollower(); to != 0 && g.TransferLeader(ctx, to) == nil {
 					transferred.Add(1)
 				} else {
 					retained.Add(1)
@@ -419,4 +419,20 @@ func (m *Manager) Configuration(
 		return nil, rpcerr.FromRaft(err, r.Number, r.Raft)
 	}
 	return &kvdv1.ConfigurationResponse{Self: m.cfg.Members.Self(), Report: r.Report()}, nil
+}
+
+// Stats describes each replica to the scheduler on the meta group's leader.
+func (m *Manager) Stats() (all []*kvdv1.ReplicaStats) {
+	for _, r := range m.All() {
+		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0}
+		if stats.IsLeader {
+			stats.Copies = r.CopiesByNode()
+			stats.Lagging = r.Raft.Status().Lagging()
+		}
+		if stored, err := r.Store.Meta(); err == nil {
+			stats.Bytes = stored.Bytes
+		}
+		all = append(all, stats)
+	}
+	return all
 }

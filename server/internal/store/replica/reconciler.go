@@ -17,10 +17,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
-// LearnerTimeout is how long a learner may be unresponsive before its leader removes it. The
-// learner's node may have lost the replica, which must then be created again.
-const LearnerTimeout = time.Minute
-
 const (
 	reconcileInterval = 200 * time.Millisecond
 	stepTimeout       = 5 * time.Second
@@ -121,7 +117,7 @@ func (c *Reconciler) nodeID() uint64 { return c.m.cfg.Identity.NodeID }
 
 func (c *Reconciler) plan(r *Replica, st raft.Status) moveStep {
 	step := planMove(c.nodeID(), st.Conf, c.placement.Desired(r.Number), func(id uint64) bool {
-		return CaughtUp(st, id)
+		return st.CaughtUp(id)
 	})
 	if step.none() {
 		step.removeLearner = r.timedOutLearner(st, c.m.cfg.Clock.Now())
@@ -129,14 +125,14 @@ func (c *Reconciler) plan(r *Replica, st raft.Status) moveStep {
 	return step
 }
 
-// timedOutLearner returns a learner that has been inactive for longer than LearnerTimeout, or 0.
+// timedOutLearner returns a learner that has been inactive for longer than meta.LearnerTimeout, or 0.
 func (r *Replica) timedOutLearner(st raft.Status, now time.Time) uint64 {
 	for _, f := range st.Followers {
 		if f.Active || f.Snapshot || !slices.Contains(st.Conf.GetLearners(), uint64(f.Node)) {
 			r.inactiveSince.Delete(f.Node)
 			continue
 		}
-		if since, _ := r.inactiveSince.LoadOrStore(f.Node, now); now.Sub(since.(time.Time)) > LearnerTimeout {
+		if since, _ := r.inactiveSince.LoadOrStore(f.Node, now); now.Sub(since.(time.Time)) > meta.LearnerTimeout {
 			return uint64(f.Node)
 		}
 	}
@@ -196,7 +192,8 @@ func (c *Reconciler) verifyLearners(ctx context.Context, r *Replica, st raft.Sta
 			continue
 		}
 		resp, err := c.callReplica(ctx, r, st, uint64(f.Node), false)
-		if err != nil || !resp.GetExists() || resp.GetLastIndex() < f.Match || resp.GetApplied()+maxLag < st.Commit {
+		lags := resp.GetLastIndex() < f.Match || resp.GetApplied()+raft.MaxFollowerLag < st.Commit
+		if err != nil || !resp.GetExists() || lags {
 			return false, err
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
 func (f *fixture) Self() *kvdv1.Identity                      { return &kvdv1.Identity{NodeId: 1} }
@@ -91,7 +92,7 @@ func TestUnresponsiveLearnerIsReplaced(t *testing.T) {
 			return len(followers) == 1 && !followers[0].Active
 		})
 		require.Equal(t, []uint64{2}, step(), "the timeout has not passed")
-		f.clock.Advance(LearnerTimeout + 1)
+		f.clock.Advance(meta.LearnerTimeout + 1)
 		require.Empty(t, step())
 	}
 }

@@ -15,11 +15,15 @@
 package replica
 
 import (
+	"context"
 	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/base/proposal"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
@@ -45,26 +49,54 @@ func (r *Replica) Report() *kvdv1.ShardReport {
 	}
 }
 
-// maxLag is the number of committed entries that a follower may lack and still be caught up.
-const maxLag = 256
-
-// CaughtUp reports whether the leader with status st considers a follower active and up to date.
-func CaughtUp(st raft.Status, node uint64) bool {
-	for _, f := range st.Followers {
-		if uint64(f.Node) == node {
-			return f.Active && !f.Snapshot && f.Match > 0 && f.Match+maxLag >= st.Commit
-		}
+// CommitWriteBack commits a change to a namespace's upload queue, and returns nil once it has been
+// applied in the term that op names. Otherwise it returns a status error.
+func (r *Replica) CommitWriteBack(
+	ctx context.Context, life *lifecycle.State, now time.Time, op *kvdv1.WriteBackOp,
+) error {
+	cmd := &kvdv1.Command{
+		LeaderUnixMs: now.UnixMilli(),
+		Format:       fsm.WriteBackFormat,
+		Op:           &kvdv1.Command_WriteBack{WriteBack: op},
 	}
-	return false
+	result, _, err := proposal.Submit(ctx, life, r.Number, r.Raft, cmd)
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
+		// Repeating a step is harmless, so callers need not know whether this one took effect.
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", rpcerr.Item(err).GetMessage())
+	}
+	if err != nil {
+		return err
+	}
+	if applied, _ := result.(fsm.WriteResult); applied.Outcome != kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		return rpcerr.NotLeader(r.Number, r.Raft)
+	}
+	return nil
 }
 
-// BestFollower returns the active voting follower with the longest log, or 0 if there is none.
-func BestFollower(st raft.Status) raft.NodeID {
-	var best raft.FollowerProgress
-	for _, f := range st.Followers {
-		if f.Active && !f.Learner && !f.Snapshot && (best.Node == 0 || f.Match > best.Match) {
-			best = f
-		}
+// A QueueSize describes the changes in a namespace's upload queue.
+type QueueSize struct {
+	Changes int64
+	Bytes   int64
+	// Oldest is the first change, or nil if the queue is empty.
+	Oldest *kvdv1.Change
+}
+
+// QueueSize describes a namespace's upload queue without reading more than its first change. It
+// returns a status error if the replica cannot be read.
+func (r *Replica) QueueSize(namespace uint32) (QueueSize, error) {
+	usage := r.Usage(namespace)
+	size := QueueSize{Changes: usage.DirtyChanges, Bytes: usage.DirtyBytes}
+	err := r.Queue(namespace).Scan(0, func(oldest *kvdv1.Change) bool {
+		size.Oldest = oldest
+		// The usage drops before readers see that a value is clean, so it can be zero too early.
+		size.Changes = max(size.Changes, 1)
+		return false
+	})
+	if err != nil {
+		return QueueSize{}, rpcerr.FromEngine(err)
 	}
-	return best.Node
+	if r.Retired() { // A partly deleted replica would seem to have uploaded everything.
+		return QueueSize{}, rpcerr.NoReplica(r.Number)
+	}
+	return size, nil
 }

@@ -217,8 +217,13 @@ func lostKeys(shard *fsm.Shard, namespace uint32, missing map[piece.ID]bool) (ke
 	queue := shard.Queue(namespace)
 	var failure error
 	err = queue.Scan(0, func(c *kvdv1.Change) bool {
+		var copyable bool
+		copyable, failure = queue.OriginCanCopy(c)
+		if copyable || failure != nil {
+			return failure == nil
+		}
 		var needed []*kvdv1.Piece
-		needed, failure = queue.PiecesToSend(c, true)
+		needed, failure = queue.PiecesToSend(c)
 		if slices.ContainsFunc(needed, func(record *kvdv1.Piece) bool { return missing[idOf(record, 0)] }) {
 			keys = append(keys, string(layout.WrittenName(c.GetKey())))
 		}

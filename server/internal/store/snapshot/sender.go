@@ -221,7 +221,7 @@ func (s *Sender) release(o *outgoing, delivered bool) {
 
 // stream sends the part of snapshot o that the receiver does not have yet.
 func (s *Sender) stream(ctx context.Context, o *outgoing, m *raftpb.Message) error {
-	conn, err := s.cfg.Conn(o.to)
+	conn, err := s.cfg.Dialer.ConnTo(o.to)
 	if err != nil {
 		return err
 	}

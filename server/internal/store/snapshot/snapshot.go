@@ -26,12 +26,12 @@ import (
 	"github.com/zeebo/xxh3"
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/time/rate"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -76,9 +76,8 @@ type Config struct {
 	Rate int64
 	// Lookup returns the local replica of a group. The state machine is nil if there is none.
 	Lookup func(raft.GroupID) (Group, *fsm.StateMachine)
-	// Conn returns a connection to a peer.
-	Conn func(raft.NodeID) (grpc.ClientConnInterface, error)
 
+	Dialer     peer.Dialer
 	Engine     *engine.Engine
 	Members    Members
 	Disk       Disk

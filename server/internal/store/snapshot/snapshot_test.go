@@ -24,6 +24,7 @@ import (
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -90,7 +91,7 @@ func (n *testNode) start() {
 	life := lifecycle.New(log)
 	n.Manager = Open(Config{
 		Lookup:  func(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] },
-		Conn:    func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil },
+		Dialer:  peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil }),
 		Engine:  n.engine,
 		Members: n,
 		Disk:    n,

@@ -19,7 +19,7 @@ const requestTimeout = 2 * time.Second
 // RaftCluster implements Cluster with a node's replicas and its connections to other nodes.
 type RaftCluster struct {
 	Replicas kv.Replicas
-	KV       *kv.Service
+	KV       *kv.Shards
 	Router   *router.Router
 	Life     *lifecycle.State
 	Clock    clock.Clock

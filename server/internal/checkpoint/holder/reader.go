@@ -1,4 +1,4 @@
-package chunks
+package holder
 
 import (
 	"cmp"
@@ -9,37 +9,52 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/backoff"
-	"github.com/kvd-io/kvd/internal/failover"
 	"github.com/kvd-io/kvd/internal/protoalias"
 	"github.com/kvd-io/kvd/internal/syncutil"
-	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/layout"
-	"github.com/kvd-io/kvd/storage/origin"
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
 const (
-	// OwnCopyTimeout is how long a node waits for its own copy of a piece before it tries the others.
-	OwnCopyTimeout = 2 * time.Second
 	// maxRounds limits how often a piece's holders are asked, if they are busy or keep changing.
 	maxRounds = 10
 	// maxKnownSpans limits the records of pieces that a node remembers.
 	maxKnownSpans = 4096
 )
 
-// WrittenChunk returns a request for a chunk of the given size in bytes that is in a piece.
-func WrittenChunk(upload layout.ValueID, index int64, size int) *Chunk {
-	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
+// Locator finds the records of pieces. pieces.Client implements it.
+type Locator interface {
+	Locate(context.Context, *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error)
 }
 
-func (c *Chunk) inPiece(namespace uint32) piece.Chunk {
-	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.size()}
+// ReaderConfig configures a Reader. All fields are required.
+type ReaderConfig struct {
+	NodeID     uint64
+	Store      *piece.Store
+	Chunks     *chunks.Reader
+	Directory  Locator
+	Namespaces auth.Namespaces
+}
+
+// A Reader reads the chunks of pieces, from this node's copies or from those of other holders. It
+// performs no authorization, and is safe for concurrent use.
+type Reader struct {
+	cfg   ReaderConfig
+	known knownPieces
+}
+
+// NewReader returns a Reader.
+func NewReader(cfg ReaderConfig) *Reader { return &Reader{cfg: cfg} }
+
+func pieceChunk(namespace uint32, c *chunks.Chunk) piece.Chunk {
+	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.Size()}
 }
 
 // A span is a run of layout.PieceChunks chunks, which no piece crosses.
@@ -71,7 +86,7 @@ func (k *knownPieces) put(s span, pieces []*kvdv1.Piece) {
 }
 
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
-	resp, err := r.cfg.Locate(ctx, &kvdv1.LocatePiecesRequest{
+	resp, err := r.cfg.Directory.Locate(ctx, &kvdv1.LocatePiecesRequest{
 		NamespaceId: s.namespace,
 		UploadId:    s.upload[:],
 		FirstChunk:  s.first,
@@ -87,13 +102,13 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 // FromHolders reads written chunks from the holders of their pieces. Afterwards, a chunk has been used or has
 // a status error: REASON_ORIGIN_CHANGED if its piece no longer exists, REASON_VALUE_LOST if no member has it,
 // or one that may be temporary. This node's own copies are tried last, since callers have tried them first.
-func (r *Reader) FromHolders(ctx context.Context, read Read) {
-	spanOf := func(c *Chunk) span {
+func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
+	spanOf := func(c *chunks.Chunk) span {
 		return span{read.Namespace.GetId(), c.Upload, c.Index - c.Index%layout.PieceChunks}
 	}
 	for rest := read.Chunks; len(rest) > 0; {
 		s := spanOf(rest[0])
-		n := slices.IndexFunc(rest, func(c *Chunk) bool { return spanOf(c) != s })
+		n := slices.IndexFunc(rest, func(c *chunks.Chunk) bool { return spanOf(c) != s })
 		if n < 0 {
 			n = len(rest)
 		}
@@ -102,13 +117,12 @@ func (r *Reader) FromHolders(ctx context.Context, read Read) {
 	}
 }
 
-func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chunk) {
+func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
 	pieces := r.known.get(s)
 	if pieces == nil {
 		pieces, _, _ = r.locate(ctx, s, true) // after an error, the leader is asked below
 	}
-	isBusy := func(c *Chunk) bool { return c.Err != nil && classify(c.Err) == failover.Busy }
-	delays := backoff.Backoff{Min: 5 * minRetryDelay, Max: maxRetryDelay}
+	delays := backoff.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	var err error
 	var lost []int64
 	settled := false // the holders that were asked are the current ones
@@ -116,11 +130,11 @@ func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chu
 		for _, p := range pieces {
 			r.fromPiece(ctx, read, p, pending)
 		}
-		pending = slices.DeleteFunc(pending, func(c *Chunk) bool { return c.Used })
+		pending = slices.DeleteFunc(pending, func(c *chunks.Chunk) bool { return c.Used })
 		if len(pending) == 0 {
 			return
 		}
-		if slices.ContainsFunc(pending, isBusy) && syncutil.Sleep(ctx, delays.Next()) {
+		if slices.ContainsFunc(pending, (*chunks.Chunk).Busy) && syncutil.Sleep(ctx, delays.Next()) {
 			continue
 		}
 		asked := pieces
@@ -133,7 +147,7 @@ func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chu
 	for _, c := range pending {
 		i := slices.IndexFunc(pieces, func(p *kvdv1.Piece) bool { return covers(p, c) })
 		switch {
-		case isBusy(c):
+		case c.Busy():
 		case settled && i < 0:
 			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, "a chunk of the value no longer exists")
 		case settled && (c.Err == nil || slices.Contains(lost, pieces[i].GetFirstChunk())):
@@ -149,20 +163,20 @@ func (r *Reader) fromSpan(ctx context.Context, read Read, s span, pending []*Chu
 }
 
 // covers reports whether a piece has a chunk with the index and size of c.
-func covers(p *kvdv1.Piece, c *Chunk) bool {
+func covers(p *kvdv1.Piece, c *chunks.Chunk) bool {
 	i := c.Index - p.GetFirstChunk()
 	contents := piece.Contents{ChunkSize: int(p.GetChunkSize()), Size: p.GetSize()}
-	return i >= 0 && i < int64(contents.Chunks()) && contents.ChunkLen(int(i)) == c.size()
+	return i >= 0 && i < int64(contents.Chunks()) && contents.ChunkLen(int(i)) == c.Size()
 }
 
 // fromPiece asks one holder after another for those chunks that are in a piece. A chunk is left with neither
 // data nor an error if all deny having it.
-func (r *Reader) fromPiece(ctx context.Context, read Read, p *kvdv1.Piece, chunks []*Chunk) {
-	wanted := slices.DeleteFunc(slices.Clone(chunks), func(c *Chunk) bool { return !covers(p, c) })
+func (r *Reader) fromPiece(ctx context.Context, read chunks.Read, p *kvdv1.Piece, batch []*chunks.Chunk) {
+	wanted := slices.DeleteFunc(slices.Clone(batch), func(c *chunks.Chunk) bool { return !covers(p, c) })
 	if len(wanted) == 0 {
 		return
 	}
-	failures := map[*Chunk]error{}
+	failures := map[*chunks.Chunk]error{}
 	for _, node := range r.holders(p, wanted[0]) {
 		for _, c := range wanted {
 			c.Err = nil
@@ -170,9 +184,9 @@ func (r *Reader) fromPiece(ctx context.Context, read Read, p *kvdv1.Piece, chunk
 		if node == r.cfg.NodeID {
 			r.fromOwnCopy(ctx, read, wanted)
 		} else {
-			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, wanted)
+			r.cfg.Chunks.FromHolder(ctx, node, read, wanted)
 		}
-		wanted = slices.DeleteFunc(wanted, func(c *Chunk) bool { return c.Used })
+		wanted = slices.DeleteFunc(wanted, func(c *chunks.Chunk) bool { return c.Used })
 		if len(wanted) == 0 {
 			return
 		}
@@ -186,40 +200,23 @@ func (r *Reader) fromPiece(ctx context.Context, read Read, p *kvdv1.Piece, chunk
 }
 
 // holders returns the members that may have a piece, in the order in which to ask them for a chunk.
-func (r *Reader) holders(p *kvdv1.Piece, c *Chunk) (ids []uint64) {
+func (r *Reader) holders(p *kvdv1.Piece, c *chunks.Chunk) []uint64 {
 	synced := map[uint64]bool{}
 	for _, held := range p.GetCopies() {
 		synced[held.GetNodeId()] = synced[held.GetNodeId()] || held.GetSynced()
 	}
-	// Runs alternate between the holders, so that a reader of one piece uses the links of both.
-	run := r.placement(p.GetNamespaceId(), string(c.Upload[:]), c.Index)
-	nodes := r.Nodes()
-	for {
-		best := failover.Best(nodes, func(n Node) float64 {
-			isSynced, holds := synced[n.ID]
-			switch {
-			case !holds || n.ID == r.cfg.NodeID || slices.Contains(ids, n.ID):
-				return 0
-			case isSynced:
-				return 1 + run.Score(n.cacheID, 1)
-			}
-			return 1
-		})
-		if best.ID == 0 {
-			return append(ids, r.cfg.NodeID)
-		}
-		ids = append(ids, best.ID)
-	}
+	others := r.cfg.Chunks.RankHolders(p.GetNamespaceId(), c, synced)
+	return append(others, r.cfg.NodeID)
 }
 
-func (r *Reader) fromOwnCopy(ctx context.Context, read Read, chunks []*Chunk) {
-	for _, c := range chunks {
-		wanted := c.inPiece(read.Namespace.GetId())
-		if !r.cfg.Pieces.Has(wanted) {
+func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chunks.Chunk) {
+	for _, c := range batch {
+		wanted := pieceChunk(read.Namespace.GetId(), c)
+		if !r.cfg.Store.Has(wanted) {
 			continue
 		}
-		data := protoalias.Buffers.Get(c.size())
-		err := r.cfg.Pieces.ReadAt(ctx, wanted, *data, 0)
+		data := protoalias.Buffers.Get(c.Size())
+		err := r.cfg.Store.ReadAt(ctx, wanted, *data, 0)
 		if err == nil {
 			c.Used = true
 			read.Use(c, data)
@@ -234,10 +231,10 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read Read, chunks []*Chunk) {
 
 // loadSpan reads a span from this node's copy if it can, and otherwise from the other holders.
 func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
-	c := WrittenChunk(s.ID, s.Index, s.ChunkLen)
-	own, cancel := context.WithTimeout(ctx, OwnCopyTimeout)
+	c := chunks.WrittenChunk(s.ID, s.Index, s.ChunkLen)
+	own, cancel := context.WithTimeout(ctx, chunks.OwnCopyTimeout)
 	defer cancel()
-	if data, free, err := r.cfg.Pieces.Load(own, c.inPiece(namespace), s.Offset, s.Length); err == nil {
+	if data, free, err := r.cfg.Store.Load(own, pieceChunk(namespace, c), s.Offset, s.Length); err == nil {
 		return segment{data, free}, nil
 	}
 	ns, err := r.cfg.Namespaces.NamespaceByID(ctx, namespace)
@@ -245,7 +242,7 @@ func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) 
 		return segment{}, err
 	}
 	var loaded segment
-	r.FromHolders(ctx, Read{Namespace: ns, Chunks: []*Chunk{c}, Use: func(_ *Chunk, data *[]byte) {
+	r.FromHolders(ctx, chunks.Read{Namespace: ns, Chunks: []*chunks.Chunk{c}, Use: func(_ *chunks.Chunk, data *[]byte) {
 		loaded.data = (*data)[s.Offset:][:s.Length]
 		loaded.free = func() { protoalias.Buffers.Put(data) }
 	}})
@@ -256,32 +253,4 @@ func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) 
 		return segment{}, fmt.Errorf("chunk %d is missing", s.Index)
 	}
 	return segment{}, c.Err
-}
-
-// Call sends a request to another node, and ends it if that node hangs.
-func (r *Reader) Call(
-	ctx context.Context, node uint64, request func(context.Context, grpc.ClientConnInterface) error,
-) error {
-	return r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, _ func()) error {
-		return request(ctx, conn)
-	})
-}
-
-// Connect starts opening the connection that ReadMemory needs, unless it is open.
-func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
-	impatient, cancel := context.WithCancel(context.Background())
-	cancel()
-	r.links.get(impatient, node, ns)
-}
-
-// ReadMemory executes READs of one region of another node's memory, and returns the name of the transport.
-// The caller must verify the data. Nothing is written to the destinations after it returns.
-func (r *Reader) ReadMemory(
-	ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo, reads []rdma.Read,
-) (transport string, err error) {
-	l := r.links.get(ctx, node, ns)
-	if l == nil {
-		return "", fmt.Errorf("no connection can read the memory of node %d", node)
-	}
-	return l.transport, l.read(ctx, reads...)
 }

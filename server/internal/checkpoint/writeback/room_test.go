@@ -1,4 +1,4 @@
-package kv
+package writeback
 
 import (
 	"math/rand/v2"
@@ -8,6 +8,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
 )
 
 // TestRoom runs writers that commit only when all of them have finished, like the ranks of a checkpoint
@@ -47,15 +48,15 @@ func TestRoom(t *testing.T) {
 				}
 				continue
 			}
-			c := claim{grows: true, begun: w.begun}
+			c := kv.Claim{Grows: true, Begun: w.begun}
 			if w.begun {
-				c.size = w.sent + chunk
-				c.bytes = c.size - w.reserved
+				c.Size = w.sent + chunk
+				c.Bytes = c.Size - w.reserved
 			}
 			answer, bytes := r.decide(c)
 			switch answer {
 			case granted:
-				require.GreaterOrEqual(t, bytes, c.bytes, "seed %d", seed)
+				require.GreaterOrEqual(t, bytes, c.Bytes, "seed %d", seed)
 				w.begun = true
 				w.reserved += bytes
 				r.open += bytes
@@ -74,16 +75,16 @@ func TestRoom(t *testing.T) {
 
 func TestOpenUploadsCountTowardTheDirtyLimit(t *testing.T) {
 	r := room{dirtyLimit: 100, hardLimit: 400, dirty: 60, open: 40}
-	decide := func(c claim) verdict {
+	decide := func(c kv.Claim) verdict {
 		answer, _ := r.decide(c)
 		return answer
 	}
-	require.Equal(t, mustWait, decide(claim{bytes: 1}))
-	require.Equal(t, granted, decide(claim{bytes: 1, begun: true}))
+	require.Equal(t, mustWait, decide(kv.Claim{Bytes: 1}))
+	require.Equal(t, granted, decide(kv.Claim{Bytes: 1, Begun: true}))
 	r.blocked = true
-	require.Equal(t, mustWait, decide(claim{bytes: 1, begun: true}))
+	require.Equal(t, mustWait, decide(kv.Claim{Bytes: 1, Begun: true}))
 	r.open--
-	require.Equal(t, granted, decide(claim{bytes: 1}))
+	require.Equal(t, granted, decide(kv.Claim{Bytes: 1}))
 }
 
 func TestWaitingWriteIsToldTheCause(t *testing.T) {
@@ -102,7 +103,7 @@ func TestWaitingWriteIsToldTheCause(t *testing.T) {
 	} {
 		ns := &kvdv1.NamespaceInfo{Name: "runs", DirtyLimitBytes: test.dirtyLimit, StorageQuotaBytes: test.quota}
 		r := room{dirtyLimit: meta.DirtyLimit(ns), hardLimit: meta.HardLimit(ns), dirty: test.dirty, open: test.open}
-		c := claim{bytes: 1}
+		c := kv.Claim{Bytes: 1}
 		answer, _ := r.decide(c)
 		require.Equal(t, mustWait, answer, "%+v", test)
 		require.Regexp(t, test.want, errNoRoom(ns, r, c, "").Error())

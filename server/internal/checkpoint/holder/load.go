@@ -1,4 +1,4 @@
-package chunks
+package holder
 
 import (
 	"context"

@@ -1,0 +1,57 @@
+package server
+
+import (
+	"errors"
+	"io/fs"
+	"math"
+	"path/filepath"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// maxDriveBytes keeps sums of capacities from overflowing.
+const maxDriveBytes = math.MaxInt64 >> 13
+
+// driveCapacity returns the limit on the disk tier in a directory on a volume of the given size.
+func (c *Config) driveCapacity(volume int64) int64 {
+	switch {
+	case c.DiskCacheBytes != 0:
+		return int64(min(c.DiskCacheBytes, uint64(volume), maxDriveBytes))
+	case len(c.DiskCacheDirs) == 0:
+		return min(volume/2, maxDriveBytes)
+	}
+	return min(volume/5*4, maxDriveBytes)
+}
+
+// DiskCacheCapacity returns the capacity in bytes that the disk tier will have, so that memory can
+// be planned for its index. A volume that does not answer within a second counts as very large.
+func (c *Config) DiskCacheCapacity() (total uint64) {
+	dirs := c.DiskCacheDirs
+	if len(dirs) == 0 {
+		dirs = []string{c.DataDir}
+	}
+	sizes := make(chan int64, len(dirs))
+	for _, dir := range dirs {
+		go func() { sizes <- volumeSize(dir) }()
+	}
+	deadline := time.Now().Add(time.Second)
+	for range dirs {
+		select {
+		case size := <-sizes:
+			total += uint64(c.driveCapacity(size))
+		case <-time.After(time.Until(deadline)):
+			total += uint64(c.driveCapacity(maxDriveBytes))
+		}
+	}
+	return total
+}
+
+// volumeSize returns the size of the volume on which a directory is or will be, or zero on error.
+func volumeSize(dir string) int64 {
+	usage, err := vfs.Default.GetDiskUsage(dir)
+	if parent := filepath.Dir(dir); errors.Is(err, fs.ErrNotExist) && parent != dir {
+		return volumeSize(parent)
+	}
+	return int64(min(usage.TotalBytes, maxDriveBytes))
+}

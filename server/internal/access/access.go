@@ -1,0 +1,157 @@
+// Package access decides who may use a node, and how much of it.
+//
+//   - Package auth identifies callers by tokens and TLS certificates, and checks their permissions.
+//   - Package admission limits the requests and bytes that are in flight.
+//   - Package session lets a client read the node's memory, and tells it when leaders change.
+//   - Package locate finds the namespace that caches a URL.
+package access
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/access/locate"
+	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cluster"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// revokeInterval is how often a node revokes its clients' access to dropped namespaces.
+const revokeInterval = time.Second
+
+// Config configures an Access. All fields are required.
+type Config struct {
+	Cluster     *cluster.Cluster
+	Auth        auth.Config
+	Credentials auth.Credentials
+	Limits      admission.Cost
+	Exporter    session.ExporterConfig
+
+	FS      vfs.FS
+	DataDir string
+
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// Access holds the components of this group.
+type Access struct {
+	cfg Config
+
+	// New sets these fields.
+	Authenticator *auth.Authenticator
+	Trust         *auth.Trust
+	Limiter       *admission.Limiter
+	Exporter      *session.Exporter
+
+	// OpenSessions sets these fields.
+	Topology *session.Topology
+	Sessions *session.Manager
+}
+
+// New returns an Access with the components that a node needs before it has joined a cluster.
+func New(cfg Config) *Access {
+	members := cfg.Cluster.Members
+	trust := auth.NewTrust(cfg.FS, cfg.DataDir, cfg.Cluster.ReceivesRevocations, members.Clock())
+	return &Access{
+		cfg:      cfg,
+		Trust:    trust,
+		Limiter:  admission.NewLimiter(cfg.Limits),
+		Exporter: session.NewExporter(cfg.Exporter),
+		Authenticator: &auth.Authenticator{
+			Config:        cfg.Auth,
+			Credentials:   cfg.Credentials,
+			Tokens:        cfg.Cluster.Tokens,
+			PeerHosts:     members.Hosts,
+			Unjoined:      func() bool { return members.Identity() == nil },
+			Issuer:        auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, cfg.Logger),
+			TokensCurrent: cfg.Cluster.WouldKnowToken,
+			Trust:         trust,
+			Life:          cfg.Life,
+			Clock:         members.Clock(),
+		},
+	}
+}
+
+// SessionsConfig describes what the node offers in its sessions. All fields are required.
+type SessionsConfig struct {
+	// HostID, MaxInlineBytes, ChunkGrace and OriginTTL are reported to each client.
+	HostID         string
+	MaxInlineBytes int
+	ChunkGrace     time.Duration
+	OriginTTL      time.Duration
+
+	Stores   []origin.Store
+	Arena    *arena.Arena
+	Replicas session.Replicas
+	// RoutesChanged is notified whenever a leader, a replica or a member may have changed.
+	RoutesChanged syncutil.Signal
+	Cache         session.Cache
+	Creator       locate.Creator
+}
+
+// OpenSessions creates the components that serve the sessions of clients.
+func (a *Access) OpenSessions(cfg SessionsConfig) {
+	c := a.cfg.Cluster
+	a.Topology = session.NewTopology(c.Members, cfg.Replicas, c.ShardMap, cfg.RoutesChanged)
+	a.Sessions = session.NewManager(session.Config{
+		BootID:         a.cfg.Exporter.BootID,
+		HostID:         cfg.HostID,
+		MaxInlineBytes: cfg.MaxInlineBytes,
+		ChunkGrace:     cfg.ChunkGrace,
+		OriginTTL:      cfg.OriginTTL,
+		Stores:         cfg.Stores,
+		Arena:          cfg.Arena,
+		Cache:          cfg.Cache,
+		Watcher:        c.Namespaces,
+		Members:        c.Members,
+		Namespaces:     c.Meta,
+		URLs:           &locate.Finder{Stores: cfg.Stores, Namespaces: c.Meta, Creator: cfg.Creator},
+		Exporter:       a.Exporter,
+		Topology:       a.Topology,
+		Life:           a.cfg.Life,
+		Logger:         a.cfg.Logger,
+	})
+	c.Members.OnConflict(func() { a.Sessions.EvictAll("another process has this node's identity") })
+	a.cfg.Metrics.MustRegister(a.Sessions)
+}
+
+// Start starts the background tasks of a node that is serving. They end when the node stops.
+func (a *Access) Start() {
+	life := a.cfg.Life
+	life.Go(a.Authenticator.Issuer.Run)
+	life.Go(a.Topology.Run)
+	life.Go(a.Exporter.Run)
+	life.Go(func(ctx context.Context) {
+		session.WatchStaleMappings(ctx, a.cfg.Cluster.Members.Self(), a.cfg.Clock, a.cfg.Logger)
+	})
+	life.Go(func(ctx context.Context) {
+		clock.Every(ctx, a.cfg.Clock, revokeInterval, func() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespaces.Dropped) })
+	})
+}
+
+// Tick records that the node's tokens are current. If the node has been unable to confirm them for too
+// long, it ends their sessions instead. Call it every second. It never waits for another node.
+func (a *Access) Tick() {
+	if a.cfg.Auth.Mode != auth.ModeTokens {
+		return
+	}
+	if err := a.Trust.Renew(); err != nil {
+		a.cfg.Logger.Warn("failed to save when the tokens were last confirmed; will retry", "err", err)
+	}
+	if !a.Trust.Holds() {
+		a.cfg.Cluster.Tokens.CancelAll()
+	}
+}

@@ -1,0 +1,187 @@
+// Package cache serves the objects of origins, such as buckets, from the memory and drives of all nodes.
+// What it holds can be lost, so none of it goes through Raft, except for the listings.
+//
+//   - Package readthrough keeps the chunks that this node owns, and fetches misses from the origin.
+//   - Package chunks reads chunks from other nodes.
+//   - Package catalog stores each namespace's revisions, which are immutable listings of its origin.
+//   - Package revision runs the jobs that list, warm and evict.
+package cache
+
+import (
+	"log/slog"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cache/catalog"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
+	"github.com/kvd-io/kvd/server/internal/cache/revision"
+	"github.com/kvd-io/kvd/server/internal/cluster"
+	"github.com/kvd-io/kvd/server/internal/store"
+	"github.com/kvd-io/kvd/storage/diskcache"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Config configures a Cache. All fields except Disk are required.
+type Config struct {
+	Cluster *cluster.Cluster
+	Store   *store.Store
+	Limiter *admission.Limiter
+	// Disk is the disk tier, or nil if the node has no stores. The Cache closes it.
+	Disk *diskcache.Cache
+	// Archive has copies of the indexes outside the cluster.
+	Archive catalog.Archive
+
+	Stores []origin.Store
+	// Providers lists the transports over which this node reads the memory of others, best first.
+	Providers []rdma.Provider
+	// FollowsOrigins means that clients read what an origin has now instead of its current revision.
+	FollowsOrigins bool
+	// ChunkGrace is how long the upload of an index stays open without being renewed.
+	ChunkGrace time.Duration
+	Memory     memory.Budget
+	ArenaBytes uint64
+
+	FS      vfs.FS
+	DataDir string
+
+	Life    *lifecycle.State
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// A Cache holds the components of this group.
+type Cache struct {
+	cfg Config
+
+	// Open sets these fields.
+	Disk        *diskcache.Cache // nil if the node has no stores
+	Chunks      *chunks.Reader
+	Catalogs    *catalog.Store
+	ReadThrough *readthrough.Service
+
+	// OpenServices sets these fields.
+	Server    *readthrough.Server
+	Revisions *revision.Service
+}
+
+// Open returns a Cache with the components that the rest of the node builds on.
+func Open(cfg Config) *Cache {
+	members := cfg.Cluster.Members
+	c := &Cache{cfg: cfg, Disk: cfg.Disk}
+	c.Chunks = chunks.NewReader(chunks.Config{
+		NodeID:    members.NodeID(),
+		HashSeed:  members.Spec().GetHashSeed(),
+		Replicas:  cfg.Store.Shards,
+		Router:    cfg.Cluster.Router,
+		Members:   members,
+		Dialer:    cfg.Cluster.Peers,
+		Health:    cfg.Cluster.Health,
+		Providers: cfg.Providers,
+		ReadBytes: int64(cfg.Memory.PeerReads()),
+		Logger:    logutil.RateLimited(cfg.Logger),
+		Metrics:   cfg.Metrics,
+	})
+	c.Catalogs = &catalog.Store{
+		ClusterID: members.Spec().GetClusterId(),
+		Local:     cfg.Store.Shards,
+		Router:    cfg.Cluster.Router,
+		Chunks:    c.Chunks,
+		Archive:   cfg.Archive,
+		UploadTTL: cfg.ChunkGrace,
+		Copies: catalog.OpenCopies(catalog.CopiesConfig{
+			FS:         cfg.FS,
+			Dir:        cfg.DataDir,
+			ClusterID:  members.ClusterID(),
+			Namespaces: cfg.Cluster.Namespaces,
+			Members:    members,
+			Dialer:     cfg.Cluster.Peers,
+			Logger:     cfg.Logger,
+		}),
+	}
+	c.ReadThrough = readthrough.New(readthrough.Config{
+		NodeID:         members.NodeID(),
+		Cluster:        members.Spec(),
+		Stores:         cfg.Stores,
+		OriginBytes:    cfg.Memory.OriginReads(),
+		Namespaces:     cfg.Cluster.Meta,
+		Catalogs:       c.Catalogs,
+		Arena:          cfg.Store.Arena,
+		Disk:           cfg.Disk,
+		Members:        members,
+		Chunks:         c.Chunks,
+		ReserveBytes:   cfg.Memory.CopyReserve(),
+		FollowsOrigins: cfg.FollowsOrigins,
+		Limiter:        cfg.Limiter,
+		Logger:         cfg.Logger,
+		Metrics:        cfg.Metrics,
+	})
+	c.registerCapacity()
+	return c
+}
+
+// OpenServices creates the services that clients call. They come last, because they also serve the chunks
+// of replicated values and of pieces, and wait for the cluster's state to save a changed catalog.
+func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state revision.State) {
+	cfg := c.cfg
+	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
+	c.Revisions = revision.New(revision.Config{
+		NodeID:         cfg.Cluster.Members.NodeID(),
+		ScratchDir:     cfg.DataDir,
+		FollowsOrigins: cfg.FollowsOrigins,
+		Namespaces:     cfg.Cluster.Namespaces,
+		Directory:      cfg.Cluster.Meta,
+		Stores:         cfg.Stores,
+		Catalogs:       c.Catalogs,
+		Cache:          c.ReadThrough,
+		State:          state,
+		Chunks:         c.Chunks,
+		Life:           cfg.Life,
+		Clock:          cfg.Cluster.Members.Clock(),
+		Logger:         cfg.Logger,
+		Metrics:        cfg.Metrics,
+	})
+}
+
+// Start starts the background tasks of a node that is serving. They end when the node stops.
+func (c *Cache) Start() { c.cfg.Life.Go(c.Revisions.Run) }
+
+// Tick performs the periodic tasks that never wait for another node. Call it every second.
+func (c *Cache) Tick() {
+	c.ReadThrough.Reconcile(c.cfg.Cluster.Namespaces)
+	c.registerCapacity()
+}
+
+// registerCapacity sets the node's weight as an owner of chunks, once the size of every drive is known.
+// Drives that are out of use still count, because a change of weight moves chunks between nodes.
+func (c *Cache) registerCapacity() {
+	if c.Disk == nil {
+		return
+	}
+	var total uint64
+	for _, d := range c.Disk.Drives() {
+		if d.Capacity == 0 {
+			return
+		}
+		total += uint64(d.Capacity)
+	}
+	c.cfg.Cluster.Members.SetCacheBytes(max(total, c.cfg.ArenaBytes))
+}
+
+// Close closes the origins, the connections to other nodes and the disk tier. No request or background
+// task may be running.
+func (c *Cache) Close() error {
+	c.ReadThrough.Close()
+	err := c.Chunks.Close()
+	if c.Disk != nil {
+		c.Disk.Close()
+	}
+	return err
+}

@@ -1,0 +1,86 @@
+package chunks
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/failover"
+	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// OwnCopyTimeout is how long a node waits for its own copy of a piece before it tries other holders.
+const OwnCopyTimeout = 2 * time.Second
+
+// WrittenChunk returns a request for a chunk of the given size in bytes that is in a piece.
+func WrittenChunk(upload layout.ValueID, index int64, size int) *Chunk {
+	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
+}
+
+// RankHolders returns those of the given nodes that are members, other than this node, in the order in
+// which to ask them for a written chunk. synced has an entry for each node with a copy of the chunk's piece,
+// which is true if the copy is known to be complete.
+func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
+	// Runs alternate between the holders, so that a reader of one piece uses the links of both.
+	run := r.placement(namespace, string(c.Upload[:]), c.Index)
+	nodes := r.Nodes()
+	for {
+		best := failover.Best(nodes, func(n Node) float64 {
+			isSynced, holds := synced[n.ID]
+			switch {
+			case !holds || n.ID == r.cfg.NodeID || slices.Contains(ids, n.ID):
+				return 0
+			case isSynced:
+				return 1 + run.Score(n.cacheID, 1)
+			}
+			return 1
+		})
+		if best.ID == 0 {
+			return ids
+		}
+		ids = append(ids, best.ID)
+	}
+}
+
+// FromHolder makes one attempt at reading some of the written chunks in read from another node's copies.
+// A chunk that the node does not have is left with neither data nor an error.
+func (r *Reader) FromHolder(ctx context.Context, node uint64, read Read, batch []*Chunk) {
+	r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, batch)
+}
+
+// Busy reports whether the latest attempt at the chunk failed because the node was overloaded.
+func (c *Chunk) Busy() bool { return c.Err != nil && classify(c.Err) == failover.Busy }
+
+// Call sends a request to another node, and ends it if that node hangs.
+func (r *Reader) Call(
+	ctx context.Context, node uint64, request func(context.Context, grpc.ClientConnInterface) error,
+) error {
+	return r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, _ func()) error {
+		return request(ctx, conn)
+	})
+}
+
+// Connect starts opening the connection that ReadMemory needs, unless it is open.
+func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
+	impatient, cancel := context.WithCancel(context.Background())
+	cancel()
+	r.links.get(impatient, node, ns)
+}
+
+// ReadMemory executes READs of one region of another node's memory, and returns the name of the transport.
+// The caller must verify the data. Nothing is written to the destinations after it returns.
+func (r *Reader) ReadMemory(
+	ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo, reads []rdma.Read,
+) (transport string, err error) {
+	l := r.links.get(ctx, node, ns)
+	if l == nil {
+		return "", fmt.Errorf("no connection can read the memory of node %d", node)
+	}
+	return l.transport, l.read(ctx, reads...)
+}

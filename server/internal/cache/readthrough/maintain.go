@@ -1,0 +1,149 @@
+package readthrough
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/nodehealth"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cache/chunks"
+	"github.com/kvd-io/kvd/storage/layout"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Maintain implements kvdv1.CacheServer.
+func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
+	var resp *kvdv1.FetchResponse
+	var err error
+	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), req) })
+	if err != nil {
+		return err
+	}
+	return stream.Send(resp)
+}
+
+func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	st, err := s.store(ns)
+	if err != nil {
+		return nil, err
+	}
+	return st.maintain(ctx, st, req)
+}
+
+// maintain serves a request to locate, warm or drop chunks on this node. The response has no data.
+func (st *store) maintain(
+	ctx context.Context, backing backingStore, req *kvdv1.FetchRequest,
+) (*kvdv1.FetchResponse, error) {
+	wanted, _, err := parseChunks(req, backing.identify)
+	if err != nil {
+		return nil, err
+	}
+	release, err := st.limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(0))
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvdv1.FetchResponse{Done: true, Table: st.table()}
+	for _, c := range wanted {
+		resp.Results = append(resp.Results, &c.result)
+		if req.GetMode() == kvdv1.FetchRequest_MODE_DROP {
+			st.drop(c)
+		} else {
+			c.result.Tier = backing.locate(c)
+		}
+	}
+	release()
+	if req.GetMode() == kvdv1.FetchRequest_MODE_WARM {
+		st.warm(ctx, wanted)
+	}
+	return resp, nil
+}
+
+// A maintainFunc sends a request for Cache.Maintain to a node, which may be this one.
+type maintainFunc func(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
+
+// maintainAt is the maintainFunc of a Service.
+func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	if node == s.cfg.NodeID {
+		return s.maintain(ctx, req)
+	}
+	return s.cfg.Chunks.MaintainAt(ctx, node, req)
+}
+
+// maintainAt is the maintainFunc for the store's own namespace.
+func (st *store) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+	if node == st.nodeID {
+		return st.maintain(ctx, st, req)
+	}
+	return st.cluster.MaintainAt(ctx, node, req)
+}
+
+// MaintainAtOwners has the owners of a batch of chunks warm or locate them, and sets the chunks'
+// outcomes. It returns an error only if ctx is done. The revision may be empty; see kvdv1.FetchRequest.
+func (s *Service) MaintainAtOwners(
+	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
+) error {
+	return s.cfg.Chunks.CallOwners(ctx, namespace, batch, func(node uint64, owned []*chunks.Chunk) {
+		req := chunks.NewRequest(namespace, mode, owned)
+		req.Revision = revision
+		askOwner(ctx, s.maintainAt, node, req, owned)
+	})
+}
+
+// askOwner sends a request about some chunks to their owner, and sets the chunks' outcomes.
+func askOwner(ctx context.Context, send maintainFunc, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
+	resp, err := send(ctx, node, req)
+	results := resp.GetResults()
+	if err == nil && len(results) != len(owned) {
+		err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
+	}
+	for i, c := range owned {
+		c.Err = err
+		if err == nil {
+			c.Tier = results[i].GetTier()
+			c.Err = rpcerr.FromItem(results[i].GetError())
+		}
+	}
+}
+
+// isCachedAtOwners reports whether the owners have all chunks of an object.
+func (st *store) isCachedAtOwners(ctx context.Context, o origin.Object) bool {
+	locate := func(node uint64, owned []*chunks.Chunk) {
+		req := chunks.NewRequest(st.namespace, kvdv1.FetchRequest_MODE_LOCATE, owned)
+		askOwner(ctx, st.maintainAt, node, req, owned)
+	}
+	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
+	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
+	for first := int64(0); first < count; first += layout.MaxCacheBatch {
+		batch := make([]*chunks.Chunk, min(count-first, layout.MaxCacheBatch))
+		for i := range batch {
+			batch[i] = &chunks.Chunk{Object: o, Index: first + int64(i)}
+		}
+		err := st.cluster.CallOwners(ctx, st.namespace, batch, locate)
+		if err != nil || slices.ContainsFunc(batch, isMissing) {
+			return false
+		}
+	}
+	return true
+}
+
+// DropEverywhere removes a batch of chunks from all nodes, since any node may have cached one. It
+// skips the nodes that fail. Newer data eventually replaces the chunks there.
+func (s *Service) DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk) {
+	req := chunks.NewRequest(namespace, kvdv1.FetchRequest_MODE_DROP, batch)
+	var wg sync.WaitGroup
+	for _, n := range s.cfg.Chunks.Nodes() {
+		if n.Health() != nodehealth.Failed {
+			wg.Go(func() { _, _ = s.maintainAt(ctx, n.ID, req) })
+		}
+	}
+	wg.Wait()
+}

@@ -1,0 +1,214 @@
+// Package checkpoint keeps the writes to a writable namespace safe until its origin has them, and uploads
+// them. No other group touches the files of pieces while a node runs.
+//
+//   - Package pieces decides which nodes store each large value, and replaces the copies that are lost.
+//   - Package holder stores this node's copies, and reads them for others.
+//   - Package writeback uploads the queued changes to the origin, in order.
+package checkpoint
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/logutil"
+	"github.com/kvd-io/kvd/server/internal/access"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cache"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/holder"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/pieces"
+	"github.com/kvd-io/kvd/server/internal/checkpoint/writeback"
+	"github.com/kvd-io/kvd/server/internal/cluster"
+	"github.com/kvd-io/kvd/server/internal/store"
+)
+
+// leftoverInterval is how often a node looks for the copies that it had in an earlier cluster.
+const leftoverInterval = time.Minute
+
+// Config configures a Checkpoint. All fields except WriteThrough and WriteBufferBytes are required.
+type Config struct {
+	Cluster *cluster.Cluster
+	Access  *access.Access
+	Store   *store.Store
+	Cache   *cache.Cache
+	Permits writeback.Permits
+	// Drives must be open. The caller closes them after the Checkpoint.
+	Drives *holder.Drives
+
+	// Copies is how many synced copies a piece needs, and PieceChunks how many chunks it may have.
+	Copies      int
+	PieceChunks int
+	// WriteBufferBytes limits the chunks that this node has received and not yet written to a drive.
+	WriteBufferBytes uint64
+	// UploadBytes limits the data on its way to origins.
+	UploadBytes uint64
+	// RequestLifetime, FollowsOrigins and WriteThrough are those of [writeback.Config].
+	RequestLifetime time.Duration
+	FollowsOrigins  bool
+	WriteThrough    string
+
+	FS      vfs.FS
+	DataDir string
+
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// A Checkpoint holds the components of this group. Each uses only those that are listed before it.
+type Checkpoint struct {
+	cfg Config
+
+	Directory *pieces.Directory
+	Reader    *holder.Reader
+	Holder    *holder.Service
+	Manager   *pieces.Manager
+	WriteBack *writeback.Service
+}
+
+// Open returns a Checkpoint, which the caller must close.
+func Open(cfg Config) *Checkpoint {
+	c := &Checkpoint{cfg: cfg}
+	c.openPieces()
+	c.openWriteBack()
+	return c
+}
+
+func (c *Checkpoint) openPieces() {
+	cfg := c.cfg
+	members := cfg.Cluster.Members
+	c.Directory = pieces.NewDirectory(pieces.DirectoryConfig{
+		Copies:   cfg.Copies,
+		Replicas: cfg.Store.Replicas,
+		Shards:   cfg.Store.Shards,
+		Registry: members,
+		Health:   cfg.Cluster.Health,
+		Life:     cfg.Life,
+		Clock:    members.Clock(),
+		Logger:   logutil.RateLimited(cfg.Logger),
+	})
+	directories := &pieces.Client{Router: cfg.Cluster.Router, Local: c.Directory}
+	c.Reader = holder.NewReader(holder.ReaderConfig{
+		NodeID:     members.NodeID(),
+		Store:      cfg.Drives.Store(),
+		Chunks:     cfg.Cache.Chunks,
+		Directory:  directories,
+		Namespaces: cfg.Cluster.Meta,
+	})
+	c.Holder = holder.New(holder.Config{
+		NodeID:      members.NodeID(),
+		Store:       cfg.Drives.Store(),
+		Arena:       cfg.Store.Arena,
+		Chunks:      cfg.Cache.Chunks,
+		Namespaces:  cfg.Cluster.Meta,
+		Limiter:     cfg.Access.Limiter,
+		BufferBytes: cfg.WriteBufferBytes,
+		Reader:      c.Reader,
+		Directory:   directories,
+		Cache:       cfg.Cache.ReadThrough,
+		Sessions:    cfg.Access.Sessions,
+		Logger:      cfg.Logger,
+		Metrics:     cfg.Metrics,
+	})
+	c.Manager = pieces.NewManager(pieces.ManagerConfig{
+		NodeID:      members.NodeID(),
+		PieceChunks: cfg.PieceChunks,
+		Directory:   c.Directory,
+		Namespaces:  cfg.Cluster.Meta,
+		Quotas:      cfg.Store.Quotas,
+		Holder:      c.Holder,
+		Dialer:      cfg.Cluster.Peers,
+		Health:      cfg.Cluster.Health,
+		Life:        cfg.Life,
+		Clock:       members.Clock(),
+		Logger:      logutil.RateLimited(cfg.Logger),
+	})
+}
+
+func (c *Checkpoint) openWriteBack() {
+	cfg := c.cfg
+	members := cfg.Cluster.Members
+	c.WriteBack = writeback.New(writeback.Config{
+		NodeID:          members.NodeID(),
+		HashSeed:        members.Spec().GetHashSeed(),
+		RequestLifetime: cfg.RequestLifetime,
+		MemoryBytes:     cfg.UploadBytes,
+		FollowsOrigins:  cfg.FollowsOrigins,
+		WriteThrough:    cfg.WriteThrough,
+		HandsOver:       cfg.Cluster.IsCacheNode(),
+		Namespaces:      cfg.Cluster.Namespaces,
+		Meta:            cfg.Cluster.Meta,
+		Members:         members,
+		Health:          cfg.Cluster.Health,
+		Router:          cfg.Cluster.Router,
+		Dialer:          cfg.Cluster.Peers,
+		Shards:          cfg.Store.Shards,
+		Replicas:        cfg.Store.Replicas,
+		Catalogs:        cfg.Cache.Catalogs,
+		Cache:           cfg.Cache.ReadThrough,
+		Pieces:          c.Directory,
+		Reader:          c.Reader,
+		Drives:          cfg.Drives,
+		Holder:          c.Holder,
+		Permits:         cfg.Permits,
+		Sightings:       writeback.OpenSightings(cfg.FS, cfg.DataDir, cfg.Logger),
+		Life:            cfg.Life,
+		Clock:           members.Clock(),
+		Logger:          cfg.Logger,
+		Metrics:         cfg.Metrics,
+	})
+	cfg.Metrics.MustRegister(c.WriteBack)
+}
+
+// Start starts the background tasks of a node that is serving. They end when the node stops.
+func (c *Checkpoint) Start() {
+	c.cfg.Life.Go(c.Manager.Run)
+	c.cfg.Life.Go(c.sweepCopies)
+	c.cfg.Life.Go(c.sweepLeftovers)
+	c.cfg.Life.Go(c.Holder.RunScrubber)
+	c.cfg.Life.Go(c.WriteBack.Run)
+}
+
+// Tick performs the periodic tasks that never wait for another node. Call it every second.
+func (c *Checkpoint) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
+
+// sweepCopies periodically deletes the copies that no piece's record names.
+func (c *Checkpoint) sweepCopies(ctx context.Context) {
+	clock.Every(ctx, c.cfg.Clock, c.cfg.Store.SweepInterval(), func() {
+		if err := c.Holder.Sweep(ctx); err != nil && ctx.Err() == nil {
+			c.cfg.Logger.Info("failed to delete unused copies of written data; will retry", "err", err)
+		}
+	})
+}
+
+// sweepLeftovers finds the copies that the node had in an earlier cluster, and deletes them once they
+// have been kept for long enough.
+func (c *Checkpoint) sweepLeftovers(ctx context.Context) {
+	sweep := func() {
+		now := c.cfg.Cluster.Members.Clock().Now()
+		if err := c.cfg.Drives.Store().SweepLeftovers(ctx, now); err != nil && ctx.Err() == nil {
+			c.cfg.Logger.Warn("failed to delete the written data of another cluster; will retry", "err", err)
+		}
+	}
+	sweep()
+	clock.Every(ctx, c.cfg.Clock, leftoverInterval, sweep)
+}
+
+// Flush waits until this node can stop without taking an acknowledged write with it; see
+// [writeback.Service.Flush]. A cache node first asks for its copies to be moved, because unlike a server
+// it is not expected back.
+func (c *Checkpoint) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+	if c.cfg.Cluster.IsCacheNode() {
+		c.Holder.Depart()
+	}
+	return c.WriteBack.Flush(ctx, progress)
+}
+
+// Close closes the connections to origins. No request or background task may be running.
+func (c *Checkpoint) Close() { c.WriteBack.Close() }

@@ -1,0 +1,128 @@
+package holder
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"path/filepath"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/storage/piece"
+)
+
+// lowDataDisk is the free space in bytes below which the data directory limits the written values that
+// a node keeps, even if the large ones are on other drives.
+const lowDataDisk = 1 << 30
+
+// DrivesConfig configures Drives.
+type DrivesConfig struct {
+	FS vfs.FS
+	// WriteDirs has one directory for each drive. If it is empty, copies go to DataDir.
+	WriteDirs []string
+	DataDir   string
+	// DataDisk measures the free space of DataDir.
+	DataDisk *datadir.DiskMonitor
+	// MinFreeBytes is the free space below which the node rejects replicated writes.
+	MinFreeBytes uint64
+	Logger       *slog.Logger
+}
+
+// Drives are the directories in which a node stores its copies of pieces. The node calls Lock before
+// it joins a cluster, Open once it knows which one, and Close in any case. The other methods require
+// Open, and are safe for concurrent use.
+type Drives struct {
+	cfg   DrivesConfig
+	locks []io.Closer
+	store *piece.Store
+}
+
+// NewDrives returns Drives that are neither locked nor open.
+func NewDrives(cfg DrivesConfig) *Drives { return &Drives{cfg: cfg} }
+
+// Lock makes sure that no other node uses the write directories, because a node treats all copies that
+// it finds there as its own. A drive that does not work is left to the health check.
+func (d *Drives) Lock() error {
+	for _, dir := range d.cfg.WriteDirs {
+		if d.cfg.FS.MkdirAll(dir, 0o700) != nil {
+			continue
+		}
+		lock, err := d.cfg.FS.Lock(filepath.Join(dir, "pieces.lock"))
+		if _, cannotOpen := errors.AsType[*fs.PathError](err); cannotOpen {
+			continue
+		}
+		if err != nil {
+			return fmt.Errorf("lock --write-dir %s: %w; name it once, and give each node its own", dir, err)
+		}
+		d.locks = append(d.locks, lock)
+	}
+	return nil
+}
+
+// Open finds the copies that the node has for a cluster.
+func (d *Drives) Open(clusterID string) {
+	dirs := slices.Clone(d.cfg.WriteDirs)
+	if len(dirs) == 0 {
+		dirs = []string{d.cfg.DataDir}
+	}
+	for i, dir := range dirs {
+		dirs[i] = piece.Dir(dir, clusterID)
+	}
+	// A recovery puts copies into the data directory, and so did the node before it had write directories.
+	old := piece.Dir(d.cfg.DataDir, clusterID)
+	if slices.Contains(dirs, old) {
+		old = ""
+	}
+	d.store = piece.Open(piece.Config{
+		Dirs:   dirs,
+		OldDir: old,
+		FS:     d.cfg.FS,
+		// Copies leave as much space free as a node that has run out of it needs to accept writes again.
+		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2),
+		Logger:  d.cfg.Logger,
+	})
+}
+
+// Store returns the copies.
+func (d *Drives) Store() *piece.Store { return d.store }
+
+// Bytes returns the total size of the complete copies.
+func (d *Drives) Bytes() uint64 { return uint64(d.store.Bytes()) }
+
+// Reserved returns the space in bytes that open copies have reserved and not yet used.
+func (d *Drives) Reserved() int64 { return d.store.Reserved() }
+
+// Scrub verifies all copies at full speed, and returns the number of damaged ones.
+func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.store.Scrub(ctx, nil) }
+
+// Available returns how many more bytes of written values the node can store.
+func (d *Drives) Available() uint64 {
+	available := d.cfg.DataDisk.Available()
+	working := slices.DeleteFunc(d.store.Drives(), func(drive piece.Drive) bool { return drive.Fault != nil })
+	// Failed drives do not count as full, because evicting values would not repair them.
+	if len(d.cfg.WriteDirs) == 0 || len(working) == 0 || available < lowDataDisk {
+		return available
+	}
+	var total uint64
+	for _, drive := range working {
+		total += uint64(drive.Available)
+	}
+	return total
+}
+
+// Close closes the copies and unlocks the directories.
+func (d *Drives) Close() error {
+	if d.store != nil {
+		d.store.Close()
+	}
+	var errs []error
+	for _, lock := range d.locks {
+		errs = append(errs, lock.Close())
+	}
+	return errors.Join(errs...)
+}

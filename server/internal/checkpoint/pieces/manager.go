@@ -1,0 +1,63 @@
+package pieces
+
+import (
+	"context"
+	"log/slog"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+)
+
+// ManagerConfig configures a Manager. All fields are required.
+type ManagerConfig struct {
+	NodeID uint64
+	// PieceChunks limits the chunks in a piece. It is at most layout.PieceChunks.
+	PieceChunks int
+
+	Directory  *Directory
+	Namespaces auth.Namespaces
+	Quotas     Quotas
+	// Holder is the holder on this node, and Dialer connects to the holders on other nodes.
+	Holder kvdv1.CopiesServer
+	Dialer peer.Dialer
+	Health *health.Table
+
+	Life   *lifecycle.State
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// Quotas limits the bytes that a namespace stores. quota.Manager implements it.
+type Quotas interface {
+	// CheckChunk returns a status error unless a namespace may store more chunks.
+	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
+}
+
+// Manager is the replication manager of the pieces in the shards that a node leads. It gives them
+// their copies, and replaces the copies that are lost. It implements kvdv1.PiecesServer, and is safe
+// for concurrent use.
+type Manager struct {
+	kvdv1.UnimplementedPiecesServer
+	cfg       ManagerConfig
+	directory *Directory
+	holders   *holders
+}
+
+// NewManager returns a Manager. It repairs nothing unless the caller calls Run or Repair.
+func NewManager(cfg ManagerConfig) *Manager {
+	return &Manager{cfg: cfg, directory: cfg.Directory, holders: newHolders(&cfg)}
+}
+
+// Locate implements kvdv1.PiecesServer.
+func (k *Manager) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
+	return k.directory.locate(ctx, req)
+}
+
+// Report implements kvdv1.PiecesServer.
+func (k *Manager) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
+	return k.directory.report(ctx, req)
+}

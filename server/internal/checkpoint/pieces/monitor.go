@@ -1,0 +1,337 @@
+package pieces
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+)
+
+const (
+	// Scans are at least scanInterval apart. After a scan, the Monitor also rests for scanRestFactor
+	// times as long as the scan took, which bounds the CPU time that a large namespace costs.
+	scanInterval   = time.Second
+	scanRestFactor = 50
+
+	// maxReaders is the number of readers that can share one scan.
+	maxReaders = 256
+	// maxEvictions limits the size of a log entry that evicts values.
+	maxEvictions = 256
+)
+
+// A Committer changes a namespace's upload queue during one term of its shard's leader.
+type Committer interface {
+	// Commit returns nil once the steps have been applied in that term.
+	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
+}
+
+// Cluster is what a Monitor needs beyond its own replica.
+type Cluster interface {
+	Committer
+	// Condition judges the copies of a piece by what is known about their holders now.
+	Condition(*kvdv1.Piece) Condition
+}
+
+// MonitorConfig configures a Monitor. All fields are required.
+type MonitorConfig struct {
+	Namespace uint32
+	Shard     *fsm.Shard
+	Cluster   Cluster
+	Logger    *slog.Logger
+}
+
+// A Monitor periodically scans the pieces of one namespace, and works out which values are affected
+// by holders that do not answer. It evicts such a value if the origin has it. It reports the others
+// in a [Report], so that the uploader can hold back later changes and the health check can name them.
+// It is safe for concurrent use.
+type Monitor struct {
+	cfg   MonitorConfig
+	queue fsm.Queue
+
+	scanning sync.Mutex             // keeps an older scan from replacing the report of a newer one
+	report   atomic.Pointer[Report] // nil until a scan has succeeded
+	readers  chan chan<- error      // see EvictForReader
+	stopped  chan struct{}          // closed when Run returns
+}
+
+// A Report is the result of one scan of a namespace's pieces. It is immutable.
+type Report struct {
+	// Dirty says which nodes hold the pieces that the origin lacks. Its field Through is the log index
+	// up to which the scan has seen all changes.
+	Dirty *kvdv1.DirtyPieces
+	// Queued lists the queued changes that need an unavailable piece, by ascending index.
+	Queued []UnavailableValue
+	// clean lists the uploaded values that need an unavailable piece.
+	clean []UnavailableValue
+
+	// samples has one piece for each set of holders. It is nil unless all pieces are Safe.
+	samples map[string]*kvdv1.Piece
+	// unavailableSince has the pieces that no node can serve, with the time at which a scan first found
+	// each in that state.
+	unavailableSince map[pieceID]time.Time
+}
+
+// An UnavailableValue is a written value with a piece that no node can serve.
+type UnavailableValue struct {
+	// Index is the index of the value's change.
+	Index uint64
+	// Lost means that no member has the piece, or that its holders have not answered for
+	// health.DeadAfter. Otherwise they may only be restarting.
+	Lost bool
+	// Copyable means that the value is a copy of an object that the origin has, so a server-side copy
+	// would upload it without reading any piece.
+	Copyable bool
+}
+
+// NewMonitor returns a Monitor that has not scanned anything yet.
+func NewMonitor(cfg MonitorConfig) *Monitor {
+	return &Monitor{
+		cfg:     cfg,
+		queue:   cfg.Shard.Queue(cfg.Namespace),
+		readers: make(chan chan<- error, maxReaders),
+		stopped: make(chan struct{}),
+	}
+}
+
+// Report returns the result of the latest scan, or nil if none has succeeded.
+func (m *Monitor) Report() *Report { return m.report.Load() }
+
+// Run scans the pieces, and evicts the uploaded values that have lost one, until ctx is done. It must be
+// called at most once.
+func (m *Monitor) Run(ctx context.Context) {
+	defer close(m.stopped)
+	timer := time.NewTimer(scanInterval)
+	defer timer.Stop()
+	for {
+		var readers []chan<- error
+		select {
+		case <-timer.C:
+		case reader := <-m.readers:
+			readers = append(readers, reader)
+			for len(m.readers) > 0 {
+				readers = append(readers, <-m.readers)
+			}
+		case <-ctx.Done():
+			return
+		}
+		began := time.Now()
+		m.Scan()
+		timer.Reset(max(scanInterval, scanRestFactor*time.Since(began)))
+		err := m.evictUnavailable(ctx, len(readers) > 0)
+		if err != nil && ctx.Err() == nil {
+			m.cfg.Logger.Info("failed to drop uploaded values that have lost their copies; will retry", "err", err)
+		}
+		for _, reader := range readers {
+			reader <- err
+		}
+	}
+}
+
+func (m *Monitor) hasStopped() bool {
+	select {
+	case <-m.stopped:
+		return true
+	default:
+		return false
+	}
+}
+
+var errMonitorStopped = errors.New("this node no longer leads the namespace's shard")
+
+// EvictForReader returns nil once a new scan has evicted all uploaded values that no node can serve.
+func (m *Monitor) EvictForReader(ctx context.Context) error {
+	result := make(chan error, 1)
+	select {
+	case m.readers <- result:
+	case <-m.stopped:
+		return errMonitorStopped
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	select {
+	case err := <-result:
+		return err
+	case <-m.stopped:
+		return errMonitorStopped
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// evictUnavailable evicts the uploaded values that are lost. If a reader is waiting, it also evicts
+// those whose holders may yet return.
+func (m *Monitor) evictUnavailable(ctx context.Context, readerWaits bool) error {
+	r := m.Report()
+	if r == nil {
+		return nil
+	}
+	var versions []uint64
+	for _, v := range r.clean {
+		if v.Lost || readerWaits {
+			versions = append(versions, v.Index)
+		}
+	}
+	return Evict(ctx, m.cfg.Cluster, versions)
+}
+
+// Evict replaces the uploaded values with the given versions by stubs, which releases their pieces.
+func Evict(ctx context.Context, c Committer, versions []uint64) error {
+	for batch := range slices.Chunk(versions, maxEvictions) {
+		var steps []*kvdv1.WriteBackOp_Step
+		for _, version := range batch {
+			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_EVICT, Index: version})
+		}
+		if err := c.Commit(ctx, steps...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Scan brings the Report up to date. If the replica cannot be read, the previous one stays.
+func (m *Monitor) Scan() {
+	m.scanning.Lock()
+	defer m.scanning.Unlock()
+	previous := m.Report()
+	if m.isCurrent(previous) {
+		return
+	}
+	r, err := m.scanPieces(previous)
+	if err == nil && len(r.unavailableSince) > 0 {
+		err = errors.Join(m.scanQueued(r), m.scanClean(r))
+	}
+	if err != nil {
+		m.cfg.Logger.Warn("failed to read the records of pieces; will retry", "err", err)
+		return
+	}
+	m.report.Store(r)
+}
+
+// isCurrent reports whether r, which may be nil, is known to be still true without reading any record.
+// That is so if no record has changed and all pieces are still Safe.
+func (m *Monitor) isCurrent(r *Report) bool {
+	if r == nil || r.samples == nil || r.Dirty.GetThrough() != m.cfg.Shard.AppliedIndex() {
+		return false
+	}
+	for _, p := range r.samples {
+		if m.cfg.Cluster.Condition(p) != Safe {
+			return false
+		}
+	}
+	return true
+}
+
+// scanPieces returns a report that describes the pieces, but does not list the affected values yet.
+// previous may be nil.
+func (m *Monitor) scanPieces(previous *Report) (*Report, error) {
+	shard := m.cfg.Shard
+	r := &Report{
+		Dirty:            &kvdv1.DirtyPieces{Through: shard.AppliedIndex()},
+		samples:          map[string]*kvdv1.Piece{},
+		unavailableSince: map[pieceID]time.Time{},
+	}
+	if shard.Usage(m.cfg.Namespace).Pieces == 0 {
+		return r, nil
+	}
+	groups := map[string]*kvdv1.DirtyPieces_Group{}
+	err := shard.ScanPieces(func(p *kvdv1.Piece) bool {
+		if p.GetNamespaceId() != m.cfg.Namespace || isOpen(p) {
+			return true
+		}
+		condition := m.cfg.Cluster.Condition(p)
+		if condition >= Unreachable {
+			r.unavailableSince[idOf(p)] = previous.firstUnavailable(idOf(p))
+		}
+		holders := SyncedHolders(p)
+		name := fmt.Sprint(holders)
+		if condition != Safe {
+			r.samples = nil
+		} else if r.samples != nil {
+			r.samples[name] = p
+		}
+		if !isDirty(shard, p) {
+			return true
+		}
+		if condition != Safe {
+			r.Dirty.LackingCopies++
+		}
+		if groups[name] == nil {
+			groups[name] = &kvdv1.DirtyPieces_Group{Holders: holders}
+		}
+		groups[name].Pieces++
+		return true
+	})
+	for _, name := range slices.Sorted(maps.Keys(groups)) {
+		r.Dirty.Groups = append(r.Dirty.Groups, groups[name])
+	}
+	return r, err
+}
+
+// firstUnavailable returns when a piece that is unavailable now was first found so. r may be nil.
+func (r *Report) firstUnavailable(id pieceID) time.Time {
+	if r != nil {
+		if since, ok := r.unavailableSince[id]; ok {
+			return since
+		}
+	}
+	return time.Now()
+}
+
+// judge describes the value with the given index that needs some pieces. It returns false if all of
+// them are available.
+//
+// It asks for their conditions again instead of trusting scanPieces, which may have read a piece's record
+// before its copies were confirmed and its value was committed.
+func (m *Monitor) judge(r *Report, index uint64, needed []*kvdv1.Piece) (v UnavailableValue, unavailable bool) {
+	v.Index = index
+	for _, p := range needed {
+		condition := m.cfg.Cluster.Condition(p)
+		if condition < Unreachable {
+			continue
+		}
+		unavailable = true
+		if condition == Lost || time.Since(r.firstUnavailable(idOf(p))) >= health.DeadAfter {
+			v.Lost = true
+		}
+	}
+	return v, unavailable
+}
+
+// scanQueued sets r.Queued.
+func (m *Monitor) scanQueued(r *Report) error {
+	var failure error
+	err := m.queue.Scan(0, func(c *kvdv1.Change) bool {
+		var needed []*kvdv1.Piece
+		needed, failure = m.queue.PiecesToSend(c)
+		v, unavailable := m.judge(r, c.Index, needed)
+		if unavailable {
+			v.Copyable, failure = m.queue.OriginCanCopy(c)
+			r.Queued = append(r.Queued, v)
+		}
+		return failure == nil
+	})
+	return errors.Join(err, failure)
+}
+
+// scanClean sets r.clean.
+func (m *Monitor) scanClean(r *Report) error {
+	var failure error
+	err := m.queue.ScanClean(func(c *kvdv1.Change) bool {
+		var needed []*kvdv1.Piece
+		needed, failure = m.queue.CleanPieces(c)
+		if v, unavailable := m.judge(r, c.Index, needed); unavailable {
+			r.clean = append(r.clean, v)
+		}
+		return failure == nil
+	})
+	return errors.Join(err, failure)
+}

@@ -1,0 +1,96 @@
+package pieces
+
+import (
+	"slices"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+)
+
+// This file has the only definitions of a piece's state. Repair, the health check, drains, shutdown
+// and the uploader all act on these, so they cannot disagree about whether a piece is safe.
+
+// isOpen reports whether a piece is still being written. Its writer, not repair, is responsible for it.
+func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
+
+// isDirty reports whether a change in the upload queue uses a piece. The cluster then has the only
+// copies of an acknowledged write. A piece that is neither open nor dirty has been uploaded, or belongs
+// to a value that is not committed yet.
+func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
+	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
+}
+
+// Condition says how many copies of a piece can be read. Higher is worse.
+type Condition int
+
+const (
+	// Safe means that the required number of copies are synced on nodes that answer.
+	Safe Condition = iota
+	// Degraded means that fewer are, but at least one.
+	Degraded
+	// Unreachable means that only nodes that do not answer have a synced copy.
+	Unreachable
+	// Lost means that no member has one. That changes only if a node turns up with a file.
+	Lost
+)
+
+// holding returns the members that have a synced copy of a piece, each once.
+func (v view) holding(p *kvdv1.Piece) (holders []*member) {
+	for _, c := range p.GetCopies() {
+		if m := v.byID[c.GetNodeId()]; m != nil && c.GetSynced() && !slices.Contains(holders, m) {
+			holders = append(holders, m)
+		}
+	}
+	return holders
+}
+
+func (v view) answering(ms []*member) (n int) {
+	for _, m := range ms {
+		if v.answers(m.GetNodeId()) {
+			n++
+		}
+	}
+	return n
+}
+
+func (v view) condition(p *kvdv1.Piece) Condition {
+	holders := v.holding(p)
+	switch answering := v.answering(holders); {
+	case answering >= v.required:
+		return Safe
+	case answering > 0:
+		return Degraded
+	case len(holders) > 0:
+		return Unreachable
+	}
+	return Lost
+}
+
+// keepers returns up to n holders of a piece whose copies can stay, on as many hosts as possible.
+func (v view) keepers(p *kvdv1.Piece, n int) (kept []*member) {
+	var doubled []*member
+	for _, m := range v.holding(p) {
+		switch {
+		case m.leaving(), v.health[m.GetNodeId()] == health.Departing, v.health[m.GetNodeId()] == health.Dead:
+		case sharesHost(m, kept):
+			doubled = append(doubled, m)
+		default:
+			kept = append(kept, m)
+		}
+	}
+	kept = append(kept, doubled...)
+	return kept[:min(n, len(kept))]
+}
+
+// syncedHolders returns the distinct nodes that have a synced copy of a piece, in order.
+// SyncedHolders returns the sorted IDs of the nodes that have a synced copy of a piece, according to its record.
+func SyncedHolders(p *kvdv1.Piece) (nodes []uint64) {
+	for _, c := range p.GetCopies() {
+		if c.GetSynced() {
+			nodes = append(nodes, c.GetNodeId())
+		}
+	}
+	slices.Sort(nodes)
+	return slices.Compact(nodes)
+}

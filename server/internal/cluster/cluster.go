@@ -1,0 +1,259 @@
+// Package cluster is what a node knows about the other nodes, and how it reaches them. It is the lowest
+// group of components: all others are built on it, and it knows none of them.
+//
+//   - Package datadir locks the data directory and stores the node's identity.
+//   - Packages membership and gossip form or join a cluster, and tell which nodes are alive.
+//   - Package peer holds the connections to other nodes, package router finds the leader of a shard,
+//     and package health records how nodes have answered.
+//   - Package meta holds the state of the meta group, the Raft group that stores namespaces, tokens,
+//     members and the placement of replicas.
+//   - Packages controller and placement decide where replicas belong.
+//   - Package repair replaces a node whose data is damaged.
+package cluster
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cluster/controller"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/cluster/health"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+)
+
+// Config configures a Cluster. All fields except RootToken are required.
+type Config struct {
+	// Membership describes this node. The Cluster supplies its Transport.OnUnreachable.
+	Membership membership.Config
+	Gossip     membership.GossipConfig
+	// RootToken, if set, is the token that a new cluster starts with.
+	RootToken *meta.Token
+
+	FS      vfs.FS
+	DataDir string
+	// MinFreeDisk is the free space in bytes below which the node rejects writes.
+	MinFreeDisk uint64
+
+	Life   *lifecycle.State
+	Logger *slog.Logger
+}
+
+// A Cluster holds the components of this group. They come into being in three steps, because a node
+// needs its peers to get an identity, an identity to open its storage, and storage to follow the meta
+// group. Once Attach has returned, no field changes.
+type Cluster struct {
+	cfg Config
+
+	// New sets these fields.
+	Members *membership.Manager
+	Gossip  *membership.Gossip
+	Peers   *peer.Transport
+	Health  *health.Table
+	Disk    *datadir.DiskMonitor
+	Tokens  *meta.Tokens
+	Link    *meta.Link
+
+	// OpenMetadata sets these fields.
+	Namespaces *meta.Namespaces
+	Registry   *meta.Registry
+	ShardMap   *meta.ShardMap
+	Router     *router.Router
+	Mirror     *meta.Mirror // nil on a server
+	// PlacementChanged is notified whenever ShardMap changes.
+	PlacementChanged syncutil.Signal
+
+	// Attach sets these fields.
+	Meta       *meta.Client
+	Registrar  *membership.Registrar
+	Controller *controller.Controller
+	host       *raft.Host
+}
+
+// New returns a Cluster with the components that a node needs to join. It does no I/O.
+func New(cfg Config) *Cluster {
+	c := &Cluster{
+		cfg:    cfg,
+		Health: new(health.Table),
+		Disk:   datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
+		Tokens: meta.NewTokens(cfg.RootToken),
+		Link:   new(meta.Link),
+	}
+	// Only the Raft host's messages can fail to reach a peer, and it sends none before Attach.
+	cfg.Membership.Transport.OnUnreachable = func(id raft.NodeID) { c.host.ReportUnreachable(id) }
+	c.Members = membership.New(cfg.Membership)
+	c.Peers = c.Members.Transport()
+	c.Gossip = membership.NewGossip(c.Members, cfg.Gossip)
+	return c
+}
+
+// IsCacheNode reports whether this node is a cache node, which takes part in no Raft group.
+func (c *Cluster) IsCacheNode() bool { return c.cfg.Membership.Role == kvdv1.Role_ROLE_CACHE }
+
+// OpenMetadata creates this node's in-memory view of the meta group. On a cache node, a mirror fills
+// it. On a server, the caller must apply the meta group's log to MetaState. The node must have an
+// identity.
+func (c *Cluster) OpenMetadata(memory *arena.Arena) {
+	c.PlacementChanged = syncutil.NewSignal()
+	c.Namespaces = meta.NewNamespaces(memory)
+	c.Registry = meta.NewRegistry(c.Members.Update)
+	c.ShardMap = meta.NewShardMap(c.Members.Spec(), c.PlacementChanged.Notify)
+	c.Router = &router.Router{NodeID: c.Members.NodeID(), Shards: c.ShardMap, Dialer: c.Peers}
+	if !c.IsCacheNode() {
+		return
+	}
+	c.Mirror = meta.NewMirror(meta.MirrorConfig{
+		State:   c.MetaState(),
+		Members: c.Members,
+		Dialer:  c.Peers,
+		FS:      c.cfg.FS,
+		Dir:     c.cfg.DataDir,
+		Logger:  c.cfg.Logger,
+	})
+	c.Mirror.Load()
+}
+
+// MetaState returns this node's in-memory view of the meta group.
+func (c *Cluster) MetaState() meta.State {
+	return meta.State{
+		Namespaces: c.Namespaces,
+		Tokens:     c.Tokens,
+		Registry:   c.Registry,
+		Shards:     c.ShardMap,
+		Link:       c.Link,
+	}
+}
+
+// AttachConfig describes the node's Raft groups to Attach.
+type AttachConfig struct {
+	Host *raft.Host
+	// MetaMachine and MetaStore belong to this node's replica of the meta group. A cache node has neither.
+	MetaMachine meta.Machine
+	MetaStore   *engine.Group
+	Replicas    controller.Replicas
+	Arena       *arena.Arena
+
+	// TLSEnabled and Overlaps are those of [meta.Client].
+	TLSEnabled bool
+	Overlaps   meta.Overlaps
+	// ReplaceAfter and DisableBalancing are those of [controller.Config].
+	ReplaceAfter     time.Duration
+	DisableBalancing bool
+}
+
+// Attach creates the components that change the meta group's state. Call it before Raft starts.
+func (c *Cluster) Attach(cfg AttachConfig) {
+	c.host = cfg.Host
+	c.Meta = &meta.Client{
+		Namespaces: c.Namespaces,
+		Tokens:     c.Tokens,
+		Overlaps:   cfg.Overlaps,
+		Router:     c.Router,
+		TLSEnabled: cfg.TLSEnabled,
+		Life:       c.cfg.Life,
+		Clock:      c.Members.Clock(),
+		Logger:     c.cfg.Logger,
+	}
+	if c.IsCacheNode() {
+		c.Meta.Group = c.Mirror
+		c.Meta.Machine = c.Mirror
+	} else {
+		c.Meta.Group = cfg.Host.Group(0)
+		c.Meta.Machine = cfg.MetaMachine
+		c.Meta.Store = cfg.MetaStore
+	}
+	c.Registrar = membership.NewRegistrar(c.Members, c.Gossip, c.Meta)
+	c.Controller = controller.New(controller.Config{
+		ReplaceAfter:     cfg.ReplaceAfter,
+		DisableBalancing: cfg.DisableBalancing,
+		Members:          c.Members,
+		Dialer:           c.Peers,
+		Meta:             c.Meta,
+		Registry:         c.Registry,
+		ShardMap:         c.ShardMap,
+		Host:             cfg.Host,
+		Arena:            cfg.Arena,
+		Disk:             c.Disk,
+		Replicas:         cfg.Replicas,
+		Life:             c.cfg.Life,
+		Clock:            c.cfg.Membership.Clock,
+		Logger:           c.cfg.Logger,
+	})
+	c.Members.Subscribe(c.Controller.Wake)
+}
+
+// Register connects to the other members, and returns once the meta group has this node's current
+// record. Raft must be running.
+func (c *Cluster) Register(ctx context.Context) error {
+	c.Members.ConnectPeers()
+	c.cfg.Life.Go(c.Members.KeepProgress)
+	c.cfg.Life.Go(c.Registrar.Run)
+	if c.IsCacheNode() {
+		c.cfg.Life.Go(func(ctx context.Context) { c.Mirror.Run(ctx, c.Registrar) })
+	}
+	return c.Registrar.AwaitRegistered(ctx, c.Registry)
+}
+
+// Start starts the background tasks of a node that is serving. They end when the node stops.
+func (c *Cluster) Start() {
+	if !c.IsCacheNode() {
+		c.Controller.Start()
+	}
+}
+
+// MetaLeader returns the leader of the meta group as far as this node knows, or 0.
+func (c *Cluster) MetaLeader() raft.NodeID { return c.Meta.Group.Status().Leader }
+
+// TransferMetaLeader hands the meta group, which this node must lead, to another voter.
+func (c *Cluster) TransferMetaLeader(ctx context.Context, to raft.NodeID) error {
+	group := c.host.Group(0)
+	if group == nil { // The node is stopping.
+		return raft.ErrNotLeader
+	}
+	return group.TransferLeader(ctx, to)
+}
+
+// WouldKnowToken reports whether this node would have the token with the given ID if it existed, as far
+// as the node can tell without waiting.
+func (c *Cluster) WouldKnowToken(id string) bool {
+	if !c.Link.Restored(c.Members.Spec()) {
+		return false
+	}
+	if c.IsCacheNode() {
+		return c.Mirror.WouldKnowToken(id)
+	}
+	return c.metaIsCurrent()
+}
+
+// ReceivesRevocations reports whether this node would know that a token was revoked. Once a cluster has
+// been replaced, it would not, because operators then revoke tokens in its successor.
+func (c *Cluster) ReceivesRevocations() bool {
+	link := c.Link.Get()
+	replaced := link.GetStanding() == kvdv1.StateLink_STANDING_REPLACED && link.GetClusterId() == c.Members.ClusterID()
+	return !replaced && c.metaIsCurrent()
+}
+
+// metaIsCurrent reports whether the meta group has a leader, and this node has the group's latest state
+// as far as it can tell without waiting.
+func (c *Cluster) metaIsCurrent() bool {
+	if c.IsCacheNode() {
+		return c.Mirror.IsCurrent()
+	}
+	group := c.host.Group(0)
+	if group == nil { // The node is stopping.
+		return false
+	}
+	st := group.Status()
+	return st.Leader != 0 && c.Meta.Machine.AppliedIndex() >= max(st.Commit, st.LastIndex)
+}

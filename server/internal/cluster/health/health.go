@@ -1,0 +1,129 @@
+// Package health records how the other nodes have answered this node's requests. It is the only
+// place where a node keeps that knowledge, so that reads, uploads and the repair of pieces do not
+// each discover a failure by themselves.
+//
+// Gossip and Raft heartbeats say whether a node is alive; see package membership. A node that is
+// alive can still be unreachable from here, have a full drive, or be about to stop.
+//
+// A [Table] holds two views of each node, because they lead to different decisions:
+//
+//   - [Table.Of] is a circuit breaker for requests that any of several nodes can serve. It reacts
+//     to a single late response and forgets it within seconds, since the cost of a wrong answer is
+//     only that another node is asked first.
+//   - [Table.HolderStates] says whether a node can be trusted with copies of pieces. It is based on
+//     polls, and waits much longer before it gives a node up, since replacing the node's copies
+//     moves gigabytes. A node that refuses a copy can still serve reads.
+package health
+
+import (
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/nodehealth"
+)
+
+const (
+	// DeadAfter is how long a holder may be unreachable before its copies are replaced. It outlasts
+	// a restart.
+	DeadAfter = 30 * time.Second
+	// penalty is how long a node that has failed a request about a copy gets new copies only if no
+	// other node can take them.
+	penalty = 10 * time.Second
+)
+
+// HolderState says how fit a node is to hold copies of pieces. Higher is worse.
+type HolderState int
+
+const (
+	// Healthy means that nothing is known against the node.
+	Healthy HolderState = iota
+	// Penalized means that the node has recently failed a request about a copy.
+	Penalized
+	// Departing means that the node answers, but is about to stop.
+	Departing
+	// Down means that the node did not answer the latest poll.
+	Down
+	// Dead means that the node has answered no poll for DeadAfter.
+	Dead
+)
+
+// A Table holds the health of nodes by their IDs. The zero value is empty. It is safe for
+// concurrent use.
+type Table struct {
+	requests nodehealth.Table
+
+	mu      sync.Mutex
+	holders map[uint64]holder
+}
+
+type holder struct {
+	departing bool
+	failedAt  time.Time // when a request about a copy last failed
+	downSince time.Time // zero if the node answered the latest poll
+}
+
+// Of returns the circuit breaker of a node.
+func (t *Table) Of(node uint64) *nodehealth.Record { return t.requests.Of(node) }
+
+// HolderStates returns the state of each node that is not Healthy as a holder.
+func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
+	states := map[uint64]HolderState{}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for node, h := range t.holders {
+		switch {
+		case !h.downSince.IsZero() && now.Sub(h.downSince) >= DeadAfter:
+			states[node] = Dead
+		case !h.downSince.IsZero():
+			states[node] = Down
+		case h.departing:
+			states[node] = Departing
+		case now.Sub(h.failedAt).Abs() < penalty:
+			states[node] = Penalized
+		}
+	}
+	return states
+}
+
+// PollAnswered records that a node has answered a poll, and whether it said that it is about to stop.
+func (t *Table) PollAnswered(node uint64, departing bool) {
+	t.update(node, func(h *holder) {
+		if !h.downSince.IsZero() {
+			*h = holder{} // The outage explains the node's earlier failures, so its penalty ends.
+		}
+		h.departing = departing
+	})
+}
+
+// PollFailed records that a node has not answered a poll.
+func (t *Table) PollFailed(node uint64, now time.Time) {
+	t.update(node, func(h *holder) {
+		if h.downSince.IsZero() {
+			h.downSince = now
+		}
+	})
+}
+
+// Penalize records that a node has failed a request about a copy.
+func (t *Table) Penalize(node uint64, now time.Time) {
+	t.update(node, func(h *holder) { h.failedAt = now })
+}
+
+func (t *Table) update(node uint64, change func(*holder)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.holders == nil {
+		t.holders = map[uint64]holder{}
+	}
+	h := t.holders[node]
+	change(&h)
+	t.holders[node] = h
+}
+
+// RetainHolders forgets the holder state of each node for which isMember returns false.
+func (t *Table) RetainHolders(isMember func(node uint64) bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	maps.DeleteFunc(t.holders, func(node uint64, _ holder) bool { return !isMember(node) })
+}

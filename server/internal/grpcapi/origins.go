@@ -1,0 +1,42 @@
+package grpcapi
+
+import (
+	"context"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/locate"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+)
+
+// newOrigins implements meta.Origins. It prepares the origins of new namespaces, which involves the
+// state, the cache and the uploader.
+type newOrigins struct {
+	backend       *Backend
+	allowOverlaps bool
+}
+
+func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if err := o.backend.State.CheckOrigin(ns); err != nil {
+		return err
+	}
+	if err := o.backend.Cache.CheckOrigin(ctx, ns); err != nil {
+		return err
+	}
+	// Comparing origins can be slow, and a node that forwards a request has already done so.
+	if !ns.GetWritable() || o.allowOverlaps || meta.IsForwarded(ctx) {
+		return nil
+	}
+	alias, err := o.backend.Cache.FindAlias(ctx, ns, o.backend.Meta.LatestList(ctx))
+	if alias != nil {
+		return locate.OverlapError(ns, alias)
+	}
+	return err
+}
+
+func (o newOrigins) Mark(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
+	if err := o.backend.Cache.MarkOrigin(ctx, ns); err != nil {
+		return err
+	}
+	o.backend.WriteBack.AnnounceMark(ctx, ns)
+	return nil
+}

@@ -1,0 +1,62 @@
+package kv
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// A Claim is a write's request for room in a writable namespace. Sizes are in bytes.
+type Claim struct {
+	// Bytes is what the write needs in addition to what its upload has already reserved.
+	Bytes int64
+	// Size is the total size of the write's chunks so far.
+	Size int64
+	// Grows means that the write may need more room later.
+	Grows bool
+	// Begun means that the write continues an upload that is already open.
+	Begun bool
+}
+
+// proposeReservation proposes an op that begins or renews the upload of a written key, with room for at
+// least size bytes of chunks.
+func (s *Service) proposeReservation(
+	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
+) (*kvdv1.UploadResponse, error) {
+	if err := cmp.Or(checkWrittenSize(ns, size), s.cfg.WriteBack.CheckLoss(ns.GetId())); err != nil {
+		return nil, err
+	}
+	shard := s.ShardOf(op.GetKey())
+	r, err := s.replica(shard)
+	if err == nil && r.ServedTerm() == 0 {
+		_, err = s.Barrier(ctx, shard) // redirects the client, or waits until the usage is current
+	}
+	if err != nil {
+		return nil, err
+	}
+	c := Claim{
+		Size:  size,
+		Grows: op.GetMultipart() == nil, // a multipart upload has no chunks of its own
+		Begun: len(op.GetPartOf()) > 0,
+	}
+	var held int64
+	if op.GetAction() == kvdv1.UploadOp_ACTION_RENEW {
+		rec, err := r.Upload(op.GetId())
+		if err != nil {
+			return nil, rpcerr.FromEngine(err)
+		}
+		held = min(rec.GetReservedBytes(), size)
+		c.Bytes = size - held
+		c.Begun = true
+	}
+	bytes, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, c)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	op.ReservedBytes = held + bytes
+	return s.proposeUpload(ctx, shard, op, ttl)
+}

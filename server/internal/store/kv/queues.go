@@ -1,0 +1,58 @@
+package kv
+
+import (
+	"context"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/router"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// queueLeaderTimeout is how long a node looks for the leader of an upload queue.
+const queueLeaderTimeout = 3 * time.Second
+
+// Queues reads the upload queues of writable namespaces, whichever nodes lead them. All fields are
+// required.
+type Queues struct {
+	Shards     *Shards
+	Router     *router.Router
+	Namespaces auth.Namespaces
+}
+
+// CheckClean returns a status error unless the origin has all writes to a namespace that were
+// committed before the call. It does not stop further writes.
+func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
+	ns, err := q.Namespaces.NamespaceByID(ctx, namespace)
+	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE {
+		return nil
+	}
+	if err != nil || !ns.GetWritable() {
+		return err
+	}
+	shard := q.Shards.ShardOf(layout.WatermarkKey(namespace))
+	local := func(ctx context.Context, _ *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+		r, err := q.Shards.Barrier(ctx, shard)
+		if err != nil {
+			return nil, err
+		}
+		size, err := r.QueueSize(namespace)
+		if err != nil {
+			return nil, err
+		}
+		return &kvdv1.Backlog{Changes: size.Changes, Bytes: size.Bytes}, nil
+	}
+	route := router.Route{Shard: shard, Timeout: queueLeaderTimeout}
+	req := &kvdv1.BacklogRequest{NamespaceId: namespace}
+	b, err := router.Call(ctx, q.Router, route, kvdv1.WriteBack_GetBacklog_FullMethodName, req, local)
+	if err != nil || b.GetChanges() == 0 {
+		return err
+	}
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_DIRTY,
+		"origin %s lacks %d changes (%s) of namespace %s; run kvctl -n %[4]s flush first, or add --force to lose them",
+		ns.GetOrigin(), b.GetChanges(), humanize.IBytes(uint64(b.GetBytes())), ns.GetName())
+}

@@ -1,0 +1,333 @@
+// Package store is the replicated key-value store: a node's replicas of the shards, and the operations
+// on them.
+//
+//   - Package fsm applies the entries of a shard's Raft log to the arena and the engine.
+//   - Package replica creates, moves and removes replicas, and package snapshot copies them.
+//   - Package kv serves reads and writes, and package quota limits them.
+//   - Package sweeper deletes the chunks of large values that nothing refers to.
+//   - Package integrity finds corruption and divergence.
+//   - Package salvage builds a new cluster from the directories of stopped nodes.
+//
+// The shards also hold the catalogs of the cache, and the upload queues and piece records of
+// checkpoints. Those groups reach the shards through [kv.Shards]. They in turn decide whether a client's
+// write to a writable namespace may proceed, so [kv.Service] is created after them, by [Store.OpenKV].
+package store
+
+import (
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
+	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
+	"github.com/kvd-io/kvd/server/internal/cluster"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
+	"github.com/kvd-io/kvd/server/internal/store/integrity"
+	"github.com/kvd-io/kvd/server/internal/store/kv"
+	"github.com/kvd-io/kvd/server/internal/store/quota"
+	"github.com/kvd-io/kvd/server/internal/store/replica"
+	"github.com/kvd-io/kvd/server/internal/store/snapshot"
+	"github.com/kvd-io/kvd/server/internal/store/sweeper"
+	"github.com/kvd-io/kvd/storage/arena"
+	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/origin"
+)
+
+// Config configures a Store. All fields except those of the simulator are required.
+type Config struct {
+	Cluster *cluster.Cluster
+	// Copies are verified whenever an operator has the node's data scrubbed.
+	Copies integrity.Copies
+
+	// BootID identifies this run of the node.
+	BootID uint64
+	// Engine, Arena and Raft hold the node's settings for these libraries. The Store adds its hooks, and
+	// whatever follows from the node's identity.
+	Engine engine.Config
+	Arena  arena.Config
+	Raft   raft.Config
+	// SnapshotRate limits snapshot traffic in each direction, in bytes per second.
+	SnapshotRate int64
+	// ChunkGrace is how long an upload stays open, or a replaced value readable, without being renewed.
+	ChunkGrace time.Duration
+
+	Life    *lifecycle.State
+	Clock   clock.Clock
+	Logger  *slog.Logger
+	Metrics prometheus.Registerer
+}
+
+// A Store holds the components of this group. The node calls OpenStorage, OpenReplicas and OpenKV in that
+// order. The methods that close the Store also work after a partial start.
+type Store struct {
+	cfg     Config
+	cluster *cluster.Cluster
+	metrics *metrics
+	// Alarm counts the corruption that the node finds.
+	Alarm *integrity.Alarm
+
+	// OpenStorage sets these fields.
+	Engine *engine.Engine
+	Arena  *arena.Arena
+
+	// OpenReplicas sets these fields.
+	Host       *raft.Host
+	Meta       *fsm.StateMachine // nil on a cache node
+	Replicas   *replica.Manager
+	Reconciler *replica.Reconciler
+	Snapshots  *snapshot.Manager
+	Integrity  *integrity.Monitor
+	Shards     *kv.Shards
+	Quotas     *quota.Manager
+	Sweeper    *sweeper.Sweeper
+	// RoutesChanged is notified whenever a leader, a replica or a member may have changed.
+	RoutesChanged syncutil.Signal
+
+	// OpenKV sets this field.
+	KV *kv.Service
+
+	lastFlush time.Time // when Tick last flushed the engine
+}
+
+// New returns a Store that has opened nothing yet.
+func New(cfg Config) *Store {
+	return &Store{
+		cfg:     cfg,
+		cluster: cfg.Cluster,
+		metrics: newMetrics(cfg.Metrics),
+		Alarm:   integrity.NewAlarm(cfg.Life, cfg.Metrics),
+	}
+}
+
+// OpenStorage opens the engine and the arena. The node must have an identity.
+func (s *Store) OpenStorage() (err error) {
+	s.Engine, err = engine.Open(s.engineConfig())
+	if err != nil {
+		return err
+	}
+	spec := s.cluster.Members.Spec()
+	cfg := s.cfg.Arena
+	cfg.HashSeed = spec.GetHashSeed()
+	cfg.BootID = s.cfg.BootID
+	cfg.Shards = spec.GetShards()
+	// A process never reuses the slot of a control record, so there are extra slots for replicas that
+	// are removed from this node and later recreated.
+	cfg.Slots = max(4096, 4*int(spec.GetShards()))
+	cfg.Name = session.MemoryName(s.cluster.Members.Self())
+	cfg.Clock = s.cfg.Clock
+	cfg.Logger = s.cfg.Logger
+	s.Arena, err = arena.New(cfg)
+	return err
+}
+
+func (s *Store) engineConfig() engine.Config {
+	log := s.cfg.Logger
+	cfg := s.cfg.Engine
+	cfg.Logger = log
+	cfg.KeepIncoming = true
+	cfg.OnSync = func(took time.Duration) { s.metrics.logSync.Observe(took.Seconds()) }
+	cfg.OnCorruption = s.Alarm.Raise
+	// A bulk load can fill the disk between two periodic checks, so free space is also checked whenever
+	// the value log grows.
+	cfg.OnPayloads = s.checkDisk
+	cfg.OnFatal = s.cfg.Life.Fail
+	cfg.OnDiskSlow = func(path string, took time.Duration) {
+		log.Warn("slow disk operation", "path", path, "duration", took)
+	}
+	cfg.OnBackgroundError = func(err error) { log.Warn("background storage operation failed; will retry", "err", err) }
+	return cfg
+}
+
+// OpenReplicas opens the meta group, the local replicas and the components that maintain them, each
+// after those that it uses. The only references to later components are in hooks for events that cannot
+// occur before Raft starts. The cluster's metadata must be open.
+func (s *Store) OpenReplicas(messages MessageSender) (err error) {
+	c := s.cluster
+	s.RoutesChanged = syncutil.NewSignal()
+	c.Members.Subscribe(s.RoutesChanged.Notify)
+	s.Host, err = s.newHost(messages)
+	if err != nil {
+		return err
+	}
+	if !c.IsCacheNode() {
+		state := c.MetaState()
+		state.Store = s.Engine.Group(0)
+		s.Meta = fsm.New(0, state.Store, state)
+	}
+	s.Replicas, err = replica.Open(replica.Config{
+		FS:           s.cfg.Engine.FS,
+		Dir:          s.cfg.Engine.Dir,
+		Identity:     c.Members.Identity(),
+		Engine:       s.Engine,
+		Arena:        s.Arena,
+		Host:         s.Host,
+		Meta:         s.Meta,
+		OnChange:     s.RoutesChanged.Notify,
+		OnUnreadable: s.Alarm.Raise,
+		OnRemove: func() {
+			s.Snapshots.Sweep()
+			s.Integrity.ForgetRemoved()
+		},
+		Members: c.Members,
+		Disk:    c.Disk,
+		Life:    s.cfg.Life,
+		Clock:   s.cfg.Clock,
+		Logger:  s.cfg.Logger,
+	})
+	if err != nil {
+		return err
+	}
+	s.Reconciler = replica.NewReconciler(s.Replicas, c.ShardMap, c.Peers, c.PlacementChanged)
+	s.Snapshots = snapshot.Open(snapshot.Config{
+		Rate:       s.cfg.SnapshotRate,
+		Engine:     s.Engine,
+		Dialer:     c.Peers,
+		Registerer: s.cfg.Metrics,
+		Lookup:     func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return s.Replicas.Group(id) },
+		Members:    c.Members,
+		Disk:       c.Disk,
+		Life:       s.cfg.Life,
+		Clock:      s.cfg.Clock,
+		Logger:     s.cfg.Logger,
+	})
+	s.Integrity, err = integrity.Open(integrity.Config{
+		FS:       s.cfg.Engine.FS,
+		Dir:      s.cfg.Engine.Dir,
+		Engine:   s.Engine,
+		Copies:   s.cfg.Copies,
+		Alarm:    s.Alarm,
+		Members:  c.Members,
+		Replicas: s.Replicas,
+		Dialer:   c.Peers,
+		Life:     s.cfg.Life,
+		Logger:   s.cfg.Logger,
+		Metrics:  s.cfg.Metrics,
+	})
+	if err != nil {
+		return err
+	}
+	s.openShards()
+	s.cfg.Metrics.MustRegister(statsCollector{s})
+	return nil
+}
+
+// openShards creates the components that read and write the replicas on the node's own behalf.
+func (s *Store) openShards() {
+	c := s.cluster
+	s.Shards = kv.NewShards(kv.ShardsConfig{
+		Spec:      c.Members.Spec(),
+		BootID:    s.cfg.BootID,
+		UploadTTL: s.cfg.ChunkGrace,
+		Replicas:  s.Replicas,
+		Disk:      c.Disk,
+		Life:      s.cfg.Life,
+		Clock:     c.Members.Clock(),
+	})
+	s.Quotas = quota.New(quota.Config{
+		NodeID:     c.Members.NodeID(),
+		Shards:     int(c.Members.Spec().GetShards()),
+		Namespaces: c.Namespaces,
+		Arena:      s.Arena,
+		Replicas:   s.Replicas,
+		Remover:    s.Shards,
+		Meta:       c,
+		Dialer:     c.Peers,
+		Life:       s.cfg.Life,
+		Clock:      s.cfg.Clock,
+	})
+	shards := sweeper.RaftCluster{
+		Replicas: s.Replicas,
+		KV:       s.Shards,
+		Router:   c.Router,
+		Life:     s.cfg.Life,
+		Clock:    c.Members.Clock(),
+	}
+	s.Sweeper = sweeper.New(shards, c.Members.Clock(), s.cfg.ChunkGrace)
+}
+
+// Queues returns a reader of the upload queues on all nodes. The cluster must be attached.
+func (s *Store) Queues() kv.Queues {
+	return kv.Queues{Shards: s.Shards, Router: s.cluster.Router, Namespaces: s.cluster.Meta}
+}
+
+// KVConfig describes how the node treats the requests of clients. All fields are required.
+type KVConfig struct {
+	// MaxInlineBytes, LockTTL and Stores are those of [kv.Config].
+	MaxInlineBytes int
+	LockTTL        time.Duration
+	Stores         []origin.Store
+
+	Limiter   *admission.Limiter
+	Permits   kv.Permits
+	WriteBack kv.WriteBack
+	Pieces    kv.Pieces
+	Cache     quota.Cache
+}
+
+// OpenKV creates the service that reads and writes for clients.
+func (s *Store) OpenKV(cfg KVConfig) {
+	s.KV = kv.New(kv.Config{
+		Shards:         s.Shards,
+		MaxInlineBytes: cfg.MaxInlineBytes,
+		ArenaBytes:     s.cfg.Arena.LimitBytes,
+		LockTTL:        cfg.LockTTL,
+		Stores:         cfg.Stores,
+		Namespaces:     s.cluster.Meta,
+		Limiter:        cfg.Limiter,
+		Quotas:         s.Quotas,
+		Permits:        cfg.Permits,
+		WriteBack:      cfg.WriteBack,
+		Pieces:         cfg.Pieces,
+		Logger:         s.cfg.Logger,
+		Metrics:        s.cfg.Metrics,
+	})
+	s.cfg.Metrics.MustRegister(quota.Collector{Manager: s.Quotas, Cache: cfg.Cache})
+}
+
+// RetireRecords invalidates the control records of all replicas, so that clients can no longer count
+// this node toward the quorum of a one-sided read. It is the first step of closing a node.
+func (s *Store) RetireRecords() {
+	if s.Replicas == nil {
+		return
+	}
+	for _, r := range s.Replicas.All() {
+		r.Record.Retire()
+	}
+}
+
+// StopRaft stops all Raft groups.
+func (s *Store) StopRaft() error {
+	if s.Host == nil {
+		return nil
+	}
+	return s.Host.Close()
+}
+
+// StopSnapshots ends the transfers of snapshots. No RPC handler may be running.
+func (s *Store) StopSnapshots() error {
+	if s.Snapshots == nil {
+		return nil
+	}
+	return s.Snapshots.Close()
+}
+
+// Close closes the arena and the engine. Nothing may use them any longer.
+func (s *Store) Close() error {
+	var errs []error
+	if s.Arena != nil {
+		errs = append(errs, s.Arena.Close())
+	}
+	if s.Replicas != nil {
+		errs = append(errs, s.Engine.Flush(), s.Replicas.Close())
+	}
+	if s.Engine != nil {
+		errs = append(errs, s.Engine.Close())
+	}
+	return errors.Join(errs...)
+}
