@@ -127,7 +127,13 @@ func (d *drive) addOverdue(n int) {
 
 // fail keeps new copies off the drive for a while.
 func (d *drive) fail(err error) {
-	d.log.Warn("failed to use a drive for written data", "err", err)
+	d.setFault(err)
+	d.logFault(err)
+}
+
+func (d *drive) logFault(err error) { d.log.Warn("failed to use a drive for written data", "err", err) }
+
+func (d *drive) setFault(err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.fault = err

@@ -263,6 +263,31 @@ func TestBadDrive(t *testing.T) {
 	}
 }
 
+// slowLog delays whoever logs, which holds a background write in the middle of its failure handling.
+type slowLog struct{}
+
+func (slowLog) Write(p []byte) (int, error) {
+	time.Sleep(time.Second)
+	return len(p), nil
+}
+
+func TestDriveFailsWithItsCopy(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		fs := faultfs.New(vfs.NewMem(), "/bad")
+		log := slog.New(slog.NewTextHandler(slowLog{}, nil))
+		s := &fixture{Store: Open(Config{Dirs: []string{"/bad"}, FS: fs, Logger: log}), t: t}
+		defer s.Close()
+		p := newSample(rand.New(rand.NewPCG(1, 0)), 100, 100)
+		require.NoError(t, s.create(p))
+
+		fs.Set(faultfs.Full)
+		require.NoError(t, s.write(p, 0))
+		synctest.Wait()
+		require.Error(t, s.confirm(p))
+		require.Error(t, s.Drives()[0].Fault)
+	})
+}
+
 // countedBuffer is a Buffer that counts its references.
 type countedBuffer struct {
 	data []byte

@@ -232,27 +232,41 @@ func aligned(b []byte) bool {
 	return uintptr(unsafe.Pointer(unsafe.SliceData(b)))%fsutil.Alignment == 0
 }
 
-// fail abandons a copy because of its drive.
+// fail abandons a copy because of its drive, and keeps new copies off that drive. Both become visible at
+// once, so a caller that learns of the failure cannot put the replacement on the same drive.
 func (s *Store) fail(e *entry, err error) {
-	if s.abandon(e, err) && s.ctx.Err() == nil {
-		e.drive.fail(err)
+	s.mu.Lock()
+	blamesDrive := e.failure == nil && s.ctx.Err() == nil
+	if blamesDrive {
+		e.drive.setFault(err)
+	}
+	e.abandonLocked(err)
+	s.mu.Unlock()
+	if blamesDrive {
+		e.drive.logFault(err)
 	}
 }
 
-// abandon makes sure that a copy is never confirmed. It reports whether that is news.
-func (s *Store) abandon(e *entry, cause error) (first bool) {
+// abandon makes sure that a copy is never confirmed.
+func (s *Store) abandon(e *entry, cause error) {
 	s.mu.Lock()
-	first = e.failure == nil
+	defer s.mu.Unlock()
+	e.abandonLocked(cause)
+}
+
+func (e *entry) abandonLocked(cause error) {
 	e.failure = cmp.Or(e.failure, cause)
-	s.mu.Unlock()
-	s.closeWriter(e)
-	return first
+	e.closeWriterLocked()
 }
 
 // closeWriter returns the reserved space of an open copy, and closes its file in the background.
 func (s *Store) closeWriter(e *entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	e.closeWriterLocked()
+}
+
+func (e *entry) closeWriterLocked() {
 	w := e.writer
 	if w == nil {
 		return
