@@ -26,9 +26,18 @@ GOLANGCI_LINT ?= $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lin
 # that depends on the directory keeps lint from using what another checkout left in the build cache.
 CGO_PER_CHECKOUT = $(foreach p,internal/memory rdma/verbs/ibv,-gcflags=github.com/kvd-io/kvd/$p=-D=$(firstword $(shell pwd | cksum)))
 
+# The full tier sets KVD_FAIL_ON_SKIP, which python/conftest.py also reads.
+FAIL_ON_SKIP = --post-run-command 'sh -c "[ $$TESTS_SKIPPED = 0 ] || ! echo the full tier may skip no test"'
+ON_SKIP      = $(if $(KVD_FAIL_ON_SKIP),$(FAIL_ON_SKIP),--hide-summary skipped)
+
 # Each test target records results and per-test durations in artifacts/tests. lint covers vet.
-GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg --hide-summary skipped \
-	--jsonfile artifacts/tests/$@.json -- -vet=off -timeout 45m
+GOTEST = $(GO) tool gotestsum --format-hide-empty-pkg $(ON_SKIP) \
+	--jsonfile artifacts/tests/$@$(TEST_SHARD:%=.%).json -- -vet=off -timeout 45m
+
+# In the targets that use it, TEST_SHARD=KofN selects the tests whose names have a length of K modulo
+# N. Every test is thus in exactly one of the N shards, and there is no list to keep up to date.
+SHARD_K_N = $(subst of, ,$(TEST_SHARD))
+RUN_SHARD = $(if $(TEST_SHARD),-run '^(.{$(word 2,$(SHARD_K_N))})*.{$(word 1,$(SHARD_K_N))}$$')
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
 PKGS        ?= work
@@ -64,7 +73,7 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd
 	$(GO) run ./demo $(DEMO_ARGS)
 
-.PHONY: test check check-full check-jepsen
+.PHONY: test check check-full
 test: ## tier 1: fast tests with fixed seeds
 	@$(GOTEST) -short $(TEST_FLAGS) $(PKGS)
 
@@ -73,9 +82,6 @@ check: ## tier 2: what CI runs; installs missing Debian packages
 
 check-full: ## tier 3: every check; installs missing Debian packages
 	@.ci/run full
-
-check-jepsen: ## an hour of Jepsen; installs missing Debian packages
-	@.ci/run jepsen
 
 .PHONY: lint vulncheck tidy generate clean
 lint: ## run static checks
@@ -95,9 +101,9 @@ generate: ## regenerate the protobuf code and docs/reference
 clean: ## remove binaries and test artifacts
 	rm -rf bin artifacts python/.venv python/src/kvd/{kvd,kvd-agent} rdma/verbs/ibv/probe.h
 
-.PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos replay model-check model
+.PHONY: test-full race race-full nocgo fuzz-smoke e2e e2e-smoke chaos jepsen-controls replay model-check model
 test-full: ## run fast and slow tests with random seeds
-	@$(GOTEST) -count=1 $(TEST_FLAGS) $(PKGS)
+	@$(GOTEST) -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
 race: ## run the fast tests of the concurrent core under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race -short $(TEST_FLAGS) \
@@ -105,7 +111,7 @@ race: ## run the fast tests of the concurrent core under the race detector
 	@CGO_ENABLED=1 $(GOTEST) -race -short -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
 
 race-full: ## run fast and slow tests under the race detector
-	@CGO_ENABLED=1 $(GOTEST) -race $(TEST_FLAGS) $(PKGS)
+	@CGO_ENABLED=1 $(GOTEST) -race $(RUN_SHARD) $(TEST_FLAGS) $(PKGS)
 
 nocgo: ## build and test without cgo
 	CGO_ENABLED=0 $(GO) build work
@@ -115,7 +121,7 @@ fuzz-smoke: ## run every fuzz test for FUZZ_TIME
 	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/fsm,./server/internal/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, upgrades, bad input
-	@$(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) $(E2E_PKGS)
+	@$(GOTEST) -tags e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
 
 e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
@@ -165,12 +171,15 @@ CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
 	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
-	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
+	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
+		./internal/test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
 	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
 	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
 	@$(GOTEST) -tags chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
+
+jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 
@@ -209,8 +218,8 @@ training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3, and 
 	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
 		'tests/ml/test_frameworks.py::test_every_sample_once_per_epoch[torchrun-accelerate-kvd-2_workers-step_2]'
 
-test-python: python-smoke python-env-test ## also test it with PyTorch, the training frameworks and libraries that use fsspec
-	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(PYTEST_FLAGS)
+test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
+	cd python && $(VENV)/mypy && $(VENV)/pytest tests/ml $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS)
 
 bench-python: python-env-bench ## compare reads from Python with Valkey, files, LMDB, S3 and Mooncake
 	$(VENV)/python python/tools/bench.py $(BENCH_ARGS)
@@ -240,7 +249,8 @@ guest: build
 	$(CC) -O2 -Wall -Wextra -Werror -o bin/threereads internal/tools/rdmaguest/testdata/threereads.c -libverbs
 
 test-rdma: guest ## test real verbs on software RDMA devices (needs Debian and QEMU)
-	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^Test(RDMASpeed|RDMAPython|RailsBy)' $(TEST_FLAGS) $(RDMA_PKGS)
+	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -skip '^Test(RDMASpeed|RDMAPython|RailsBy)' \
+		$(RUN_SHARD) $(TEST_FLAGS) $(RDMA_PKGS)
 
 rdma-smoke: guest ## run the conformance suite and two cluster tests over Soft-RoCE
 	@$(GOTEST) $(GUEST_TEST_FLAGS) -exec '$(GUEST)' -short -run '^(TestConformanceRoCE|TestRDMATree|TestRDMACache)$$' ./rdma/verbs ./internal/test/e2e

@@ -6,19 +6,21 @@ on:
     branches: [main]
   workflow_call:
     inputs:
-      target: { type: string, default: check }
+      # The arguments of .ci/run. Without any, it runs the steps for every change.
+      steps: { type: string, default: "" }
+      timeout-minutes: { type: number, default: 60 }
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}-${{ inputs.target }}
+  group: ${{ github.workflow }}-${{ github.ref }}-${{ inputs.steps }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   check:
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ inputs.target && 240 || 45 }}
+    timeout-minutes: ${{ inputs.timeout-minutes || 45 }}
     # The checks need Debian, and privileges to create network namespaces.
     container:
       image: golang:1.26-bookworm
@@ -29,7 +31,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with: { init-shell: none }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make ${{ inputs.target || 'check' }}
+      - run: .ci/run ${{ inputs.steps }}
       - if: failure()
         uses: actions/upload-artifact@v4
-        with: { name: "results-${{ inputs.target || 'check' }}", path: artifacts }
+        with: { name: "results-${{ inputs.steps || 'check' }}", path: artifacts }

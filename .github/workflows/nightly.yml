@@ -10,11 +10,33 @@ permissions:
   contents: read
 
 jobs:
-  check:
+  list:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: list
+        shell: bash
+        run: .ci/run --list | jq --raw-input --null-input --raw-output '"steps=\([inputs])"' >>"$GITHUB_OUTPUT"
+
+  full:
+    needs: list
     strategy:
       fail-fast: false
       matrix:
-        target: [check-full, check-jepsen, vulncheck]
+        step: ${{ fromJSON(needs.list.outputs.steps) }}
     uses: ./.github/workflows/ci.yml
     with:
-      target: ${{ matrix.target }}
+      steps: ${{ matrix.step }}
+
+  scheduled:
+    strategy:
+      fail-fast: false
+      matrix:
+        steps: [model replay, jepsen, vulncheck]
+    uses: ./.github/workflows/ci.yml
+    with:
+      steps: ${{ matrix.steps }}
+      timeout-minutes: 150

@@ -18,10 +18,10 @@ jobs:
   check:
     strategy:
       matrix:
-        target: [check, vulncheck]
+        steps: ["", vulncheck]
     uses: ./.github/workflows/ci.yml
     with:
-      target: ${{ matrix.target }}
+      steps: ${{ matrix.steps }}
 
   files:
     # The binaries need a glibc at least as new as the one they are built with.

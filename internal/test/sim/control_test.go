@@ -26,8 +26,8 @@ var (
 const checkTimeout = 5 * time.Second
 
 // rareVariants lists the deliberate bugs (see internal/chaos) that the simulator does not reliably
-// trigger within a few hundred seeds. They run only when -variant names them; "make chaos" checks
-// them with jepsen --control.
+// trigger within a few hundred seeds. They run only when -variant names them;
+// "make jepsen-controls" checks them.
 var rareVariants = []string{
 	"overwrite-reversed",
 	// Unit tests catch these.

@@ -25,6 +25,7 @@ def test_unsuitable_tensors(client, key):
         client.get_into(key, torch.empty(0))
 
 
+@pytest.mark.hardware
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 def test_pinned_tensor_to_device(client, key):
     client.put(key, bytes(range(256)))

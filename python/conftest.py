@@ -1,0 +1,41 @@
+"""What .ci/run needs of every suite: test shards, and skipped tests that count as failures."""
+
+import os
+
+import pytest
+
+
+def pytest_addoption(parser):
+    parser.addoption("--shard", default="1of1", metavar="KofN", help="run one of N test shards")
+
+
+def pytest_collection_modifyitems(config, items):
+    """Divide the tests by the length of their names, as the Makefile does for Go."""
+    shard, count = map(int, config.getoption("shard").split("of"))
+    others = [item for item in items if len(item.name) % count != shard % count]
+    config.hook.pytest_deselected(items=others)
+    items[:] = [item for item in items if item not in others]
+
+
+def fail_if_skipped(report):
+    is_expected_failure = hasattr(report, "wasxfail")  # pytest reports these as skipped too
+    if os.environ.get("KVD_FAIL_ON_SKIP") and report.skipped and not is_expected_failure:
+        _, _, reason = report.longrepr
+        report.outcome = "failed"
+        report.longrepr = f"{reason}\nThe full tier may skip only tests that are marked `hardware`."
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if not item.get_closest_marker("hardware"):
+        fail_if_skipped(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    """Catch a module that skips itself, as with pytest.importorskip."""
+    report = yield
+    fail_if_skipped(report)
+    return report
