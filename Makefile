@@ -269,37 +269,20 @@ test-rails: guest ## test pairing, striping and failover on four isolated Soft-R
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./internal/test/e2e
 
-# bench ignores the status of each section, so that a failure does not lose the other results.
-# report.py fails if the results are incomplete.
-BENCH_SECTIONS ?= hosts ops save load epoch s3 mount python
-BENCH_TIMEOUT  ?= 30m
-LOAD_SCENARIOS ?= samples,floor,large,reclaim,read,rename,memory,logs
-BENCH_RUN       = timeout --foreground --signal INT $(BENCH_TIMEOUT)
-# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
-BENCH_UNSHARE   = $(if $(filter 0,$(shell id -u)),unshare --mount)
-BENCH_GO        = $(BENCH_RUN) bin/bench $1 --kvd-bin bin/kvd -o json $2 >docs/performance/$1.json
-bench_hosts     = $(call BENCH_GO,hosts,$(HOSTS_ARGS))
-bench_ops       = $(call BENCH_GO,ops,$(OPS_ARGS))
-bench_save      = $(BENCH_RUN) bin/bench load --kvd-bin bin/kvd -o json --scenarios checkpoint >docs/performance/save.json
-bench_load      = $(call BENCH_GO,load,--scenarios $(LOAD_SCENARIOS) $(LOAD_ARGS))
-bench_epoch     = $(call BENCH_GO,epoch,$(EPOCH_ARGS))
-bench_s3        = $(call BENCH_GO,s3,$(S3_ARGS))
-bench_mount     = $(BENCH_UNSHARE) $(call BENCH_GO,mount,$(MOUNT_ARGS))
-bench_python    = $(BENCH_RUN) $(VENV)/python python/tools/bench.py --json docs/performance/python.json $(PYTHON_ARGS)
-
-.PHONY: bench bench-report bench-smoke
-bench: python-env-bench ## run the benchmarks and regenerate docs/performance.md (see bench/README.md)
+.PHONY: bin/bench bench bench-report bench-report-env bench-smoke
+bin/bench:
 	$(GO) build -buildvcs=false -o bin/ ./bench
-	mkdir -p docs/performance && rm -f $(BENCH_SECTIONS:%=docs/performance/%.json)
-	-$(foreach section,$(BENCH_SECTIONS),$(bench_$(section));)
-	$(VENV)/python python/tools/report.py
 
-bench-report: | $(VENV)/uv ## regenerate docs/performance.md from the saved results
+bench: ## measure and publish docs/performance.md, or only SECTIONS='ops save' (see bench/README.md)
+	@bench/publish.sh $(SECTIONS)
+
+bench-report-env: | $(VENV)/uv
 	cd python && $(VENV)/uv pip install --python $(VENV)/python --group report
+
+bench-report: bench-report-env ## regenerate docs/performance.md from the saved results
 	$(VENV)/python python/tools/report.py
 
-bench-smoke: build ## check that every benchmarked system can be started, written and read (run as root)
-	$(GO) build -buildvcs=false -o bin/ ./bench
+bench-smoke: build bin/bench ## check that every benchmarked system can be started, written and read (run as root)
 	bin/bench ops --kvd-bin bin/kvd --scenarios shm-get,tcp-batch,ycsb-a --keys 500 --seconds 0.5 --rounds 1
 	bin/bench hosts --kvd-bin bin/kvd --scenarios reload-model,checkpoint,death --buckets fast \
 		--hosts 4 --ranks 2 --shards 8 --samples 32 --model 4MiB --checkpoint 4MiB

@@ -13,7 +13,9 @@ import multiprocessing
 import os
 import platform
 import random
+import re
 import statistics
+import subprocess
 import tempfile
 import time
 import warnings
@@ -139,6 +141,34 @@ def ratios(rates):
             }
 
 
+def source_commit():
+    """Return the commit of the working tree, like sourceCommit in bench/machine.go."""
+
+    def git(*args):
+        root = Path(__file__).parents[2]
+        return subprocess.check_output(["git", *args], cwd=root, text=True).strip()
+
+    try:
+        changes = git("status", "--porcelain", "--untracked-files=no", ":!docs", ":!README.md")
+        return git("rev-parse", "--short=12", "HEAD") + ("+dirty" if changes else "")
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+
+
+def describe_run():
+    """Return the fields of a report that say when, on what code and where it was measured."""
+    cpu = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return {
+        "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        "commit": source_commit(),
+        "machine": {
+            "cpu": cpu[1] if cpu else "unknown",
+            "cores": len(os.sched_getaffinity(0)),
+            "os": platform.freedesktop_os_release()["PRETTY_NAME"],
+        },
+    }
+
+
 def make_report(rates, args, versions):
     """Return the results in the JSON format of the Go benchmarks in bench/."""
     settings = {name: str(getattr(args, name)) for name in ("samples", "seconds", "rounds")}
@@ -186,6 +216,7 @@ def main():
     warnings.filterwarnings("ignore", "This DataLoader will create")
     multiprocessing.set_forkserver_preload(["torch", "s3fs", "redis"])
 
+    run = describe_run()  # now, because the tree may change during the run
     print(f"listing {args.keys:,} keys", flush=True)
     listing_results = bench_listing.measure(args.keys)
 
@@ -206,7 +237,7 @@ def main():
             steps |= {(name, workload): step for workload, step in workloads(store, small, large)}
         os.sync()
         print("measuring", flush=True)
-        report = make_report(measure(steps, args), args, environment.versions)
+        report = run | make_report(measure(steps, args), args, environment.versions)
         report["results"] += listing_results
         print_report(report)
         if args.json:

@@ -114,10 +114,6 @@ def table(columns, rows):
     return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)
 
 
-def bullets(lines):
-    return "\n".join(f"- {' '.join(line.split())}" for line in lines)
-
-
 def chart(results):
     """Return a bar chart whose bars start at 1, on a logarithmic scale."""
     figure = Figure(figsize=(10, 1.2 + 0.29 * len(results)), layout="constrained")
@@ -156,15 +152,15 @@ def render_section(section, report):
     if ratios := speed_ratios(report):
         chart(ratios).savefig(image, metadata={"Date": None})
         yield f"![{SECTIONS[section]}: throughput ratios](performance/{image.name})"
-    yield bullets(f"**Failed:** {failure}" for failure in report["failures"])
+    yield render_run(report)
     yield f"[{section}.json](performance/{section}.json) has the settings and every measurement."
 
 
-def render_runs(reports):
-    """Describe the machine and commit, or several if the sections come from different runs."""
-    text = "Measured on {0:.10} at commit `{1}`: {cpu}, {cores} cores, {os}, {filesystem}, {go}."
-    runs = [r for r in reports.values() if "machine" in r]
-    return "\n".join(sorted({text.format(r["time"], r["commit"], **r["machine"]) for r in runs}))
+def render_run(report):
+    """Say when, at which commit and on what machine a section was measured."""
+    machine = report["machine"] | {"cores": f"{report['machine']['cores']} cores"}
+    details = [machine[key] for key in ("cpu", "cores", "os", "filesystem", "go") if key in machine]
+    return f"Measured on {report['time']:.10} at commit `{report['commit']}`: {', '.join(details)}."
 
 
 def render_losses(reports):
@@ -239,8 +235,8 @@ def replace_regions(path, regions):
 def main():
     matplotlib.rcParams.update({"font.size": 9, "svg.hashsalt": "kvd"})  # keeps SVG IDs stable
     reports = {section: load(section) for section in SECTIONS}
-    regions = {s: "\n\n".join(filter(None, render_section(s, r))) for s, r in reports.items()}
-    regions |= {"runs": render_runs(reports), "losses": render_losses(reports)}
+    regions = {s: "\n\n".join(render_section(s, r)) for s, r in reports.items()}
+    regions["losses"] = render_losses(reports)
     regions["links"] = render_hosts(reports["hosts"], None, HOSTS_BASELINES)
     regions["checkpoint"] = render_checkpoint(reports)
     summary = summarize(reports)
@@ -248,10 +244,10 @@ def main():
     replace_regions(ROOT / "docs/performance.md", regions)
     regions["headline"] = render_hosts(reports["hosts"], HEADLINE_TASKS, ["s3"])
     replace_regions(ROOT / "README.md", regions)
-    failed = [section for section, r in reports.items() if not r or r["failures"]]
-    failed += [label for label in SUMMARY if label not in summary]
-    if failed:
-        sys.exit(f"the report is incomplete; these failed or are missing: {'; '.join(failed)}")
+    missing = [section for section, report in reports.items() if not report]
+    missing += [label for label in SUMMARY if label not in summary]
+    if missing:
+        sys.exit(f"the report is incomplete; these are missing: {'; '.join(missing)}")
 
 
 if __name__ == "__main__":

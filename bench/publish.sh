@@ -1,0 +1,124 @@
+#!/usr/bin/env bash
+# Runs sections of docs/performance.md and publishes each one as soon as it has succeeded. A section
+# that fails or is interrupted keeps its earlier results. `make bench` calls this script in the
+# repository's root, and README.md in this directory describes the variables.
+set -euo pipefail
+
+all_sections=(hosts ops save load epoch s3 mount python)
+sections=("${@:-${all_sections[@]}}")
+python=python/.venv/bin/python
+data_dir=/var/tmp # the default of bench's --dir
+
+missing=()
+
+# lack records that the current section lacks $1, which $2 remedies.
+lack() { missing+=("$section needs $1: $2"); }
+
+need_program() { command -v "$1" >/dev/null || lack "$1" "apt-get install $2"; }
+
+need_root() { [ "$(id -u)" -eq 0 ] || lack root "run make as root"; }
+
+need_fuse() {
+	need_program fusermount3 fuse3
+	[ -w /dev/fuse ] || lack /dev/fuse "modprobe fuse, or start the container with --device /dev/fuse"
+}
+
+# need_conda checks for programs that internal/tools/conda-bin.sh installs on first use.
+need_conda() {
+	local program cache=${XDG_CACHE_HOME:-$HOME/.cache}/kvd/conda
+	command -v micromamba mamba conda >/dev/null && return
+	for program; do
+		command -v "$program" >/dev/null || compgen -G "$cache/*/bin/$program" >/dev/null ||
+			lack "$program" "add it to PATH, or install micromamba or conda"
+	done
+}
+
+# need_disk checks for $1 GiB, unless the section has flags, which may change its sizes or directory.
+need_disk() {
+	[ -z "$(section_flags)" ] || return 0
+	local free_gib=$(($(df --output=avail --block-size=1M "$data_dir" | tail -n 1) / 1024))
+	[ "$free_gib" -ge "$1" ] ||
+		lack "$1 GiB in $data_dir, which has $free_gib" "free some, or set ${section^^}_ARGS='--dir DIR'"
+}
+
+# section_flags prints the caller's flags for the current section, such as $OPS_ARGS.
+section_flags() { printenv "${section^^}_ARGS" || true; }
+
+check_section() {
+	case $section in
+	hosts) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
+	ops) need_program memcached memcached; need_conda valkey-server ;;
+	save | load) need_disk 20 ;;
+	epoch) need_program fio fio; need_conda valkey-server s5cmd weed ;;
+	s3) need_conda minio ;;
+	mount) need_fuse; need_conda rclone s3fs minio ;;
+	python) need_conda valkey-server weed ;;
+	*)
+		echo "bench: unknown section \"$section\"; choose from: ${all_sections[*]}" >&2
+		exit 2
+		;;
+	esac
+}
+
+check_prerequisites() {
+	local section="the report"
+	[ -x python/.venv/bin/uv ] || "${PYTHON:-python3}" -c 'import ensurepip' 2>/dev/null ||
+		lack "Python with venv" "apt-get install python3-venv"
+	for section in "${sections[@]}"; do
+		check_section
+	done
+	if [ "${#missing[@]}" -gt 0 ]; then
+		printf 'bench: %s\n' "${missing[@]}" >&2
+		exit 1
+	fi
+}
+
+build() {
+	local targets=(build bin/bench bench-report-env)
+	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
+	[[ ! ${sections[*]} =~ hosts|save|epoch|python ]] || targets+=(python-env-bench)
+	make --no-print-directory "${targets[@]}"
+}
+
+# run_section writes the results of the current section to the file $1.
+run_section() {
+	local flags limit=(timeout --foreground --signal INT "${BENCH_TIMEOUT:-30m}") bench=(bin/bench "$section")
+	read -ra flags <<<"$(section_flags)"
+	case $section in
+	python)
+		"${limit[@]}" "$python" python/tools/bench.py --json "$1" "${flags[@]}"
+		return
+		;;
+	save) bench=(bin/bench load --scenarios checkpoint) ;;
+	load) bench+=(--scenarios "${LOAD_SCENARIOS:-samples,floor,large,reclaim,read,rename,memory,logs}") ;;
+	# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
+	mount) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
+	esac
+	"${limit[@]}" "${bench[@]}" --kvd-bin bin/kvd -o json "${flags[@]}" >"$1"
+}
+
+check_prerequisites
+build
+mkdir -p artifacts/bench
+
+# A benchmark handles these signals itself, so the shell would otherwise go on to the next section.
+trap 'echo "bench: interrupted during $section" >&2; exit 130' INT TERM
+
+status=0 failed=()
+for section in "${sections[@]}"; do
+	printf '\n=== %s\n' "$section"
+	results=artifacts/bench/$section.json
+	rm -f "$results"
+	if run_section "$results"; then
+		mv "$results" docs/performance/
+		"$python" python/tools/report.py || status=1
+	else
+		failed+=("$section")
+	fi
+done
+if [ "${#failed[@]}" -gt 0 ]; then
+	echo "bench: these sections failed and keep their earlier results; see artifacts/bench," \
+		"and repeat them with: make bench SECTIONS='${failed[*]}'" >&2
+	exit 1
+fi
+exit "$status"
