@@ -1,4 +1,4 @@
-# Run `make` to list the targets. build, demo and test need only Go; CONTRIBUTING.md covers the rest.
+# Run `make` to list the main targets. build, demo and test need only Go; CONTRIBUTING.md covers the rest.
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
@@ -58,9 +58,18 @@ SMOKE_FAULTS ?= kill,stop,transfer,halves,one-way,isolate-leader
 PIECES_FAULTS ?= wipe,rollback,bit-flip,drain,kill-all,kill-writer
 SMOKE_SEED ?= 134
 
-.PHONY: help
-help: ## list the targets
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
+MAIN_TARGETS = build demo test check check-full lint generate tidy bench clean
+
+# describe prints the targets that match the regular expression $1.
+describe = grep -hE '^($1):.*\#\# ' $(MAKEFILE_LIST) | awk -F':.*\#\# ' '{printf "  make %-16s %s\n", $$1, $$2}'
+
+.PHONY: help help-all
+help:
+	@$(foreach target,$(MAIN_TARGETS),$(call describe,$(target));)
+	@printf '\nRun `make help-all` to list the other targets too, such as single test suites and releases.\n'
+
+help-all:
+	@$(call describe,[a-z0-9-]+)
 
 .PHONY: build
 build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
