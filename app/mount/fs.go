@@ -1,7 +1,6 @@
 package mount
 
 import (
-	"context"
 	"errors"
 	"sync"
 	"sync/atomic"
@@ -14,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/app/mount/control"
 	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (
@@ -332,41 +330,4 @@ func (fs *fileSystem) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryO
 
 func (fs *fileSystem) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut) fuse.Status {
 	return fuse.EPERM
-}
-
-// keepRevision uses the revision regularly until ctx is done. The cluster collects one that has no tag
-// and is not used, and it does not see the reads that the kernel answers.
-func (fs *fileSystem) keepRevision(ctx context.Context) {
-	for syncutil.Sleep(ctx, revisionUseInterval) {
-		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1) // the next round tries again
-	}
-}
-
-// limitInodes asks the kernel to forget inodes whenever there are too many, until ctx is done. Left to
-// itself, the kernel keeps them until the host runs short of memory.
-func (fs *fileSystem) limitInodes(ctx context.Context) {
-	const interval, batch = 100 * time.Millisecond, 4096
-	for syncutil.Sleep(ctx, interval) {
-		for excess := fs.inodes.len() - fs.cfg.MaxInodes; excess > 0; excess -= batch {
-			fs.evict(fs.inodes.sample(min(excess, batch)))
-		}
-	}
-}
-
-// evict asks the kernel to forget those of the inodes that are not in use.
-func (fs *fileSystem) evict(nodes []*inode) {
-	ids := make([]uint64, len(nodes))
-	for i, n := range nodes {
-		ids[i] = n.id
-	}
-	if fs.kernel.PruneNotify(ids) != fuse.ENOSYS {
-		return
-	}
-	// Before Linux 6.18, only names can be invalidated. Doing that to a directory would break getcwd
-	// for the processes inside it.
-	for _, node := range nodes {
-		if n := fs.inodes.snapshot(node); !n.isDir {
-			fs.kernel.EntryNotify(n.parent.id, n.name)
-		}
-	}
 }

@@ -279,3 +279,12 @@ func (t *retryTable) take(caller thread, key string) *client.Reader {
 	delete(t.readers, retry{caller, key})
 	return r
 }
+
+// abandon closes a handle that no program has seen, without committing an empty file.
+func (d *dispatcher) abandon(id uint64) {
+	h := d.fs.handles.remove(id)
+	if h.modified {
+		_ = h.file.discard(errKilled) // there is nobody to tell
+	}
+	d.fs.release(h)
+}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/app/mount/control"
@@ -23,16 +22,6 @@ const NoTimeout = 10 * forever
 
 // checkTimeout bounds the first request of a new mount, for which no program is waiting yet.
 const checkTimeout = time.Minute
-
-// commitTimeout bounds the last commits of a process.
-const commitTimeout = 10 * time.Second
-
-// digestTimeout bounds the time for which calls wait while a planned restart hashes open files.
-const digestTimeout = 5 * time.Second
-
-// maxDigested is the size in bytes of the largest file that a planned restart hashes for its
-// readers.
-const maxDigested = 64 << 20
 
 // listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its
 // time and its entries share one request.
@@ -160,51 +149,6 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	return false, nil
 }
 
-// inherit takes over the inodes that earlier serving processes have shown to the kernel.
-func (fs *fileSystem) inherit(session *Session) error {
-	records, err := openRecords(session.state.file)
-	if err != nil {
-		return err
-	}
-	baseID := session.state.baseID()
-	fs.kernel = session.conn
-	fs.handles.last = baseID
-	fs.dirs.last = baseID
-	fs.baseID = baseID
-	fs.inodes.get(rootID).number = session.state.rootNumber
-	fs.locks.holders = newHolderTable(session.state.lockHolders[:])
-	if fs.locks.holders.anyOrphaned() {
-		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")
-	}
-	for _, n := range fs.inodes.restore(records, baseID) {
-		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
-		fs.invalidate(n.link)
-	}
-	return nil
-}
-
-// check reports the problems that would otherwise appear only as an error number in some program.
-func (fs *fileSystem) check(point Point) error {
-	impatient := fs.tree
-	impatient.timeout = min(impatient.timeout, checkTimeout)
-	if _, err := impatient.list(fs.cfg.Prefix, "", 1); err != nil {
-		return fmt.Errorf("read %s: %w", fs.cfg.Source, err)
-	}
-	if fs.cfg.ReadOnly {
-		return nil
-	}
-	fs.prepareForOutage(fs.inodes.get(rootID))
-	if point.Covers(fs.cfg.SpoolDir) {
-		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
-			fs.cfg.SpoolDir)
-	}
-	f, err := fs.spool.createFile()
-	if err != nil {
-		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
-	}
-	return f.Close()
-}
-
 // Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It
 // commits the files that are being appended to, as if their writers had been killed. It returns an
 // error that names any other unfinished files, which keep their previous contents.
@@ -235,26 +179,6 @@ func (m *Mount) unused() bool {
 		return true
 	default:
 		return m.conn.idle(settleTime)
-	}
-}
-
-// commitLogs commits the files that are open for appending. It does not wait through an outage.
-func (m *Mount) commitLogs() error {
-	result := make(chan error, 1)
-	go func() {
-		var errs []error
-		for _, h := range m.fs.handles.all() {
-			if h.appending {
-				errs = append(errs, h.file.commit())
-			}
-		}
-		result <- errors.Join(errs...)
-	}()
-	select {
-	case err := <-result:
-		return err
-	case <-time.After(commitTimeout):
-		return fmt.Errorf("commit the files that are open for appending: no response within %v", commitTimeout)
 	}
 }
 
@@ -290,33 +214,6 @@ func (m *Mount) save() bool {
 	return len(m.unfinished()) == 0
 }
 
-// saveDigests hashes the open files that other hosts may append to during a restart: the logs that
-// are written here, and then the small files. One that is left out gets ESTALE if it does grow.
-func (m *Mount) saveDigests() {
-	if !m.fs.follows {
-		return
-	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for _, h := range m.fs.handles.all() {
-			if h.log {
-				h.file.saveDigest()
-			}
-		}
-		for _, f := range m.fs.files.acquireBelow(m.fs.inodes.get(rootID)) {
-			if m.fs.inodes.snapshot(f.node).size <= maxDigested {
-				f.saveDigest()
-			}
-			m.fs.files.release(f)
-		}
-	}()
-	select {
-	case <-done:
-	case <-time.After(digestTimeout):
-	}
-}
-
 // drain reports whether the requests that change something have ended soon enough.
 func (m *Mount) drain(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, settleTime/4)
@@ -329,33 +226,9 @@ func (m *Mount) drain(ctx context.Context) bool {
 	return true
 }
 
-// beingWritten returns the keys of the files whose writers or locks would fail after a restart.
-func (m *Mount) beingWritten() (keys []string) {
-	for _, h := range m.fs.handles.all() {
-		if h.writable && (!h.log || m.fs.inodes.snapshot(h.file.node).unlinked) {
-			keys = append(keys, m.fs.inodes.key(h.file.node))
-		}
-	}
-	for _, l := range m.fs.locks.all() {
-		keys = append(keys, l.key)
-	}
-	slices.Sort(keys)
-	return slices.Compact(keys)
-}
-
 // Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see
 // the same as after a crash.
 func (m *Mount) Leave() {
 	m.conn.leave()
 	m.cancel()
-}
-
-// unfinished returns the keys of the files that have uncommitted changes.
-func (m *Mount) unfinished() (keys []string) {
-	inodes := m.fs.inodes
-	for _, n := range inodes.dirtyBelow(inodes.get(rootID)) {
-		keys = append(keys, inodes.key(&n))
-	}
-	slices.Sort(keys)
-	return keys
 }

@@ -4,9 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"unsafe"
 
-	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 )
 
@@ -96,28 +94,3 @@ func mapShared(file *os.File, offset int64, size int) ([]byte, error) {
 
 // baseID returns a number above all node and handle IDs of earlier processes.
 func (s *state) baseID() uint64 { return s.generation << idBits }
-
-// A slot holds a request from the moment that the kernel hands it out until it has been answered.
-type slot struct {
-	started uint64 // nonzero once the request may have had an effect
-	header  fuse.InHeader
-}
-
-func (s *state) slot(i uint64) *slot { return view[slot](s.mem[slotsOffset+i*slotSize:]) }
-
-// buffer returns the memory into which the kernel writes a request.
-func (s *slot) buffer() []byte {
-	return unsafe.Slice((*byte)(unsafe.Pointer(&s.header)), slotSize-unsafe.Offsetof(s.header))
-}
-
-// occupied reports whether the slot has a request.
-func (s *slot) occupied() bool { return s.header.Length != 0 }
-
-// view interprets the start of b as a T, which must not contain pointers.
-func view[T any](b []byte) *T {
-	var zero T
-	return (*T)(unsafe.Pointer(unsafe.SliceData(b[:unsafe.Sizeof(zero)])))
-}
-
-// bytesOf is the inverse of view.
-func bytesOf[T any](v *T) []byte { return unsafe.Slice((*byte)(unsafe.Pointer(v)), unsafe.Sizeof(*v)) }

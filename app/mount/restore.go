@@ -1,0 +1,218 @@
+package mount
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"github.com/zeebo/xxh3"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// errRestarted is the fate of a file that was open for writing in an earlier serving process.
+var errRestarted = fmt.Errorf("%w: the mount restarted while the file was open; open it again", syscall.ESTALE)
+
+// inherit takes over the inodes that earlier serving processes have shown to the kernel.
+func (fs *fileSystem) inherit(session *Session) error {
+	records, err := openRecords(session.state.file)
+	if err != nil {
+		return err
+	}
+	baseID := session.state.baseID()
+	fs.kernel = session.conn
+	fs.handles.last = baseID
+	fs.dirs.last = baseID
+	fs.baseID = baseID
+	fs.inodes.get(rootID).number = session.state.rootNumber
+	fs.locks.holders = newHolderTable(session.state.lockHolders[:])
+	if fs.locks.holders.anyOrphaned() {
+		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")
+	}
+	for _, n := range fs.inodes.restore(records, baseID) {
+		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
+		fs.invalidate(n.link)
+	}
+	return nil
+}
+
+// An heir is a fileSystem that also accepts the handles of earlier serving processes. Reading needs
+// only the inode. Writing fails, except that a log of which nothing was lost is opened again.
+type heir struct{ *fileSystem }
+
+func (fs heir) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	fs.dirs.addMissing(in.Fh, func() *dirHandle { return &dirHandle{node: fs.inodes.get(in.NodeId)} })
+	return fs.fileSystem.ReadDirPlus(cancel, in, out)
+}
+
+func (fs heir) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	n := fs.inodes.get(in.NodeId)
+	if fs.handles.get(in.Fh) == nil && in.Flags&syscall.O_APPEND != 0 && !fs.isLost(n) {
+		fs.reopen(n, in)
+	}
+	if fs.handles.get(in.Fh) == nil {
+		return 0, fs.refuse("write", n)
+	}
+	return fs.fileSystem.Write(cancel, in, data)
+}
+
+func (fs heir) reopen(n *inode, in *fuse.WriteIn) {
+	h := newHandle(fs.files.acquire(n), in.Flags, thread(in.Pid))
+	if h.log {
+		_ = h.file.resume() // append returns the error
+	}
+	if !fs.handles.addMissing(in.Fh, func() *handle { return h }) {
+		fs.release(h)
+	}
+}
+
+func (fs heir) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+	if fs.handles.get(in.Fh) == nil {
+		return fs.refuse("allocate", fs.inodes.get(in.NodeId))
+	}
+	return fs.fileSystem.Fallocate(cancel, in)
+}
+
+func (fs heir) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+	_, resizes := in.GetSize()
+	if id, ok := in.GetFh(); ok && resizes && fs.handles.get(id) == nil {
+		return fs.refuse("truncate", fs.inodes.get(in.NodeId))
+	}
+	return fs.fileSystem.SetAttr(cancel, in, out)
+}
+
+func (fs heir) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+	if !fs.cfg.ReadOnly && fs.handles.get(in.Fh) == nil {
+		n := fs.inodes.get(in.NodeId)
+		return cmp.Or(fs.status("unlock", n, fs.unlockAtClose(n, in)), fs.confirm("close", n))
+	}
+	return fs.fileSystem.Flush(cancel, in)
+}
+
+func (fs heir) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	if n := fs.inodes.get(in.NodeId); fs.handles.get(in.Fh) == nil && fs.isLost(n) {
+		return fs.status("sync", n, errRestarted)
+	}
+	return fs.fileSystem.Fsync(cancel, in)
+}
+
+func (fs heir) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+	if fs.inodes.get(in.Newdir) == nil {
+		return fuse.Status(syscall.ESTALE)
+	}
+	return fs.fileSystem.Rename(cancel, in, oldName, newName)
+}
+
+// isLost reports whether changes to a file were dropped.
+func (fs heir) isLost(n *inode) bool {
+	current := fs.inodes.snapshot(n)
+	return current.tag == 0 && !fs.inodes.isDirty(n)
+}
+
+// confirm reports whether the cluster has all that was written through an earlier process's handle.
+func (fs heir) confirm(op string, n *inode) fuse.Status {
+	if fs.isLost(n) {
+		return fs.status(op, n, errRestarted)
+	}
+	return fuse.OK
+}
+
+// refuse fails a change through an earlier process's handle, and with it the handle's close.
+func (fs heir) refuse(op string, n *inode) fuse.Status {
+	f := fs.files.acquire(n)
+	defer fs.files.release(f)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return fs.status(op, n, f.discardLocked(errRestarted))
+}
+
+// resume opens a file that programs have opened through an earlier serving process, and moves the
+// inode past what other hosts have appended since.
+func (f *file) resume() error {
+	f.mu.Lock()
+	err := f.loadLocked()
+	f.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	return f.follow(time.Now())
+}
+
+// saveDigest lets the next serving process recognize the versions that extend the file.
+func (f *file) saveDigest() {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
+	n := f.inodes.snapshot(f.node)
+	if f.base == nil || f.dirtyLocked() || n.unlinked || n.hasDigest() || tagOf(f.base.Info().ETag) != n.tag {
+		return
+	}
+	if sum, err := f.tree.sum(f.base, n.size); err == nil {
+		f.inodes.setDigest(f.node, digest{tag: n.tag, sum: sum})
+	}
+}
+
+// checkVersion returns errReplaced unless r reads the version that n stands for, or one that n's
+// digest shows to extend it.
+func (t tree) checkVersion(r *client.Reader, n inode) error {
+	if tagOf(r.Info().ETag) == n.tag {
+		return nil
+	}
+	if !n.hasDigest() || r.Size() <= n.size {
+		return errReplaced
+	}
+	sum, err := t.sum(r, n.size)
+	if err == nil && sum != n.digest.sum {
+		return errReplaced
+	}
+	return err
+}
+
+// sum hashes the first size bytes of r.
+func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
+	hash := xxh3.New()
+	buf := make([]byte, min(size, maxRequest))
+	for off := int64(0); off < size; off += maxRequest {
+		part := clip(buf, off, size)
+		if err := t.read(r, part, off); err != nil {
+			return 0, err
+		}
+		_, _ = hash.Write(part) // cannot fail
+	}
+	return hash.Sum64(), nil
+}
+
+// resumeFollowing opens a file that programs may have opened through an earlier serving process. If it
+// is longer now but cannot be shown to extend what they have, they must not wait for more in vain.
+func (fs *fileSystem) resumeFollowing(node *inode) error {
+	n := fs.inodes.snapshot(node)
+	if n.unlinked || n.isLink {
+		return nil
+	}
+	r, err := fs.tree.open(fs.inodes.key(node))
+	if errors.Is(err, client.ErrNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	size := r.Size()
+	f := fs.files.acquire(node)
+	if f.adopt(r, fs.inodes.now()) {
+		fs.files.releaseLater(f)
+		return nil
+	}
+	_ = r.Close()
+	if size <= n.size {
+		fs.files.release(f)
+		return nil
+	}
+	if err := f.resume(); err != nil {
+		fs.files.release(f)
+		return err
+	}
+	fs.files.releaseLater(f)
+	return nil
+}
