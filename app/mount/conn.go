@@ -17,10 +17,10 @@ import (
 
 const (
 	// patience is the age from which a request's caller is checked for a fatal signal.
-	patience = time.Second
+	signalCheckAge = time.Second
 	// blindPatience is the age from which any signal ends the wait of a caller that is hidden in
 	// /proc.
-	blindPatience = 5 * time.Second
+	hiddenCallerTimeout = 5 * time.Second
 
 	outHeaderSize = int(unsafe.Sizeof(fuse.OutHeader{}))
 )
@@ -41,9 +41,9 @@ type call struct {
 	arrived     time.Time
 	running     bool
 	interrupted bool // the caller has received a signal, which need not be fatal
-	abandoned   bool // the caller has been told not to wait
+	failedEarly bool // the caller has been told not to wait
 
-	interruption syscall.Errno // see interruptionOf
+	interruptErrno syscall.Errno // see interruptionOf
 }
 
 // A conn exchanges requests and replies with the kernel. It is safe for concurrent use.
@@ -58,7 +58,7 @@ type conn struct {
 	buffers    sync.Pool     // for replies
 	done       chan struct{} // closed when the kernel has ended the mount
 	closeDone  func()
-	muted      atomic.Bool // replies are left to the next process
+	left       atomic.Bool // replies are left to the next process
 
 	mu      sync.Mutex
 	changed sync.Cond // a slot is free, or handler was set
@@ -203,7 +203,7 @@ func (c *conn) begin(r *call) {
 
 func (c *conn) addLocked(r *call) {
 	*r = call{slot: r.slot, header: r.slot.header, arrived: time.Now()}
-	r.interruption = interruptionOf(r.slot.buffer())
+	r.interruptErrno = interruptErrnoOf(r.slot.buffer())
 	c.active[r] = struct{}{}
 	if metered(r.header.Opcode) {
 		startsFile := r.header.Opcode == opRead && view[fuse.ReadIn](r.slot.buffer()).Offset == 0
@@ -215,10 +215,10 @@ func (c *conn) addLocked(r *call) {
 func (c *conn) start(r *call) handler {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.handler == nil && !r.abandoned {
+	for c.handler == nil && !r.failedEarly {
 		c.changed.Wait()
 	}
-	if r.abandoned {
+	if r.failedEarly {
 		return nil
 	}
 	r.running = true
@@ -247,7 +247,7 @@ func (c *conn) answer(r *call) {
 	}
 	length := h.handle(r.slot.buffer()[:r.header.Length], buf)
 	reply := buf[:length]
-	if c.muted.Load() {
+	if c.left.Load() {
 		return
 	}
 	if len(reply) > 0 && c.write(reply) != nil {
@@ -261,7 +261,7 @@ func (c *conn) end(r *call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.active, r)
-	if !r.abandoned {
+	if !r.failedEarly {
 		c.endWaitLocked(r)
 	}
 	c.free = append(c.free, r)
@@ -303,7 +303,7 @@ func (c *conn) waiting() (calls []call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for r := range c.active {
-		if hasCaller(r.header.Opcode) && !r.abandoned {
+		if hasCaller(r.header.Opcode) && !r.failedEarly {
 			calls = append(calls, *r)
 		}
 	}
@@ -319,28 +319,28 @@ func (c *conn) waiting() (calls []call) {
 func (c *conn) endWaits(timeout time.Duration) {
 	for _, r := range c.waiting() {
 		age := time.Since(r.arrived)
-		if age < patience {
+		if age < signalCheckAge {
 			continue
 		}
 		caller := thread(r.header.Pid)
 		hidden := caller.process() == unknownProcess
 		switch {
-		case caller.dying(), hidden && r.interrupted && age >= blindPatience:
-			c.abandon(r.header.Unique, r.interruption)
+		case caller.dying(), hidden && r.interrupted && age >= hiddenCallerTimeout:
+			c.failEarly(r.header.Unique, r.interruptErrno)
 		case !r.running && age >= timeout:
-			c.abandon(r.header.Unique, syscall.EIO)
+			c.failEarly(r.header.Unique, syscall.EIO)
 		}
 	}
 }
 
 // abandon answers a request ahead of its handler.
-func (c *conn) abandon(unique uint64, errno syscall.Errno) {
+func (c *conn) failEarly(unique uint64, errno syscall.Errno) {
 	defer c.fail(unique, errno)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for r := range c.active {
-		if r.header.Unique == unique && !r.abandoned {
-			r.abandoned = true
+		if r.header.Unique == unique && !r.failedEarly {
+			r.failedEarly = true
 			c.endWaitLocked(r)
 		}
 	}
@@ -378,7 +378,7 @@ func (c *conn) awaitsLock() bool {
 // causes by shutting down then reach no program.
 func (c *conn) leave() {
 	c.serve(nil)
-	c.muted.Store(true)
+	c.left.Store(true)
 }
 
 func (c *conn) notify(code int32, parts ...[]byte) fuse.Status {

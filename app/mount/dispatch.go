@@ -16,7 +16,7 @@ type dispatcher struct {
 // newDispatcher returns a dispatcher. init is the kernel's INIT request if an earlier process has
 // received it, and otherwise zeros.
 func newDispatcher(fs *fileSystem, init []byte) *dispatcher {
-	d := &dispatcher{fs: fs, protocol: fuse.NewProtocolServer(heir{fs}, protocolOptions(fs.cfg))}
+	d := &dispatcher{fs: fs, protocol: fuse.NewProtocolServer(restoredHandles{fs}, protocolOptions(fs.cfg))}
 	if length := view[fuse.InHeader](init).Length; length > 0 {
 		d.handle(init[:length], make([]byte, 4096))
 	}
@@ -50,12 +50,12 @@ func (d *dispatcher) handle(request, buf []byte) int {
 	if d.fs.cfg.ReadOnly && changesFiles(request) {
 		return copy(buf, errorReply(in.Unique, syscall.EROFS))
 	}
-	if d.fs.locks.holders.anyOrphaned() && changesFiles(request) {
-		status := d.fs.status("change a file", d.fs.inodes.get(in.NodeId), errLockOrphaned)
+	if d.fs.locks.handles.anyLost() && changesFiles(request) {
+		status := d.fs.status("change a file", d.fs.inodes.get(in.NodeId), errLockLostInRestart)
 		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
 	}
 	if hasCaller(in.Opcode) {
-		d.fs.adopt(&in.Owner)
+		d.fs.setOwner(&in.Owner)
 	}
 	n, status := d.protocol.HandleRequest([][]byte{request}, [][]byte{buf})
 	if !status.Ok() {
@@ -74,9 +74,9 @@ func (d *dispatcher) undo(opcode uint32, reply []byte) {
 	case opOpenDir:
 		d.fs.dirs.remove(view[fuse.OpenOut](body).Fh)
 	case opOpen:
-		d.abandon(view[fuse.OpenOut](body).Fh)
+		d.abortOpen(view[fuse.OpenOut](body).Fh)
 	case opCreate:
-		d.abandon(view[fuse.CreateOut](body).Fh)
+		d.abortOpen(view[fuse.CreateOut](body).Fh)
 	}
 }
 

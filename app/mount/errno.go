@@ -15,7 +15,7 @@ func errnoOf(err error) syscall.Errno {
 		return syscall.ENOENT
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrOriginDenied):
 		return syscall.EACCES
-	case errors.Is(err, errLinkName), errors.Is(err, errIntoItself):
+	case errors.Is(err, errSymlinkName), errors.Is(err, errIntoItself):
 		return syscall.EINVAL
 	case errors.Is(err, client.ErrChanged), errors.Is(err, client.ErrOriginConflict):
 		return syscall.ESTALE

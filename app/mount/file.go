@@ -16,17 +16,17 @@ import (
 var errReplaced = fmt.Errorf("%w: the file was replaced or removed; open it again", syscall.ESTALE)
 
 // A volume is what all files of a mount share.
-type volume struct {
+type fileEnv struct {
 	tree   tree
 	inodes *inodeTable
 	spool  *spoolArea
 	// invalidate makes the kernel look a name up again. It does not wait.
-	invalidate func(link)
+	invalidate func(dentry)
 	// dropCache makes the kernel forget an inode's attributes, and its pages from an offset on. It waits
 	// for the reads of those pages, so the caller must not hold file.mu.
 	dropCache func(n *inode, from int64)
 	// report logs an error that no call can return. It ignores nil.
-	report func(op string, n *inode, err error)
+	logError func(op string, n *inode, err error)
 }
 
 // attributesOnly is the offset with which volume.dropCache keeps all pages.
@@ -34,67 +34,69 @@ const attributesOnly = -1
 
 // unmark removes the marker that this mount wrote for a directory that is no longer empty, so that
 // other clients find only files.
-func (v *volume) unmark(dir *inode) {
-	if v.inodes.setMarked(dir, false) {
-		_, _ = v.tree.remove(v.inodes.key(dir)) // a leftover marker is harmless
+func (e *fileEnv) removeMarker(dir *inode) {
+	if e.inodes.setHasMarker(dir, false) {
+		_, _ = e.tree.remove(e.inodes.key(dir)) // a leftover marker is harmless
 	}
 }
 
 // keepAfterRemoving writes a marker if dir would otherwise vanish with the given key or subdirectory.
-func (v *volume) keepAfterRemoving(dir *inode, key string) {
+func (e *fileEnv) preserveDir(dir *inode, key string) {
 	if dir.id == rootID {
 		return
 	}
 	// Ignore errors, so that files can be removed from a namespace that is full.
-	prefix := v.inodes.key(dir)
-	last, err := v.tree.holdsOnly(prefix, key)
-	if err == nil && last && v.tree.mark(prefix) == nil {
-		v.inodes.setMarked(dir, true)
+	prefix := e.inodes.key(dir)
+	last, err := e.tree.holdsOnly(prefix, key)
+	if err == nil && last && e.tree.writeMarker(prefix) == nil {
+		e.inodes.setHasMarker(dir, true)
 	}
 }
 
 // A file is the state of an open inode, which all of its handles share. It is safe for concurrent use.
 type file struct {
-	*volume
+	*fileEnv
 	node *inode
 	// awaited holds the processes whose close did not commit the draft because they had another
 	// descriptor. It has its own lock, so that closing an inherited descriptor never waits for a write.
-	awaited sync.Map
+	pendingClosers sync.Map
 
 	// moving is held while the inode moves to another host's version. It guards the next two fields.
-	moving    sync.Mutex
-	followed  time.Time // when the cluster was last asked whether the file has grown
-	unrelated uint64    // the tag of a version that does not extend base
+	versionMu   sync.Mutex
+	followedAt  time.Time // when the cluster was last asked whether the file has grown
+	divergedTag uint64    // the tag of a version that does not extend base
 
 	mu   sync.RWMutex
 	base *client.Reader // reads the committed contents; nil until it is needed
 	// At most one of these holds the uncommitted changes.
-	draft *draft
-	tail  *tail
+	writeBuf  *writeBuffer
+	appendBuf *appendBuffer
 
-	writers       int           // handles that may write
-	appenders     int           // those of them that append to a log
-	logTimer      *time.Timer   // set while a commit of the log is scheduled
-	logCommitTime time.Duration // how long the last such commit took
-	communal      bool          // it was created as a log, to which other hosts may append too
-	locking       bool          // a program has asked for its lock
-	vanished      bool          // its key was gone when a program got the lock
+	writers         int           // handles that may write
+	appenders       int           // those of them that append to a log
+	logTimer        *time.Timer   // set while a commit of the log is scheduled
+	logCommitTime   time.Duration // how long the last such commit took
+	sharedAppend    bool          // it was created as a log, to which other hosts may append too
+	contended       bool          // a program has asked for its lock
+	removedRemotely bool          // its key was gone when a program got the lock
 	// err is why a draft was discarded. All later calls return it, because a program that overlooks a
 	// failed write must not commit the rest.
 	err error
 }
 
-func (f *file) dirtyLocked() bool { return f.draft != nil || f.tail != nil }
+func (f *file) dirtyLocked() bool { return f.writeBuf != nil || f.appendBuf != nil }
 
 // isBlankLocked reports whether the file is new, and has neither contents nor a commit.
-func (f *file) isBlankLocked() bool { return f.draft != nil && f.base == nil && f.draft.size == 0 }
+func (f *file) isNewAndEmptyLocked() bool {
+	return f.writeBuf != nil && f.base == nil && f.writeBuf.size == 0
+}
 
 // adopt reports whether the file is still current, given a Reader that was opened on its key after
 // the given epoch, or nil if the key was absent. If so, it takes ownership of r.
-func (f *file) adopt(r *client.Reader, opened epoch) bool {
+func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	n := f.inodes.snapshot(f.node)
+	n := f.inodes.copyOf(f.node)
 	switch {
 	case f.err != nil:
 		return false
@@ -127,7 +129,7 @@ func (f *file) loadLocked() error {
 	if err != nil {
 		return err
 	}
-	if err := f.tree.checkVersion(r, f.inodes.snapshot(f.node)); err != nil {
+	if err := f.tree.checkVersion(r, f.inodes.copyOf(f.node)); err != nil {
 		_ = r.Close()
 		return err
 	}
@@ -137,7 +139,7 @@ func (f *file) loadLocked() error {
 
 // followLocked reopens a file that has been renamed and has no draft. It may be reading the origin's object
 // under its old name, which is about to be deleted.
-func (f *file) followLocked() {
+func (f *file) reopenRenamedLocked() {
 	old := f.base
 	if old == nil || !f.tree.client.WritesBack() {
 		return
@@ -153,8 +155,8 @@ func (f *file) followLocked() {
 // read reads into p and returns the part that it filled, which is short only at the end of the file.
 func (f *file) read(p []byte, off int64) ([]byte, error) {
 	f.mu.RLock()
-	inBase := f.tail == nil || off+int64(len(p)) <= f.baseSizeLocked()
-	if f.base != nil && f.draft == nil && f.err == nil && inBase {
+	inBase := f.appendBuf == nil || off+int64(len(p)) <= f.baseSizeLocked()
+	if f.base != nil && f.writeBuf == nil && f.err == nil && inBase {
 		defer f.mu.RUnlock()
 		return f.readBaseLocked(p, off)
 	}
@@ -162,20 +164,20 @@ func (f *file) read(p []byte, off int64) ([]byte, error) {
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if err := f.resolveTailLocked(); err != nil {
+	if err := f.resolveAppendsLocked(); err != nil {
 		return nil, err
 	}
 	if err := f.loadLocked(); err != nil {
 		return nil, err
 	}
-	if f.draft == nil {
+	if f.writeBuf == nil {
 		return f.readBaseLocked(p, off)
 	}
-	if err := f.draft.rewindIfStreamed(off); err != nil {
+	if err := f.writeBuf.rewindIfStreamed(off); err != nil {
 		return nil, f.discardLocked(err)
 	}
-	p = clip(p, off, f.draft.size)
-	_, err := f.draft.ReadAt(p, off)
+	p = clip(p, off, f.writeBuf.size)
+	_, err := f.writeBuf.ReadAt(p, off)
 	return p, err
 }
 
@@ -196,18 +198,18 @@ func (f *file) create(flags uint32) {
 		c = ifAbsent
 	}
 	if f.isLog(flags) {
-		f.communal = flags&syscall.O_EXCL == 0
+		f.sharedAppend = flags&syscall.O_EXCL == 0
 		f.scheduleCommitLocked()
 	}
-	f.draft = newDraft(f.tree, f.spool, f.inodes.key(f.node), nil, c)
-	f.inodes.modified(f.node, 0)
+	f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), nil, c)
+	f.inodes.markDirty(f.node, 0)
 }
 
 // write writes p at off. appending means that the caller relies on off being the end of the file.
 func (f *file) write(p []byte, off int64, appending bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.modifyLocked(appending, func(d *draft) error { return d.write(p, off) })
+	return f.modifyLocked(appending, func(b *writeBuffer) error { return b.write(p, off) })
 }
 
 // resize sets the size of the file to a function of its current size.
@@ -222,7 +224,7 @@ func (f *file) resize(newSize func(current int64) int64) error {
 func (f *file) truncate(size int64) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	unfinished := f.draft != nil
+	unfinished := f.writeBuf != nil
 	err := f.resizeLocked(func(int64) int64 { return size })
 	if err != nil || unfinished {
 		return err
@@ -231,45 +233,45 @@ func (f *file) truncate(size int64) error {
 }
 
 func (f *file) resizeLocked(newSize func(current int64) int64) error {
-	if err := f.resolveTailLocked(); err != nil {
+	if err := f.resolveAppendsLocked(); err != nil {
 		return err
 	}
-	current := f.inodes.snapshot(f.node).size
+	current := f.inodes.copyOf(f.node).size
 	size := newSize(current)
 	if size == current {
 		return f.err
 	}
-	return f.modifyLocked(false, func(d *draft) error { return d.truncate(size) })
+	return f.modifyLocked(false, func(b *writeBuffer) error { return b.truncate(size) })
 }
 
-func (f *file) modifyLocked(appending bool, modify func(*draft) error) error {
+func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) error {
 	if f.err != nil {
 		return f.err
 	}
-	if f.vanished {
+	if f.removedRemotely {
 		return errReplaced // it may only have been renamed, so the change must not be dropped
 	}
-	if err := f.resolveTailLocked(); err != nil {
+	if err := f.resolveAppendsLocked(); err != nil {
 		return err
 	}
 	if err := f.loadLocked(); err != nil {
 		return f.discardLocked(err)
 	}
-	if f.draft == nil {
+	if f.writeBuf == nil {
 		c := always
 		if appending || f.base.Size() > 0 {
 			c = ifUnchanged
 		}
-		f.draft = newDraft(f.tree, f.spool, f.inodes.key(f.node), f.base, c)
+		f.writeBuf = newWriteBuffer(f.tree, f.spool, f.inodes.key(f.node), f.base, c)
 	}
-	if f.inodes.snapshot(f.node).unlinked {
-		f.draft.key = ""
+	if f.inodes.copyOf(f.node).unlinked {
+		f.writeBuf.key = ""
 	}
-	f.draft.log = f.draft.log || appending
-	if err := modify(f.draft); err != nil {
+	f.writeBuf.log = f.writeBuf.log || appending
+	if err := modify(f.writeBuf); err != nil {
 		return f.discardLocked(err)
 	}
-	f.inodes.modified(f.node, f.draft.size)
+	f.inodes.markDirty(f.node, f.writeBuf.size)
 	return nil
 }
 
@@ -279,7 +281,7 @@ func (f *file) setModTime(unixMS int64) error {
 	if f.err != nil {
 		return f.err
 	}
-	if !f.dirtyLocked() && !f.inodes.snapshot(f.node).unlinked {
+	if !f.dirtyLocked() && !f.inodes.copyOf(f.node).unlinked {
 		if err := f.tree.setModTime(f.inodes.key(f.node), unixMS); err != nil {
 			return err
 		}
@@ -296,32 +298,32 @@ func (f *file) commit() error {
 }
 
 func (f *file) commitLocked() error {
-	n := f.inodes.snapshot(f.node)
+	n := f.inodes.copyOf(f.node)
 	if !f.dirtyLocked() || n.unlinked {
 		return f.err
 	}
 	// Hosts that create a log or a lock file together must neither fail nor empty each other's.
-	if f.isBlankLocked() && (f.communal || f.locking) {
-		f.beginTailLocked()
+	if f.isNewAndEmptyLocked() && (f.sharedAppend || f.contended) {
+		f.beginAppendsLocked()
 	}
-	commit := f.commitDraftLocked
-	if f.tail != nil {
-		commit = f.commitTailLocked
+	commit := f.commitWritesLocked
+	if f.appendBuf != nil {
+		commit = f.commitAppendsLocked
 	}
 	if err := commit(n.modTime); err != nil {
 		return err
 	}
-	f.unmark(n.parent)
+	f.removeMarker(n.parent)
 	return nil
 }
 
-func (f *file) commitDraftLocked(unixMS int64) error {
-	info, err := f.draft.commit(unixMS)
+func (f *file) commitWritesLocked(unixMS int64) error {
+	info, err := f.writeBuf.commit(unixMS)
 	if err != nil {
 		return f.discardLocked(err)
 	}
 	f.closeLocked()
-	f.inodes.committed(f.node, tagOf(info.ETag))
+	f.inodes.markCommitted(f.node, tagOf(info.ETag))
 	// Open the new version before it can be replaced. After a failure, the next use tries again.
 	_ = f.loadLocked()
 	return nil
@@ -332,14 +334,14 @@ func (f *file) postponeCommit(p process) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.dirtyLocked() {
-		f.awaited.Store(p, nil)
+		f.pendingClosers.Store(p, nil)
 	}
 	return f.err
 }
 
 // awaits reports whether the commit was left to p.
-func (f *file) awaits(p process) bool {
-	_, ok := f.awaited.Load(p)
+func (f *file) isPendingCloser(p process) bool {
+	_, ok := f.pendingClosers.Load(p)
 	return ok
 }
 
@@ -347,15 +349,15 @@ func (f *file) awaits(p process) bool {
 func (f *file) discard(reason error) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.draft == nil {
+	if f.writeBuf == nil {
 		return f.err // a tail holds only what was appended, which is kept
 	}
 	return f.discardLocked(reason)
 }
 
 func (f *file) discardLocked(reason error) error {
-	f.inodes.discarded(f.node)
-	f.invalidate(f.inodes.snapshot(f.node).link)
+	f.inodes.markDiscarded(f.node)
+	f.invalidate(f.inodes.copyOf(f.node).dentry)
 	f.closeLocked()
 	f.err = fmt.Errorf("changes were not saved: %w", reason)
 	return f.err
@@ -385,12 +387,12 @@ func (f *file) removeWriter(log bool) error {
 }
 
 func (f *file) closeLocked() {
-	if f.draft != nil {
-		f.draft.close()
-		f.draft = nil
+	if f.writeBuf != nil {
+		f.writeBuf.close()
+		f.writeBuf = nil
 	}
-	f.tail = nil
-	f.awaited.Clear()
+	f.appendBuf = nil
+	f.pendingClosers.Clear()
 	if f.base != nil {
 		_ = f.base.Close()
 		f.base = nil
@@ -399,7 +401,7 @@ func (f *file) closeLocked() {
 
 // A fileTable counts the references to open files. It is safe for concurrent use.
 type fileTable struct {
-	volume *volume
+	env *fileEnv
 
 	mu   sync.Mutex
 	open map[*inode]*countedFile
@@ -420,7 +422,7 @@ func (t *fileTable) acquire(n *inode) *file {
 	defer t.mu.Unlock()
 	c := t.open[n]
 	if c == nil {
-		c = &countedFile{file: file{volume: t.volume, node: n, followed: time.Now()}}
+		c = &countedFile{file: file{fileEnv: t.env, node: n, followedAt: time.Now()}}
 		t.open[n] = c
 	}
 	c.refs++
@@ -444,7 +446,7 @@ func (t *fileTable) acquireBelow(dir *inode) (files []*file) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for n, c := range t.open {
-		if t.volume.inodes.within(n, dir) {
+		if t.env.inodes.within(n, dir) {
 			c.refs++
 			files = append(files, &c.file)
 		}

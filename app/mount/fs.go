@@ -30,16 +30,16 @@ const (
 // fileSystem answers the kernel's requests. It is safe for concurrent use.
 type fileSystem struct {
 	fuse.RawFileSystem // answers ENOSYS
-	*volume
+	*fileEnv
 
-	cfg       Config
-	immutable bool          // the mount shows a revision
-	follows   bool          // open files grow with what other hosts append
-	absentTTL time.Duration // how long the kernel may remember that a name does not exist
-	baseID    uint64        // inodes with lower IDs come from earlier serving processes
-	kernel    *conn
-	logBudget *rate.Limiter
-	owner     atomic.Pointer[fuse.Owner] // of all files
+	cfg            Config
+	immutable      bool          // the mount shows a revision
+	followsAppends bool          // open files grow with what other hosts append
+	absentTTL      time.Duration // how long the kernel may remember that a name does not exist
+	baseID         uint64        // inodes with lower IDs come from earlier serving processes
+	kernel         *conn
+	logLimiter     *rate.Limiter
+	owner          atomic.Pointer[fuse.Owner] // of all files
 
 	files   fileTable
 	handles registry[handle]
@@ -48,11 +48,11 @@ type fileSystem struct {
 
 	locks     *lockTable
 	lockCalls registry[lockCall]
-	handovers handovers
+	nameCheck nameCheck
 
 	// renaming is held exclusively while a directory is renamed, and shared by the requests that could
 	// add a key or a draft to it.
-	renaming sync.RWMutex
+	renameMu sync.RWMutex
 }
 
 func newFileSystem(cfg Config) *fileSystem {
@@ -60,35 +60,35 @@ func newFileSystem(cfg Config) *fileSystem {
 		RawFileSystem: fuse.NewDefaultRawFileSystem(),
 		cfg:           cfg,
 		immutable:     cfg.Client.Revision() != "",
-		logBudget:     rate.NewLimiter(1, 100),
+		logLimiter:    rate.NewLimiter(1, 100),
 	}
 	fs.owner.Store(&fuse.Owner{Uid: cfg.UID, Gid: cfg.GID})
-	fs.follows = cfg.Client.Writable() && !fs.immutable
+	fs.followsAppends = cfg.Client.Writable() && !fs.immutable
 	if fs.immutable {
 		fs.cfg.TTL = forever
 	}
 	if !cfg.Client.Writable() {
 		fs.absentTTL = fs.cfg.TTL
 	}
-	fs.volume = &volume{
+	fs.fileEnv = &fileEnv{
 		tree:   tree{client: cfg.Client, timeout: cfg.Timeout},
 		inodes: newInodeTable(cfg.Prefix),
 		spool:  &spoolArea{dir: cfg.SpoolDir, limit: cfg.SpoolBytes},
 		// The kernel may hold the directory's lock until the current request is answered.
-		invalidate: func(l link) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
+		invalidate: func(l dentry) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
 		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },
-		report:     func(op string, n *inode, err error) { fs.status(op, n, err) },
+		logError:   func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	if cfg.WriteThrough {
-		fs.tree.through = writethrough.New(cfg.Client)
+		fs.tree.uploads = writethrough.New(cfg.Client)
 		fs.tree = fs.tree.revalidating() // an open must see what another host has closed
 	}
-	fs.files = fileTable{volume: fs.volume, open: map[*inode]*countedFile{}}
-	var rivals arbiter = soleHost{}
+	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
+	var service lockService = noopLockService{}
 	if sharesLocks(cfg) {
-		rivals = cfg.Client
+		service = cfg.Client
 	}
-	fs.locks = newLockTable(fs.tree, rivals, fs.inodes)
+	fs.locks = newLockTable(fs.tree, service, fs.inodes)
 	return fs
 }
 
@@ -101,15 +101,15 @@ func (fs *fileSystem) status(op string, n *inode, err error) fuse.Status {
 	errno := errnoOf(err)
 	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG ||
 		errors.Is(err, errLookUpAgain)
-	if !routine && fs.logBudget.Allow() {
+	if !routine && fs.logLimiter.Allow() {
 		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", err)
 	}
 	return fuse.Status(errno)
 }
 
 // locate returns the position and the key of a name in a directory.
-func (fs *fileSystem) locate(dirID uint64, name string) (link, string) {
-	l := link{fs.inodes.get(dirID), name}
+func (fs *fileSystem) locate(dirID uint64, name string) (dentry, string) {
+	l := dentry{fs.inodes.get(dirID), name}
 	return l, fs.inodes.key(l.parent) + name
 }
 
@@ -118,19 +118,19 @@ func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, 
 	if len(name) > maxName || len(key) > client.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
-	started := fs.inodes.now()
+	started := fs.inodes.currentSeq()
 	found, err := fs.find(thread(in.Pid), key)
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
-	fs.catchUp(l, found)
+	fs.followAt(l, found)
 	known := fs.inodes.at(l)
 	if n := fs.inodes.observe(l, found, started); n != nil {
 		if n != known {
-			fs.prepareForOutage(n)
+			fs.prefetchDirAttr(n)
 		}
 		fs.fillEntry(out, n)
-		if fs.inodes.isOutdated(started) {
+		if fs.inodes.isLookupExpired(started) {
 			out.SetEntryTimeout(0)
 		}
 	} else {
@@ -141,7 +141,7 @@ func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, 
 
 // prepareForOutage fetches the attributes of a directory that a job may write to. The listings stay in
 // the client's cache, so that a later stat, as made by os.makedirs, need not wait for the origin.
-func (fs *fileSystem) prepareForOutage(n *inode) {
+func (fs *fileSystem) prefetchDirAttr(n *inode) {
 	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
 		_ = fs.refreshAttr(n) // a stat tries again
 	}
@@ -168,7 +168,7 @@ func (fs *fileSystem) find(caller thread, key string) (*attr, error) {
 func (fs *fileSystem) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
 
 func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
-	fs.inodes.shown(n)
+	fs.inodes.markCached(n)
 	out.NodeId = n.id
 	out.SetEntryTimeout(fs.cfg.TTL)
 	out.SetAttrTimeout(fs.attrTTL(n))
@@ -178,19 +178,19 @@ func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
 // attrTTL returns how much longer the attributes of an inode are valid. A directory's start out expired,
 // so that only a program that asks for them pays for finding its time.
 func (fs *fileSystem) attrTTL(node *inode) time.Duration {
-	n := fs.inodes.snapshot(node)
+	n := fs.inodes.copyOf(node)
 	switch {
-	case n.unlinked, !n.isDir && !fs.follows:
+	case n.unlinked, !n.isDir && !fs.followsAppends:
 		return forever // a change from elsewhere arrives with a lookup
 	case !n.isDir:
 		return fs.cfg.TTL // the kernel then asks before it reports the end of the file
 	}
-	return max(fs.cfg.TTL-time.Since(n.timed), 0)
+	return max(fs.cfg.TTL-time.Since(n.modTimeCheckedAt), 0)
 }
 
 // refreshAttr renews the attributes of an inode if they have expired.
 func (fs *fileSystem) refreshAttr(n *inode) error {
-	if fs.follows && !fs.inodes.snapshot(n).isDir {
+	if fs.followsAppends && !fs.inodes.copyOf(n).isDir {
 		return fs.follow(n, time.Now().Add(-fs.cfg.TTL/2))
 	}
 	if fs.attrTTL(n) > 0 {
@@ -205,7 +205,7 @@ func (fs *fileSystem) refreshAttr(n *inode) error {
 }
 
 func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
-	n := fs.inodes.snapshot(node)
+	n := fs.inodes.copyOf(node)
 	*out = fuse.Attr{
 		Ino:     n.number,
 		Size:    uint64(n.size),
@@ -224,7 +224,7 @@ func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
 
 // adopt makes a caller the owner of all files, if the mount has no fixed one. The kernel lets only the
 // owner set an access control list, as cp -p does. Root needs no ownership, and its agents poll the mount.
-func (fs *fileSystem) adopt(caller *fuse.Owner) {
+func (fs *fileSystem) setOwner(caller *fuse.Owner) {
 	if fs.cfg.AnyOwner && !fs.cfg.ReadOnly && caller.Uid != 0 && *caller != *fs.owner.Load() {
 		fs.owner.Store(new(*caller))
 	}
@@ -234,7 +234,7 @@ func modeOf(a attr) uint32 {
 	switch {
 	case a.isDir:
 		return syscall.S_IFDIR | 0o755
-	case a.isLink:
+	case a.isSymlink:
 		return syscall.S_IFLNK | 0o777
 	}
 	return syscall.S_IFREG | 0o644
@@ -271,8 +271,8 @@ func (fs *fileSystem) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 		h.noteChange(thread(in.Pid))
 		return h.file.resize(func(int64) int64 { return size })
 	}
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
 	if err := fs.revalidate(fs.tree.revalidating(), f, thread(in.Pid)); err != nil {
@@ -282,12 +282,12 @@ func (fs *fileSystem) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 }
 
 func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
-	if fs.inodes.snapshot(n).isDir {
+	if fs.inodes.copyOf(n).isDir {
 		fs.inodes.setModTime(n, unixMS)
 		return nil
 	}
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
 	return f.setModTime(unixMS)

@@ -30,7 +30,7 @@ type dirHandle struct {
 	first  uint64 // the position of page[0] in the listing
 	// listed and listedAt tell when the page was requested. They are zero for the first page, which
 	// does not come from the cluster.
-	listed   epoch
+	listed   seqNum
 	listedAt time.Time
 }
 
@@ -48,7 +48,7 @@ func (fs *fileSystem) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
 func (fs *fileSystem) FsyncDir(<-chan struct{}, *fuse.FsyncIn) fuse.Status { return fuse.OK }
 
 // restart begins a listing with the entries that the cluster does not know.
-func (fs *fileSystem) restart(d *dirHandle) {
+func (fs *fileSystem) rewindDir(d *dirHandle) {
 	d.cursor = &cursor{tree: fs.tree, dir: fs.inodes.key(d.node)}
 	d.local = map[string]bool{}
 	d.page = []entry{{".", attr{isDir: true}}, {"..", attr{isDir: true}}}
@@ -66,7 +66,7 @@ func (fs *fileSystem) restart(d *dirHandle) {
 // before it, so that a listing can continue without its cursor even if the directory has changed.
 const positionMask = 1<<32 - 1
 
-func checkOf(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positionMask }
+func nameHash(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positionMask }
 
 // findPosition returns the position at which a listing continues. If the entry before it has been removed,
 // that is the start, which suits a program that removes what it lists and omits nothing for others.
@@ -75,7 +75,7 @@ func (fs *fileSystem) findPosition(d *dirHandle, offset uint64) (uint64, error) 
 	if position == 0 || (d.cursor != nil && position >= d.first) {
 		return position, nil
 	}
-	precedes := func(e entry) bool { return checkOf(e.name) == offset&^positionMask }
+	precedes := func(e entry) bool { return nameHash(e.name) == offset&^positionMask }
 	entries, err := fs.seek(d, position-1)
 	if err != nil || (len(entries) > 0 && precedes(entries[0])) {
 		return position, err
@@ -94,19 +94,19 @@ func (fs *fileSystem) findPosition(d *dirHandle, offset uint64) (uint64, error) 
 // seek returns the entries of the page from a position on. It returns none at the end of the directory.
 func (fs *fileSystem) seek(d *dirHandle, position uint64) ([]entry, error) {
 	if d.cursor == nil || position == 0 || position < d.first {
-		fs.restart(d)
+		fs.rewindDir(d)
 	}
 	for position >= d.first+uint64(len(d.page)) {
 		if d.cursor.done {
 			return nil, nil
 		}
-		listed := fs.inodes.now()
+		listed := fs.inodes.currentSeq()
 		listedAt := time.Now()
 		page, hidden, err := d.cursor.next()
 		if err != nil {
 			return nil, err
 		}
-		if len(hidden) > 0 && fs.logBudget.Allow() {
+		if len(hidden) > 0 && fs.logLimiter.Allow() {
 			fs.cfg.Logger.Warn("hiding keys whose names are not valid in a path; rename them with kvctl mv",
 				"count", len(hidden), "example", hidden[0])
 		}
@@ -131,24 +131,24 @@ func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.
 	entries, err := fs.seek(d, position)
 	// Attributes from an outdated page could bring back a file that has been removed.
 	ttl := fs.cfg.TTL - time.Since(d.listedAt)
-	current := ttl > 0 && fs.inodes.snapshot(d.node).changed <= d.listed
+	current := ttl > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
 	for _, e := range entries {
-		l := link{d.node, e.name}
+		l := dentry{d.node, e.name}
 		position++
 		reply := out.AddDirLookupEntry(fuse.DirEntry{
 			Name: e.name,
 			Mode: modeOf(e.attr),
 			Ino:  fs.inodes.numberAt(l, e.attr),
-			Off:  checkOf(e.name) | position,
+			Off:  nameHash(e.name) | position,
 		})
 		if reply == nil {
 			break
 		}
 		if current {
-			fs.catchUp(l, &e.attr)
+			fs.followAt(l, &e.attr)
 			fs.fillEntry(reply, fs.inodes.observe(l, &e.attr, d.listed))
 			reply.SetEntryTimeout(ttl)
-			if fs.inodes.isOutdated(d.listed) {
+			if fs.inodes.isLookupExpired(d.listed) {
 				reply.SetEntryTimeout(0)
 			}
 		}
@@ -157,24 +157,24 @@ func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.
 }
 
 func (fs *fileSystem) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
 	l, key := fs.locate(in.NodeId, name)
 	if len(key) >= client.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
-	if err := fs.tree.mark(key + "/"); err != nil {
+	if err := fs.tree.writeMarker(key + "/"); err != nil {
 		return fs.status("make a directory", l.parent, err)
 	}
-	fs.unmark(l.parent)
+	fs.removeMarker(l.parent)
 	fs.fillEntry(out, fs.inodes.create(l, true))
 	return fuse.OK
 }
 
 func (fs *fileSystem) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
-	l := link{fs.inodes.get(in.NodeId), name}
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	l := dentry{fs.inodes.get(in.NodeId), name}
 	err := fs.checkEmpty(l)
 	if err == nil {
 		err = fs.remove(l, attr{isDir: true})
@@ -183,12 +183,12 @@ func (fs *fileSystem) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) f
 }
 
 // keyOf returns the key or prefix of something of the given kind at l.
-func (fs *fileSystem) keyOf(l link, kind attr) string {
+func (fs *fileSystem) keyOf(l dentry, kind attr) string {
 	return string(kind.appendKey([]byte(fs.inodes.key(l.parent)), l.name))
 }
 
 // keyAt returns the key or prefix of the inode at l, or else that of something of the given kind.
-func (fs *fileSystem) keyAt(l link, kind attr) string {
+func (fs *fileSystem) keyAt(l dentry, kind attr) string {
 	if n := fs.inodes.at(l); n != nil {
 		return fs.inodes.key(n)
 	}
@@ -196,7 +196,7 @@ func (fs *fileSystem) keyAt(l link, kind attr) string {
 }
 
 // checkEmpty returns ENOTEMPTY if there is a directory with entries at l.
-func (fs *fileSystem) checkEmpty(l link) error {
+func (fs *fileSystem) checkEmpty(l dentry) error {
 	if n := fs.inodes.at(l); n != nil && len(fs.inodes.dirtyBelow(n)) > 0 {
 		return syscall.ENOTEMPTY
 	}
@@ -209,9 +209,9 @@ func (fs *fileSystem) checkEmpty(l link) error {
 }
 
 func (fs *fileSystem) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
-	l := link{fs.inodes.get(in.NodeId), name}
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	l := dentry{fs.inodes.get(in.NodeId), name}
 	// A concurrent commit must not bring the key back.
 	unlock := fs.files.lock(fs.acquireAt(l))
 	defer unlock()
@@ -219,7 +219,7 @@ func (fs *fileSystem) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) 
 }
 
 // acquireAt acquires the files that the kernel knows at the given positions.
-func (fs *fileSystem) acquireAt(links ...link) (files []*file) {
+func (fs *fileSystem) acquireAt(links ...dentry) (files []*file) {
 	for _, l := range links {
 		if n := fs.inodes.at(l); n != nil {
 			files = append(files, fs.files.acquire(n))
@@ -229,9 +229,9 @@ func (fs *fileSystem) acquireAt(links ...link) (files []*file) {
 }
 
 // remove removes the file, the link or the empty directory at l.
-func (fs *fileSystem) remove(l link, kind attr) error {
+func (fs *fileSystem) remove(l dentry, kind attr) error {
 	key := fs.keyAt(l, kind)
-	fs.keepAfterRemoving(l.parent, key)
+	fs.preserveDir(l.parent, key)
 	found, err := fs.tree.remove(key)
 	if err != nil {
 		return err
@@ -247,17 +247,17 @@ func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newN
 	if in.Flags&^unix.RENAME_NOREPLACE != 0 {
 		return fuse.EINVAL
 	}
-	from := link{fs.inodes.get(in.NodeId), oldName}
-	to := link{fs.inodes.get(in.Newdir), newName}
+	from := dentry{fs.inodes.get(in.NodeId), oldName}
+	to := dentry{fs.inodes.get(in.Newdir), newName}
 	n := fs.inodes.at(from)
 	if n == nil {
 		return fs.status("rename", from.parent, errLookUpAgain)
 	}
-	if fs.inodes.snapshot(n).isDir {
+	if fs.inodes.copyOf(n).isDir {
 		return fs.status("rename", n, fs.renameDir(n, from, to))
 	}
-	if strings.HasSuffix(newName, linkSuffix) {
-		return fs.status("rename", n, errLinkName)
+	if strings.HasSuffix(newName, symlinkSuffix) {
+		return fs.status("rename", n, errSymlinkName)
 	}
 	var opts []client.WriteOption
 	if in.Flags&unix.RENAME_NOREPLACE != 0 {
@@ -267,22 +267,22 @@ func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newN
 }
 
 // renameFile first commits the file, because a draft belongs to one key.
-func (fs *fileSystem) renameFile(n *inode, from, to link, opts []client.WriteOption) error {
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
+func (fs *fileSystem) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
 	f := fs.files.acquire(n)
 	unlock := fs.files.lock(append(fs.acquireAt(to), f))
 	defer unlock()
 	if err := f.commitLocked(); err != nil {
 		return err
 	}
-	defer f.followLocked()
+	defer f.reopenRenamedLocked()
 	return fs.move(n, from, to, func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) })
 }
 
-func (fs *fileSystem) renameDir(n *inode, from, to link) error {
-	fs.renaming.Lock()
-	defer fs.renaming.Unlock()
+func (fs *fileSystem) renameDir(n *inode, from, to dentry) error {
+	fs.renameMu.Lock()
+	defer fs.renameMu.Unlock()
 	if err := fs.checkEmpty(to); err != nil {
 		return err
 	}
@@ -293,18 +293,18 @@ func (fs *fileSystem) renameDir(n *inode, from, to link) error {
 		if err := f.commitLocked(); err != nil {
 			return err
 		}
-		defer f.followLocked()
+		defer f.reopenRenamedLocked()
 	}
 	return fs.move(n, from, to, fs.tree.renameDir)
 }
 
 // move calls rename with the keys or prefixes of n at its old and new positions, and records the result.
-func (fs *fileSystem) move(n *inode, from, to link, rename func(oldKey, newKey string) error) error {
+func (fs *fileSystem) move(n *inode, from, to dentry, rename func(oldKey, newKey string) error) error {
 	oldKey := fs.inodes.key(n)
 	if from.parent != to.parent {
-		fs.keepAfterRemoving(from.parent, oldKey)
+		fs.preserveDir(from.parent, oldKey)
 	}
-	kind := fs.inodes.snapshot(n).attr
+	kind := fs.inodes.copyOf(n).attr
 	kind.isAlias = false
 	newKey := fs.keyOf(to, kind)
 	if kind.isDir && strings.HasPrefix(newKey, oldKey) {
@@ -322,6 +322,6 @@ func (fs *fileSystem) move(n *inode, from, to link, rename func(oldKey, newKey s
 		}
 	}
 	fs.inodes.move(n, to)
-	fs.unmark(to.parent)
+	fs.removeMarker(to.parent)
 	return nil
 }

@@ -26,8 +26,8 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 		return fuse.ENOSYS // the kernel then opens files without asking, and reads without a handle
 	}
 	if wantsWrite(in.Flags) {
-		fs.renaming.RLock()
-		defer fs.renaming.RUnlock()
+		fs.renameMu.RLock()
+		defer fs.renameMu.RUnlock()
 	}
 	caller := thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
@@ -54,7 +54,7 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 // revalidate returns errLookUpAgain unless f is the current version of its key in source.
 func (fs *fileSystem) revalidate(source tree, f *file, caller thread) error {
 	key := fs.inodes.key(f.node)
-	started := fs.inodes.now()
+	started := fs.inodes.currentSeq()
 	r := fs.retries.take(caller, key)
 	if r == nil {
 		var err error
@@ -63,10 +63,10 @@ func (fs *fileSystem) revalidate(source tree, f *file, caller thread) error {
 			return err
 		}
 	}
-	if r != nil && tagOf(r.Info().ETag) != fs.inodes.snapshot(f.node).tag {
-		fs.report("commit a log", f.node, f.commitTail()) // this shows what other hosts have appended
+	if r != nil && tagOf(r.Info().ETag) != fs.inodes.copyOf(f.node).tag {
+		fs.logError("commit a log", f.node, f.commitAppends()) // this shows what other hosts have appended
 	}
-	if f.adopt(r, started) || (r != nil && fs.follows && f.grow(r)) {
+	if f.useIfCurrent(r, started) || (r != nil && fs.followsAppends && f.grow(r)) {
 		return nil
 	}
 	fs.retries.put(caller, key, r)
@@ -86,14 +86,14 @@ func (fs *fileSystem) fillOpen(out *fuse.OpenOut, h *handle) {
 }
 
 func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
 	l, key := fs.locate(in.NodeId, name)
 	if len(name) > maxName {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
-	if strings.HasSuffix(name, linkSuffix) {
-		return fs.status("create a file", l.parent, errLinkName)
+	if strings.HasSuffix(name, symlinkSuffix) {
+		return fs.status("create a file", l.parent, errSymlinkName)
 	}
 	// Programs check the result of open far more often than that of close, which commits the file.
 	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
@@ -111,14 +111,14 @@ func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, 
 func (fs *fileSystem) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
 	// Only a direct read names an owner. The kernel does not ask for the size before one.
-	if fs.follows && in.ReadFlags&fuse.READ_LOCKOWNER != 0 {
+	if fs.followsAppends && in.ReadFlags&fuse.READ_LOCKOWNER != 0 {
 		if err := fs.refreshAttr(n); err != nil {
 			return nil, fs.status("read", n, err)
 		}
 	}
 	f := fs.files.acquire(n)
 	data, err := f.read(buf[:in.Size], int64(in.Offset))
-	switch current := fs.inodes.snapshot(n); {
+	switch current := fs.inodes.copyOf(n); {
 	case fs.immutable && int64(len(data)) < current.size:
 		fs.files.releaseLater(f) // further reads are likely, and should continue the read-ahead
 	case err == nil && current.hasDigest():
@@ -196,9 +196,9 @@ func (fs *fileSystem) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	if h := fs.handles.remove(in.Fh); h != nil {
 		fs.release(h)
 	}
-	if !fs.locks.holders.orphaned(in.Fh, true) {
+	if !fs.locks.handles.isLost(in.Fh, true) {
 		n := fs.inodes.get(in.NodeId)
-		fs.report("unlock", n, fs.unlockAtRelease(n, in.Fh))
+		fs.logError("unlock", n, fs.unlockAtRelease(n, in.Fh))
 	}
 }
 
@@ -281,7 +281,7 @@ func (t *retryTable) take(caller thread, key string) *client.Reader {
 }
 
 // abandon closes a handle that no program has seen, without committing an empty file.
-func (d *dispatcher) abandon(id uint64) {
+func (d *dispatcher) abortOpen(id uint64) {
 	h := d.fs.handles.remove(id)
 	if h.modified {
 		_ = h.file.discard(errKilled) // there is nobody to tell

@@ -40,7 +40,7 @@ func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 // lockOf returns the lock that a request describes.
 func (fs *fileSystem) lockOf(in *fuse.LkIn) lock {
 	l := lock{
-		owner:  owner{id: in.Owner, flock: in.LkFlags&fuse.LK_FLOCK != 0},
+		owner:  lockOwner{id: in.Owner, flock: in.LkFlags&fuse.LK_FLOCK != 0},
 		handle: in.Fh,
 		node:   fs.inodes.get(in.NodeId),
 		key:    fs.inodes.key(fs.inodes.get(in.NodeId)),
@@ -66,7 +66,7 @@ func (fs *fileSystem) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) f
 		ctx, cancel := fs.tree.context()
 		defer cancel()
 		found.end = lastByte
-		found.mode, err = fs.locks.arbiter.ConflictingLock(ctx, []byte(want.key), want.mode)
+		found.mode, err = fs.locks.service.ConflictingLock(ctx, []byte(want.key), want.mode)
 	}
 	types := [...]uint32{
 		client.Unlocked:  syscall.F_UNLCK,
@@ -105,8 +105,8 @@ type lockCall struct {
 func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
 	unlocksAll := want.mode == client.Unlocked && want.start == 0 && want.end == lastByte
-	if fs.locks.holders.orphaned(in.Fh, unlocksAll) {
-		return fs.status("use a lock", want.node, errLockOrphaned)
+	if fs.locks.handles.isLost(in.Fh, unlocksAll) {
+		return fs.status("use a lock", want.node, errLockLostInRestart)
 	}
 	call := &lockCall{handle: in.Fh}
 	defer fs.lockCalls.remove(fs.lockCalls.add(call))
@@ -116,7 +116,7 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 		return fs.status("unlock", f.node, fs.unlock(want))
 	}
 	if sharesLocks(fs.cfg) {
-		f.expectRivals()
+		f.markContended()
 	}
 	var err error
 	switch held := fs.locks.superseded(want); {
@@ -153,7 +153,7 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 func (fs *fileSystem) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time) error {
 	delay := backoff.Backoff{Min: 2 * time.Millisecond, Max: maxLockPoll, Jitter: rand.Float64}
 	for {
-		released := fs.locks.released.Changed()
+		released := fs.locks.changed.Changed()
 		attempt, cancel := context.WithTimeout(ctx, fs.tree.timeout)
 		err := fs.locks.set(attempt, want)
 		cancel()
@@ -187,7 +187,7 @@ func (fs *fileSystem) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	if len(fs.locks.all()) == 0 {
 		return nil
 	}
-	whole := lock{owner: owner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
+	whole := lock{owner: lockOwner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
 	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && thread(in.Pid).killed() {
 		f := fs.files.acquire(n)
 		defer fs.files.release(f)
@@ -234,33 +234,33 @@ func (fs *fileSystem) commitBeforeUnlock(n *inode, held client.LockMode) error {
 }
 
 // expectRivals records that other hosts may create the file at the same time, to lock it.
-func (f *file) expectRivals() {
+func (f *file) markContended() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.locking = true
+	f.contended = true
 }
 
 // refresh moves the inode to the key's current version, whatever that holds, unless the file has
 // changes of its own.
 func (f *file) refresh() error {
-	f.moving.Lock()
-	defer f.moving.Unlock()
-	if err := f.commitTail(); err != nil {
+	f.versionMu.Lock()
+	defer f.versionMu.Unlock()
+	if err := f.commitAppends(); err != nil {
 		return err
 	}
-	n := f.inodes.snapshot(f.node)
+	n := f.inodes.copyOf(f.node)
 	if n.unlinked {
 		return nil
 	}
 	// A commit on this mount in the meantime is newer than what the request finds.
-	unchanged := func() bool { return f.err == nil && f.inodes.snapshot(f.node).changed == n.changed }
+	unchanged := func() bool { return f.err == nil && f.inodes.copyOf(f.node).changed == n.changed }
 	r, err := f.tree.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
 		// Programs that remove their lock files check st_nlink once they have the lock.
 		f.mu.Lock()
 		if unchanged() && !f.dirtyLocked() {
-			f.vanished = true
-			f.inodes.removed(f.node)
+			f.removedRemotely = true
+			f.inodes.markRemoved(f.node)
 		}
 		f.mu.Unlock()
 		f.dropCache(f.node, attributesOnly)
@@ -271,38 +271,38 @@ func (f *file) refresh() error {
 	}
 	allowed := func() bool {
 		// With O_EXCL, the commit must fail instead of changing what another host has written.
-		adoptable := f.isBlankLocked() && (f.draft.condition != ifAbsent || f.communal || r.Size() == 0)
+		adoptable := f.isNewAndEmptyLocked() && (f.writeBuf.condition != ifAbsent || f.sharedAppend || r.Size() == 0)
 		return unchanged() && (adoptable || !f.dirtyLocked())
 	}
-	if tagOf(r.Info().ETag) == n.tag || !f.moveTo(r, 0, allowed) {
+	if tagOf(r.Info().ETag) == n.tag || !f.switchVersion(r, 0, allowed) {
 		_ = r.Close()
 	}
 	return nil
 }
 
 // handovers tells whether the kernel's cache may predate what the holder of a lock has written.
-type handovers struct {
-	mu   sync.Mutex
-	seen uint64 // client.LockState.Handovers when the cache was last refreshed
+type nameCheck struct {
+	mu        sync.Mutex
+	handovers uint64 // client.LockState.Handovers when the cache was last refreshed
 }
 
 // refreshNames makes the kernel forget what other hosts have changed under their locks. It has cached no
 // absent names, because the namespace accepts writes.
 func (fs *fileSystem) refreshNames(locked *inode) error {
 	// Another inode may have the name by now, which does not see the changes to this one.
-	if l := fs.inodes.snapshot(locked).link; fs.inodes.at(l) != locked {
+	if l := fs.inodes.copyOf(locked).dentry; fs.inodes.at(l) != locked {
 		fs.kernel.EntryNotify(l.parent.id, l.name)
 	}
-	fs.handovers.mu.Lock()
-	defer fs.handovers.mu.Unlock()
+	fs.nameCheck.mu.Lock()
+	defer fs.nameCheck.mu.Unlock()
 	current := fs.tree.client.LockState().Handovers
-	if current == fs.handovers.seen {
+	if current == fs.nameCheck.handovers {
 		return nil
 	}
 	var g errgroup.Group
 	g.SetLimit(parallelChecks)
 	// The kernel starts an entry's time a little later than the mount does.
-	for _, n := range fs.inodes.outdate(fs.cfg.TTL + time.Second) {
+	for _, n := range fs.inodes.expireLookups(fs.cfg.TTL + time.Second) {
 		g.Go(func() error { return fs.checkName(n) })
 	}
 	for _, f := range fs.files.acquireBelow(fs.inodes.get(rootID)) {
@@ -315,14 +315,14 @@ func (fs *fileSystem) refreshNames(locked *inode) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	fs.handovers.seen = current
+	fs.nameCheck.handovers = current
 	return nil
 }
 
 // checkName makes the kernel look an inode's name up again if the cluster has something else there.
 // Doing that to all names would drop the page cache, and break getcwd.
 func (fs *fileSystem) checkName(node *inode) error {
-	n := fs.inodes.snapshot(node)
+	n := fs.inodes.copyOf(node)
 	found, err := fs.find(0, fs.inodes.key(n.parent)+n.name)
 	if err != nil {
 		return err

@@ -27,7 +27,7 @@ type handle struct {
 	opener   process            // set if the handle is writable
 	users    map[thread]process // the threads that opened the handle or changed the file through it
 	// abandoned is set if a writer was killed while another user lives on, and nothing was written since.
-	abandoned bool
+	writerKilled bool
 }
 
 // wantsWrite reports whether an open with the given flags can change the file.
@@ -51,7 +51,7 @@ func (h *handle) noteChange(by thread) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.modified = true
-	h.abandoned = false
+	h.writerKilled = false
 	if _, ok := h.users[by]; !ok {
 		h.users[by] = by.process()
 	}
@@ -73,7 +73,7 @@ func (h *handle) flush(by thread) error {
 	// The closer is not responsible for a descriptor that it only inherited.
 	responsible := h.modified && (closer == unknownProcess || slices.Contains(h.usersLocked(), closer))
 	switch {
-	case !responsible && !h.file.awaits(closer):
+	case !responsible && !h.file.isPendingCloser(closer):
 		return nil
 	case closer == unknownProcess || !killed:
 		return h.closedLocked(closer)
@@ -87,11 +87,11 @@ func (h *handle) flush(by thread) error {
 func (h *handle) closedLocked(closer process) error {
 	last := closer == unknownProcess || !h.isOpenIn(closer)
 	switch {
-	case last && h.abandoned:
+	case last && h.writerKilled:
 		return h.file.discard(errKilled)
 	case last:
 		return h.file.commit()
-	case h.abandoned:
+	case h.writerKilled:
 		return nil
 	}
 	return h.file.postponeCommit(closer)
@@ -104,7 +104,7 @@ func (h *handle) killedLocked(killed process) error {
 		// Appending leaves the old contents intact, and a log is most useful after a crash.
 		return h.file.commit()
 	case killed != h.opener && slices.ContainsFunc(h.usersLocked(), h.isOpenIn):
-		h.abandoned = true
+		h.writerKilled = true
 		return nil
 	}
 	return h.file.discard(errKilled)
@@ -112,7 +112,7 @@ func (h *handle) killedLocked(killed process) error {
 
 // isOpenIn reports whether p is known to have a descriptor for writing to the file.
 func (h *handle) isOpenIn(p process) bool {
-	n := h.file.inodes.snapshot(h.file.node)
+	n := h.file.inodes.copyOf(h.file.node)
 	return p.hasWritable(n.name, n.number)
 }
 
@@ -123,7 +123,7 @@ func (h *handle) release() error {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.abandoned {
+	if h.writerKilled {
 		_ = h.file.discard(errKilled) // there is nobody to tell
 	}
 	return h.file.removeWriter(h.log)

@@ -14,7 +14,7 @@ import (
 const rootID = 1
 
 // A link is the position of an inode in the tree.
-type link struct {
+type dentry struct {
 	parent *inode
 	name   string
 }
@@ -28,17 +28,17 @@ type inode struct {
 	id     uint64 // the FUSE node ID, which is never reused
 	number uint64 // st_ino, which is the same if the kernel forgets the inode and looks it up again
 
-	link
+	dentry
 	attr
-	lookups  uint64 // the kernel's references
-	changed  epoch  // of the last local change to the file, or to the directory's entries
-	unlinked bool   // it was removed through this mount
-	marked   bool   // this mount wrote the directory's marker
+	lookups   uint64 // the kernel's references
+	changed   seqNum // of the last local change to the file, or to the directory's entries
+	unlinked  bool   // it was removed through this mount
+	hasMarker bool   // this mount wrote the directory's marker
 	// timed is when a directory's time was last derived from its keys or changed through this mount.
-	timed time.Time
+	modTimeCheckedAt time.Time
 	// shown is when the kernel was last told that the name refers to the inode, in time since the table
 	// was created.
-	shown time.Duration
+	cachedAt time.Duration
 
 	// digest stands in for the contents after a planned restart, when the cluster may no longer
 	// have them.
@@ -55,23 +55,23 @@ func (n inode) hasDigest() bool { return n.tag != 0 && n.digest.tag == n.tag }
 
 // An epoch orders local changes and the start of requests to the cluster. It reveals that a response
 // may be older than what the table already holds.
-type epoch uint64
+type seqNum uint64
 
 // An inodeTable holds the inodes that the kernel knows. It is safe for concurrent use.
 type inodeTable struct {
-	prefix  string // of the root directory
-	started int64  // the time of a directory that has no keys
+	prefix         string // of the root directory
+	defaultDirTime int64  // the time of a directory that has no keys
 
-	mu     sync.Mutex
-	byID   map[uint64]*inode
-	byLink map[link]*inode // omits inodes that were replaced or removed
-	dirty  map[*inode]bool // files with uncommitted changes
-	lastID uint64
-	epoch  epoch
+	mu       sync.Mutex
+	byID     map[uint64]*inode
+	byDentry map[dentry]*inode // omits inodes that were replaced or removed
+	dirty    map[*inode]bool   // files with uncommitted changes
+	lastID   uint64
+	seq      seqNum
 	// changedAt is when the epoch began. It is zero before the first local change.
-	changedAt time.Time
-	created   time.Time
-	outdated  epoch // the results of requests that started before it must not be cached
+	changedAt    time.Time
+	created      time.Time
+	expiredBelow seqNum // the results of requests that started before it must not be cached
 	// records passes the inodes on to the next serving process. It is nil until restore is called.
 	records *recordStore
 }
@@ -80,13 +80,13 @@ func newInodeTable(prefix string) *inodeTable {
 	now := time.Now().UnixMilli()
 	root := &inode{id: rootID, number: rootID, attr: attr{isDir: true, modTime: now}}
 	return &inodeTable{
-		prefix:  prefix,
-		started: now,
-		lastID:  rootID,
-		created: time.Now(),
-		byID:    map[uint64]*inode{rootID: root},
-		byLink:  map[link]*inode{},
-		dirty:   map[*inode]bool{},
+		prefix:         prefix,
+		defaultDirTime: now,
+		lastID:         rootID,
+		created:        time.Now(),
+		byID:           map[uint64]*inode{rootID: root},
+		byDentry:       map[dentry]*inode{},
+		dirty:          map[*inode]bool{},
 	}
 }
 
@@ -98,14 +98,14 @@ func (t *inodeTable) get(id uint64) *inode {
 }
 
 // at returns the inode at l, or nil if the kernel knows none.
-func (t *inodeTable) at(l link) *inode {
+func (t *inodeTable) at(l dentry) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.byLink[l]
+	return t.byDentry[l]
 }
 
 // snapshot returns a copy of n whose fields can be read without locking.
-func (t *inodeTable) snapshot(n *inode) inode {
+func (t *inodeTable) copyOf(n *inode) inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return *n
@@ -117,10 +117,10 @@ func (t *inodeTable) len() int {
 	return len(t.byID)
 }
 
-func (t *inodeTable) now() epoch {
+func (t *inodeTable) currentSeq() seqNum {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.epoch
+	return t.seq
 }
 
 // key returns the key of a file or the prefix of a directory.
@@ -139,15 +139,15 @@ func (t *inodeTable) appendKeyLocked(key []byte, n *inode) []byte {
 
 // observe records what a request that started at the given epoch found at l, which is nil if there is
 // nothing. It returns the inode at l with a new reference for the kernel, or nil.
-func (t *inodeTable) observe(l link, found *attr, started epoch) *inode {
+func (t *inodeTable) observe(l dentry, found *attr, started seqNum) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	n := t.byLink[l]
+	n := t.byDentry[l]
 	switch {
 	case n != nil && (n.changed > started || t.dirty[n]):
 		// The local state is newer.
 	case found == nil && (n == nil || len(t.dirtyBelowLocked(n)) == 0):
-		t.vacateLocked(l)
+		t.removeNameLocked(l)
 		return nil
 	case found == nil:
 		// The directory holds only files that are not committed yet.
@@ -162,12 +162,12 @@ func (t *inodeTable) observe(l link, found *attr, started epoch) *inode {
 }
 
 // create adds an inode for a new file or directory, with a reference for the kernel.
-func (t *inodeTable) create(l link, isDir bool) *inode {
+func (t *inodeTable) create(l dentry, isDir bool) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n := t.addLocked(l, attr{isDir: isDir}, rand.Uint64())
 	n.lookups = 1
-	n.marked = isDir
+	n.hasMarker = isDir
 	t.touchLocked(n)
 	t.touchLocked(l.parent)
 	t.saveLocked(n)
@@ -175,7 +175,7 @@ func (t *inodeTable) create(l link, isDir bool) *inode {
 }
 
 // createLink is like create, for a symbolic link that the cluster has.
-func (t *inodeTable) createLink(l link, a attr) *inode {
+func (t *inodeTable) createSymlink(l dentry, a attr) *inode {
 	n := t.create(l, false)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -186,7 +186,7 @@ func (t *inodeTable) createLink(l link, a attr) *inode {
 }
 
 // numberOf derives an inode number from a position and from salt.
-func numberOf(l link, salt uint64) uint64 {
+func numberOf(l dentry, salt uint64) uint64 {
 	identity := make([]byte, 0, 16+maxName)
 	identity = binary.LittleEndian.AppendUint64(identity, l.parent.number)
 	identity = binary.LittleEndian.AppendUint64(identity, salt)
@@ -195,10 +195,10 @@ func numberOf(l link, salt uint64) uint64 {
 }
 
 // numberAt returns the inode number that an entry of a directory has or will get.
-func (t *inodeTable) numberAt(l link, a attr) uint64 {
+func (t *inodeTable) numberAt(l dentry, a attr) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	switch n := t.byLink[l]; {
+	switch n := t.byDentry[l]; {
 	case l.name == ".." && l.parent.parent != nil:
 		return l.parent.parent.number
 	case l.name == "." || l.name == "..":
@@ -209,33 +209,33 @@ func (t *inodeTable) numberAt(l link, a attr) uint64 {
 	return numberOf(l, a.tag)
 }
 
-func (t *inodeTable) addLocked(l link, a attr, salt uint64) *inode {
+func (t *inodeTable) addLocked(l dentry, a attr, salt uint64) *inode {
 	t.lastID++
-	n := &inode{id: t.lastID, number: numberOf(l, salt), link: l, attr: a}
+	n := &inode{id: t.lastID, number: numberOf(l, salt), dentry: l, attr: a}
 	if a.isDir {
-		n.modTime = t.started
+		n.modTime = t.defaultDirTime
 	}
-	t.vacateLocked(l)
+	t.removeNameLocked(l)
 	t.byID[n.id] = n
-	t.byLink[l] = n
+	t.byDentry[l] = n
 	return n
 }
 
 // touchLocked records a local change to n.
 func (t *inodeTable) touchLocked(n *inode) {
 	t.advanceLocked()
-	n.changed = t.epoch
+	n.changed = t.seq
 	n.modTime = t.changedAt.UnixMilli()
-	n.timed = t.changedAt
+	n.modTimeCheckedAt = t.changedAt
 }
 
 func (t *inodeTable) advanceLocked() {
-	t.epoch++
+	t.seq++
 	t.changedAt = time.Now()
 }
 
 // settled reports whether everything is committed, and nothing has changed for the given time.
-func (t *inodeTable) settled(d time.Duration) bool {
+func (t *inodeTable) isIdle(d time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.dirty) == 0 && time.Since(t.changedAt) >= d
@@ -262,21 +262,21 @@ func (t *inodeTable) forget(id, lookups uint64) {
 }
 
 // vacateLocked takes its name from the inode at l, if there is one.
-func (t *inodeTable) vacateLocked(l link) {
-	if n := t.byLink[l]; n != nil {
-		delete(t.byLink, l)
+func (t *inodeTable) removeNameLocked(l dentry) {
+	if n := t.byDentry[l]; n != nil {
+		delete(t.byDentry, l)
 		t.saveLocked(n)
 	}
 }
 
 func (t *inodeTable) detachLocked(n *inode) {
-	if t.byLink[n.link] == n {
-		delete(t.byLink, n.link)
+	if t.byDentry[n.dentry] == n {
+		delete(t.byDentry, n.dentry)
 	}
 }
 
 // modified records an uncommitted change to a file's contents.
-func (t *inodeTable) modified(n *inode, size int64) {
+func (t *inodeTable) markDirty(n *inode, size int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.touchLocked(n)
@@ -288,12 +288,12 @@ func (t *inodeTable) modified(n *inode, size int64) {
 }
 
 // committed records that the cluster has a file's contents.
-func (t *inodeTable) committed(n *inode, tag uint64) {
+func (t *inodeTable) markCommitted(n *inode, tag uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.advanceLocked()
-	n.changed = t.epoch
-	n.parent.changed = t.epoch
+	n.changed = t.seq
+	n.parent.changed = t.seq
 	n.parent.modTime = max(n.parent.modTime, n.modTime)
 	n.tag = tag
 	delete(t.dirty, n)
@@ -301,22 +301,22 @@ func (t *inodeTable) committed(n *inode, tag uint64) {
 }
 
 // moved records that a file stands for another version in the cluster, and has no uncommitted changes.
-func (t *inodeTable) moved(n *inode, version attr) {
+func (t *inodeTable) setVersion(n *inode, version attr) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.epoch++
+	t.seq++
 	if t.dirty[n] {
-		n.parent.changed = t.epoch
+		n.parent.changed = t.seq
 		n.parent.modTime = max(n.parent.modTime, version.modTime)
 	}
-	n.changed = t.epoch
+	n.changed = t.seq
 	n.attr = version
 	delete(t.dirty, n)
 	t.saveLocked(n)
 }
 
 // removed records that another host has removed a file.
-func (t *inodeTable) removed(n *inode) {
+func (t *inodeTable) markRemoved(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n.unlinked = true
@@ -325,22 +325,22 @@ func (t *inodeTable) removed(n *inode) {
 }
 
 // shown records that the kernel is about to cache an inode's name.
-func (t *inodeTable) shown(n *inode) {
+func (t *inodeTable) markCached(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	n.shown = time.Since(t.created)
+	n.cachedAt = time.Since(t.created)
 }
 
 // outdate makes all requests that have started outdated. It returns the inodes whose names were shown
 // within the given time.
-func (t *inodeTable) outdate(within time.Duration) (nodes []*inode) {
+func (t *inodeTable) expireLookups(within time.Duration) (nodes []*inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.epoch++
-	t.outdated = t.epoch
+	t.seq++
+	t.expiredBelow = t.seq
 	since := time.Since(t.created) - within
 	for _, n := range t.byID {
-		if n.id != rootID && n.shown >= since && !n.unlinked {
+		if n.id != rootID && n.cachedAt >= since && !n.unlinked {
 			nodes = append(nodes, n)
 		}
 	}
@@ -349,15 +349,15 @@ func (t *inodeTable) outdate(within time.Duration) (nodes []*inode) {
 
 // isOutdated reports whether a request that started at the given epoch was overtaken by outdate. Call it
 // after shown, so that outdate finds the inode otherwise.
-func (t *inodeTable) isOutdated(started epoch) bool {
+func (t *inodeTable) isLookupExpired(started seqNum) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return started < t.outdated
+	return started < t.expiredBelow
 }
 
 // discarded records that a file's changes were dropped. The kernel has cached them, so the inode is
 // not used again.
-func (t *inodeTable) discarded(n *inode) {
+func (t *inodeTable) markDiscarded(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n.tag = 0
@@ -385,10 +385,10 @@ func (t *inodeTable) setDigest(n *inode, d digest) {
 func (t *inodeTable) observeDirTime(dir *inode, unixMS int64, started time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if dir.timed.After(started) {
+	if dir.modTimeCheckedAt.After(started) {
 		return
 	}
-	dir.timed = started
+	dir.modTimeCheckedAt = started
 	dir.modTime = cmp.Or(unixMS, dir.modTime)
 }
 
@@ -400,42 +400,42 @@ func (t *inodeTable) isDirty(n *inode) bool {
 }
 
 // setMarked records whether this mount has a marker in dir, and returns the previous setting.
-func (t *inodeTable) setMarked(dir *inode, marked bool) bool {
+func (t *inodeTable) setHasMarker(dir *inode, marked bool) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	was := dir.marked
-	dir.marked = marked
+	was := dir.hasMarker
+	dir.hasMarker = marked
 	t.saveLocked(dir)
 	return was
 }
 
 // unlink removes the inode at l, if there is one.
-func (t *inodeTable) unlink(l link) {
+func (t *inodeTable) unlink(l dentry) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.unlinkLocked(l)
 }
 
-func (t *inodeTable) unlinkLocked(l link) {
+func (t *inodeTable) unlinkLocked(l dentry) {
 	t.touchLocked(l.parent)
-	if n := t.byLink[l]; n != nil {
+	if n := t.byDentry[l]; n != nil {
 		n.unlinked = true
 		delete(t.dirty, n)
-		t.vacateLocked(l)
+		t.removeNameLocked(l)
 	}
 }
 
 // move puts n in place of the inode at the given position.
-func (t *inodeTable) move(n *inode, to link) {
+func (t *inodeTable) move(n *inode, to dentry) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.unlinkLocked(to)
 	t.touchLocked(n.parent)
 	t.detachLocked(n)
-	n.link = to
+	n.dentry = to
 	n.isAlias = false
-	n.changed = t.epoch
-	t.byLink[to] = n
+	n.changed = t.seq
+	t.byDentry[to] = n
 	t.saveLocked(n)
 }
 
@@ -471,7 +471,7 @@ func (n *inode) withinLocked(dir *inode) bool {
 
 // sample returns up to count inodes other than the root, chosen arbitrarily. For shuffled epochs, that
 // is a better eviction policy than least recently used, which would never hit.
-func (t *inodeTable) sample(count int) []*inode {
+func (t *inodeTable) pickRandom(count int) []*inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	nodes := make([]*inode, 0, count)

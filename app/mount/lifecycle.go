@@ -24,15 +24,15 @@ const maxDigested = 64 << 20
 
 // check reports the problems that would otherwise appear only as an error number in some program.
 func (fs *fileSystem) check(point Point) error {
-	impatient := fs.tree
-	impatient.timeout = min(impatient.timeout, checkTimeout)
-	if _, err := impatient.list(fs.cfg.Prefix, "", 1); err != nil {
+	bounded := fs.tree
+	bounded.timeout = min(bounded.timeout, checkTimeout)
+	if _, err := bounded.list(fs.cfg.Prefix, "", 1); err != nil {
 		return fmt.Errorf("read %s: %w", fs.cfg.Source, err)
 	}
 	if fs.cfg.ReadOnly {
 		return nil
 	}
-	fs.prepareForOutage(fs.inodes.get(rootID))
+	fs.prefetchDirAttr(fs.inodes.get(rootID))
 	if point.Covers(fs.cfg.SpoolDir) {
 		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
 			fs.cfg.SpoolDir)
@@ -67,7 +67,7 @@ func (m *Mount) commitLogs() error {
 // saveDigests hashes the open files that other hosts may append to during a restart: the logs that
 // are written here, and then the small files. One that is left out gets ESTALE if it does grow.
 func (m *Mount) saveDigests() {
-	if !m.fs.follows {
+	if !m.fs.followsAppends {
 		return
 	}
 	done := make(chan struct{})
@@ -79,7 +79,7 @@ func (m *Mount) saveDigests() {
 			}
 		}
 		for _, f := range m.fs.files.acquireBelow(m.fs.inodes.get(rootID)) {
-			if m.fs.inodes.snapshot(f.node).size <= maxDigested {
+			if m.fs.inodes.copyOf(f.node).size <= maxDigested {
 				f.saveDigest()
 			}
 			m.fs.files.release(f)
@@ -92,9 +92,9 @@ func (m *Mount) saveDigests() {
 }
 
 // beingWritten returns the keys of the files whose writers or locks would fail after a restart.
-func (m *Mount) beingWritten() (keys []string) {
+func (m *Mount) busyKeys() (keys []string) {
 	for _, h := range m.fs.handles.all() {
-		if h.writable && (!h.log || m.fs.inodes.snapshot(h.file.node).unlinked) {
+		if h.writable && (!h.log || m.fs.inodes.copyOf(h.file.node).unlinked) {
 			keys = append(keys, m.fs.inodes.key(h.file.node))
 		}
 	}
@@ -106,7 +106,7 @@ func (m *Mount) beingWritten() (keys []string) {
 }
 
 // unfinished returns the keys of the files that have uncommitted changes.
-func (m *Mount) unfinished() (keys []string) {
+func (m *Mount) dirtyKeys() (keys []string) {
 	inodes := m.fs.inodes
 	for _, n := range inodes.dirtyBelow(inodes.get(rootID)) {
 		keys = append(keys, inodes.key(&n))
@@ -129,7 +129,7 @@ func (fs *fileSystem) limitInodes(ctx context.Context) {
 	const interval, batch = 100 * time.Millisecond, 4096
 	for syncutil.Sleep(ctx, interval) {
 		for excess := fs.inodes.len() - fs.cfg.MaxInodes; excess > 0; excess -= batch {
-			fs.evict(fs.inodes.sample(min(excess, batch)))
+			fs.evict(fs.inodes.pickRandom(min(excess, batch)))
 		}
 	}
 }
@@ -146,7 +146,7 @@ func (fs *fileSystem) evict(nodes []*inode) {
 	// Before Linux 6.18, only names can be invalidated. Doing that to a directory would break getcwd
 	// for the processes inside it.
 	for _, node := range nodes {
-		if n := fs.inodes.snapshot(node); !n.isDir {
+		if n := fs.inodes.copyOf(node); !n.isDir {
 			fs.kernel.EntryNotify(n.parent.id, n.name)
 		}
 	}

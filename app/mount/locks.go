@@ -18,19 +18,19 @@ import (
 const maxLocks = 7 << 10
 
 var (
-	errTooManyLocks = fmt.Errorf("%w: %d open files have locks; mount datasets read-only", syscall.ENOLCK, maxLocks)
-	errLockOrphaned = errors.New("lock lost: the mount restarted while a program held it; end that program")
+	errTooManyLocks      = fmt.Errorf("%w: %d open files have locks; mount datasets read-only", syscall.ENOLCK, maxLocks)
+	errLockLostInRestart = errors.New("lock lost: the mount restarted while a program held it; end that program")
 )
 
 // An owner is what the kernel says a lock belongs to: an open file or a table of descriptors.
-type owner struct {
+type lockOwner struct {
 	id    uint64
 	flock bool // locks of flock and of fcntl do not see each other on one host
 }
 
 // A lock is a range of a file that a program on this host holds or asks for.
 type lock struct {
-	owner      owner
+	owner      lockOwner
 	handle     uint64 // the number of the handle through which it was taken
 	node       *inode
 	key        string
@@ -65,17 +65,17 @@ func strongest(locks []lock, key string) (mode client.LockMode) {
 }
 
 // An arbiter decides which hosts hold the lock of a key. [client.Client] documents the methods.
-type arbiter interface {
+type lockService interface {
 	Lock(ctx context.Context, key []byte, mode client.LockMode) error
 	ConflictingLock(ctx context.Context, key []byte, mode client.LockMode) (client.LockMode, error)
 }
 
 // soleHost is the arbiter of a mount that knows of no other.
-type soleHost struct{}
+type noopLockService struct{}
 
-func (soleHost) Lock(context.Context, []byte, client.LockMode) error { return nil }
+func (noopLockService) Lock(context.Context, []byte, client.LockMode) error { return nil }
 
-func (soleHost) ConflictingLock(context.Context, []byte, client.LockMode) (client.LockMode, error) {
+func (noopLockService) ConflictingLock(context.Context, []byte, client.LockMode) (client.LockMode, error) {
 	return client.Unlocked, nil
 }
 
@@ -86,21 +86,21 @@ func (soleHost) ConflictingLock(context.Context, []byte, client.LockMode) (clien
 // A lock belongs to a key, because each host and each version of a file have different inodes.
 type lockTable struct {
 	tree    tree
-	arbiter arbiter
+	service lockService
 	inodes  *inodeTable
-	holders *holderTable
+	handles *lockedHandleTable
 	// released is notified after the locks have changed.
-	released syncutil.Notifier
+	changed syncutil.Notifier
 
 	// turn is full while the locks are being changed, which includes a request to the cluster.
-	turn chan struct{}
+	updateSem chan struct{}
 
 	mu    sync.Mutex
 	locks []lock // never modified in place
 }
 
-func newLockTable(t tree, a arbiter, inodes *inodeTable) *lockTable {
-	return &lockTable{tree: t, arbiter: a, inodes: inodes, turn: make(chan struct{}, 1)}
+func newLockTable(t tree, a lockService, inodes *inodeTable) *lockTable {
+	return &lockTable{tree: t, service: a, inodes: inodes, updateSem: make(chan struct{}, 1)}
 }
 
 func (t *lockTable) all() []lock {
@@ -111,14 +111,14 @@ func (t *lockTable) all() []lock {
 
 // replace sets the locks. The caller must have the turn.
 func (t *lockTable) replace(locks []lock) {
-	t.holders.record(locks)
+	t.handles.record(locks)
 	t.mu.Lock()
 	t.locks = locks
 	t.mu.Unlock()
-	t.released.Notify()
+	t.changed.Notify()
 }
 
-func (t *lockTable) endTurn() { <-t.turn }
+func (t *lockTable) endUpdate() { <-t.updateSem }
 
 // sameFile reports whether two locks are on one file. As on a local disk, a file that has been removed
 // is not the one that has its name now.
@@ -126,7 +126,7 @@ func (t *lockTable) sameFile(a, b lock) bool {
 	if a.node == b.node {
 		return true
 	}
-	return a.key == b.key && !t.inodes.snapshot(a.node).unlinked && !t.inodes.snapshot(b.node).unlinked
+	return a.key == b.key && !t.inodes.copyOf(a.node).unlinked && !t.inodes.copyOf(b.node).unlinked
 }
 
 // supersedes reports whether want takes the place of part of l.
@@ -147,9 +147,9 @@ func (t *lockTable) superseded(want lock) (mode client.LockMode) {
 // conflict returns a lock on this host that excludes want.
 func (t *lockTable) conflict(want lock) (lock, bool) {
 	for _, l := range t.all() {
-		rival := l.owner.flock == want.owner.flock && l.owner != want.owner
+		otherOwner := l.owner.flock == want.owner.flock && l.owner != want.owner
 		exclusive := max(l.mode, want.mode) == client.Exclusive
-		if want.mode != client.Unlocked && rival && exclusive && l.overlaps(want) && t.sameFile(l, want) {
+		if want.mode != client.Unlocked && otherOwner && exclusive && l.overlaps(want) && t.sameFile(l, want) {
 			return l, true
 		}
 	}
@@ -160,8 +160,8 @@ func (t *lockTable) conflict(want lock) (lock, bool) {
 // another owner on any host is in the way. Unlocking takes effect even if it fails.
 func (t *lockTable) set(ctx context.Context, want lock) error {
 	select {
-	case t.turn <- struct{}{}:
-		defer t.endTurn()
+	case t.updateSem <- struct{}{}:
+		defer t.endUpdate()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -170,7 +170,7 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 		return client.ErrLocked
 	}
 	old := t.all()
-	if want.mode != client.Unlocked && t.holders.full() {
+	if want.mode != client.Unlocked && t.handles.full() {
 		return errTooManyLocks
 	}
 	var next []lock
@@ -185,24 +185,24 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 		next = append(next, want)
 	}
 	if mode := strongest(next, want.key); want.mode != client.Unlocked && mode >= strongest(old, want.key) {
-		if err := t.arbiter.Lock(ctx, []byte(want.key), mode); err != nil {
+		if err := t.service.Lock(ctx, []byte(want.key), mode); err != nil {
 			return err
 		}
 	}
-	return t.shrink(old, next)
+	return t.releaseUnneeded(old, next)
 }
 
 // drop removes the locks that were taken through a handle.
 func (t *lockTable) drop(handle uint64) error {
-	t.turn <- struct{}{}
-	defer t.endTurn()
+	t.updateSem <- struct{}{}
+	defer t.endUpdate()
 	old := t.all()
-	return t.shrink(old, slices.DeleteFunc(slices.Clone(old), func(l lock) bool { return l.handle == handle }))
+	return t.releaseUnneeded(old, slices.DeleteFunc(slices.Clone(old), func(l lock) bool { return l.handle == handle }))
 }
 
 // shrink makes next the locks, and gives up in the cluster what only those in held need. It returns an
 // error only if they had been lost. The caller must have the turn.
-func (t *lockTable) shrink(held, next []lock) (err error) {
+func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 	excess := map[string]client.LockMode{}
 	for _, l := range held {
 		excess[l.key] = max(excess[l.key], l.mode)
@@ -219,7 +219,7 @@ func (t *lockTable) shrink(held, next []lock) (err error) {
 		}
 		ctx, cancel := t.tree.context()
 		// After any other error, the SDK tells the cluster later.
-		if lost := t.arbiter.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
+		if lost := t.service.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
 			err = lost
 		}
 		cancel()
@@ -233,13 +233,13 @@ func (t *lockTable) shrink(held, next []lock) (err error) {
 func (t *lockTable) move(from, to string, rename func() error) error {
 	moves := func(l lock) bool {
 		named := l.key == from || (strings.HasSuffix(from, "/") && strings.HasPrefix(l.key, from))
-		return named && !t.inodes.snapshot(l.node).unlinked
+		return named && !t.inodes.copyOf(l.node).unlinked
 	}
 	if !slices.ContainsFunc(t.all(), moves) {
 		return rename()
 	}
-	t.turn <- struct{}{}
-	defer t.endTurn()
+	t.updateSem <- struct{}{}
+	defer t.endUpdate()
 	old := t.all()
 	next := slices.Clone(old)
 	held := slices.Clone(old)
@@ -251,7 +251,7 @@ func (t *lockTable) move(from, to string, rename func() error) error {
 		next[i].key = to + next[i].key[len(from):]
 		held = append(held, next[i])
 		ctx, cancel := t.tree.context()
-		err = t.arbiter.Lock(ctx, []byte(next[i].key), strongest(held, next[i].key))
+		err = t.service.Lock(ctx, []byte(next[i].key), strongest(held, next[i].key))
 		cancel()
 	}
 	if err == nil {
@@ -260,45 +260,45 @@ func (t *lockTable) move(from, to string, rename func() error) error {
 	if err != nil {
 		next = old
 	}
-	return errors.Join(err, t.shrink(held, next))
+	return errors.Join(err, t.releaseUnneeded(held, next))
 }
 
 // A holderTable keeps the numbers of the handles that have locks in the state file. Those that an earlier
 // serving process has left there are orphans: their programs rely on locks that nothing renews. It is
 // safe for concurrent use.
-type holderTable struct {
-	orphanCount atomic.Int64
+type lockedHandleTable struct {
+	lostCount atomic.Int64
 
 	mu      sync.Mutex
 	slots   []uint64 // zero if free
 	free    []int
 	current map[uint64]int // the slot of each handle
-	orphans map[uint64]int
+	lost    map[uint64]int
 }
 
-func newHolderTable(slots []uint64) *holderTable {
-	t := &holderTable{slots: slots, current: map[uint64]int{}, orphans: map[uint64]int{}}
+func newLockedHandleTable(slots []uint64) *lockedHandleTable {
+	t := &lockedHandleTable{slots: slots, current: map[uint64]int{}, lost: map[uint64]int{}}
 	for i, handle := range slices.Backward(slots) {
 		if handle == 0 {
 			t.free = append(t.free, i)
 		} else {
-			t.orphans[handle] = i
+			t.lost[handle] = i
 		}
 	}
-	t.orphanCount.Store(int64(len(t.orphans)))
+	t.lostCount.Store(int64(len(t.lost)))
 	return t
 }
 
-func (t *holderTable) anyOrphaned() bool { return t.orphanCount.Load() > 0 }
+func (t *lockedHandleTable) anyLost() bool { return t.lostCount.Load() > 0 }
 
-func (t *holderTable) full() bool {
+func (t *lockedHandleTable) full() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.free) == 0
 }
 
 // record notes the handles of this process's locks. At most one may be new, and none if t is full.
-func (t *holderTable) record(locks []lock) {
+func (t *lockedHandleTable) record(locks []lock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	holding := map[uint64]bool{}
@@ -318,30 +318,30 @@ func (t *holderTable) record(locks []lock) {
 	}
 }
 
-func (t *holderTable) removeLocked(from map[uint64]int, handle uint64) {
+func (t *lockedHandleTable) removeLocked(from map[uint64]int, handle uint64) {
 	t.slots[from[handle]] = 0
 	t.free = append(t.free, from[handle])
 	delete(from, handle)
 }
 
 // orphaned reports whether a handle is an orphan. If released is set, it no longer is afterwards.
-func (t *holderTable) orphaned(handle uint64, released bool) bool {
-	if !t.anyOrphaned() {
+func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
+	if !t.anyLost() {
 		return false
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, ok := t.orphans[handle]
+	_, ok := t.lost[handle]
 	if ok && released {
-		t.removeLocked(t.orphans, handle)
-		t.orphanCount.Add(-1)
+		t.removeLocked(t.lost, handle)
+		t.lostCount.Add(-1)
 	}
 	return ok
 }
 
 // checkLosses returns client.ErrLockLost if the mount has lost locks since client.LockState.Losses had
 // the given value. The cluster checks the rest for a Writer that was created before the call.
-func (t tree) checkLosses(losses uint64) error {
+func (t tree) checkLockLosses(losses uint64) error {
 	if t.client.LockState().Losses != losses {
 		return client.ErrLockLost
 	}

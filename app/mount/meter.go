@@ -11,7 +11,7 @@ import (
 const (
 	reportInterval = 2 * time.Second
 	// overdue is the age from which a call is mentioned in the log.
-	overdue = 10 * time.Second
+	slowCallAge = 10 * time.Second
 )
 
 // metered reports whether a request is one of those by which a job reads its data.
@@ -79,7 +79,7 @@ func (c *conn) usage(interval time.Duration) client.LoaderUsage {
 	now := time.Now()
 	usage := c.meter.take(now, interval)
 	for r := range c.active {
-		if metered(r.header.Opcode) && !r.abandoned {
+		if metered(r.header.Opcode) && !r.failedEarly {
 			usage.Blocked = max(usage.Blocked, now.Sub(r.arrived))
 		}
 	}
@@ -92,7 +92,7 @@ func logWaits(ctx context.Context, c *conn) {
 	for syncutil.Sleep(ctx, reportInterval) {
 		var late int
 		for _, r := range c.waiting() {
-			if time.Since(r.arrived) >= overdue {
+			if time.Since(r.arrived) >= slowCallAge {
 				late++
 			}
 		}

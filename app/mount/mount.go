@@ -15,7 +15,7 @@ import (
 
 // settleTime is how long a mount that is stopping stays after the last change. The program has yet
 // to get the result of its close, and may go on to rename the file or to write the next one.
-const settleTime = time.Second
+const idleTime = time.Second
 
 // NoTimeout is a timeout that never expires. The SDK would replace zero with a default.
 const NoTimeout = 10 * forever
@@ -107,7 +107,7 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 			return nil, err
 		}
 	}
-	if err := fs.inherit(session); err != nil {
+	if err := fs.restore(session); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -122,7 +122,7 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	if fs.immutable {
 		go fs.keepRevision(ctx)
 	}
-	session.send(report{Ready: true}, nil)
+	session.send(message{Ready: true}, nil)
 	return m, nil
 }
 
@@ -156,10 +156,10 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 // Stop does not unmount. A job that is still running would then write to the directory beneath.
 func (m *Mount) Stop(ctx context.Context) error {
 	defer m.cancel()
-	if unfinished := m.unfinished(); len(unfinished) > 0 {
-		m.fs.cfg.Logger.Info("waiting for programs to close files", "keys", unfinished)
+	if keys := m.dirtyKeys(); len(keys) > 0 {
+		m.fs.cfg.Logger.Info("waiting for programs to close files", "keys", keys)
 	}
-	for !(m.fs.inodes.settled(settleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
+	for !(m.fs.inodes.isIdle(idleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
 	}
 	var err error
 	if !m.unused() {
@@ -167,8 +167,8 @@ func (m *Mount) Stop(ctx context.Context) error {
 	}
 	m.conn.serve(disconnected{})
 	err = errors.Join(err, m.commitLogs())
-	if unfinished := m.unfinished(); len(unfinished) > 0 {
-		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", unfinished))
+	if keys := m.dirtyKeys(); len(keys) > 0 {
+		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", keys))
 	}
 	return err
 }
@@ -178,45 +178,45 @@ func (m *Mount) unused() bool {
 	case <-m.conn.done:
 		return true
 	default:
-		return m.conn.idle(settleTime)
+		return m.conn.idle(idleTime)
 	}
 }
 
 // Quiesce waits for a moment at which another process can take over without any program noticing,
 // and holds back all requests from then on. It returns false, and serves on, if ctx is done first.
 func (m *Mount) Quiesce(ctx context.Context) bool {
-	if keys := m.beingWritten(); len(keys) > 0 {
+	if keys := m.busyKeys(); len(keys) > 0 {
 		m.fs.cfg.Logger.Info("postponing the restart until programs close files", "keys", keys)
 	}
 	for {
 		// Committing first keeps the pause short, and avoids it during an outage.
-		if m.save() {
+		if m.commitForRestart() {
 			m.conn.serve(nil)
-			if m.drain(ctx) && m.save() {
+			if m.drain(ctx) && m.commitForRestart() {
 				m.saveDigests()
 				return true
 			}
 			m.conn.serve(m.dispatcher)
 		}
-		if !syncutil.Sleep(ctx, settleTime/4) {
+		if !syncutil.Sleep(ctx, idleTime/4) {
 			return false
 		}
 	}
 }
 
 // save commits the logs, and reports whether a restart would now lose nothing.
-func (m *Mount) save() bool {
+func (m *Mount) commitForRestart() bool {
 	// A call that waits for a lock may never drain, and each attempt holds back all others.
-	if len(m.beingWritten()) > 0 || m.conn.awaitsLock() {
+	if len(m.busyKeys()) > 0 || m.conn.awaitsLock() {
 		return false
 	}
 	_ = m.commitLogs() // a writer learns of a failure from its next call
-	return len(m.unfinished()) == 0
+	return len(m.dirtyKeys()) == 0
 }
 
 // drain reports whether the requests that change something have ended soon enough.
 func (m *Mount) drain(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, settleTime/4)
+	ctx, cancel := context.WithTimeout(ctx, idleTime/4)
 	defer cancel()
 	for m.conn.changing() {
 		if !syncutil.Sleep(ctx, time.Millisecond) {

@@ -82,7 +82,7 @@ func repeatable(request []byte) bool {
 
 // interruptionOf returns the error with which a signal ends the wait for a request that runs on.
 // After EINTR, programs repeat a call, and take a close to have succeeded.
-func interruptionOf(request []byte) syscall.Errno {
+func interruptErrnoOf(request []byte) syscall.Errno {
 	if repeatable(request) && view[fuse.InHeader](request).Opcode != opFlush {
 		return syscall.EINTR
 	}

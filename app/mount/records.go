@@ -30,20 +30,20 @@ const (
 	recordDir recordFlags = 1 << iota
 	recordAlias
 	recordSymlink
-	recordLinked
+	recordNamed
 	recordUnlinked
-	recordMarked
+	recordHasMarker
 	recordDirty
 )
 
 func (r *record) attr() attr {
 	return attr{
-		isDir:   r.flags&recordDir != 0,
-		isAlias: r.flags&recordAlias != 0,
-		isLink:  r.flags&recordSymlink != 0,
-		tag:     r.tag,
-		size:    r.size,
-		modTime: r.modTime,
+		isDir:     r.flags&recordDir != 0,
+		isAlias:   r.flags&recordAlias != 0,
+		isSymlink: r.flags&recordSymlink != 0,
+		tag:       r.tag,
+		size:      r.size,
+		modTime:   r.modTime,
 	}
 }
 
@@ -183,10 +183,10 @@ func (t *inodeTable) saveLocked(n *inode) {
 	}
 	set(recordDir, n.isDir)
 	set(recordAlias, n.isAlias)
-	set(recordSymlink, n.isLink)
-	set(recordLinked, t.byLink[n.link] == n)
+	set(recordSymlink, n.isSymlink)
+	set(recordNamed, t.byDentry[n.dentry] == n)
 	set(recordUnlinked, n.unlinked)
-	set(recordMarked, n.marked)
+	set(recordHasMarker, n.hasMarker)
 	set(recordDirty, t.dirty[n])
 	old := n.saved
 	n.saved = t.records.add(n.id, r, n.name)
@@ -207,15 +207,15 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 			continue
 		}
 		t.byID[id] = &inode{
-			id:       id,
-			number:   c.number,
-			link:     link{name: string(records.name(ref))},
-			attr:     c.attr(),
-			digest:   c.digest,
-			lookups:  c.lookups,
-			unlinked: c.flags&recordUnlinked != 0,
-			marked:   c.flags&recordMarked != 0,
-			saved:    ref,
+			id:        id,
+			number:    c.number,
+			dentry:    dentry{name: string(records.name(ref))},
+			attr:      c.attr(),
+			digest:    c.digest,
+			lookups:   c.lookups,
+			unlinked:  c.flags&recordUnlinked != 0,
+			hasMarker: c.flags&recordHasMarker != 0,
+			saved:     ref,
 		}
 	}
 	for _, n := range t.byID {
@@ -235,8 +235,8 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 			n.tag = 0
 			t.saveLocked(n)
 			lost = append(lost, n)
-		case records.cell(n.saved).flags&recordLinked != 0:
-			t.byLink[n.link] = n
+		case records.cell(n.saved).flags&recordNamed != 0:
+			t.byDentry[n.dentry] = n
 		}
 	}
 	return lost

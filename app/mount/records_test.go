@@ -12,7 +12,7 @@ import (
 
 // describe returns what a program could learn from an inode.
 func describe(t *inodeTable, n *inode) []any {
-	return []any{t.key(n), n.number, n.attr, n.lookups, n.unlinked, n.marked, t.at(n.link) == n}
+	return []any{t.key(n), n.number, n.attr, n.lookups, n.unlinked, n.hasMarker, t.at(n.dentry) == n}
 }
 
 func TestInodesSurviveRestarts(t *testing.T) {
@@ -32,38 +32,38 @@ func TestInodesSurviveRestarts(t *testing.T) {
 	var newest uint64
 	for range 5 {
 		dirs := []*inode{table.get(rootID)}
-		someLink := func() link {
+		someLink := func() dentry {
 			name := strings.Repeat(string(rune('a'+rng.IntN(26))), 1+rng.IntN(maxName))
-			return link{dirs[rng.IntN(len(dirs))], name}
+			return dentry{dirs[rng.IntN(len(dirs))], name}
 		}
 		for range 5 {
-			dirs = append(dirs, table.observe(link{dirs[rng.IntN(len(dirs))], "D"}, &attr{isDir: true}, table.now()))
+			dirs = append(dirs, table.observe(dentry{dirs[rng.IntN(len(dirs))], "D"}, &attr{isDir: true}, table.currentSeq()))
 		}
 		for range 4000 {
-			found := attr{isLink: rng.IntN(9) == 0, tag: 1 + rng.Uint64N(2), size: rng.Int64(), modTime: rng.Int64()}
-			n := table.observe(someLink(), &found, table.now())
+			found := attr{isSymlink: rng.IntN(9) == 0, tag: 1 + rng.Uint64N(2), size: rng.Int64(), modTime: rng.Int64()}
+			n := table.observe(someLink(), &found, table.currentSeq())
 			switch rng.IntN(10) {
 			case 0:
 				table.forget(n.id, 1)
 			case 1:
-				table.unlink(n.link)
+				table.unlink(n.dentry)
 			case 2:
 				table.move(n, someLink())
 			case 3:
-				table.modified(n, 1)
-				table.committed(n, 7)
+				table.markDirty(n, 1)
+				table.markCommitted(n, 7)
 			case 4:
-				table.observe(n.link, nil, table.now())
+				table.observe(n.dentry, nil, table.currentSeq())
 			}
 		}
-		unfinished := table.create(link{dirs[0], "Unfinished"}, false)
-		table.modified(unfinished, 1)
+		unfinished := table.create(dentry{dirs[0], "Unfinished"}, false)
+		table.markDirty(unfinished, 1)
 		require.Greater(t, unfinished.id, newest, "an ID was reused")
 		newest = unfinished.id
 
 		next, lost := restart()
 		require.Equal(t, []*inode{next.get(unfinished.id)}, lost)
-		require.Nil(t, next.at(lost[0].link))
+		require.Nil(t, next.at(lost[0].dentry))
 		require.Equal(t, slices.Sorted(maps.Keys(table.byID)), slices.Sorted(maps.Keys(next.byID)))
 		for id, n := range table.byID {
 			if !n.isDir && n != unfinished {

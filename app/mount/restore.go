@@ -17,7 +17,7 @@ import (
 var errRestarted = fmt.Errorf("%w: the mount restarted while the file was open; open it again", syscall.ESTALE)
 
 // inherit takes over the inodes that earlier serving processes have shown to the kernel.
-func (fs *fileSystem) inherit(session *Session) error {
+func (fs *fileSystem) restore(session *Session) error {
 	records, err := openRecords(session.state.file)
 	if err != nil {
 		return err
@@ -28,38 +28,38 @@ func (fs *fileSystem) inherit(session *Session) error {
 	fs.dirs.last = baseID
 	fs.baseID = baseID
 	fs.inodes.get(rootID).number = session.state.rootNumber
-	fs.locks.holders = newHolderTable(session.state.lockHolders[:])
-	if fs.locks.holders.anyOrphaned() {
+	fs.locks.handles = newLockedHandleTable(session.state.lockedHandles[:])
+	if fs.locks.handles.anyLost() {
 		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")
 	}
 	for _, n := range fs.inodes.restore(records, baseID) {
 		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
-		fs.invalidate(n.link)
+		fs.invalidate(n.dentry)
 	}
 	return nil
 }
 
 // An heir is a fileSystem that also accepts the handles of earlier serving processes. Reading needs
 // only the inode. Writing fails, except that a log of which nothing was lost is opened again.
-type heir struct{ *fileSystem }
+type restoredHandles struct{ *fileSystem }
 
-func (fs heir) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+func (fs restoredHandles) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
 	fs.dirs.addMissing(in.Fh, func() *dirHandle { return &dirHandle{node: fs.inodes.get(in.NodeId)} })
 	return fs.fileSystem.ReadDirPlus(cancel, in, out)
 }
 
-func (fs heir) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
-	if fs.handles.get(in.Fh) == nil && in.Flags&syscall.O_APPEND != 0 && !fs.isLost(n) {
+	if fs.handles.get(in.Fh) == nil && in.Flags&syscall.O_APPEND != 0 && !fs.lostChanges(n) {
 		fs.reopen(n, in)
 	}
 	if fs.handles.get(in.Fh) == nil {
-		return 0, fs.refuse("write", n)
+		return 0, fs.failChange("write", n)
 	}
 	return fs.fileSystem.Write(cancel, in, data)
 }
 
-func (fs heir) reopen(n *inode, in *fuse.WriteIn) {
+func (fs restoredHandles) reopen(n *inode, in *fuse.WriteIn) {
 	h := newHandle(fs.files.acquire(n), in.Flags, thread(in.Pid))
 	if h.log {
 		_ = h.file.resume() // append returns the error
@@ -69,37 +69,37 @@ func (fs heir) reopen(n *inode, in *fuse.WriteIn) {
 	}
 }
 
-func (fs heir) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+func (fs restoredHandles) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 	if fs.handles.get(in.Fh) == nil {
-		return fs.refuse("allocate", fs.inodes.get(in.NodeId))
+		return fs.failChange("allocate", fs.inodes.get(in.NodeId))
 	}
 	return fs.fileSystem.Fallocate(cancel, in)
 }
 
-func (fs heir) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+func (fs restoredHandles) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	_, resizes := in.GetSize()
 	if id, ok := in.GetFh(); ok && resizes && fs.handles.get(id) == nil {
-		return fs.refuse("truncate", fs.inodes.get(in.NodeId))
+		return fs.failChange("truncate", fs.inodes.get(in.NodeId))
 	}
 	return fs.fileSystem.SetAttr(cancel, in, out)
 }
 
-func (fs heir) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+func (fs restoredHandles) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	if !fs.cfg.ReadOnly && fs.handles.get(in.Fh) == nil {
 		n := fs.inodes.get(in.NodeId)
-		return cmp.Or(fs.status("unlock", n, fs.unlockAtClose(n, in)), fs.confirm("close", n))
+		return cmp.Or(fs.status("unlock", n, fs.unlockAtClose(n, in)), fs.checkCommitted("close", n))
 	}
 	return fs.fileSystem.Flush(cancel, in)
 }
 
-func (fs heir) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	if n := fs.inodes.get(in.NodeId); fs.handles.get(in.Fh) == nil && fs.isLost(n) {
+func (fs restoredHandles) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+	if n := fs.inodes.get(in.NodeId); fs.handles.get(in.Fh) == nil && fs.lostChanges(n) {
 		return fs.status("sync", n, errRestarted)
 	}
 	return fs.fileSystem.Fsync(cancel, in)
 }
 
-func (fs heir) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+func (fs restoredHandles) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	if fs.inodes.get(in.Newdir) == nil {
 		return fuse.Status(syscall.ESTALE)
 	}
@@ -107,21 +107,21 @@ func (fs heir) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newNam
 }
 
 // isLost reports whether changes to a file were dropped.
-func (fs heir) isLost(n *inode) bool {
-	current := fs.inodes.snapshot(n)
+func (fs restoredHandles) lostChanges(n *inode) bool {
+	current := fs.inodes.copyOf(n)
 	return current.tag == 0 && !fs.inodes.isDirty(n)
 }
 
 // confirm reports whether the cluster has all that was written through an earlier process's handle.
-func (fs heir) confirm(op string, n *inode) fuse.Status {
-	if fs.isLost(n) {
+func (fs restoredHandles) checkCommitted(op string, n *inode) fuse.Status {
+	if fs.lostChanges(n) {
 		return fs.status(op, n, errRestarted)
 	}
 	return fuse.OK
 }
 
 // refuse fails a change through an earlier process's handle, and with it the handle's close.
-func (fs heir) refuse(op string, n *inode) fuse.Status {
+func (fs restoredHandles) failChange(op string, n *inode) fuse.Status {
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
 	f.mu.Lock()
@@ -145,7 +145,7 @@ func (f *file) resume() error {
 func (f *file) saveDigest() {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
-	n := f.inodes.snapshot(f.node)
+	n := f.inodes.copyOf(f.node)
 	if f.base == nil || f.dirtyLocked() || n.unlinked || n.hasDigest() || tagOf(f.base.Info().ETag) != n.tag {
 		return
 	}
@@ -187,8 +187,8 @@ func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
 // resumeFollowing opens a file that programs may have opened through an earlier serving process. If it
 // is longer now but cannot be shown to extend what they have, they must not wait for more in vain.
 func (fs *fileSystem) resumeFollowing(node *inode) error {
-	n := fs.inodes.snapshot(node)
-	if n.unlinked || n.isLink {
+	n := fs.inodes.copyOf(node)
+	if n.unlinked || n.isSymlink {
 		return nil
 	}
 	r, err := fs.tree.open(fs.inodes.key(node))
@@ -200,7 +200,7 @@ func (fs *fileSystem) resumeFollowing(node *inode) error {
 	}
 	size := r.Size()
 	f := fs.files.acquire(node)
-	if f.adopt(r, fs.inodes.now()) {
+	if f.useIfCurrent(r, fs.inodes.currentSeq()) {
 		fs.files.releaseLater(f)
 		return nil
 	}

@@ -81,11 +81,11 @@ func StandIn(log *slog.Logger) error {
 func (s *Session) watch(timeout time.Duration) {
 	for range time.Tick(heartbeatInterval / 4) {
 		s.conn.endWaits(timeout)
-		s.send(report{}, nil)
+		s.send(message{}, nil)
 	}
 }
 
-func (s *Session) send(r report, rights []byte) {
+func (s *Session) send(r message, rights []byte) {
 	text, _ := json.Marshal(r)                          // cannot fail
 	_, _, _ = s.control.WriteMsgUnix(text, rights, nil) // this process dies with its supervisor
 }
@@ -120,7 +120,7 @@ func (s *Session) Unblock() {
 	s.unblock.Do(func() {
 		for _, r := range s.conn.waiting() {
 			if r.header.Opcode != opReadDirPlus {
-				s.conn.abandon(r.header.Unique, syscall.ESTALE)
+				s.conn.failEarly(r.header.Unique, syscall.ESTALE)
 			}
 		}
 	})
@@ -136,7 +136,7 @@ func (s *Session) attach(point Point, cfg Config) error {
 		if err != nil {
 			return err
 		}
-		s.send(report{}, unix.UnixRights(fd))
+		s.send(message{}, unix.UnixRights(fd))
 		s.conn.attach(fd)
 	}
 	s.state.readOnly = cfg.ReadOnly
@@ -152,5 +152,5 @@ func (s *Session) End(code int, err error) {
 	if err != nil {
 		exit.Message = fmt.Sprintf("%.8000s", err)
 	}
-	s.send(report{Exit: exit}, nil)
+	s.send(message{Exit: exit}, nil)
 }

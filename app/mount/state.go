@@ -39,7 +39,7 @@ type stateHeader struct {
 	readOnly bool
 	point    [unix.PathMax]byte // empty until the file system is mounted
 
-	lockHolders [maxLocks]uint64 // see holderTable
+	lockedHandles [maxLocks]uint64 // see holderTable
 }
 
 // A state is a mapping of the state file, without the records.

@@ -33,7 +33,7 @@ const (
 	// maxSilence is the number of missed heartbeats after which a serving process is replaced.
 	// Counting them, instead of reading a clock, spares one that was suspended together with its
 	// supervisor.
-	maxSilence = 10
+	maxMissedHeartbeats = 10
 	// exitTimeout bounds the wait for a killed process. One of its threads may be stuck in the
 	// kernel until its successor answers a request.
 	exitTimeout = 5 * time.Second
@@ -41,12 +41,12 @@ const (
 	// ownExecutable is the running program, even if its file has been replaced.
 	ownExecutable = "/proc/self/exe"
 	// maxReport is the size in bytes of the largest report.
-	maxReport = 64 << 10
+	maxMessage = 64 << 10
 )
 
 // A report is a message from a serving process to its supervisor. An empty one is a heartbeat. A report
 // can carry the descriptor of a new mount.
-type report struct {
+type message struct {
 	Ready bool       `json:"ready,omitempty"` // programs can use the mount
 	Exit  *ExitError `json:"exit,omitempty"`  // the process exits, and needs no successor
 }
@@ -165,20 +165,20 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 		return outcome{err: err}
 	}
 	defer func() { _ = control.Close() }()
-	reports := make(chan received)
+	messages := make(chan receivedMessage)
 	left := make(chan struct{})
 	defer close(left)
-	go receive(control, reports, left)
+	go receive(control, messages, left)
 	exited := make(chan error, 1)
 	go func() { exited <- cmd.Wait() }()
 
 	ticker := time.NewTicker(heartbeatInterval)
 	defer ticker.Stop()
 	canceled, leave := ctx.Done(), s.Leave
-	for silence := 0; silence < maxSilence; {
+	for missed := 0; missed < maxMissedHeartbeats; {
 		select {
 		case <-ticker.C:
-			silence++
+			missed++
 		case <-canceled:
 			canceled = nil
 			s.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
@@ -193,12 +193,12 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			if sig != syscall.SIGHUP || o.ready { // a process that is starting is new enough
 				s.forward(cmd.Process, sig)
 			}
-		case r, ok := <-reports:
+		case r, ok := <-messages:
 			if !ok {
 				o.err = <-exited
 				return o
 			}
-			silence = 0
+			missed = 0
 			s.accept(r, &o)
 		}
 	}
@@ -207,7 +207,7 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 	case <-exited:
 	case <-time.After(exitTimeout):
 	}
-	o.err = fmt.Errorf("killed after %v without a sign of life", maxSilence*heartbeatInterval)
+	o.err = fmt.Errorf("killed after %v without a heartbeat", maxMissedHeartbeats*heartbeatInterval)
 	return o
 }
 
@@ -216,7 +216,7 @@ func (s *Supervisor) forward(p *os.Process, sig os.Signal) {
 	_ = p.Signal(sig) // it may have exited
 }
 
-func (s *Supervisor) accept(r received, o *outcome) {
+func (s *Supervisor) accept(r receivedMessage, o *outcome) {
 	if r.device != nil {
 		s.Device = r.device
 	}
@@ -302,27 +302,27 @@ func readMessage(c *net.UnixConn, buf []byte) (n, fd int, err error) {
 	return n, -1, nil
 }
 
-type received struct {
-	report
+type receivedMessage struct {
+	message
 	device *os.File // may be nil
 }
 
 // receive passes on reports until the serving process has ended or left is closed.
-func receive(control *net.UnixConn, reports chan<- received, left <-chan struct{}) {
-	defer close(reports)
-	buf := make([]byte, maxReport)
+func receive(control *net.UnixConn, messages chan<- receivedMessage, left <-chan struct{}) {
+	defer close(messages)
+	buf := make([]byte, maxMessage)
 	for {
 		n, fd, err := readMessage(control, buf)
 		if err != nil || n == 0 {
 			return
 		}
-		var r received
-		_ = json.Unmarshal(buf[:n], &r.report) // anything else is a sign of life
+		var r receivedMessage
+		_ = json.Unmarshal(buf[:n], &r.message) // anything else is a sign of life
 		if fd >= 0 {
 			r.device = os.NewFile(uintptr(fd), device)
 		}
 		select {
-		case reports <- r:
+		case messages <- r:
 		case <-left:
 			return
 		}

@@ -26,10 +26,10 @@ const (
 	// parallelRenames is the number of keys of a directory that are renamed at a time.
 	parallelRenames = 32
 	// timeSample is the number of keys of a listing that determine a directory's time.
-	timeSample = 256
+	dirTimeKeys = 256
 
 	// linkSuffix ends the key of a symbolic link, whose value is the target. rclone uses the same.
-	linkSuffix = ".rclonelink"
+	symlinkSuffix = ".rclonelink"
 	// maxTarget is the length in bytes of the longest target that Linux accepts.
 	maxTarget = 4095
 	// aliasSuffix marks an alias of a directory, under which it is listed if a file has its name.
@@ -38,17 +38,17 @@ const (
 
 // attr describes a directory, or one version of a file or a symbolic link.
 type attr struct {
-	isDir   bool
-	isAlias bool // the directory is known by an alias
-	isLink  bool
-	tag     uint64 // identifies a file's contents; zero if they are not in the cluster
-	size    int64
-	modTime int64 // in Unix milliseconds
+	isDir     bool
+	isAlias   bool // the directory is known by an alias
+	isSymlink bool
+	tag       uint64 // identifies a file's contents; zero if they are not in the cluster
+	size      int64
+	modTime   int64 // in Unix milliseconds
 }
 
 // sameKind reports whether a and b map a name to the same key.
 func (a attr) sameKind(b attr) bool {
-	return a.isDir == b.isDir && a.isAlias == b.isAlias && a.isLink == b.isLink
+	return a.isDir == b.isDir && a.isAlias == b.isAlias && a.isSymlink == b.isSymlink
 }
 
 // appendKey appends the part of a key or prefix that stands for a name with these attributes.
@@ -60,8 +60,8 @@ func (a attr) appendKey(key []byte, name string) []byte {
 	switch {
 	case a.isDir:
 		return append(key, '/')
-	case a.isLink:
-		return append(key, linkSuffix...)
+	case a.isSymlink:
+		return append(key, symlinkSuffix...)
 	}
 	return key
 }
@@ -121,7 +121,7 @@ type entry struct {
 type tree struct {
 	client  *client.Client
 	timeout time.Duration        // for each request
-	through *writethrough.Waiter // nil unless changes wait for the origin
+	uploads *writethrough.Waiter // nil unless changes wait for the origin
 	// revalidates makes stat, open and readLink ask the origin of a URL mount, whatever the TTL.
 	revalidates bool
 }
@@ -134,7 +134,7 @@ func (t tree) revalidating() tree {
 }
 
 // reader returns the client that looks up keys.
-func (t tree) reader() *client.Client {
+func (t tree) lookupClient() *client.Client {
 	if t.revalidates {
 		return t.client.Revalidating()
 	}
@@ -159,10 +159,10 @@ func (t tree) lookup(path string) (attr, error) {
 		return attr{isDir: true}, err
 	}
 	name := path[strings.LastIndexByte(path, '/')+1:]
-	info, err = t.stat(path + linkSuffix)
-	if err == nil && validLink(name, info.Size) {
+	info, err = t.stat(path + symlinkSuffix)
+	if err == nil && validSymlink(name, info.Size) {
 		link := fileAttr(info)
-		link.isLink = true
+		link.isSymlink = true
 		return link, nil
 	}
 	if err != nil && !errors.Is(err, client.ErrNotFound) && !errors.Is(err, client.ErrInvalid) {
@@ -184,12 +184,12 @@ func (t tree) hasDir(dir string) (bool, error) {
 // dirTime returns the newest modification time among the first entries of a directory and the first keys
 // below it, in Unix milliseconds. It returns zero if there are none.
 func (t tree) dirTime(dir string) (int64, error) {
-	items, err := t.list(dir, "", timeSample)
+	items, err := t.list(dir, "", dirTimeKeys)
 	if err != nil {
 		return 0, err
 	}
 	if slices.ContainsFunc(items, func(item client.Item) bool { return item.IsPrefix }) {
-		nested, err := t.listKeys(dir, client.Limit(timeSample))
+		nested, err := t.listKeys(dir, client.Limit(dirTimeKeys))
 		if err != nil {
 			return 0, err
 		}
@@ -204,7 +204,7 @@ func (t tree) dirTime(dir string) (int64, error) {
 func (t tree) stat(key string) (client.Info, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	return t.reader().Stat(ctx, []byte(key))
+	return t.lookupClient().Stat(ctx, []byte(key))
 }
 
 // open returns a Reader of the key's current value.
@@ -212,7 +212,7 @@ func (t tree) open(key string) (*client.Reader, error) {
 	// The context also covers the Reader's later calls, so it cannot have a deadline.
 	ctx, cancel := context.WithCancel(context.Background())
 	timer := time.AfterFunc(t.timeout, cancel)
-	r, err := t.reader().Open(ctx, []byte(key))
+	r, err := t.lookupClient().Open(ctx, []byte(key))
 	if timer.Stop() {
 		return r, err
 	}
@@ -262,7 +262,7 @@ func (t tree) holdsOnly(dir, key string) (bool, error) {
 }
 
 // mark writes a directory's marker. It returns client.ErrConflict if there is one already.
-func (t tree) mark(dir string) error {
+func (t tree) writeMarker(dir string) error {
 	ctx, cancel := t.context()
 	defer cancel()
 	return t.change(dir, func() error {
@@ -286,7 +286,7 @@ func (t tree) remove(key string) (found bool, err error) {
 }
 
 // writeLink stores a symbolic link. It returns client.ErrConflict if there is one already.
-func (t tree) writeLink(key, target string) (attr, error) {
+func (t tree) writeSymlink(key, target string) (attr, error) {
 	w, err := t.create(key, false, t.ifUnchanged(0))
 	if err != nil {
 		return attr{}, err
@@ -298,14 +298,14 @@ func (t tree) writeLink(key, target string) (attr, error) {
 	if err := t.change(key, w.Close); err != nil {
 		return attr{}, err
 	}
-	return attr{isLink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
+	return attr{isSymlink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
 }
 
 // readLink returns the current target of a symbolic link.
-func (t tree) readLink(key string) ([]byte, error) {
+func (t tree) readSymlink(key string) ([]byte, error) {
 	ctx, cancel := t.context()
 	defer cancel()
-	v, err := t.reader().Get(ctx, []byte(key))
+	v, err := t.lookupClient().Get(ctx, []byte(key))
 	if err == nil && !validTarget(int64(len(v.Data))) {
 		return nil, client.ErrNotFound // the key is a regular file now
 	}
@@ -326,7 +326,7 @@ func (t tree) rename(from, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
-	if t.through != nil {
+	if t.uploads != nil {
 		return t.renameThrough(from, to, opts...)
 	}
 	ctx, cancel := t.context()
@@ -465,15 +465,15 @@ func (c *cursor) entryOf(item client.Item, rest []client.Item) (entry, error) {
 	}
 	c.files = append(c.files, key)
 	file := entry{key[len(c.dir):], itemAttr(item)}
-	name, isLink := strings.CutSuffix(file.name, linkSuffix)
-	if !isLink || !validLink(name, item.Size) || slices.Contains(c.files, c.dir+name) {
+	name, isLink := strings.CutSuffix(file.name, symlinkSuffix)
+	if !isLink || !validSymlink(name, item.Size) || slices.Contains(c.files, c.dir+name) {
 		return file, nil
 	}
 	if taken, err := c.dirFollows(c.dir+name+"/", rest); taken || err != nil {
 		return file, err
 	}
 	link := entry{name, file.attr}
-	link.isLink = true
+	link.isSymlink = true
 	return link, nil
 }
 
@@ -517,8 +517,8 @@ func validName(name string) bool {
 }
 
 // validLink reports whether a value of the given size can be a symbolic link with that name.
-func validLink(name string, size int64) bool {
-	return validName(name) && !strings.HasSuffix(name, linkSuffix) && validTarget(size)
+func validSymlink(name string, size int64) bool {
+	return validName(name) && !strings.HasSuffix(name, symlinkSuffix) && validTarget(size)
 }
 
 func validTarget(size int64) bool { return size > 0 && size <= maxTarget }

@@ -10,34 +10,34 @@ import (
 
 // upload waits until the origin has the changes of a key that began at since or later. It returns at once
 // unless the tree writes through. The timeout applies only while no upload makes progress.
-func (t tree) upload(key string, since time.Time) error {
-	if t.through == nil {
+func (t tree) awaitUpload(key string, since time.Time) error {
+	if t.uploads == nil {
 		return nil
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	stalled := time.AfterFunc(t.timeout, cancel)
 	defer stalled.Stop()
-	return t.through.Await(ctx, key, since, func() { stalled.Reset(t.timeout) })
+	return t.uploads.Await(ctx, key, since, func() { stalled.Reset(t.timeout) })
 }
 
 // change calls write, which changes a key, and then waits as upload does.
 func (t tree) change(key string, write func() error) error {
 	began := time.Now()
 	err := write()
-	if t.through != nil && errors.Is(err, client.ErrOutcomeUnknown) {
-		return errors.Join(err, t.through.Withdraw(context.Background(), key))
+	if t.uploads != nil && errors.Is(err, client.ErrOutcomeUnknown) {
+		return errors.Join(err, t.uploads.Withdraw(context.Background(), key))
 	}
 	if err != nil {
 		return err
 	}
-	return t.upload(key, began)
+	return t.awaitUpload(key, began)
 }
 
 // ifUnchanged returns the condition under which a version is modified. Mounts that write through meet
 // only in the origin, so that must check it too.
 func (t tree) ifUnchanged(version uint64) client.WriteOption {
-	if t.through != nil {
+	if t.uploads != nil {
 		return client.IfVersion(version)
 	}
 	return client.IfUnchanged(version)

@@ -12,27 +12,27 @@ import (
 )
 
 // errLinkName refuses a file that would come back as a symbolic link with another name.
-var errLinkName = fmt.Errorf("keys that end in %s stand for symbolic links; choose another name", linkSuffix)
+var errSymlinkName = fmt.Errorf("keys that end in %s stand for symbolic links; choose another name", symlinkSuffix)
 
 func (fs *fileSystem) Symlink(
 	_ <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut,
 ) fuse.Status {
-	fs.renaming.RLock()
-	defer fs.renaming.RUnlock()
-	l := link{fs.inodes.get(in.NodeId), name}
-	key := fs.keyOf(l, attr{isLink: true})
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	l := dentry{fs.inodes.get(in.NodeId), name}
+	key := fs.keyOf(l, attr{isSymlink: true})
 	if len(key) > client.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
-	if strings.HasSuffix(name, linkSuffix) {
-		return fs.status("make a link", l.parent, errLinkName)
+	if strings.HasSuffix(name, symlinkSuffix) {
+		return fs.status("make a link", l.parent, errSymlinkName)
 	}
-	written, err := fs.tree.writeLink(key, target)
+	written, err := fs.tree.writeSymlink(key, target)
 	if err != nil {
 		return fs.status("make a link", l.parent, err)
 	}
-	fs.unmark(l.parent)
-	fs.fillEntry(out, fs.inodes.createLink(l, written))
+	fs.removeMarker(l.parent)
+	fs.fillEntry(out, fs.inodes.createSymlink(l, written))
 	return fuse.OK
 }
 
@@ -40,7 +40,7 @@ func (fs *fileSystem) Symlink(
 // it by its name. Only at a revision does the kernel cache targets.
 func (fs *fileSystem) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
-	target, err := fs.tree.readLink(fs.inodes.key(n))
+	target, err := fs.tree.readSymlink(fs.inodes.key(n))
 	if errors.Is(err, client.ErrNotFound) {
 		err = errLookUpAgain
 	}

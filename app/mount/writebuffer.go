@@ -19,7 +19,7 @@ const (
 )
 
 // errOvertaken means that a commit would have undone part of a write from elsewhere.
-var errOvertaken = fmt.Errorf("%w: another client changed the file while it was open; open it again", syscall.ESTALE)
+var errWriteConflict = fmt.Errorf("%w: another client changed the file while it was open; open it again", syscall.ESTALE)
 
 // A condition is what the cluster must hold for a draft to be committed.
 type condition uint8
@@ -41,13 +41,13 @@ const (
 // base, and all further writes are spooled.
 //
 // After any error, a draft can only be closed. It is not safe for concurrent use.
-type draft struct {
-	tree      tree
-	key       string // empty if the file has no name and will never be committed
-	condition condition
-	log       bool        // the file was written with O_APPEND
-	original  client.Info // of the version that was opened, unless it was truncated to nothing
-	losses    uint64      // client.LockState.Losses when the draft was begun
+type writeBuffer struct {
+	tree       tree
+	key        string // empty if the file has no name and will never be committed
+	condition  condition
+	log        bool        // the file was written with O_APPEND
+	original   client.Info // of the version that was opened, unless it was truncated to nothing
+	lockLosses uint64      // client.LockState.Losses when the draft was begun
 
 	size    int64
 	spooled spoolFile
@@ -59,112 +59,112 @@ type draft struct {
 
 // newDraft returns a draft that starts with the contents of base, which is nil for a new file and must
 // stay open for as long as the draft is.
-func newDraft(t tree, area *spoolArea, key string, base *client.Reader, c condition) *draft {
-	d := &draft{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
-	d.losses = t.client.LockState().Losses
+func newWriteBuffer(t tree, area *spoolArea, key string, base *client.Reader, c condition) *writeBuffer {
+	b := &writeBuffer{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
+	b.lockLosses = t.client.LockState().Losses
 	if base != nil {
-		d.original = base.Info()
-		d.size = base.Size()
-		d.baseLen = base.Size()
+		b.original = base.Info()
+		b.size = base.Size()
+		b.baseLen = base.Size()
 	}
-	return d
+	return b
 }
 
 // streamed returns the length of the stream.
-func (d *draft) streamed() int64 {
-	if d.writer == nil {
+func (b *writeBuffer) streamed() int64 {
+	if b.writer == nil {
 		return 0
 	}
-	return d.writer.Size()
+	return b.writer.Size()
 }
 
-func (d *draft) write(p []byte, off int64) error {
+func (b *writeBuffer) write(p []byte, off int64) error {
 	// A stream starts with all of the base, or with nothing if the base is no longer used.
-	startsStream := off == d.baseLen && (off == 0 || off == d.original.Size)
-	if d.writer == nil && d.key != "" && d.spooled.empty() && startsStream {
-		if err := d.begin(off > 0); err != nil {
+	startsStream := off == b.baseLen && (off == 0 || off == b.original.Size)
+	if b.writer == nil && b.key != "" && b.spooled.empty() && startsStream {
+		if err := b.begin(off > 0); err != nil {
 			return err
 		}
 	}
-	d.size = max(d.size, off+int64(len(p)))
-	if d.writer == nil || d.rewound || off != d.streamed() || len(d.spooled.from(off)) > 0 {
-		return d.spooled.write(p, off)
+	b.size = max(b.size, off+int64(len(p)))
+	if b.writer == nil || b.rewound || off != b.streamed() || len(b.spooled.from(off)) > 0 {
+		return b.spooled.write(p, off)
 	}
-	_, err := d.writer.Write(p)
-	return d.explain(err)
+	_, err := b.writer.Write(p)
+	return b.translateError(err)
 }
 
 // begin creates the Writer, which starts with the original contents if appending is set.
-func (d *draft) begin(appending bool) error {
-	opts := []client.WriteOption{client.AsLog(d.log)}
-	if d.original.ETag != "" && !appending { // an append keeps the attributes by itself
-		ctx, cancel := d.tree.context()
+func (b *writeBuffer) begin(appending bool) error {
+	opts := []client.WriteOption{client.AsLog(b.log)}
+	if b.original.ETag != "" && !appending { // an append keeps the attributes by itself
+		ctx, cancel := b.tree.context()
 		defer cancel()
-		original, err := d.base.StatForWrite(ctx)
+		original, err := b.base.StatForWrite(ctx)
 		if err != nil {
 			return err
 		}
 		opts = append(opts, client.AttributesOf(original))
 	}
-	switch d.condition {
+	switch b.condition {
 	case ifAbsent:
 		opts = append(opts, client.IfAbsent())
 	case ifUnchanged:
 		// A rename or a new modification time changes the version but not the contents.
-		current, err := d.tree.revalidating().stat(d.key)
-		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != d.original.ETag) {
-			return errOvertaken
+		current, err := b.tree.revalidating().stat(b.key)
+		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
+			return errWriteConflict
 		}
 		if err != nil {
 			return err
 		}
-		opts = append(opts, d.tree.ifUnchanged(current.Version))
+		opts = append(opts, b.tree.ifUnchanged(current.Version))
 	}
 	var err error
-	d.writer, err = d.tree.create(d.key, appending, opts...)
-	return d.explain(err)
+	b.writer, err = b.tree.create(b.key, appending, opts...)
+	return b.translateError(err)
 }
 
 // explain translates the failure of the draft's condition.
-func (d *draft) explain(err error) error {
-	if d.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
-		return errOvertaken
+func (b *writeBuffer) translateError(err error) error {
+	if b.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
+		return errWriteConflict
 	}
-	if d.condition == ifAbsent && errors.Is(err, client.ErrOriginConflict) {
+	if b.condition == ifAbsent && errors.Is(err, client.ErrOriginConflict) {
 		return fmt.Errorf("%w: another program has created the object in the origin", client.ErrConflict)
 	}
 	return err
 }
 
 // rewindIfStreamed makes the stream the base if it holds the byte at off.
-func (d *draft) rewindIfStreamed(off int64) error {
-	if off >= d.streamed() {
+func (b *writeBuffer) rewindIfStreamed(off int64) error {
+	if off >= b.streamed() {
 		return nil
 	}
-	r, err := d.writer.Rewind()
+	r, err := b.writer.Rewind()
 	if err != nil {
 		return err
 	}
-	d.base = r
-	d.baseLen = r.Size()
-	d.rewound = true
+	b.base = r
+	b.baseLen = r.Size()
+	b.rewound = true
 	return nil
 }
 
-func (d *draft) truncate(size int64) error {
+func (b *writeBuffer) truncate(size int64) error {
 	if size == 0 {
-		d.dropWriter()
-		d.original = client.Info{}
-		if d.condition == ifUnchanged {
-			d.condition = always
+		b.dropWriter()
+		b.original = client.Info{}
+		if b.condition == ifUnchanged {
+			b.condition = always
 		}
 	}
-	if err := d.rewindIfStreamed(size); err != nil {
+	if err := b.rewindIfStreamed(size); err != nil {
 		return err
 	}
-	d.size = size
-	d.baseLen = min(d.baseLen, size)
-	return d.spooled.truncate(size)
+	b.size = size
+	b.baseLen = min(b.baseLen, size)
+	return b.spooled.truncate(size)
 }
 
 // A layer is the part of a draft that has a range which is not in the stream.
@@ -177,9 +177,9 @@ const (
 )
 
 // layers divides a range that lies after the stream by where its bytes come from.
-func (d *draft) layers(whole span) iter.Seq2[layer, span] {
+func (b *writeBuffer) layers(whole span) iter.Seq2[layer, span] {
 	return func(yield func(layer, span) bool) {
-		spooled := d.spooled.from(whole.start)
+		spooled := b.spooled.from(whole.start)
 		for pos := whole.start; pos < whole.end; {
 			from := fromHole
 			end := whole.end
@@ -188,9 +188,9 @@ func (d *draft) layers(whole span) iter.Seq2[layer, span] {
 				from = fromSpool
 				end = min(end, spooled[0].end)
 				spooled = spooled[1:]
-			case pos < d.baseLen:
+			case pos < b.baseLen:
 				from = fromBase
-				end = min(end, d.baseLen)
+				end = min(end, b.baseLen)
 			}
 			if len(spooled) > 0 {
 				end = min(end, spooled[0].start)
@@ -205,14 +205,14 @@ func (d *draft) layers(whole span) iter.Seq2[layer, span] {
 
 // ReadAt fills p, which must not extend past the end of the file. The caller must first call
 // rewindIfStreamed. Unlike other errors, a failure to read leaves the draft usable.
-func (d *draft) ReadAt(p []byte, off int64) (n int, err error) {
-	for from, s := range d.layers(span{off, off + int64(len(p))}) {
+func (b *writeBuffer) ReadAt(p []byte, off int64) (n int, err error) {
+	for from, s := range b.layers(span{off, off + int64(len(p))}) {
 		part := p[s.start-off : s.end-off]
 		switch from {
 		case fromSpool:
-			_, err = d.spooled.file.ReadAt(part, s.start)
+			_, err = b.spooled.file.ReadAt(part, s.start)
 		case fromBase:
-			err = d.tree.read(d.base, part, s.start)
+			err = b.tree.read(b.base, part, s.start)
 		case fromHole:
 			clear(part)
 		}
@@ -225,36 +225,36 @@ func (d *draft) ReadAt(p []byte, off int64) (n int, err error) {
 }
 
 // commit makes the draft the key's value, with the given modification time.
-func (d *draft) commit(unixMS int64) (client.Info, error) {
-	if !d.spooled.empty() {
-		if err := d.rewindIfStreamed(d.spooled.spans[0].start); err != nil {
+func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
+	if !b.spooled.empty() {
+		if err := b.rewindIfStreamed(b.spooled.spans[0].start); err != nil {
 			return client.Info{}, err
 		}
 	}
-	if err := d.checkHoles(); err != nil {
+	if err := b.checkHoles(); err != nil {
 		return client.Info{}, err
 	}
-	repeatable := d.writer == nil // no bytes are lost with the Writer
-	err := d.finish(unixMS, minShared)
+	repeatable := b.writer == nil // no bytes are lost with the Writer
+	err := b.finish(unixMS, minShared)
 	if repeatable && errors.Is(err, client.ErrTooManyExtents) {
-		d.dropWriter()
-		err = d.finish(unixMS, d.size+1)
+		b.dropWriter()
+		err = b.finish(unixMS, b.size+1)
 	}
 	if err != nil {
-		return client.Info{}, d.explain(err)
+		return client.Info{}, b.translateError(err)
 	}
-	return d.writer.Info(), nil
+	return b.writer.Info(), nil
 }
 
 // checkHoles keeps a huge sparse file from filling the cluster with zeros.
-func (d *draft) checkHoles() error {
+func (b *writeBuffer) checkHoles() error {
 	var holes int64
-	for from, s := range d.layers(span{d.streamed(), d.size}) {
+	for from, s := range b.layers(span{b.streamed(), b.size}) {
 		if from == fromHole {
 			holes += s.end - s.start
 		}
 	}
-	if holes > d.spooled.area.limit {
+	if holes > b.spooled.area.limit {
 		return fmt.Errorf(
 			"%w: the file has %d bytes of holes, which would be stored as zeros; raise --spool-size to allow that",
 			syscall.EFBIG, holes)
@@ -264,45 +264,45 @@ func (d *draft) checkHoles() error {
 
 // finish adds the rest of the file to the Writer and closes it. It shares the unchanged ranges that
 // have at least shareFrom bytes.
-func (d *draft) finish(unixMS, shareFrom int64) error {
-	if d.writer == nil {
-		if err := d.begin(false); err != nil {
+func (b *writeBuffer) finish(unixMS, shareFrom int64) error {
+	if b.writer == nil {
+		if err := b.begin(false); err != nil {
 			return err
 		}
 	}
-	if err := d.tree.checkLosses(d.losses); err != nil {
+	if err := b.tree.checkLockLosses(b.lockLosses); err != nil {
 		return err
 	}
-	rest := span{d.streamed(), d.size}
+	rest := span{b.streamed(), b.size}
 	buf := make([]byte, min(rest.end-rest.start, copyBufferSize))
-	for from, s := range d.layers(rest) {
+	for from, s := range b.layers(rest) {
 		var err error
 		if n := s.end - s.start; from == fromBase && n >= shareFrom {
-			err = d.writer.CopyRange(d.base, s.start, n)
+			err = b.writer.CopyRange(b.base, s.start, n)
 		} else {
-			_, err = io.CopyBuffer(struct{ io.Writer }{d.writer}, io.NewSectionReader(d, s.start, n), buf)
+			_, err = io.CopyBuffer(struct{ io.Writer }{b.writer}, io.NewSectionReader(b, s.start, n), buf)
 		}
 		if err != nil {
 			return err
 		}
 	}
-	d.writer.SetModTime(storedTime(unixMS))
-	return d.tree.change(d.key, d.writer.Close)
+	b.writer.SetModTime(storedTime(unixMS))
+	return b.tree.change(b.key, b.writer.Close)
 }
 
-func (d *draft) dropWriter() {
-	if d.rewound {
-		_ = d.base.Close()
-		d.rewound = false
+func (b *writeBuffer) dropWriter() {
+	if b.rewound {
+		_ = b.base.Close()
+		b.rewound = false
 	}
-	if d.writer != nil {
-		d.writer.Abort()
-		d.writer = nil
+	if b.writer != nil {
+		b.writer.Abort()
+		b.writer = nil
 	}
 }
 
 // close releases the draft's resources, and discards it unless it was committed.
-func (d *draft) close() {
-	d.dropWriter()
-	d.spooled.close()
+func (b *writeBuffer) close() {
+	b.dropWriter()
+	b.spooled.close()
 }
