@@ -8,7 +8,8 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/mount/filesystem"
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
@@ -18,7 +19,7 @@ import (
 const idleTime = time.Second
 
 // NoTimeout is a timeout that never expires. The SDK would replace zero with a default.
-const NoTimeout = 10 * forever
+const NoTimeout = 10 * 365 * 24 * time.Hour
 
 // checkTimeout bounds the first request of a new mount, for which no program is waiting yet.
 const checkTimeout = time.Minute
@@ -29,48 +30,16 @@ const listingTTL = time.Second
 
 // Config configures a mount. All fields are required unless they say otherwise.
 type Config struct {
-	// Client selects the namespace. If it is a view of a revision, the mount never changes, and the
-	// kernel caches all of it.
-	Client *client.Client
-	// Prefix selects the keys to show. It is empty or ends in a slash.
-	Prefix string
+	filesystem.Config
+
 	// Source names the mount in the mount table.
 	Source string
 	// Snapshot makes the mount table name the revision too. See [Point.Snapshot].
 	Snapshot bool
 	// Name identifies the mount's readers on the status page.
 	Name string
-	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
-	ReadOnly bool
-	// WriteThrough makes each change return only once the origin has it, and fail if the origin
-	// refuses it. No other mount or program may write to the namespace, because refused changes are
-	// discarded.
-	WriteThrough bool
-	// Control, if set, tells kvctl how to reach a node that only this mount uses.
-	Control *control.Address
-
-	// TTL is how long the kernel may answer stat without asking. Opening a file always asks. The
-	// default is [DefaultTTL].
-	TTL time.Duration
-	// Timeout bounds each request to the cluster. Pass [NoTimeout] to wait through outages.
-	Timeout time.Duration
-	// MaxInodes is the number of files and directories above which the kernel is asked to forget
-	// some.
-	MaxInodes int
-
-	// SpoolDir holds up to SpoolBytes of writes that are not sequential.
-	SpoolDir   string
-	SpoolBytes int64
-
-	// UID and GID own all files. Users other than the one who mounts have access only with
-	// AllowOther.
-	UID, GID   uint32
+	// AllowOther gives users other than the one who mounts access to the files.
 	AllowOther bool
-	// AnyOwner gives every user with access the rights of the owner. Unless the mount is read-only, files
-	// appear to belong to its latest user.
-	AnyOwner bool
-
-	Logger *slog.Logger
 }
 
 // DefaultTTL returns the default of Config.TTL for a namespace that accepts writes or does not.
@@ -83,9 +52,10 @@ func DefaultTTL(writable bool) time.Duration {
 
 // A Mount is a file system that this process serves.
 type Mount struct {
-	fs         *fileSystem
-	conn       *conn
-	dispatcher *dispatcher
+	fs         *filesystem.FS
+	conn       *fuseconn.Conn
+	dispatcher *fuseconn.Dispatcher
+	log        *slog.Logger
 	cancel     context.CancelFunc // ends the background work
 }
 
@@ -101,27 +71,30 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	if !cfg.WriteThrough { // otherwise other hosts write directly to the origin
 		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
 	}
-	fs := newFileSystem(cfg)
+	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
-		if err := fs.check(point); err != nil {
+		if err := check(fs, point, cfg); err != nil {
 			return nil, err
 		}
 	}
-	if err := fs.restore(session); err != nil {
+	if err := fs.Restore(session.state.fileSystem()); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	m := &Mount{fs: fs, conn: session.conn, dispatcher: newDispatcher(fs, session.conn.initRequest()), cancel: cancel}
+	m := &Mount{
+		fs:         fs,
+		conn:       session.conn,
+		dispatcher: fs.NewDispatcher(session.conn),
+		log:        cfg.Logger,
+		cancel:     cancel,
+	}
 	if err := session.attach(point, cfg); err != nil {
 		cancel()
 		return nil, err
 	}
-	m.conn.serve(m.dispatcher)
-	go fs.limitInodes(ctx)
+	m.conn.Serve(m.dispatcher)
+	fs.Start(ctx)
 	go reportUsage(ctx, m.conn, cfg.Client, cfg.Name)
-	if fs.immutable {
-		go fs.keepRevision(ctx)
-	}
 	session.send(message{Ready: true}, nil)
 	return m, nil
 }
@@ -149,6 +122,24 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	return false, nil
 }
 
+// check reports the problems of a new mount that programs would otherwise see only as error numbers.
+func check(fs *filesystem.FS, point Point, cfg Config) error {
+	if err := fs.CheckRead(checkTimeout); err != nil {
+		return fmt.Errorf("read %s: %w", cfg.Source, err)
+	}
+	if cfg.ReadOnly {
+		return nil
+	}
+	if point.Covers(cfg.SpoolDir) {
+		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
+			cfg.SpoolDir)
+	}
+	if err := fs.CheckSpool(); err != nil {
+		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
+	}
+	return nil
+}
+
 // Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It
 // commits the files that are being appended to, as if their writers had been killed. It returns an
 // error that names any other unfinished files, which keep their previous contents.
@@ -156,18 +147,18 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 // Stop does not unmount. A job that is still running would then write to the directory beneath.
 func (m *Mount) Stop(ctx context.Context) error {
 	defer m.cancel()
-	if keys := m.dirtyKeys(); len(keys) > 0 {
-		m.fs.cfg.Logger.Info("waiting for programs to close files", "keys", keys)
+	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
+		m.log.Info("waiting for programs to close files", "keys", keys)
 	}
-	for !(m.fs.inodes.isIdle(idleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
+	for !(m.fs.Idle(idleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
 	}
 	var err error
 	if !m.unused() {
 		err = errors.New("stop: programs were still using the mount, and now get errors")
 	}
-	m.conn.serve(disconnected{})
-	err = errors.Join(err, m.commitLogs())
-	if keys := m.dirtyKeys(); len(keys) > 0 {
+	m.conn.Disconnect()
+	err = errors.Join(err, m.fs.CommitLogs())
+	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
 		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", keys))
 	}
 	return err
@@ -175,28 +166,28 @@ func (m *Mount) Stop(ctx context.Context) error {
 
 func (m *Mount) unused() bool {
 	select {
-	case <-m.conn.done:
+	case <-m.conn.Done():
 		return true
 	default:
-		return m.conn.idle(idleTime)
+		return m.conn.Idle(idleTime)
 	}
 }
 
 // Quiesce waits for a moment at which another process can take over without any program noticing,
 // and holds back all requests from then on. It returns false, and serves on, if ctx is done first.
 func (m *Mount) Quiesce(ctx context.Context) bool {
-	if keys := m.busyKeys(); len(keys) > 0 {
-		m.fs.cfg.Logger.Info("postponing the restart until programs close files", "keys", keys)
+	if keys := m.fs.BusyKeys(); len(keys) > 0 {
+		m.log.Info("postponing the restart until programs close files", "keys", keys)
 	}
 	for {
 		// Committing first keeps the pause short, and avoids it during an outage.
 		if m.commitForRestart() {
-			m.conn.serve(nil)
+			m.conn.Pause()
 			if m.drain(ctx) && m.commitForRestart() {
-				m.saveDigests()
+				m.fs.SaveDigests()
 				return true
 			}
-			m.conn.serve(m.dispatcher)
+			m.conn.Serve(m.dispatcher)
 		}
 		if !syncutil.Sleep(ctx, idleTime/4) {
 			return false
@@ -207,18 +198,18 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 // save commits the logs, and reports whether a restart would now lose nothing.
 func (m *Mount) commitForRestart() bool {
 	// A call that waits for a lock may never drain, and each attempt holds back all others.
-	if len(m.busyKeys()) > 0 || m.conn.awaitsLock() {
+	if len(m.fs.BusyKeys()) > 0 || m.conn.AwaitsLock() {
 		return false
 	}
-	_ = m.commitLogs() // a writer learns of a failure from its next call
-	return len(m.dirtyKeys()) == 0
+	_ = m.fs.CommitLogs() // a writer learns of a failure from its next call
+	return len(m.fs.DirtyKeys()) == 0
 }
 
 // drain reports whether the requests that change something have ended soon enough.
 func (m *Mount) drain(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, idleTime/4)
 	defer cancel()
-	for m.conn.changing() {
+	for m.conn.Changing() {
 		if !syncutil.Sleep(ctx, time.Millisecond) {
 			return false
 		}
@@ -229,6 +220,6 @@ func (m *Mount) drain(ctx context.Context) bool {
 // Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see
 // the same as after a crash.
 func (m *Mount) Leave() {
-	m.conn.leave()
+	m.conn.Leave()
 	m.cancel()
 }

@@ -9,11 +9,14 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
 const (
-	device  = "/dev/fuse"
-	subtype = "kvd"
+	device = "/dev/fuse"
+	// fsType is the type of a kvd mount in the mount table.
+	fsType = "fuse." + fuseconn.Subtype
 )
 
 // A Point is a place that is ready for a mount.
@@ -101,7 +104,7 @@ func (p Point) mount(cfg Config) (int, error) {
 	if cfg.Snapshot {
 		source += "@" + cfg.Client.Revision()
 	}
-	options := fmt.Sprint("max_read=", maxRequest)
+	options := fmt.Sprint("max_read=", fuseconn.MaxRequest)
 	if cfg.ReadOnly {
 		options += ",ro"
 	}
@@ -134,7 +137,7 @@ func (p Point) mountDirectly(source, options string) (int, error) {
 	}
 	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=%d,group_id=%d,%s",
 		fd, unix.S_IFDIR, os.Geteuid(), os.Getegid(), options)
-	if err := unix.Mount(source, p.path, "fuse."+subtype, unix.MS_NOSUID|unix.MS_NODEV, data); err != nil {
+	if err := unix.Mount(source, p.path, fsType, unix.MS_NOSUID|unix.MS_NODEV, data); err != nil {
 		_ = unix.Close(fd)
 		return -1, err
 	}
@@ -152,7 +155,8 @@ func (p Point) mountWithHelper(source, options string) (int, error) {
 		return -1, err
 	}
 	defer func() { _ = ours.Close() }()
-	cmd := exec.Command(helper, "-o", fmt.Sprintf("fsname=%s,subtype=%s,%s", source, subtype, options), p.path)
+	options = fmt.Sprintf("fsname=%s,subtype=%s,%s", source, fuseconn.Subtype, options)
+	cmd := exec.Command(helper, "-o", options, p.path)
 	cmd.Env = []string{"_FUSE_COMMFD=3"}
 	cmd.ExtraFiles = []*os.File{theirs}
 	output, err := cmd.CombinedOutput()
@@ -223,7 +227,7 @@ func (p Point) entry() (e tableEntry, ok bool) {
 	for line := range strings.Lines(string(table)) {
 		if fields := strings.Split(line, " "); len(fields) > 4 && unescape(fields[4]) == p.path {
 			var rest string
-			_, rest, ok = strings.Cut(line, " - fuse."+subtype+" ")
+			_, rest, ok = strings.Cut(line, " - "+fsType+" ")
 			source, _, _ := strings.Cut(rest, " ")
 			e = tableEntry{device: fields[2], source: unescape(source)}
 		}
@@ -235,7 +239,7 @@ func (p Point) entry() (e tableEntry, ok bool) {
 // a mapped file. Only root may do that.
 func (p Point) raiseReadAhead() {
 	if entry, ok := p.entry(); ok {
-		_ = os.WriteFile("/sys/class/bdi/"+entry.device+"/read_ahead_kb", fmt.Append(nil, maxRequest>>10), 0)
+		_ = os.WriteFile("/sys/class/bdi/"+entry.device+"/read_ahead_kb", fmt.Append(nil, fuseconn.MaxRequest>>10), 0)
 	}
 }
 

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
 // A Session is a serving process's turn at a mount. It lasts until the process exits.
@@ -22,7 +24,7 @@ import (
 type Session struct {
 	control   *net.UnixConn
 	state     *state
-	conn      *conn
+	conn      *fuseconn.Conn
 	hasDevice bool
 	resumed   bool
 	unblock   sync.Once
@@ -46,16 +48,16 @@ func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 	s := &Session{
 		control:   control,
 		state:     state,
-		conn:      newConn(state, log),
+		conn:      fuseconn.New(state.requests(), log),
 		hasDevice: os.Getenv(servingEnv) == withDevice,
 		resumed:   state.point[0] != 0,
 	}
 	if s.hasDevice {
 		syscall.CloseOnExec(deviceFD)
-		s.conn.attach(deviceFD)
+		s.conn.Attach(deviceFD)
 	}
 	go s.watch(timeout)
-	go logWaits(context.Background(), s.conn)
+	go s.conn.LogWaits(context.Background())
 	return s, nil
 }
 
@@ -80,7 +82,7 @@ func StandIn(log *slog.Logger) error {
 // watch lets killed callers go. It also sends the heartbeats, which thus stop if the conn is stuck.
 func (s *Session) watch(timeout time.Duration) {
 	for range time.Tick(heartbeatInterval / 4) {
-		s.conn.endWaits(timeout)
+		s.conn.EndWaits(timeout)
 		s.send(message{}, nil)
 	}
 }
@@ -109,22 +111,14 @@ func (s *Session) Point(path string) (Point, error) {
 
 // Done returns a channel that is closed when the kernel has ended the mount, as it does after
 // umount.
-func (s *Session) Done() <-chan struct{} { return s.conn.done }
+func (s *Session) Done() <-chan struct{} { return s.conn.Done() }
 
 // Unblock helps a killed predecessor to exit, so that it gives up its files. A thread that was
 // invalidating the kernel's cache cannot die while a waiting call holds a lock on that part of it.
 //
 // Unblock fails the waiting calls with ESTALE, on which the kernel releases its locks and repeats
 // most of them once. It spares listings, because programs would overlook their errors.
-func (s *Session) Unblock() {
-	s.unblock.Do(func() {
-		for _, r := range s.conn.waiting() {
-			if r.header.Opcode != opReadDirPlus {
-				s.conn.failEarly(r.header.Unique, syscall.ESTALE)
-			}
-		}
-	})
-}
+func (s *Session) Unblock() { s.unblock.Do(s.conn.FailWaiting) }
 
 // attach mounts the file system, unless that has been done.
 func (s *Session) attach(point Point, cfg Config) error {
@@ -137,7 +131,7 @@ func (s *Session) attach(point Point, cfg Config) error {
 			return err
 		}
 		s.send(message{}, unix.UnixRights(fd))
-		s.conn.attach(fd)
+		s.conn.Attach(fd)
 	}
 	s.state.readOnly = cfg.ReadOnly
 	copy(s.state.revision[:], cfg.Client.Revision())

@@ -6,6 +6,9 @@ import (
 	"os"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/app/mount/filesystem"
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
 // The state file is shared memory that passes from one serving process to the next. It holds a
@@ -17,9 +20,7 @@ const (
 	stateFormat = 5
 
 	slotsOffset   = 64 << 10
-	slotSize      = maxRequest + 8<<10
-	maxSlots      = 2048
-	recordsOffset = slotsOffset + maxSlots*slotSize
+	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
 
 	// idBits is the size of the range of node and handle IDs that each serving process has to
 	// itself.
@@ -39,7 +40,7 @@ type stateHeader struct {
 	readOnly bool
 	point    [unix.PathMax]byte // empty until the file system is mounted
 
-	lockedHandles [maxLocks]uint64 // see holderTable
+	lockedHandles [filesystem.MaxLockedHandles]uint64 // see holderTable
 }
 
 // A state is a mapping of the state file, without the records.
@@ -57,7 +58,7 @@ func NewState() (*os.File, error) {
 	}
 	file := os.NewFile(uintptr(fd), "state")
 	// The file is sparse, so only the pages that are used take memory.
-	if err := file.Truncate(recordsOffset + minRecordBytes); err != nil {
+	if err := file.Truncate(recordsOffset + filesystem.MinRecordBytes); err != nil {
 		_ = file.Close()
 		return nil, fmt.Errorf("create the mount's state: %w", err)
 	}
@@ -66,11 +67,11 @@ func NewState() (*os.File, error) {
 
 // openState begins a new generation. No earlier process may still use the file.
 func openState(file *os.File) (*state, error) {
-	mem, err := mapShared(file, 0, recordsOffset)
+	mem, err := unix.Mmap(int(file.Fd()), 0, recordsOffset, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("map the mount's state: %w", err)
 	}
-	s := &state{stateHeader: view[stateHeader](mem), file: file, mem: mem}
+	s := &state{stateHeader: fuseconn.View[stateHeader](mem), file: file, mem: mem}
 	if s.format != 0 && s.format != stateFormat {
 		return nil, fmt.Errorf("take over the mount: its state has format %d, and this kvd needs %d; "+
 			"unmount it to upgrade",
@@ -84,13 +85,18 @@ func openState(file *os.File) (*state, error) {
 	return s, nil
 }
 
-func mapShared(file *os.File, offset int64, size int) ([]byte, error) {
-	mem, err := unix.Mmap(int(file.Fd()), offset, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
-	if err != nil {
-		return nil, fmt.Errorf("map the mount's state: %w", err)
-	}
-	return mem, nil
+// requests returns the part of the state file that holds the kernel's unanswered requests.
+func (s *state) requests() fuseconn.Memory {
+	return fuseconn.Memory{Slots: s.mem[slotsOffset:], SlotsUsed: &s.slots, Init: s.init[:]}
 }
 
-// baseID returns a number above all node and handle IDs of earlier processes.
-func (s *state) baseID() uint64 { return s.generation << idBits }
+// fileSystem returns the part of the state file that describes inodes and locks.
+func (s *state) fileSystem() filesystem.State {
+	return filesystem.State{
+		File:          s.file,
+		RecordsOffset: recordsOffset,
+		LockedHandles: s.lockedHandles[:],
+		BaseID:        s.generation << idBits,
+		RootNumber:    s.rootNumber,
+	}
+}

@@ -4,23 +4,33 @@ import (
 	"context"
 	"time"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
+// reportInterval is the time between two reports of a mount's usage to the cluster.
+const reportInterval = 2 * time.Second
+
 // reportUsage tells the cluster how long programs wait for the mount, until ctx is done.
-func reportUsage(ctx context.Context, c *conn, cluster *client.Client, job string) {
+func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, job string) {
 	last := time.Now()
 	for syncutil.Sleep(ctx, reportInterval) {
-		usage := c.usage(time.Since(last))
+		usage := c.TakeUsage(time.Since(last))
 		last = time.Now()
 		// A program that only writes, or looks at a directory now and then, is not a job to be fed.
-		if usage.Samples == 0 && usage.Wait <= usage.Elapsed/10 {
+		if usage.Files == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}
-		usage.Job = job
+		loader := client.LoaderUsage{
+			Job:     job,
+			Samples: usage.Files,
+			Wait:    usage.Wait,
+			Elapsed: usage.Elapsed,
+			Blocked: usage.Blocked,
+		}
 		report, cancel := context.WithTimeout(ctx, reportInterval)
-		_ = cluster.ReportLoaders(report, []client.LoaderUsage{usage}) // a lost report affects only statistics
+		_ = cluster.ReportLoaders(report, []client.LoaderUsage{loader}) // a lost report affects only statistics
 		cancel()
 	}
 }

@@ -1,4 +1,4 @@
-package mount
+package fuseconn
 
 import (
 	"errors"
@@ -51,8 +51,8 @@ type call struct {
 // The kernel copies each request straight into a slot of the state file, where it stays until it
 // has been answered. A new process thus finds the requests that its predecessor left, on any
 // kernel.
-type conn struct {
-	state      *state
+type Conn struct {
+	mem        Memory
 	log        *slog.Logger
 	maxReaders int
 	buffers    sync.Pool     // for replies
@@ -71,27 +71,28 @@ type conn struct {
 	meter   meter
 }
 
-func newConn(s *state, log *slog.Logger) *conn {
-	c := &conn{
-		state:      s,
+// New returns a Conn that keeps its requests in mem. Call Attach to start reading requests.
+func New(mem Memory, log *slog.Logger) *Conn {
+	c := &Conn{
+		mem:        mem,
 		log:        log,
 		maxReaders: min(max(runtime.GOMAXPROCS(0), 2), 16),
 		done:       make(chan struct{}),
 		active:     map[*call]struct{}{},
 	}
-	c.buffers.New = func() any { return new([slotSize]byte) }
+	c.buffers.New = func() any { return new([SlotSize]byte) }
 	c.closeDone = sync.OnceFunc(func() { close(c.done) })
 	c.changed.L = &c.mu
 	return c
 }
 
 // attach starts to accept requests from a mounted descriptor of /dev/fuse.
-func (c *conn) attach(device int) {
+func (c *Conn) Attach(device int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.device = device
-	for i := range c.state.slots {
-		r := &call{slot: c.state.slot(i)}
+	for i := range *c.mem.SlotsUsed {
+		r := &call{slot: c.mem.slot(i)}
 		if !r.slot.occupied() {
 			c.free = append(c.free, r)
 			continue
@@ -104,14 +105,26 @@ func (c *conn) attach(device int) {
 }
 
 // initRequest returns a copy of the kernel's INIT request, or zeros if it has not arrived.
-func (c *conn) initRequest() []byte {
+func (c *Conn) initRequest() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.Clone(c.state.init[:])
+	return slices.Clone(c.mem.Init)
 }
 
+// Done returns a channel that is closed when the kernel has ended the mount.
+func (c *Conn) Done() <-chan struct{} { return c.done }
+
+// Serve passes all requests to d from now on, including those that have been queued.
+func (c *Conn) Serve(d *Dispatcher) { c.setHandler(d) }
+
+// Pause queues new requests until the next call to Serve. Running requests continue.
+func (c *Conn) Pause() { c.setHandler(nil) }
+
+// Disconnect fails all queued and future requests with ENOTCONN.
+func (c *Conn) Disconnect() { c.setHandler(disconnected{}) }
+
 // serve passes requests to h from now on, or holds them back if h is nil.
-func (c *conn) serve(h handler) {
+func (c *Conn) setHandler(h handler) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.handler = h
@@ -120,7 +133,7 @@ func (c *conn) serve(h handler) {
 
 // loop reads requests and answers them. It has been counted as a reader. Answering on the goroutine
 // that has read saves a context switch.
-func (c *conn) loop() {
+func (c *Conn) loop() {
 	for {
 		r := c.read()
 		if r == nil {
@@ -135,7 +148,7 @@ func (c *conn) loop() {
 	}
 }
 
-func (c *conn) joinReaders() bool {
+func (c *Conn) joinReaders() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.readers > c.maxReaders {
@@ -146,7 +159,7 @@ func (c *conn) joinReaders() bool {
 }
 
 // read returns the next request, or nil if the mount has ended.
-func (c *conn) read() *call {
+func (c *Conn) read() *call {
 	r := c.takeFree()
 	for {
 		// This also makes the page resident. The kernel fails a request if it is killed while it
@@ -165,15 +178,15 @@ func (c *conn) read() *call {
 	}
 }
 
-func (c *conn) takeFree() *call {
+func (c *Conn) takeFree() *call {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for len(c.free) == 0 && c.state.slots == maxSlots {
+	for len(c.free) == 0 && *c.mem.SlotsUsed == MaxSlots {
 		c.changed.Wait()
 	}
 	if len(c.free) == 0 {
-		c.state.slots++
-		return &call{slot: c.state.slot(c.state.slots - 1)}
+		*c.mem.SlotsUsed++
+		return &call{slot: c.mem.slot(*c.mem.SlotsUsed - 1)}
 	}
 	r := c.free[len(c.free)-1]
 	c.free = c.free[:len(c.free)-1]
@@ -181,15 +194,15 @@ func (c *conn) takeFree() *call {
 }
 
 // begin records a request that was just read, and makes sure that the next one is read too.
-func (c *conn) begin(r *call) {
+func (c *Conn) begin(r *call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.addLocked(r)
 	switch r.header.Opcode {
 	case opInit:
-		copy(c.state.init[:], r.slot.buffer()[:r.header.Length])
+		copy(c.mem.Init, r.slot.buffer()[:r.header.Length])
 	case opInterrupt:
-		target := view[fuse.InterruptIn](r.slot.buffer()).Unique
+		target := View[fuse.InterruptIn](r.slot.buffer()).Unique
 		for other := range c.active {
 			other.interrupted = other.interrupted || other.header.Unique == target
 		}
@@ -201,18 +214,18 @@ func (c *conn) begin(r *call) {
 	}
 }
 
-func (c *conn) addLocked(r *call) {
+func (c *Conn) addLocked(r *call) {
 	*r = call{slot: r.slot, header: r.slot.header, arrived: time.Now()}
 	r.interruptErrno = interruptErrnoOf(r.slot.buffer())
 	c.active[r] = struct{}{}
 	if metered(r.header.Opcode) {
-		startsFile := r.header.Opcode == opRead && view[fuse.ReadIn](r.slot.buffer()).Offset == 0
-		c.meter.begin(thread(r.header.Pid), r.arrived, startsFile)
+		startsFile := r.header.Opcode == opRead && View[fuse.ReadIn](r.slot.buffer()).Offset == 0
+		c.meter.begin(Thread(r.header.Pid), r.arrived, startsFile)
 	}
 }
 
 // start waits until a request may run. It returns nil if nobody wants the answer any more.
-func (c *conn) start(r *call) handler {
+func (c *Conn) start(r *call) handler {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.handler == nil && !r.failedEarly {
@@ -225,7 +238,7 @@ func (c *conn) start(r *call) handler {
 	return c.handler
 }
 
-func (c *conn) answer(r *call) {
+func (c *Conn) answer(r *call) {
 	h := c.start(r)
 	if h == nil {
 		c.end(r)
@@ -241,7 +254,7 @@ func (c *conn) answer(r *call) {
 	// The kernel sends hundreds of FORGET requests at once, and each buffer takes a megabyte.
 	var buf []byte
 	if hasReply(r.header.Opcode) {
-		pooled := c.buffers.Get().(*[slotSize]byte)
+		pooled := c.buffers.Get().(*[SlotSize]byte)
 		defer c.buffers.Put(pooled)
 		buf = pooled[:]
 	}
@@ -256,7 +269,7 @@ func (c *conn) answer(r *call) {
 	c.end(r)
 }
 
-func (c *conn) end(r *call) {
+func (c *Conn) end(r *call) {
 	r.slot.header.Length = 0
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -270,18 +283,18 @@ func (c *conn) end(r *call) {
 	}
 }
 
-func (c *conn) endWaitLocked(r *call) {
+func (c *Conn) endWaitLocked(r *call) {
 	// Monitoring agents call statfs all the time.
 	if !hasCaller(r.header.Opcode) || r.header.Opcode == opStatFS {
 		return
 	}
 	c.lastUse = time.Now()
 	if metered(r.header.Opcode) {
-		c.meter.end(thread(r.header.Pid), c.lastUse)
+		c.meter.end(Thread(r.header.Pid), c.lastUse)
 	}
 }
 
-func (c *conn) write(message []byte) error {
+func (c *Conn) write(message []byte) error {
 	for {
 		if _, err := unix.Write(c.device, message); !errors.Is(err, unix.EINTR) {
 			return err
@@ -294,12 +307,12 @@ func errorReply(unique uint64, errno syscall.Errno) []byte {
 	return bytesOf(&fuse.OutHeader{Length: uint32(outHeaderSize), Status: -int32(errno), Unique: unique})
 }
 
-func (c *conn) fail(unique uint64, errno syscall.Errno) {
+func (c *Conn) fail(unique uint64, errno syscall.Errno) {
 	_ = c.write(errorReply(unique, errno)) // it may have been answered
 }
 
 // waiting returns copies of the calls that programs wait for.
-func (c *conn) waiting() (calls []call) {
+func (c *Conn) waiting() (calls []call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for r := range c.active {
@@ -310,20 +323,20 @@ func (c *conn) waiting() (calls []call) {
 	return calls
 }
 
-// endWaits ends the wait of callers that have received a fatal signal. Their requests run on, so no
+// EndWaits ends the wait of callers that have received a fatal signal. Their requests run on, so no
 // code that waits for the cluster or for a lock needs to know. It also fails the requests that have
 // been held back for longer than timeout.
 //
 // INTERRUPT requests cannot do this job. The kernel sends only one for a call, and does so for any
 // signal, but programs such as os.walk would take EINTR to mean that a file is missing.
-func (c *conn) endWaits(timeout time.Duration) {
+func (c *Conn) EndWaits(timeout time.Duration) {
 	for _, r := range c.waiting() {
 		age := time.Since(r.arrived)
 		if age < signalCheckAge {
 			continue
 		}
-		caller := thread(r.header.Pid)
-		hidden := caller.process() == unknownProcess
+		caller := Thread(r.header.Pid)
+		hidden := caller.Process() == UnknownProcess
 		switch {
 		case caller.dying(), hidden && r.interrupted && age >= hiddenCallerTimeout:
 			c.failEarly(r.header.Unique, r.interruptErrno)
@@ -333,8 +346,19 @@ func (c *conn) endWaits(timeout time.Duration) {
 	}
 }
 
+// FailWaiting fails the requests that programs are waiting for with ESTALE, on which the kernel
+// releases its locks and repeats most requests once. Directory listings keep waiting, because
+// programs would take a failed listing for an empty directory.
+func (c *Conn) FailWaiting() {
+	for _, r := range c.waiting() {
+		if r.header.Opcode != opReadDirPlus {
+			c.failEarly(r.header.Unique, syscall.ESTALE)
+		}
+	}
+}
+
 // abandon answers a request ahead of its handler.
-func (c *conn) failEarly(unique uint64, errno syscall.Errno) {
+func (c *Conn) failEarly(unique uint64, errno syscall.Errno) {
 	defer c.fail(unique, errno)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -348,7 +372,7 @@ func (c *conn) failEarly(unique uint64, errno syscall.Errno) {
 }
 
 // idle reports whether no program has used the mount for the given time.
-func (c *conn) idle(d time.Duration) bool {
+func (c *Conn) Idle(d time.Duration) bool {
 	if len(c.waiting()) > 0 {
 		return false
 	}
@@ -358,7 +382,7 @@ func (c *conn) idle(d time.Duration) bool {
 }
 
 // changing reports whether a request is running that must not be cut off.
-func (c *conn) changing() bool {
+func (c *Conn) Changing() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for r := range c.active {
@@ -369,22 +393,22 @@ func (c *conn) changing() bool {
 	return false
 }
 
-// awaitsLock reports whether a program is waiting for a file lock.
-func (c *conn) awaitsLock() bool {
+// AwaitsLock reports whether a program is waiting for a file lock.
+func (c *Conn) AwaitsLock() bool {
 	return slices.ContainsFunc(c.waiting(), func(r call) bool { return r.header.Opcode == opSetLockWait })
 }
 
 // leave leaves all requests that are not answered yet to the next process. Errors that this process
 // causes by shutting down then reach no program.
-func (c *conn) leave() {
-	c.serve(nil)
+func (c *Conn) Leave() {
+	c.Pause()
 	c.left.Store(true)
 }
 
-func (c *conn) notify(code int32, parts ...[]byte) fuse.Status {
+func (c *Conn) notify(code int32, parts ...[]byte) fuse.Status {
 	message := slices.Concat(make([]byte, outHeaderSize), slices.Concat(parts...))
 	// go-fuse defines the codes as negative numbers.
-	*view[fuse.OutHeader](message) = fuse.OutHeader{Length: uint32(len(message)), Status: -code}
+	*View[fuse.OutHeader](message) = fuse.OutHeader{Length: uint32(len(message)), Status: -code}
 	err := c.write(message)
 	if errors.Is(err, unix.EINVAL) {
 		return fuse.ENOSYS
@@ -393,20 +417,20 @@ func (c *conn) notify(code int32, parts ...[]byte) fuse.Status {
 }
 
 // EntryNotify makes the kernel look a name up again. It waits for the directory's lock.
-func (c *conn) EntryNotify(parent uint64, name string) fuse.Status {
+func (c *Conn) EntryNotify(parent uint64, name string) fuse.Status {
 	out := fuse.NotifyInvalEntryOut{Parent: parent, NameLen: uint32(len(name))}
 	return c.notify(fuse.NOTIFY_INVAL_ENTRY, bytesOf(&out), []byte(name+"\x00"))
 }
 
 // InodeNotify drops the attributes of an inode from the kernel's cache. Unless off is negative, it
 // also drops length bytes at off, or with a length of zero all that follow.
-func (c *conn) InodeNotify(id uint64, off, length int64) fuse.Status {
+func (c *Conn) InodeNotify(id uint64, off, length int64) fuse.Status {
 	return c.notify(fuse.NOTIFY_INVAL_INODE, bytesOf(&fuse.NotifyInvalInodeOut{Ino: id, Off: off, Length: length}))
 }
 
 // PruneNotify asks the kernel to forget those of the inodes that are not in use. It returns ENOSYS
 // before Linux 6.18.
-func (c *conn) PruneNotify(ids []uint64) fuse.Status {
+func (c *Conn) PruneNotify(ids []uint64) fuse.Status {
 	parts := [][]byte{bytesOf(&fuse.NotifyPruneOut{Count: uint32(len(ids))})}
 	for i := range ids {
 		parts = append(parts, bytesOf(&ids[i]))

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"errors"
@@ -14,7 +14,7 @@ import (
 // errLinkName refuses a file that would come back as a symbolic link with another name.
 var errSymlinkName = fmt.Errorf("keys that end in %s stand for symbolic links; choose another name", symlinkSuffix)
 
-func (fs *fileSystem) Symlink(
+func (fs *FS) Symlink(
 	_ <-chan struct{}, in *fuse.InHeader, target, name string, out *fuse.EntryOut,
 ) fuse.Status {
 	fs.renameMu.RLock()
@@ -38,7 +38,7 @@ func (fs *fileSystem) Symlink(
 
 // Readlink returns the current target, so that opening a file through a link is as up to date as opening
 // it by its name. Only at a revision does the kernel cache targets.
-func (fs *fileSystem) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
+func (fs *FS) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
 	target, err := fs.tree.readSymlink(fs.inodes.key(n))
 	if errors.Is(err, client.ErrNotFound) {

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"cmp"
@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -330,7 +331,7 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 }
 
 // postponeCommit leaves the commit to a later close by p, which may be that of another handle.
-func (f *file) postponeCommit(p process) error {
+func (f *file) postponeCommit(p fuseconn.Process) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.dirtyLocked() {
@@ -340,7 +341,7 @@ func (f *file) postponeCommit(p process) error {
 }
 
 // awaits reports whether the commit was left to p.
-func (f *file) isPendingCloser(p process) bool {
+func (f *file) isPendingCloser(p fuseconn.Process) bool {
 	_, ok := f.pendingClosers.Load(p)
 	return ok
 }

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"errors"
@@ -34,7 +34,7 @@ type dirHandle struct {
 	listedAt time.Time
 }
 
-func (fs *fileSystem) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+func (fs *FS) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	out.Fh = fs.dirs.add(&dirHandle{node: fs.inodes.get(in.NodeId)})
 	if fs.immutable {
 		out.OpenFlags = fuse.FOPEN_CACHE_DIR | fuse.FOPEN_KEEP_CACHE
@@ -42,13 +42,13 @@ func (fs *fileSystem) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.Open
 	return fuse.OK
 }
 
-func (fs *fileSystem) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
+func (fs *FS) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
 
 // FsyncDir has nothing to do, because changes to directories are durable when they return.
-func (fs *fileSystem) FsyncDir(<-chan struct{}, *fuse.FsyncIn) fuse.Status { return fuse.OK }
+func (fs *FS) FsyncDir(<-chan struct{}, *fuse.FsyncIn) fuse.Status { return fuse.OK }
 
 // restart begins a listing with the entries that the cluster does not know.
-func (fs *fileSystem) rewindDir(d *dirHandle) {
+func (fs *FS) rewindDir(d *dirHandle) {
 	d.cursor = &cursor{tree: fs.tree, dir: fs.inodes.key(d.node)}
 	d.local = map[string]bool{}
 	d.page = []entry{{".", attr{isDir: true}}, {"..", attr{isDir: true}}}
@@ -70,7 +70,7 @@ func nameHash(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positio
 
 // findPosition returns the position at which a listing continues. If the entry before it has been removed,
 // that is the start, which suits a program that removes what it lists and omits nothing for others.
-func (fs *fileSystem) findPosition(d *dirHandle, offset uint64) (uint64, error) {
+func (fs *FS) findPosition(d *dirHandle, offset uint64) (uint64, error) {
 	position := offset & positionMask
 	if position == 0 || (d.cursor != nil && position >= d.first) {
 		return position, nil
@@ -92,7 +92,7 @@ func (fs *fileSystem) findPosition(d *dirHandle, offset uint64) (uint64, error) 
 }
 
 // seek returns the entries of the page from a position on. It returns none at the end of the directory.
-func (fs *fileSystem) seek(d *dirHandle, position uint64) ([]entry, error) {
+func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 	if d.cursor == nil || position == 0 || position < d.first {
 		fs.rewindDir(d)
 	}
@@ -119,7 +119,7 @@ func (fs *fileSystem) seek(d *dirHandle, position uint64) ([]entry, error) {
 }
 
 // ReadDirPlus lists a directory along with the attributes of its entries, which saves a lookup for each.
-func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
 	d := fs.dirs.get(in.Fh)
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -156,7 +156,7 @@ func (fs *fileSystem) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.
 	return fs.status("list", d.node, err)
 }
 
-func (fs *fileSystem) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
+func (fs *FS) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	l, key := fs.locate(in.NodeId, name)
@@ -171,7 +171,7 @@ func (fs *fileSystem) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, ou
 	return fuse.OK
 }
 
-func (fs *fileSystem) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+func (fs *FS) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	l := dentry{fs.inodes.get(in.NodeId), name}
@@ -183,12 +183,12 @@ func (fs *fileSystem) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) f
 }
 
 // keyOf returns the key or prefix of something of the given kind at l.
-func (fs *fileSystem) keyOf(l dentry, kind attr) string {
+func (fs *FS) keyOf(l dentry, kind attr) string {
 	return string(kind.appendKey([]byte(fs.inodes.key(l.parent)), l.name))
 }
 
 // keyAt returns the key or prefix of the inode at l, or else that of something of the given kind.
-func (fs *fileSystem) keyAt(l dentry, kind attr) string {
+func (fs *FS) keyAt(l dentry, kind attr) string {
 	if n := fs.inodes.at(l); n != nil {
 		return fs.inodes.key(n)
 	}
@@ -196,7 +196,7 @@ func (fs *fileSystem) keyAt(l dentry, kind attr) string {
 }
 
 // checkEmpty returns ENOTEMPTY if there is a directory with entries at l.
-func (fs *fileSystem) checkEmpty(l dentry) error {
+func (fs *FS) checkEmpty(l dentry) error {
 	if n := fs.inodes.at(l); n != nil && len(fs.inodes.dirtyBelow(n)) > 0 {
 		return syscall.ENOTEMPTY
 	}
@@ -208,7 +208,7 @@ func (fs *fileSystem) checkEmpty(l dentry) error {
 	return err
 }
 
-func (fs *fileSystem) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+func (fs *FS) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	l := dentry{fs.inodes.get(in.NodeId), name}
@@ -219,7 +219,7 @@ func (fs *fileSystem) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) 
 }
 
 // acquireAt acquires the files that the kernel knows at the given positions.
-func (fs *fileSystem) acquireAt(links ...dentry) (files []*file) {
+func (fs *FS) acquireAt(links ...dentry) (files []*file) {
 	for _, l := range links {
 		if n := fs.inodes.at(l); n != nil {
 			files = append(files, fs.files.acquire(n))
@@ -229,7 +229,7 @@ func (fs *fileSystem) acquireAt(links ...dentry) (files []*file) {
 }
 
 // remove removes the file, the link or the empty directory at l.
-func (fs *fileSystem) remove(l dentry, kind attr) error {
+func (fs *FS) remove(l dentry, kind attr) error {
 	key := fs.keyAt(l, kind)
 	fs.preserveDir(l.parent, key)
 	found, err := fs.tree.remove(key)
@@ -243,7 +243,7 @@ func (fs *fileSystem) remove(l dentry, kind attr) error {
 	return nil
 }
 
-func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	if in.Flags&^unix.RENAME_NOREPLACE != 0 {
 		return fuse.EINVAL
 	}
@@ -267,7 +267,7 @@ func (fs *fileSystem) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newN
 }
 
 // renameFile first commits the file, because a draft belongs to one key.
-func (fs *fileSystem) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
+func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	f := fs.files.acquire(n)
@@ -280,7 +280,7 @@ func (fs *fileSystem) renameFile(n *inode, from, to dentry, opts []client.WriteO
 	return fs.move(n, from, to, func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) })
 }
 
-func (fs *fileSystem) renameDir(n *inode, from, to dentry) error {
+func (fs *FS) renameDir(n *inode, from, to dentry) error {
 	fs.renameMu.Lock()
 	defer fs.renameMu.Unlock()
 	if err := fs.checkEmpty(to); err != nil {
@@ -299,7 +299,7 @@ func (fs *fileSystem) renameDir(n *inode, from, to dentry) error {
 }
 
 // move calls rename with the keys or prefixes of n at its old and new positions, and records the result.
-func (fs *fileSystem) move(n *inode, from, to dentry, rename func(oldKey, newKey string) error) error {
+func (fs *FS) move(n *inode, from, to dentry, rename func(oldKey, newKey string) error) error {
 	oldKey := fs.inodes.key(n)
 	if from.parent != to.parent {
 		fs.preserveDir(from.parent, oldKey)

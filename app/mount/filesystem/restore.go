@@ -1,38 +1,53 @@
-package mount
+package filesystem
 
 import (
 	"cmp"
 	"errors"
 	"fmt"
+	"os"
 	"syscall"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"github.com/zeebo/xxh3"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 )
 
 // errRestarted is the fate of a file that was open for writing in an earlier serving process.
 var errRestarted = fmt.Errorf("%w: the mount restarted while the file was open; open it again", syscall.ESTALE)
 
-// inherit takes over the inodes that earlier serving processes have shown to the kernel.
-func (fs *fileSystem) restore(session *Session) error {
-	records, err := openRecords(session.state.file)
+// State is the part of the mount's state file that an [FS] passes on to the next serving process.
+type State struct {
+	// File holds the inode records from RecordsOffset to its end. That range must have at least
+	// MinRecordBytes, and the FS extends it as needed.
+	File          *os.File
+	RecordsOffset int64
+	// LockedHandles is shared memory of MaxLockedHandles elements that lists the handles with locks.
+	LockedHandles []uint64
+	// BaseID is greater than all node and handle IDs of earlier serving processes.
+	BaseID uint64
+	// RootNumber is the inode number of the root directory, from which all others are derived.
+	RootNumber uint64
+}
+
+// Restore loads the inodes that earlier serving processes have given to the kernel, and keeps state
+// up to date from then on. For a new mount, state holds no inodes.
+func (fs *FS) Restore(state State) error {
+	records, err := openRecords(state.File, state.RecordsOffset)
 	if err != nil {
 		return err
 	}
-	baseID := session.state.baseID()
-	fs.kernel = session.conn
-	fs.handles.last = baseID
-	fs.dirs.last = baseID
-	fs.baseID = baseID
-	fs.inodes.get(rootID).number = session.state.rootNumber
-	fs.locks.handles = newLockedHandleTable(session.state.lockedHandles[:])
+	fs.handles.last = state.BaseID
+	fs.dirs.last = state.BaseID
+	fs.baseID = state.BaseID
+	fs.inodes.get(rootID).number = state.RootNumber
+	fs.locks.handles = newLockedHandleTable(state.LockedHandles)
 	if fs.locks.handles.anyLost() {
 		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")
 	}
-	for _, n := range fs.inodes.restore(records, baseID) {
+	for _, n := range fs.inodes.restore(records, state.BaseID) {
 		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
 		fs.invalidate(n.dentry)
 	}
@@ -41,11 +56,11 @@ func (fs *fileSystem) restore(session *Session) error {
 
 // An heir is a fileSystem that also accepts the handles of earlier serving processes. Reading needs
 // only the inode. Writing fails, except that a log of which nothing was lost is opened again.
-type restoredHandles struct{ *fileSystem }
+type restoredHandles struct{ *FS }
 
 func (fs restoredHandles) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
 	fs.dirs.addMissing(in.Fh, func() *dirHandle { return &dirHandle{node: fs.inodes.get(in.NodeId)} })
-	return fs.fileSystem.ReadDirPlus(cancel, in, out)
+	return fs.FS.ReadDirPlus(cancel, in, out)
 }
 
 func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
@@ -56,11 +71,11 @@ func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data [
 	if fs.handles.get(in.Fh) == nil {
 		return 0, fs.failChange("write", n)
 	}
-	return fs.fileSystem.Write(cancel, in, data)
+	return fs.FS.Write(cancel, in, data)
 }
 
 func (fs restoredHandles) reopen(n *inode, in *fuse.WriteIn) {
-	h := newHandle(fs.files.acquire(n), in.Flags, thread(in.Pid))
+	h := newHandle(fs.files.acquire(n), in.Flags, fuseconn.Thread(in.Pid))
 	if h.log {
 		_ = h.file.resume() // append returns the error
 	}
@@ -73,7 +88,7 @@ func (fs restoredHandles) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn
 	if fs.handles.get(in.Fh) == nil {
 		return fs.failChange("allocate", fs.inodes.get(in.NodeId))
 	}
-	return fs.fileSystem.Fallocate(cancel, in)
+	return fs.FS.Fallocate(cancel, in)
 }
 
 func (fs restoredHandles) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
@@ -81,7 +96,7 @@ func (fs restoredHandles) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, ou
 	if id, ok := in.GetFh(); ok && resizes && fs.handles.get(id) == nil {
 		return fs.failChange("truncate", fs.inodes.get(in.NodeId))
 	}
-	return fs.fileSystem.SetAttr(cancel, in, out)
+	return fs.FS.SetAttr(cancel, in, out)
 }
 
 func (fs restoredHandles) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
@@ -89,21 +104,21 @@ func (fs restoredHandles) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.S
 		n := fs.inodes.get(in.NodeId)
 		return cmp.Or(fs.status("unlock", n, fs.unlockAtClose(n, in)), fs.checkCommitted("close", n))
 	}
-	return fs.fileSystem.Flush(cancel, in)
+	return fs.FS.Flush(cancel, in)
 }
 
 func (fs restoredHandles) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 	if n := fs.inodes.get(in.NodeId); fs.handles.get(in.Fh) == nil && fs.lostChanges(n) {
 		return fs.status("sync", n, errRestarted)
 	}
-	return fs.fileSystem.Fsync(cancel, in)
+	return fs.FS.Fsync(cancel, in)
 }
 
 func (fs restoredHandles) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	if fs.inodes.get(in.Newdir) == nil {
 		return fuse.Status(syscall.ESTALE)
 	}
-	return fs.fileSystem.Rename(cancel, in, oldName, newName)
+	return fs.FS.Rename(cancel, in, oldName, newName)
 }
 
 // isLost reports whether changes to a file were dropped.
@@ -173,8 +188,8 @@ func (t tree) checkVersion(r *client.Reader, n inode) error {
 // sum hashes the first size bytes of r.
 func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
 	hash := xxh3.New()
-	buf := make([]byte, min(size, maxRequest))
-	for off := int64(0); off < size; off += maxRequest {
+	buf := make([]byte, min(size, fuseconn.MaxRequest))
+	for off := int64(0); off < size; off += fuseconn.MaxRequest {
 		part := clip(buf, off, size)
 		if err := t.read(r, part, off); err != nil {
 			return 0, err
@@ -186,7 +201,7 @@ func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
 
 // resumeFollowing opens a file that programs may have opened through an earlier serving process. If it
 // is longer now but cannot be shown to extend what they have, they must not wait for more in vain.
-func (fs *fileSystem) resumeFollowing(node *inode) error {
+func (fs *FS) resumeFollowing(node *inode) error {
 	n := fs.inodes.copyOf(node)
 	if n.unlinked || n.isSymlink {
 		return nil

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"errors"
@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"syscall"
+
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
 var errKilled = errors.New("the writing process was killed")
@@ -23,9 +25,9 @@ type handle struct {
 	log       bool // see volume.isLog
 
 	mu       sync.Mutex
-	modified bool               // the file was changed through this handle
-	opener   process            // set if the handle is writable
-	users    map[thread]process // the threads that opened the handle or changed the file through it
+	modified bool                                 // the file was changed through this handle
+	opener   fuseconn.Process                     // set if the handle is writable
+	users    map[fuseconn.Thread]fuseconn.Process // the threads that opened the handle or changed the file through it
 	// abandoned is set if a writer was killed while another user lives on, and nothing was written since.
 	writerKilled bool
 }
@@ -35,47 +37,49 @@ func wantsWrite(flags uint32) bool {
 	return flags&syscall.O_ACCMODE != syscall.O_RDONLY || flags&(syscall.O_TRUNC|syscall.O_CREAT) != 0
 }
 
-func newHandle(f *file, flags uint32, opener thread) *handle {
+func newHandle(f *file, flags uint32, opener fuseconn.Thread) *handle {
 	h := &handle{file: f, writable: wantsWrite(flags), appending: flags&syscall.O_APPEND != 0}
 	h.log = f.isLog(flags)
 	if h.writable {
-		h.opener = opener.process()
-		h.users = map[thread]process{opener: h.opener}
+		h.opener = opener.Process()
+		h.users = map[fuseconn.Thread]fuseconn.Process{opener: h.opener}
 		f.addWriter(h.log)
 	}
 	return h
 }
 
 // noteChange records that a thread is changing the file.
-func (h *handle) noteChange(by thread) {
+func (h *handle) noteChange(by fuseconn.Thread) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.modified = true
 	h.writerKilled = false
 	if _, ok := h.users[by]; !ok {
-		h.users[by] = by.process()
+		h.users[by] = by.Process()
 	}
 }
 
 // usersLocked returns the processes that opened the handle or changed the file through it.
-func (h *handle) usersLocked() []process { return slices.Compact(slices.Sorted(maps.Values(h.users))) }
+func (h *handle) usersLocked() []fuseconn.Process {
+	return slices.Compact(slices.Sorted(maps.Values(h.users)))
+}
 
 // flush is called when a thread closes a descriptor.
-func (h *handle) flush(by thread) error {
+func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
 	// A killed closer does not wait for the lock, and is then gone from /proc.
-	closer := by.process()
-	killed := by.killed()
+	closer := by.Process()
+	killed := by.Killed()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	// The closer is not responsible for a descriptor that it only inherited.
-	responsible := h.modified && (closer == unknownProcess || slices.Contains(h.usersLocked(), closer))
+	responsible := h.modified && (closer == fuseconn.UnknownProcess || slices.Contains(h.usersLocked(), closer))
 	switch {
 	case !responsible && !h.file.isPendingCloser(closer):
 		return nil
-	case closer == unknownProcess || !killed:
+	case closer == fuseconn.UnknownProcess || !killed:
 		return h.closedLocked(closer)
 	case responsible:
 		return h.killedLocked(closer)
@@ -84,8 +88,8 @@ func (h *handle) flush(by thread) error {
 }
 
 // closedLocked finishes the file if a process has closed its last descriptor for writing.
-func (h *handle) closedLocked(closer process) error {
-	last := closer == unknownProcess || !h.isOpenIn(closer)
+func (h *handle) closedLocked(closer fuseconn.Process) error {
+	last := closer == fuseconn.UnknownProcess || !h.isOpenIn(closer)
 	switch {
 	case last && h.writerKilled:
 		return h.file.discard(errKilled)
@@ -98,7 +102,7 @@ func (h *handle) closedLocked(closer process) error {
 }
 
 // killedLocked discards the changes of a killed process, unless another user may complete them.
-func (h *handle) killedLocked(killed process) error {
+func (h *handle) killedLocked(killed fuseconn.Process) error {
 	switch {
 	case h.appending:
 		// Appending leaves the old contents intact, and a log is most useful after a crash.
@@ -111,9 +115,9 @@ func (h *handle) killedLocked(killed process) error {
 }
 
 // isOpenIn reports whether p is known to have a descriptor for writing to the file.
-func (h *handle) isOpenIn(p process) bool {
+func (h *handle) isOpenIn(p fuseconn.Process) bool {
 	n := h.file.inodes.copyOf(h.file.node)
-	return p.hasWritable(n.name, n.number)
+	return p.HasWritable(n.name, n.number)
 }
 
 // release is called after the last descriptor is closed and the last mapping is removed.

@@ -1,12 +1,10 @@
-package mount
+package fuseconn
 
 import (
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/kvd-io/kvd/client"
 )
 
 func TestMeter(t *testing.T) {
@@ -19,8 +17,8 @@ func TestMeter(t *testing.T) {
 	m.begin(2, at(6), true)
 	m.begin(3, at(8), true)
 	m.end(2, at(9))
-	want := client.LoaderUsage{Samples: 3, Wait: 8 * time.Second, Elapsed: 20 * time.Second}
+	want := Usage{Files: 3, Wait: 8 * time.Second, Elapsed: 20 * time.Second}
 	require.Equal(t, want, m.take(at(10), 10*time.Second))
-	want = client.LoaderUsage{Wait: 10 * time.Second, Elapsed: 10 * time.Second}
+	want = Usage{Wait: 10 * time.Second, Elapsed: 10 * time.Second}
 	require.Equal(t, want, m.take(at(20), 10*time.Second), "one thread is still waiting")
 }

@@ -1,16 +1,20 @@
-package mount
+package filesystem
 
 import (
+	"fmt"
 	"iter"
 	"os"
 	"sync/atomic"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
 const (
-	minRecordBytes = 1 << 20
+	// MinRecordBytes is the initial size in bytes of the space for inode records.
+	MinRecordBytes = 1 << 20
 	// cellUnit divides the size of every cell.
 	cellUnit = 32
 )
@@ -62,22 +66,24 @@ type cellRef int
 // A recordStore keeps records in the state file. It replaces a record by writing another, so that a
 // kill leaves the old one, the new one or both. It is not safe for concurrent use.
 type recordStore struct {
-	file *os.File
-	mem  []byte
-	end  int               // the offset after the last cell
-	free map[int][]cellRef // by size
+	file   *os.File
+	offset int64 // the position of mem in file
+	mem    []byte
+	end    int               // the offset after the last cell
+	free   map[int][]cellRef // by size
 }
 
-func openRecords(file *os.File) (*recordStore, error) {
+func openRecords(file *os.File, offset int64) (*recordStore, error) {
 	info, err := file.Stat()
 	if err != nil {
 		return nil, err
 	}
-	mem, err := mapShared(file, recordsOffset, int(info.Size()-recordsOffset))
+	size := int(info.Size() - offset)
+	mem, err := unix.Mmap(int(file.Fd()), offset, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("map the mount's state: %w", err)
 	}
-	s := &recordStore{file: file, mem: mem, free: map[int][]cellRef{}}
+	s := &recordStore{file: file, offset: offset, mem: mem, free: map[int][]cellRef{}}
 	for s.end+cellHeaderSize <= len(mem) {
 		ref := cellRef(s.end + 1)
 		c := s.cell(ref)
@@ -92,7 +98,7 @@ func openRecords(file *os.File) (*recordStore, error) {
 	return s, nil
 }
 
-func (s *recordStore) cell(ref cellRef) *cell { return view[cell](s.mem[ref-1:]) }
+func (s *recordStore) cell(ref cellRef) *cell { return fuseconn.View[cell](s.mem[ref-1:]) }
 
 func (s *recordStore) name(ref cellRef) []byte {
 	return s.mem[int(ref)-1+cellHeaderSize:][:s.cell(ref).nameLen]
@@ -143,7 +149,7 @@ func (s *recordStore) allocate(size int) cellRef {
 
 func (s *recordStore) grow() error {
 	size := 2 * len(s.mem)
-	if err := s.file.Truncate(recordsOffset + int64(size)); err != nil {
+	if err := s.file.Truncate(s.offset + int64(size)); err != nil {
 		return err
 	}
 	mem, err := unix.Mremap(s.mem, size, unix.MREMAP_MAYMOVE)

@@ -1,4 +1,4 @@
-package mount
+package fuseconn
 
 import (
 	"syscall"
@@ -59,23 +59,23 @@ func onlyReads(opcode uint32) bool {
 
 // changesFiles reports whether a request would change what the namespace holds.
 func changesFiles(request []byte) bool {
-	switch view[fuse.InHeader](request).Opcode {
+	switch View[fuse.InHeader](request).Opcode {
 	case opSetAttr, opSymlink, opMkdir, opUnlink, opRmdir, opRename, opRename2, opWrite, opCreate, opFallocate:
 		return true
 	case opOpen:
-		return view[fuse.OpenIn](request).Flags&syscall.O_TRUNC != 0
+		return View[fuse.OpenIn](request).Flags&syscall.O_TRUNC != 0
 	}
 	return false
 }
 
 // repeatable reports whether a request that a killed process had started can be started again.
 func repeatable(request []byte) bool {
-	opcode := view[fuse.InHeader](request).Opcode
+	opcode := View[fuse.InHeader](request).Opcode
 	switch opcode {
 	case opInit, opOpen, opFlush, opFsync, opRelease, opReleaseDir, opSetLock, opSetLockWait:
 		return true
 	case opWrite:
-		return view[fuse.WriteIn](request).Flags&syscall.O_APPEND == 0 // a log may have the bytes already
+		return View[fuse.WriteIn](request).Flags&syscall.O_APPEND == 0 // a log may have the bytes already
 	}
 	return onlyReads(opcode)
 }
@@ -83,7 +83,7 @@ func repeatable(request []byte) bool {
 // interruptionOf returns the error with which a signal ends the wait for a request that runs on.
 // After EINTR, programs repeat a call, and take a close to have succeeded.
 func interruptErrnoOf(request []byte) syscall.Errno {
-	if repeatable(request) && view[fuse.InHeader](request).Opcode != opFlush {
+	if repeatable(request) && View[fuse.InHeader](request).Opcode != opFlush {
 		return syscall.EINTR
 	}
 	return syscall.EIO

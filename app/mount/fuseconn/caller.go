@@ -1,4 +1,4 @@
-package mount
+package fuseconn
 
 import (
 	"fmt"
@@ -15,12 +15,12 @@ const inspectTimeout = time.Second
 
 // A thread is the ID of the sender of a request. It is zero if the sender is the kernel or is outside
 // the mount's PID namespace.
-type thread uint32
+type Thread uint32
 
 // A process is the ID of a thread group.
-type process uint32
+type Process uint32
 
-const unknownProcess process = 0
+const UnknownProcess Process = 0
 
 // procField returns the value of a "name: value" line of a file in /proc, or "" if there is none.
 func procField(path, name string) string {
@@ -33,15 +33,15 @@ func procField(path, name string) string {
 	return ""
 }
 
-func (t thread) status(name string) string { return procField(fmt.Sprintf("/proc/%d/status", t), name) }
+func (t Thread) status(name string) string { return procField(fmt.Sprintf("/proc/%d/status", t), name) }
 
-func (t thread) process() process {
-	id, _ := strconv.ParseUint(t.status("Tgid"), 10, 32) // zero is unknownProcess
-	return process(id)
+func (t Thread) Process() Process {
+	id, _ := strconv.ParseUint(t.status("Tgid"), 10, 32) // zero is UnknownProcess
+	return Process(id)
 }
 
 // killed reports whether the thread is exiting because of a signal.
-func (t thread) killed() bool {
+func (t Thread) Killed() bool {
 	// An exiting thread gives up its memory before it closes its files. Checking that first avoids
 	// reading stat, which blocks during exec.
 	if t.status("VmSize") != "" {
@@ -59,9 +59,9 @@ func (t thread) killed() bool {
 }
 
 // dying reports whether a signal has ended the thread, or will as soon as its system call returns.
-func (t thread) dying() bool {
+func (t Thread) dying() bool {
 	if t.status("VmSize") == "" {
-		return t.killed()
+		return t.Killed()
 	}
 	mask := func(name string) uint64 {
 		bits, _ := strconv.ParseUint(t.status(name), 16, 64)
@@ -75,9 +75,9 @@ func (t thread) dying() bool {
 const harmlessSignals = (1<<syscall.SIGCHLD | 1<<syscall.SIGCONT | 1<<syscall.SIGURG | 1<<syscall.SIGWINCH |
 	1<<syscall.SIGSTOP | 1<<syscall.SIGTSTP | 1<<syscall.SIGTTIN | 1<<syscall.SIGTTOU) >> 1
 
-// hasWritable reports whether the process is known to have a descriptor for writing to the file with
+// HasWritable reports whether the process is known to have a descriptor for writing to the file with
 // the given name and inode number.
-func (p process) hasWritable(name string, number uint64) bool {
+func (p Process) HasWritable(name string, number uint64) bool {
 	found := make(chan bool, 1)
 	go func() { found <- p.findWritable(name, number) }()
 	select {
@@ -88,7 +88,7 @@ func (p process) hasWritable(name string, number uint64) bool {
 	}
 }
 
-func (p process) findWritable(name string, number uint64) bool {
+func (p Process) findWritable(name string, number uint64) bool {
 	dir := fmt.Sprintf("/proc/%d/", p)
 	descriptors, _ := os.ReadDir(dir + "fd")
 	for _, fd := range descriptors {

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"errors"
@@ -11,13 +11,12 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/app/writethrough"
 	"github.com/kvd-io/kvd/client"
 )
 
 const (
-	// maxRequest is the size of the largest read or write that the kernel sends.
-	maxRequest = 1 << 20
 	// preferredIO is st_blksize, by which libraries size their buffers. It lets them read a typical
 	// sample with one call.
 	preferredIO = 256 << 10
@@ -28,7 +27,7 @@ const (
 )
 
 // fileSystem answers the kernel's requests. It is safe for concurrent use.
-type fileSystem struct {
+type FS struct {
 	fuse.RawFileSystem // answers ENOSYS
 	*fileEnv
 
@@ -37,7 +36,7 @@ type fileSystem struct {
 	followsAppends bool          // open files grow with what other hosts append
 	absentTTL      time.Duration // how long the kernel may remember that a name does not exist
 	baseID         uint64        // inodes with lower IDs come from earlier serving processes
-	kernel         *conn
+	kernel         Kernel
 	logLimiter     *rate.Limiter
 	owner          atomic.Pointer[fuse.Owner] // of all files
 
@@ -55,10 +54,12 @@ type fileSystem struct {
 	renameMu sync.RWMutex
 }
 
-func newFileSystem(cfg Config) *fileSystem {
-	fs := &fileSystem{
+// New returns a file system for cfg. Call Restore before serving any request.
+func New(cfg Config, kernel Kernel) *FS {
+	fs := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(),
 		cfg:           cfg,
+		kernel:        kernel,
 		immutable:     cfg.Client.Revision() != "",
 		logLimiter:    rate.NewLimiter(1, 100),
 	}
@@ -92,9 +93,26 @@ func newFileSystem(cfg Config) *fileSystem {
 	return fs
 }
 
+// Admit implements [fuseconn.FileSystem]. It rejects requests for unknown inodes, and changes while
+// the mount is read-only or while programs rely on locks that were lost in a restart.
+func (fs *FS) Admit(in *fuse.InHeader, changesFiles bool) fuse.Status {
+	switch {
+	case in.NodeId != 0 && fs.inodes.get(in.NodeId) == nil:
+		return fuse.Status(syscall.ESTALE)
+	case changesFiles && fs.cfg.ReadOnly:
+		// The kernel does not know that a mount is read-only if another program, such as the CSI
+		// driver, has mounted it.
+		return fuse.EROFS
+	case changesFiles && fs.locks.handles.anyLost():
+		return fs.status("change a file", fs.inodes.get(in.NodeId), errLockLostInRestart)
+	}
+	fs.setOwner(&in.Owner)
+	return fuse.OK
+}
+
 // status converts the result of an operation on n. Since a program sees only a number, it logs the
 // cause of any error that a local file system would not have had.
-func (fs *fileSystem) status(op string, n *inode, err error) fuse.Status {
+func (fs *FS) status(op string, n *inode, err error) fuse.Status {
 	if err == nil {
 		return fuse.OK
 	}
@@ -108,18 +126,18 @@ func (fs *fileSystem) status(op string, n *inode, err error) fuse.Status {
 }
 
 // locate returns the position and the key of a name in a directory.
-func (fs *fileSystem) locate(dirID uint64, name string) (dentry, string) {
+func (fs *FS) locate(dirID uint64, name string) (dentry, string) {
 	l := dentry{fs.inodes.get(dirID), name}
 	return l, fs.inodes.key(l.parent) + name
 }
 
-func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
 	l, key := fs.locate(in.NodeId, name)
 	if len(name) > maxName || len(key) > client.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)
 	}
 	started := fs.inodes.currentSeq()
-	found, err := fs.find(thread(in.Pid), key)
+	found, err := fs.find(fuseconn.Thread(in.Pid), key)
 	if err != nil {
 		return fs.status("look up a name", l.parent, err)
 	}
@@ -141,14 +159,14 @@ func (fs *fileSystem) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, 
 
 // prepareForOutage fetches the attributes of a directory that a job may write to. The listings stay in
 // the client's cache, so that a later stat, as made by os.makedirs, need not wait for the origin.
-func (fs *fileSystem) prefetchDirAttr(n *inode) {
+func (fs *FS) prefetchDirAttr(n *inode) {
 	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
 		_ = fs.refreshAttr(n) // a stat tries again
 	}
 }
 
 // find returns what the cluster has under a name, or nil.
-func (fs *fileSystem) find(caller thread, key string) (*attr, error) {
+func (fs *FS) find(caller fuseconn.Thread, key string) (*attr, error) {
 	if fs.retries.takeAbsent(caller, key) {
 		// A lock file may be created and removed all the time.
 		if r, err := fs.tree.open(key); err == nil {
@@ -165,9 +183,9 @@ func (fs *fileSystem) find(caller thread, key string) (*attr, error) {
 	return &found, err
 }
 
-func (fs *fileSystem) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
+func (fs *FS) Forget(id, lookups uint64) { fs.inodes.forget(id, lookups) }
 
-func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
+func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 	fs.inodes.markCached(n)
 	out.NodeId = n.id
 	out.SetEntryTimeout(fs.cfg.TTL)
@@ -177,7 +195,7 @@ func (fs *fileSystem) fillEntry(out *fuse.EntryOut, n *inode) {
 
 // attrTTL returns how much longer the attributes of an inode are valid. A directory's start out expired,
 // so that only a program that asks for them pays for finding its time.
-func (fs *fileSystem) attrTTL(node *inode) time.Duration {
+func (fs *FS) attrTTL(node *inode) time.Duration {
 	n := fs.inodes.copyOf(node)
 	switch {
 	case n.unlinked, !n.isDir && !fs.followsAppends:
@@ -189,7 +207,7 @@ func (fs *fileSystem) attrTTL(node *inode) time.Duration {
 }
 
 // refreshAttr renews the attributes of an inode if they have expired.
-func (fs *fileSystem) refreshAttr(n *inode) error {
+func (fs *FS) refreshAttr(n *inode) error {
 	if fs.followsAppends && !fs.inodes.copyOf(n).isDir {
 		return fs.follow(n, time.Now().Add(-fs.cfg.TTL/2))
 	}
@@ -204,7 +222,7 @@ func (fs *fileSystem) refreshAttr(n *inode) error {
 	return err
 }
 
-func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
+func (fs *FS) fillAttr(out *fuse.Attr, node *inode) {
 	n := fs.inodes.copyOf(node)
 	*out = fuse.Attr{
 		Ino:     n.number,
@@ -224,7 +242,7 @@ func (fs *fileSystem) fillAttr(out *fuse.Attr, node *inode) {
 
 // adopt makes a caller the owner of all files, if the mount has no fixed one. The kernel lets only the
 // owner set an access control list, as cp -p does. Root needs no ownership, and its agents poll the mount.
-func (fs *fileSystem) setOwner(caller *fuse.Owner) {
+func (fs *FS) setOwner(caller *fuse.Owner) {
 	if fs.cfg.AnyOwner && !fs.cfg.ReadOnly && caller.Uid != 0 && *caller != *fs.owner.Load() {
 		fs.owner.Store(new(*caller))
 	}
@@ -240,7 +258,7 @@ func modeOf(a attr) uint32 {
 	return syscall.S_IFREG | 0o644
 }
 
-func (fs *fileSystem) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+func (fs *FS) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
 	n := fs.inodes.get(in.NodeId)
 	err := fs.refreshAttr(n)
 	out.SetTimeout(fs.attrTTL(n))
@@ -249,7 +267,7 @@ func (fs *fileSystem) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.A
 }
 
 // SetAttr changes the size and the modification time. It accepts and ignores other attributes.
-func (fs *fileSystem) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+func (fs *FS) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	n := fs.inodes.get(in.NodeId)
 	var err error
 	if size, ok := in.GetSize(); ok {
@@ -262,26 +280,26 @@ func (fs *fileSystem) SetAttr(_ <-chan struct{}, in *fuse.SetAttrIn, out *fuse.A
 	return fs.status("set attributes", n, err)
 }
 
-func (fs *fileSystem) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
+func (fs *FS) truncate(n *inode, in *fuse.SetAttrIn, size int64) error {
 	if size > maxFileSize {
 		return syscall.EFBIG
 	}
 	if id, ok := in.GetFh(); ok {
 		h := fs.handles.get(id)
-		h.noteChange(thread(in.Pid))
+		h.noteChange(fuseconn.Thread(in.Pid))
 		return h.file.resize(func(int64) int64 { return size })
 	}
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
-	if err := fs.revalidate(fs.tree.revalidating(), f, thread(in.Pid)); err != nil {
+	if err := fs.revalidate(fs.tree.revalidating(), f, fuseconn.Thread(in.Pid)); err != nil {
 		return err
 	}
 	return f.truncate(size)
 }
 
-func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
+func (fs *FS) setModTime(n *inode, unixMS int64) error {
 	if fs.inodes.copyOf(n).isDir {
 		fs.inodes.setModTime(n, unixMS)
 		return nil
@@ -295,7 +313,7 @@ func (fs *fileSystem) setModTime(n *inode, unixMS int64) error {
 
 // StatFs reports a large and empty volume. A namespace has no fixed capacity, and some programs refuse
 // to write unless they see free space.
-func (fs *fileSystem) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
+func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
 	const blockSize, blocks, files = 4096, 1 << 38, 1 << 40
 	*out = fuse.StatfsOut{
 		Bsize:   blockSize,
@@ -311,7 +329,7 @@ func (fs *fileSystem) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.Stat
 }
 
 // Ioctl reveals the address of the mount's private node.
-func (fs *fileSystem) Ioctl(
+func (fs *FS) Ioctl(
 	_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte,
 ) fuse.Status {
 	if in.Cmd != control.Ioctl || fs.cfg.Control == nil {
@@ -324,10 +342,10 @@ func (fs *fileSystem) Ioctl(
 
 // Linux uses EPERM for a kind of file that a file system does not support.
 
-func (fs *fileSystem) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryOut) fuse.Status {
+func (fs *FS) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryOut) fuse.Status {
 	return fuse.EPERM
 }
 
-func (fs *fileSystem) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut) fuse.Status {
+func (fs *FS) Link(<-chan struct{}, *fuse.LinkIn, string, *fuse.EntryOut) fuse.Status {
 	return fuse.EPERM
 }

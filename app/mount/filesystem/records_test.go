@@ -1,8 +1,10 @@
-package mount
+package filesystem
 
 import (
 	"maps"
 	"math/rand/v2"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -16,16 +18,18 @@ func describe(t *inodeTable, n *inode) []any {
 }
 
 func TestInodesSurviveRestarts(t *testing.T) {
-	file, err := NewState()
+	file, err := os.Create(filepath.Join(t.TempDir(), "state"))
 	require.NoError(t, err)
 	defer func() { _ = file.Close() }()
+	const offset = 64 << 10
+	require.NoError(t, file.Truncate(offset+MinRecordBytes))
+	var baseID uint64
 	restart := func() (*inodeTable, []*inode) {
-		state, err := openState(file)
-		require.NoError(t, err)
-		records, err := openRecords(file)
+		baseID += 1 << 40
+		records, err := openRecords(file, offset)
 		require.NoError(t, err)
 		table := newInodeTable("prefix/")
-		return table, table.restore(records, state.baseID())
+		return table, table.restore(records, baseID)
 	}
 	rng := rand.New(rand.NewPCG(1, 2))
 	table, _ := restart()
@@ -72,5 +76,5 @@ func TestInodesSurviveRestarts(t *testing.T) {
 		}
 		table = next
 	}
-	require.Greater(t, len(table.records.mem), minRecordBytes, "the store has never grown")
+	require.Greater(t, len(table.records.mem), MinRecordBytes, "the store has never grown")
 }

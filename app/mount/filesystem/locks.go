@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"context"
@@ -14,11 +14,11 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// maxLocks is the number of open files that can have locks at a time.
-const maxLocks = 7 << 10
+// MaxLockedHandles is the number of open files that can have locks at a time.
+const MaxLockedHandles = 7 << 10
 
 var (
-	errTooManyLocks      = fmt.Errorf("%w: %d open files have locks; mount datasets read-only", syscall.ENOLCK, maxLocks)
+	errTooManyLocks      = fmt.Errorf("%w: %d open files have locks; mount datasets read-only", syscall.ENOLCK, MaxLockedHandles)
 	errLockLostInRestart = errors.New("lock lost: the mount restarted while a program held it; end that program")
 )
 

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"errors"
@@ -93,7 +93,7 @@ func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) 
 
 // catchUp lets the file that is open at l grow into what a request has found there, if it can. Its inode
 // then keeps the name, so that programs such as tail do not take the file for a new one.
-func (fs *fileSystem) followAt(l dentry, found *attr) {
+func (fs *FS) followAt(l dentry, found *attr) {
 	node := fs.inodes.at(l)
 	if node == nil || found == nil || !fs.followsAppends {
 		return
@@ -104,7 +104,7 @@ func (fs *fileSystem) followAt(l dentry, found *attr) {
 }
 
 // follow calls file.follow if the inode is open.
-func (fs *fileSystem) follow(n *inode, since time.Time) error {
+func (fs *FS) follow(n *inode, since time.Time) error {
 	f := fs.files.acquireIfOpen(n)
 	switch {
 	case f != nil:

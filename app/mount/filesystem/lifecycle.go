@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -22,34 +23,53 @@ const digestTimeout = 5 * time.Second
 // readers.
 const maxDigested = 64 << 20
 
-// check reports the problems that would otherwise appear only as an error number in some program.
-func (fs *fileSystem) check(point Point) error {
+// CheckRead lists the root directory once, and waits no longer than timeout. A new mount calls it to
+// report a problem that programs would otherwise see only as an error number.
+func (fs *FS) CheckRead(timeout time.Duration) error {
 	bounded := fs.tree
-	bounded.timeout = min(bounded.timeout, checkTimeout)
+	bounded.timeout = min(bounded.timeout, timeout)
 	if _, err := bounded.list(fs.cfg.Prefix, "", 1); err != nil {
-		return fmt.Errorf("read %s: %w", fs.cfg.Source, err)
-	}
-	if fs.cfg.ReadOnly {
-		return nil
+		return err
 	}
 	fs.prefetchDirAttr(fs.inodes.get(rootID))
-	if point.Covers(fs.cfg.SpoolDir) {
-		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
-			fs.cfg.SpoolDir)
-	}
+	return nil
+}
+
+// CheckSpool returns an error unless files can be created in the spool directory.
+func (fs *FS) CheckSpool() error {
 	f, err := fs.spool.createFile()
 	if err != nil {
-		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
+		return err
 	}
 	return f.Close()
 }
 
+// NewDispatcher returns the dispatcher through which conn passes its requests to fs.
+func (fs *FS) NewDispatcher(conn *fuseconn.Conn) *fuseconn.Dispatcher {
+	return conn.NewDispatcher(restoredHandles{fs}, fuseconn.Options{
+		CacheSymlinks: fs.immutable,
+		ForwardLocks:  keepsLocks(fs.cfg),
+		Logger:        fs.cfg.Logger,
+	})
+}
+
+// Start starts the file system's background work, which runs until ctx is done.
+func (fs *FS) Start(ctx context.Context) {
+	go fs.limitInodes(ctx)
+	if fs.immutable {
+		go fs.keepRevision(ctx)
+	}
+}
+
+// Idle reports whether all changes are committed and the latest one is at least d old.
+func (fs *FS) Idle(d time.Duration) bool { return fs.inodes.isIdle(d) }
+
 // commitLogs commits the files that are open for appending. It does not wait through an outage.
-func (m *Mount) commitLogs() error {
+func (fs *FS) CommitLogs() error {
 	result := make(chan error, 1)
 	go func() {
 		var errs []error
-		for _, h := range m.fs.handles.all() {
+		for _, h := range fs.handles.all() {
 			if h.appending {
 				errs = append(errs, h.file.commit())
 			}
@@ -66,23 +86,23 @@ func (m *Mount) commitLogs() error {
 
 // saveDigests hashes the open files that other hosts may append to during a restart: the logs that
 // are written here, and then the small files. One that is left out gets ESTALE if it does grow.
-func (m *Mount) saveDigests() {
-	if !m.fs.followsAppends {
+func (fs *FS) SaveDigests() {
+	if !fs.followsAppends {
 		return
 	}
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		for _, h := range m.fs.handles.all() {
+		for _, h := range fs.handles.all() {
 			if h.log {
 				h.file.saveDigest()
 			}
 		}
-		for _, f := range m.fs.files.acquireBelow(m.fs.inodes.get(rootID)) {
-			if m.fs.inodes.copyOf(f.node).size <= maxDigested {
+		for _, f := range fs.files.acquireBelow(fs.inodes.get(rootID)) {
+			if fs.inodes.copyOf(f.node).size <= maxDigested {
 				f.saveDigest()
 			}
-			m.fs.files.release(f)
+			fs.files.release(f)
 		}
 	}()
 	select {
@@ -92,13 +112,13 @@ func (m *Mount) saveDigests() {
 }
 
 // beingWritten returns the keys of the files whose writers or locks would fail after a restart.
-func (m *Mount) busyKeys() (keys []string) {
-	for _, h := range m.fs.handles.all() {
-		if h.writable && (!h.log || m.fs.inodes.copyOf(h.file.node).unlinked) {
-			keys = append(keys, m.fs.inodes.key(h.file.node))
+func (fs *FS) BusyKeys() (keys []string) {
+	for _, h := range fs.handles.all() {
+		if h.writable && (!h.log || fs.inodes.copyOf(h.file.node).unlinked) {
+			keys = append(keys, fs.inodes.key(h.file.node))
 		}
 	}
-	for _, l := range m.fs.locks.all() {
+	for _, l := range fs.locks.all() {
 		keys = append(keys, l.key)
 	}
 	slices.Sort(keys)
@@ -106,10 +126,9 @@ func (m *Mount) busyKeys() (keys []string) {
 }
 
 // unfinished returns the keys of the files that have uncommitted changes.
-func (m *Mount) dirtyKeys() (keys []string) {
-	inodes := m.fs.inodes
-	for _, n := range inodes.dirtyBelow(inodes.get(rootID)) {
-		keys = append(keys, inodes.key(&n))
+func (fs *FS) DirtyKeys() (keys []string) {
+	for _, n := range fs.inodes.dirtyBelow(fs.inodes.get(rootID)) {
+		keys = append(keys, fs.inodes.key(&n))
 	}
 	slices.Sort(keys)
 	return keys
@@ -117,7 +136,7 @@ func (m *Mount) dirtyKeys() (keys []string) {
 
 // keepRevision uses the revision regularly until ctx is done. The cluster collects one that has no tag
 // and is not used, and it does not see the reads that the kernel answers.
-func (fs *fileSystem) keepRevision(ctx context.Context) {
+func (fs *FS) keepRevision(ctx context.Context) {
 	for syncutil.Sleep(ctx, revisionUseInterval) {
 		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1) // the next round tries again
 	}
@@ -125,7 +144,7 @@ func (fs *fileSystem) keepRevision(ctx context.Context) {
 
 // limitInodes asks the kernel to forget inodes whenever there are too many, until ctx is done. Left to
 // itself, the kernel keeps them until the host runs short of memory.
-func (fs *fileSystem) limitInodes(ctx context.Context) {
+func (fs *FS) limitInodes(ctx context.Context) {
 	const interval, batch = 100 * time.Millisecond, 4096
 	for syncutil.Sleep(ctx, interval) {
 		for excess := fs.inodes.len() - fs.cfg.MaxInodes; excess > 0; excess -= batch {
@@ -135,7 +154,7 @@ func (fs *fileSystem) limitInodes(ctx context.Context) {
 }
 
 // evict asks the kernel to forget those of the inodes that are not in use.
-func (fs *fileSystem) evict(nodes []*inode) {
+func (fs *FS) evict(nodes []*inode) {
 	ids := make([]uint64, len(nodes))
 	for i, n := range nodes {
 		ids[i] = n.id

@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/backoff"
 )
@@ -38,7 +39,7 @@ func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 
 // lockOf returns the lock that a request describes.
-func (fs *fileSystem) lockOf(in *fuse.LkIn) lock {
+func (fs *FS) lockOf(in *fuse.LkIn) lock {
 	l := lock{
 		owner:  lockOwner{id: in.Owner, flock: in.LkFlags&fuse.LK_FLOCK != 0},
 		handle: in.Fh,
@@ -58,7 +59,7 @@ func (fs *fileSystem) lockOf(in *fuse.LkIn) lock {
 }
 
 // GetLk describes another host's lock as one of the whole file, without a process.
-func (fs *fileSystem) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
+func (fs *FS) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
 	want := fs.lockOf(in)
 	found, local := fs.locks.conflict(want)
 	var err error
@@ -77,12 +78,12 @@ func (fs *fileSystem) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) f
 	return fs.status("test a lock", want.node, err)
 }
 
-func (fs *fileSystem) SetLk(_ <-chan struct{}, in *fuse.LkIn) fuse.Status {
+func (fs *FS) SetLk(_ <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	return fs.setLock(context.Background(), in, time.After(releaseGrace))
 }
 
 // SetLkw returns EINTR for any signal, as on a local disk.
-func (fs *fileSystem) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.Status {
+func (fs *FS) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go func() {
@@ -102,7 +103,7 @@ type lockCall struct {
 }
 
 // setLock waits for other owners until giveUp is ready.
-func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
+func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
 	unlocksAll := want.mode == client.Unlocked && want.start == 0 && want.end == lastByte
 	if fs.locks.handles.isLost(in.Fh, unlocksAll) {
@@ -150,7 +151,7 @@ func (fs *fileSystem) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan 
 	return fs.status("lock", f.node, err)
 }
 
-func (fs *fileSystem) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time) error {
+func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time) error {
 	delay := backoff.Backoff{Min: 2 * time.Millisecond, Max: maxLockPoll, Jitter: rand.Float64}
 	for {
 		released := fs.locks.changed.Changed()
@@ -172,7 +173,7 @@ func (fs *fileSystem) awaitLock(ctx context.Context, want lock, giveUp <-chan ti
 }
 
 // unlock releases an owner's locks in a range, whatever it returns.
-func (fs *fileSystem) unlock(l lock) error {
+func (fs *FS) unlock(l lock) error {
 	l.mode = client.Unlocked
 	held := fs.locks.superseded(l)
 	if held == client.Unlocked {
@@ -183,12 +184,12 @@ func (fs *fileSystem) unlock(l lock) error {
 }
 
 // unlockAtClose releases the fcntl locks of a process that closes a descriptor of the file.
-func (fs *fileSystem) unlockAtClose(n *inode, in *fuse.FlushIn) error {
+func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	if len(fs.locks.all()) == 0 {
 		return nil
 	}
 	whole := lock{owner: lockOwner{id: in.LockOwner}, node: n, key: fs.inodes.key(n), end: lastByte}
-	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && thread(in.Pid).killed() {
+	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && fuseconn.Thread(in.Pid).Killed() {
 		f := fs.files.acquire(n)
 		defer fs.files.release(f)
 		_ = f.discard(errKilled) // it may have been writing through another descriptor
@@ -197,7 +198,7 @@ func (fs *fileSystem) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 }
 
 // unlockAtRelease releases the locks that were taken through a handle, or are being taken.
-func (fs *fileSystem) unlockAtRelease(n *inode, handle uint64) error {
+func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 	for _, call := range fs.lockCalls.all() {
 		if call.handle == handle {
 			call.released.Store(true)
@@ -218,7 +219,7 @@ func (fs *fileSystem) unlockAtRelease(n *inode, handle uint64) error {
 
 // commitBeforeUnlock commits what the next holder expects to see: the file itself, and all logs. Other
 // files that are still open may be half written.
-func (fs *fileSystem) commitBeforeUnlock(n *inode, held client.LockMode) error {
+func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
 	if held != client.Exclusive || !sharesLocks(fs.cfg) {
 		return nil
 	}
@@ -288,7 +289,7 @@ type nameCheck struct {
 
 // refreshNames makes the kernel forget what other hosts have changed under their locks. It has cached no
 // absent names, because the namespace accepts writes.
-func (fs *fileSystem) refreshNames(locked *inode) error {
+func (fs *FS) refreshNames(locked *inode) error {
 	// Another inode may have the name by now, which does not see the changes to this one.
 	if l := fs.inodes.copyOf(locked).dentry; fs.inodes.at(l) != locked {
 		fs.kernel.EntryNotify(l.parent.id, l.name)
@@ -321,7 +322,7 @@ func (fs *fileSystem) refreshNames(locked *inode) error {
 
 // checkName makes the kernel look an inode's name up again if the cluster has something else there.
 // Doing that to all names would drop the page cache, and break getcwd.
-func (fs *fileSystem) checkName(node *inode) error {
+func (fs *FS) checkName(node *inode) error {
 	n := fs.inodes.copyOf(node)
 	found, err := fs.find(0, fs.inodes.key(n.parent)+n.name)
 	if err != nil {

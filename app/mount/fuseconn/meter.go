@@ -1,15 +1,15 @@
-package mount
+package fuseconn
 
 import (
 	"context"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
 const (
-	reportInterval = 2 * time.Second
+	// slowCallInterval is the time between two checks for slow calls.
+	slowCallInterval = 2 * time.Second
 	// overdue is the age from which a call is mentioned in the log.
 	slowCallAge = 10 * time.Second
 )
@@ -23,10 +23,18 @@ func metered(opcode uint32) bool {
 	return false
 }
 
+// Usage describes how long programs have waited to read from the mount during an interval.
+type Usage struct {
+	Files   uint64        // the number of reads that started at the beginning of a file
+	Wait    time.Duration // the time spent waiting, summed over all threads
+	Elapsed time.Duration // the interval times the largest number of threads that waited at once
+	Blocked time.Duration // the age of the oldest read or lookup that is still unanswered
+}
+
 // A meter measures how long the threads that read from a mount wait for it. The zero value is ready
 // for use. It is not safe for concurrent use.
 type meter struct {
-	waiting map[thread]int // the number of requests, which read-ahead can raise above one
+	waiting map[Thread]int // the number of requests, which read-ahead can raise above one
 	updated time.Time
 
 	// These cover the time since the last call to take.
@@ -40,10 +48,10 @@ func (m *meter) advance(now time.Time) {
 	m.updated = now
 }
 
-func (m *meter) begin(t thread, now time.Time, startsFile bool) {
+func (m *meter) begin(t Thread, now time.Time, startsFile bool) {
 	m.advance(now)
 	if m.waiting == nil {
-		m.waiting = map[thread]int{}
+		m.waiting = map[Thread]int{}
 	}
 	m.waiting[t]++
 	m.peak = max(m.peak, len(m.waiting))
@@ -52,7 +60,7 @@ func (m *meter) begin(t thread, now time.Time, startsFile bool) {
 	}
 }
 
-func (m *meter) end(t thread, now time.Time) {
+func (m *meter) end(t Thread, now time.Time) {
 	m.advance(now)
 	m.waiting[t]--
 	if m.waiting[t] == 0 {
@@ -63,9 +71,9 @@ func (m *meter) end(t thread, now time.Time) {
 // take returns the usage in the interval that ends now. A mount cannot see how many workers a job
 // has, so it counts the most that waited at once. Counting every thread would overlook a job that
 // starts one for each file.
-func (m *meter) take(now time.Time, interval time.Duration) client.LoaderUsage {
+func (m *meter) take(now time.Time, interval time.Duration) Usage {
 	m.advance(now)
-	usage := client.LoaderUsage{Samples: m.files, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}
+	usage := Usage{Files: m.files, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}
 	m.wait = 0
 	m.peak = len(m.waiting)
 	m.files = 0
@@ -73,7 +81,7 @@ func (m *meter) take(now time.Time, interval time.Duration) client.LoaderUsage {
 }
 
 // usage returns how programs have spent the interval that ends now.
-func (c *conn) usage(interval time.Duration) client.LoaderUsage {
+func (c *Conn) TakeUsage(interval time.Duration) Usage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := time.Now()
@@ -87,9 +95,9 @@ func (c *conn) usage(interval time.Duration) client.LoaderUsage {
 }
 
 // logWaits explains why programs hang, until ctx is done. The status page may be down too.
-func logWaits(ctx context.Context, c *conn) {
+func (c *Conn) LogWaits(ctx context.Context) {
 	var reported bool
-	for syncutil.Sleep(ctx, reportInterval) {
+	for syncutil.Sleep(ctx, slowCallInterval) {
 		var late int
 		for _, r := range c.waiting() {
 			if time.Since(r.arrived) >= slowCallAge {

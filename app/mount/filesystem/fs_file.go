@@ -1,4 +1,4 @@
-package mount
+package filesystem
 
 import (
 	"cmp"
@@ -12,6 +12,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -21,7 +22,7 @@ const maxFileSize = 1 << 43
 // errLookUpAgain makes the kernel look a name up again and repeat the request, once.
 var errLookUpAgain = fmt.Errorf("%w: the name refers to another file now", syscall.ESTALE)
 
-func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	if fs.immutable {
 		return fuse.ENOSYS // the kernel then opens files without asking, and reads without a handle
 	}
@@ -29,7 +30,7 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 		fs.renameMu.RLock()
 		defer fs.renameMu.RUnlock()
 	}
-	caller := thread(in.Pid)
+	caller := fuseconn.Thread(in.Pid)
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
 	source := fs.tree
 	if wantsWrite(in.Flags) && in.Flags&syscall.O_TRUNC == 0 {
@@ -52,7 +53,7 @@ func (fs *fileSystem) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut
 }
 
 // revalidate returns errLookUpAgain unless f is the current version of its key in source.
-func (fs *fileSystem) revalidate(source tree, f *file, caller thread) error {
+func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 	key := fs.inodes.key(f.node)
 	started := fs.inodes.currentSeq()
 	r := fs.retries.take(caller, key)
@@ -73,7 +74,7 @@ func (fs *fileSystem) revalidate(source tree, f *file, caller thread) error {
 	return errLookUpAgain
 }
 
-func (fs *fileSystem) fillOpen(out *fuse.OpenOut, h *handle) {
+func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	out.Fh = fs.handles.add(h)
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE // the mount tells the kernel when an inode changes
 	if h.log {
@@ -85,7 +86,7 @@ func (fs *fileSystem) fillOpen(out *fuse.OpenOut, h *handle) {
 	}
 }
 
-func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
+func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	l, key := fs.locate(in.NodeId, name)
@@ -101,14 +102,14 @@ func (fs *fileSystem) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, 
 	}
 	f := fs.files.acquire(fs.inodes.create(l, false))
 	f.create(in.Flags)
-	h := newHandle(f, in.Flags|syscall.O_CREAT, thread(in.Pid))
-	h.noteChange(thread(in.Pid))
+	h := newHandle(f, in.Flags|syscall.O_CREAT, fuseconn.Thread(in.Pid))
+	h.noteChange(fuseconn.Thread(in.Pid))
 	fs.fillEntry(&out.EntryOut, f.node)
 	fs.fillOpen(&out.OpenOut, h)
 	return fuse.OK
 }
 
-func (fs *fileSystem) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
+func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
 	// Only a direct read names an owner. The kernel does not ask for the size before one.
 	if fs.followsAppends && in.ReadFlags&fuse.READ_LOCKOWNER != 0 {
@@ -132,12 +133,12 @@ func (fs *fileSystem) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse
 	return fuse.ReadResultData(data), fuse.OK
 }
 
-func (fs *fileSystem) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
 	if in.Offset+uint64(len(data)) > maxFileSize {
 		return 0, fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	h.noteChange(thread(in.Pid))
+	h.noteChange(fuseconn.Thread(in.Pid))
 	if err := h.write(in, data); err != nil {
 		return 0, fs.status("write", h.file.node, err)
 	}
@@ -161,7 +162,7 @@ func (h *handle) write(in *fuse.WriteIn, data []byte) error {
 }
 
 // Fallocate extends a file. It reserves no space.
-func (fs *fileSystem) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+func (fs *FS) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 	end := int64(in.Offset + in.Length)
 	switch {
 	case in.Mode == unix.FALLOC_FL_KEEP_SIZE:
@@ -172,27 +173,27 @@ func (fs *fileSystem) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.St
 		return fuse.Status(syscall.EFBIG)
 	}
 	h := fs.handles.get(in.Fh)
-	h.noteChange(thread(in.Pid))
+	h.noteChange(fuseconn.Thread(in.Pid))
 	err := h.file.resize(func(size int64) int64 { return max(size, end) })
 	return fs.status("allocate", h.file.node, err)
 }
 
-func (fs *fileSystem) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+func (fs *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	if fs.cfg.ReadOnly {
 		return fuse.ENOSYS // the kernel then stops asking
 	}
 	h := fs.handles.get(in.Fh)
-	err := h.flush(thread(in.Pid))
+	err := h.flush(fuseconn.Thread(in.Pid))
 	return fs.status("close", h.file.node, cmp.Or(err, fs.unlockAtClose(h.file.node, in)))
 }
 
-func (fs *fileSystem) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+func (fs *FS) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 	f := fs.files.acquire(fs.inodes.get(in.NodeId))
 	defer fs.files.release(f)
 	return fs.status("sync", f.node, f.commit())
 }
 
-func (fs *fileSystem) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
+func (fs *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	if h := fs.handles.remove(in.Fh); h != nil {
 		fs.release(h)
 	}
@@ -202,7 +203,7 @@ func (fs *fileSystem) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	}
 }
 
-func (fs *fileSystem) release(h *handle) {
+func (fs *FS) release(h *handle) {
 	fs.status("close", h.file.node, h.release()) // no program is waiting, so only the log has the error
 	fs.files.release(h.file)
 }
@@ -220,12 +221,12 @@ type retryTable struct {
 }
 
 type retry struct {
-	caller thread
+	caller fuseconn.Thread
 	key    string
 }
 
 // put takes ownership of r, which is nil if the key was absent.
-func (t *retryTable) put(caller thread, key string, r *client.Reader) {
+func (t *retryTable) put(caller fuseconn.Thread, key string, r *client.Reader) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	id := retry{caller, key}
@@ -250,7 +251,7 @@ func (t *retryTable) put(caller thread, key string, r *client.Reader) {
 }
 
 // takeAbsent removes a retry whose open found nothing, and reports whether there was one.
-func (t *retryTable) takeAbsent(caller thread, key string) bool {
+func (t *retryTable) takeAbsent(caller fuseconn.Thread, key string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	id := retry{caller, key}
@@ -261,7 +262,7 @@ func (t *retryTable) takeAbsent(caller thread, key string) bool {
 	return true
 }
 
-func (t *retryTable) peek(caller thread, key string) (client.Info, bool) {
+func (t *retryTable) peek(caller fuseconn.Thread, key string) (client.Info, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.readers[retry{caller, key}]
@@ -272,7 +273,7 @@ func (t *retryTable) peek(caller thread, key string) (client.Info, bool) {
 }
 
 // take removes and returns the Reader for a retry, or nil.
-func (t *retryTable) take(caller thread, key string) *client.Reader {
+func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.readers[retry{caller, key}]
@@ -281,10 +282,10 @@ func (t *retryTable) take(caller thread, key string) *client.Reader {
 }
 
 // abandon closes a handle that no program has seen, without committing an empty file.
-func (d *dispatcher) abortOpen(id uint64) {
-	h := d.fs.handles.remove(id)
+func (fs *FS) AbortOpen(id uint64) {
+	h := fs.handles.remove(id)
 	if h.modified {
 		_ = h.file.discard(errKilled) // there is nobody to tell
 	}
-	d.fs.release(h)
+	fs.release(h)
 }

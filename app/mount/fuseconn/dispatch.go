@@ -1,0 +1,109 @@
+package fuseconn
+
+import (
+	"log/slog"
+	"syscall"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+)
+
+// Subtype is the name under which the mount table lists the file system, as in fuse.kvd.
+const Subtype = "kvd"
+
+// A FileSystem answers the requests that a [Dispatcher] has decoded. Its methods are called
+// concurrently and may block for any length of time.
+type FileSystem interface {
+	fuse.RawFileSystem
+	// Admit is called before each request that a program is waiting for. Any status other than OK
+	// fails the request. changesFiles tells whether the request would modify the file system.
+	Admit(in *fuse.InHeader, changesFiles bool) fuse.Status
+	// AbortOpen closes a handle from Open or Create that the kernel has not received, because the
+	// request had already been failed.
+	AbortOpen(handle uint64)
+}
+
+// Options selects the optional FUSE features of a mount.
+type Options struct {
+	// CacheSymlinks lets the kernel cache the targets of symbolic links.
+	CacheSymlinks bool
+	// ForwardLocks makes the kernel pass file locks to the FileSystem instead of keeping them.
+	ForwardLocks bool
+	// Logger receives go-fuse's warnings.
+	Logger *slog.Logger
+}
+
+// A Dispatcher decodes requests, passes them to a [FileSystem], and encodes the replies.
+type Dispatcher struct {
+	fs       FileSystem
+	protocol *fuse.ProtocolServer
+}
+
+// NewDispatcher returns a Dispatcher for use with [Conn.Serve]. If the kernel's INIT request has
+// already arrived, possibly in an earlier serving process, NewDispatcher replays it so that go-fuse
+// learns the negotiated protocol version.
+func (c *Conn) NewDispatcher(fs FileSystem, opts Options) *Dispatcher {
+	d := &Dispatcher{fs: fs, protocol: fuse.NewProtocolServer(fs, protocolOptions(opts))}
+	init := c.initRequest()
+	if length := View[fuse.InHeader](init).Length; length > 0 {
+		d.handle(init[:length], make([]byte, 4096))
+	}
+	return d
+}
+
+// protocolOptions returns what is negotiated with the kernel. After a change, raise stateFormat.
+func protocolOptions(opts Options) *fuse.MountOptions {
+	return &fuse.MountOptions{
+		Name:          Subtype,
+		MaxWrite:      MaxRequest,
+		MaxBackground: 64,
+		DisableXAttrs: true,
+		// The contents of an inode change only through this kernel, which need not check for that.
+		ExplicitDataCacheControl: true,
+		EnableSymlinkCaching:     opts.CacheSymlinks,
+		EnableLocks:              opts.ForwardLocks,
+		// Truncation is part of the open, so that it is not committed by itself. Logs use direct
+		// I/O.
+		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_DIRECT_IO_ALLOW_MMAP,
+		Logger:            slog.NewLogLogger(opts.Logger.Handler(), slog.LevelWarn),
+	}
+}
+
+func (d *Dispatcher) handle(request, buf []byte) int {
+	in := View[fuse.InHeader](request)
+	if hasCaller(in.Opcode) {
+		if status := d.fs.Admit(in, changesFiles(request)); !status.Ok() {
+			return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
+		}
+	}
+	n, status := d.protocol.HandleRequest([][]byte{request}, [][]byte{buf})
+	if !status.Ok() {
+		return copy(buf, errorReply(in.Unique, syscall.Errno(status)))
+	}
+	return n
+}
+
+// undo closes what was opened. It lets references to inodes leak, which costs only their memory.
+func (d *Dispatcher) undo(opcode uint32, reply []byte) {
+	if View[fuse.OutHeader](reply).Status != 0 {
+		return
+	}
+	body := reply[outHeaderSize:]
+	switch opcode {
+	case opOpenDir:
+		d.fs.ReleaseDir(&fuse.ReleaseIn{Fh: View[fuse.OpenOut](body).Fh})
+	case opOpen:
+		d.fs.AbortOpen(View[fuse.OpenOut](body).Fh)
+	case opCreate:
+		d.fs.AbortOpen(View[fuse.CreateOut](body).Fh)
+	}
+}
+
+// disconnected is the handler of a mount that has stopped. It answers as the kernel will once the
+// processes are gone.
+type disconnected struct{}
+
+func (disconnected) handle(request, buf []byte) int {
+	return copy(buf, errorReply(View[fuse.InHeader](request).Unique, syscall.ENOTCONN))
+}
+
+func (disconnected) undo(uint32, []byte) {}
