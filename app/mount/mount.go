@@ -14,18 +14,20 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// settleTime is how long a mount that is stopping stays after the last change. The program has yet
-// to get the result of its close, and may go on to rename the file or to write the next one.
+// idleTime is how long a mount must go unused before Stop considers its programs finished. A
+// program that has just closed a file may go on to rename it or to write the next one.
 const idleTime = time.Second
 
-// NoTimeout is a timeout that never expires. The SDK would replace zero with a default.
+// NoTimeout is a value of Config.Timeout that in practice never expires. Zero cannot serve that
+// purpose, because package client replaces it with a default.
 const NoTimeout = 10 * 365 * 24 * time.Hour
 
-// checkTimeout bounds the first request of a new mount, for which no program is waiting yet.
+// checkTimeout bounds the requests with which a new mount checks its access to the cluster. No
+// program is waiting yet, so an error is more useful than waiting through an outage.
 const checkTimeout = time.Minute
 
-// listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its
-// time and its entries share one request.
+// listingTTL is the longest time for which the client reuses a listing of the origin. Reuse lets
+// the lookup of a directory, its modification time and its entries share one request.
 const listingTTL = time.Second
 
 // Config configures a mount. All fields are required unless they say otherwise.
@@ -34,15 +36,17 @@ type Config struct {
 
 	// Source names the mount in the mount table.
 	Source string
-	// Snapshot makes the mount table name the revision too. See [Point.Snapshot].
+	// Snapshot adds the ID of the Client's revision to the mount's entry in the mount table, so
+	// that a later mount on the same directory can keep that revision. See [Point.Snapshot].
 	Snapshot bool
-	// Name identifies the mount's readers on the status page.
+	// Name is the job name under which the status page shows the programs that read from the mount.
 	Name string
 	// AllowOther gives users other than the one who mounts access to the files.
 	AllowOther bool
 }
 
-// DefaultTTL returns the default of Config.TTL for a namespace that accepts writes or does not.
+// DefaultTTL returns the default of Config.TTL. It is shorter for a writable namespace, whose files
+// other hosts may change at any time.
 func DefaultTTL(writable bool) time.Duration {
 	if writable {
 		return time.Second
@@ -59,8 +63,9 @@ type Mount struct {
 	cancel     context.CancelFunc // ends the background work
 }
 
-// Start serves a namespace in the background, and mounts it unless the session has been resumed.
-// The caller must call Stop or Leave, and only then close the Client.
+// Start serves a namespace in the background. It also mounts the file system on point, unless an
+// earlier serving process has done so. The caller must call Stop or Leave, and only then close
+// cfg.Client.
 func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
 	readOnly, err := isReadOnly(session, cfg)
@@ -68,7 +73,9 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	if !cfg.WriteThrough { // otherwise other hosts write directly to the origin
+	// A write-through mount must not cache listings, because other hosts write directly to the
+	// origin and expect their files to be seen at once.
+	if !cfg.WriteThrough {
 		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
 	}
 	fs := filesystem.New(cfg.Config, session.conn)
@@ -99,8 +106,10 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	return m, nil
 }
 
-// isReadOnly reports whether a mount must refuse writes. Without permission they would fail only at
-// close, whose result many programs ignore. The kernel is told once, so a later token changes nothing.
+// isReadOnly reports whether a mount must refuse writes. That includes a mount whose token lacks
+// write permission: its writes would otherwise fail only at close, whose result many programs
+// ignore. The kernel learns the answer only when mounting, so a resumed session keeps the original
+// answer even if the token has changed.
 func isReadOnly(session *Session, cfg Config) (bool, error) {
 	switch {
 	case cfg.ReadOnly, !cfg.Client.Writable(), cfg.Client.Revision() != "":
@@ -110,7 +119,8 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), min(cfg.Timeout, checkTimeout))
 	defer cancel()
-	// Testing the lock of any key needs write permission, and changes nothing.
+	// Probe for write permission by testing the lock of an arbitrary key. That request needs the
+	// permission but changes nothing.
 	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), client.Shared)
 	if errors.Is(err, client.ErrDenied) {
 		cfg.Logger.Warn("mounting read-only; to write, mount with a token that has write permission", "err", err)
@@ -140,11 +150,12 @@ func check(fs *filesystem.FS, point Point, cfg Config) error {
 	return nil
 }
 
-// Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It
-// commits the files that are being appended to, as if their writers had been killed. It returns an
-// error that names any other unfinished files, which keep their previous contents.
+// Stop waits until programs no longer use the mount or ctx is done, and then fails all further
+// calls. It commits the files that are open for appending. Other files with uncommitted changes
+// keep their previous contents, and the returned error names them.
 //
-// Stop does not unmount. A job that is still running would then write to the directory beneath.
+// Stop does not unmount, because a job that is still running would then write to the local
+// directory beneath the mount.
 func (m *Mount) Stop(ctx context.Context) error {
 	defer m.cancel()
 	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
@@ -173,14 +184,17 @@ func (m *Mount) unused() bool {
 	}
 }
 
-// Quiesce waits for a moment at which another process can take over without any program noticing,
-// and holds back all requests from then on. It returns false, and serves on, if ctx is done first.
+// Quiesce prepares a planned restart. It waits for a moment at which another serving process can
+// take over without any program noticing, queues all requests from then on, and returns true. If
+// ctx is done first, Quiesce returns false and the mount keeps serving.
 func (m *Mount) Quiesce(ctx context.Context) bool {
 	if keys := m.fs.BusyKeys(); len(keys) > 0 {
 		m.log.Info("postponing the restart until programs close files", "keys", keys)
 	}
 	for {
-		// Committing first keeps the pause short, and avoids it during an outage.
+		// Commit once before pausing requests, so that the second commit has little to do and the
+		// pause is short. During an outage the first commit times out, so requests are not paused
+		// at all.
 		if m.commitForRestart() {
 			m.conn.Pause()
 			if m.drain(ctx) && m.commitForRestart() {
@@ -195,17 +209,22 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 	}
 }
 
-// save commits the logs, and reports whether a restart would now lose nothing.
+// commitForRestart commits the files that are open for appending, and reports whether a restart
+// would now lose nothing.
 func (m *Mount) commitForRestart() bool {
-	// A call that waits for a lock may never drain, and each attempt holds back all others.
+	// A restart would fail open writers and lose locks. A request that waits for a lock also rules
+	// a restart out: it may run for ever, and each attempt to drain it would pause all other
+	// requests.
 	if len(m.fs.BusyKeys()) > 0 || m.conn.AwaitsLock() {
 		return false
 	}
-	_ = m.fs.CommitLogs() // a writer learns of a failure from its next call
+	// The error can be ignored: a failed commit is reported to the file's writer by its next call.
+	_ = m.fs.CommitLogs()
 	return len(m.fs.DirtyKeys()) == 0
 }
 
-// drain reports whether the requests that change something have ended soon enough.
+// drain waits briefly for the running requests that may change something, and reports whether they
+// have all finished.
 func (m *Mount) drain(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, idleTime/4)
 	defer cancel()
@@ -217,8 +236,8 @@ func (m *Mount) drain(ctx context.Context) bool {
 	return true
 }
 
-// Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see
-// the same as after a crash.
+// Leave stops serving and leaves the mount to the next serving process. Unless Quiesce has
+// succeeded before, programs see the same effects as after a crash.
 func (m *Mount) Leave() {
 	m.conn.Leave()
 	m.cancel()

@@ -19,16 +19,17 @@ const (
 	fsType = "fuse." + fuseconn.Subtype
 )
 
-// A Point is a place that is ready for a mount.
+// A Point is a mount point: a directory on which the file system is mounted, or is ready to be.
 type Point struct {
 	path string
-	// stopped is the source of the disconnected mount that an earlier kvd has left there, if any.
+	// stopped is the source, as the mount table lists it, of a disconnected mount that an earlier
+	// kvd has left on the directory. It is empty if there is no such mount.
 	stopped string
 }
 
-// Prepare checks that a file system can be mounted on a directory. The mount that an earlier kvd
-// has left there stays until the new one is ready, so that a job cannot write beneath it in the
-// meantime.
+// Prepare checks that a file system can be mounted on the directory path. If an earlier kvd has
+// left a disconnected mount there, that mount stays until the new one is ready, so that a job
+// cannot write to the directory beneath in the meantime.
 func Prepare(path string) (Point, error) {
 	if err := checkDevice(); err != nil {
 		return Point{}, err
@@ -38,7 +39,8 @@ func Prepare(path string) (Point, error) {
 		return Point{}, fmt.Errorf("use the mount point: %w; create the directory first", err)
 	}
 	if entry, mounted := p.entry(); mounted {
-		// Unlike stat, statfs is never answered from a cache.
+		// Use statfs to test whether a process still serves the mount. The kernel could answer stat
+		// from its cache.
 		err := unix.Statfs(p.path, new(unix.Statfs_t))
 		if !errors.Is(err, unix.ENOTCONN) && !errors.Is(err, unix.ECONNABORTED) {
 			return Point{}, fmt.Errorf("kvd is already mounted on %s; stop that process or unmount it first", p)
@@ -62,7 +64,8 @@ func (p Point) open() (*os.File, error) {
 	return dir, nil
 }
 
-// checkEmpty keeps a mount from hiding files, such as those that a job wrote while there was none.
+// checkEmpty returns an error if dir has entries, because a mount would hide them. They may be
+// files that a job wrote while nothing was mounted.
 func (p Point) checkEmpty(dir *os.File) error {
 	if names, _ := dir.Readdirnames(1); len(names) > 0 {
 		return fmt.Errorf("use the mount point: %s is not empty, and a mount would hide %q; move its contents away",
@@ -71,8 +74,9 @@ func (p Point) checkEmpty(dir *os.File) error {
 	return nil
 }
 
-// Snapshot returns the revision that a stopped or crashed mount on p has shown, if that was a
-// snapshot of source. The mount table is the right memory for that, because umount clears it.
+// Snapshot returns the ID of the revision that a stopped or crashed mount on p was showing, if that
+// mount was a snapshot of source. Otherwise it returns "". The ID is kept in the mount table, so it
+// is remembered exactly until the user unmounts.
 func (p Point) Snapshot(source string) string {
 	revision, ok := strings.CutPrefix(p.stopped, tableSource(source)+"@")
 	if !ok {
@@ -81,12 +85,14 @@ func (p Point) Snapshot(source string) string {
 	return revision
 }
 
-// tableSource replaces the characters that would be special among fusermount's options.
+// tableSource returns source as the mount table will list it. Commas and backslashes are replaced,
+// because they have a special meaning in the options of fusermount.
 func tableSource(source string) string {
 	return strings.NewReplacer(",", "_", `\`, "_").Replace(source)
 }
 
-// mount replaces any stopped mount with a new one, and returns its descriptor of /dev/fuse.
+// mount mounts a new file system on p, in place of any stopped one, and returns the new mount's
+// descriptor of /dev/fuse.
 func (p Point) mount(cfg Config) (int, error) {
 	if p.stopped != "" {
 		cfg.Logger.Info("replacing a stopped mount", "path", p.path)
@@ -121,7 +127,8 @@ func (p Point) mount(cfg Config) (int, error) {
 	if err != nil {
 		return -1, fmt.Errorf("mount on %s: %w", p, err)
 	}
-	// Only now can no more files arrive beneath the mount.
+	// Check again that the directory beneath the mount is empty. Until the mount covered it, a
+	// program could still create files there.
 	if err := p.checkEmpty(beneath); err != nil {
 		_ = unix.Close(fd)
 		return -1, errors.Join(err, p.detach())
@@ -144,7 +151,8 @@ func (p Point) mountDirectly(source, options string) (int, error) {
 	return fd, nil
 }
 
-// mountWithHelper has fusermount mount, which sends the descriptor back over a socket.
+// mountWithHelper mounts through the setuid program fusermount, which needs no privileges of the
+// caller. It returns the descriptor of /dev/fuse that fusermount sends back over a socket.
 func (p Point) mountWithHelper(source, options string) (int, error) {
 	helper, err := fusermount()
 	if err != nil {
@@ -173,8 +181,9 @@ func (p Point) mountWithHelper(source, options string) (int, error) {
 	return fd, nil
 }
 
-// resolve returns a path as the mount table shows it. It does not look inside the last directory,
-// which fails for a stale mount.
+// resolve returns the Point for path, in the absolute form without symbolic links that the mount
+// table uses. It opens the directory with O_PATH, because any real access fails if a disconnected
+// mount is there.
 func resolve(path string) (Point, error) {
 	fd, err := unix.Open(path, unix.O_PATH|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -200,8 +209,8 @@ func checkDevice() error {
 // String returns the absolute path.
 func (p Point) String() string { return p.path }
 
-// Covers reports whether a mount on p would hide an existing path. A process that used such a path
-// would wait for itself, and could not even be killed.
+// Covers reports whether a mount on p would hide the existing file or directory at path. A serving
+// process that used such a path would wait for its own answer, and could not even be killed.
 func (p Point) Covers(path string) bool {
 	resolved, err := resolve(path)
 	return err == nil && strings.HasPrefix(resolved.path+"/", strings.TrimSuffix(p.path, "/")+"/")
@@ -216,14 +225,16 @@ func fusermount() (string, error) {
 
 // A tableEntry is a line of the mount table.
 type tableEntry struct {
-	device string // MAJOR:MINOR
+	device string // the device number as MAJOR:MINOR
 	source string
 }
 
-// entry returns the topmost mount on p, and whether that is one of kvd.
+// entry returns the mount table's entry for the topmost mount on p. ok is false unless that is a
+// kvd mount.
 func (p Point) entry() (e tableEntry, ok bool) {
 	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
-	table, _ := os.ReadFile("/proc/self/mountinfo") // see proc_pid_mountinfo(5)
+	// proc_pid_mountinfo(5) describes the format. An unreadable table is treated as empty.
+	table, _ := os.ReadFile("/proc/self/mountinfo")
 	for line := range strings.Lines(string(table)) {
 		if fields := strings.Split(line, " "); len(fields) > 4 && unescape(fields[4]) == p.path {
 			var rest string
@@ -235,8 +246,8 @@ func (p Point) entry() (e tableEntry, ok bool) {
 	return e, ok
 }
 
-// raiseReadAhead lets the kernel read ahead by a whole request, which doubles the speed of reading
-// a mapped file. Only root may do that.
+// raiseReadAhead lets the kernel read ahead by the size of the largest FUSE request, which doubles
+// the speed of reading a mapped file. Only root may change the setting, so errors are ignored.
 func (p Point) raiseReadAhead() {
 	if entry, ok := p.entry(); ok {
 		_ = os.WriteFile("/sys/class/bdi/"+entry.device+"/read_ahead_kb", fmt.Append(nil, fuseconn.MaxRequest>>10), 0)

@@ -17,10 +17,11 @@ import (
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
-// A Session is a serving process's turn at a mount. It lasts until the process exits.
+// A Session connects a serving process to its [Supervisor] and to the kernel. It lasts until the
+// process exits.
 //
-// From the start, it accepts the kernel's requests and lets killed callers go, so the process can
-// take as long as it needs to reach the cluster.
+// From its creation, a Session queues the kernel's requests and fails those of killed callers so
+// that they can exit. The process can therefore take as long as it needs to reach the cluster.
 type Session struct {
 	control   *net.UnixConn
 	state     *state
@@ -33,8 +34,9 @@ type Session struct {
 // IsServing reports whether a [Supervisor] has started this process.
 func IsServing() bool { return os.Getenv(servingEnv) != "" }
 
-// InheritSession takes over what the Supervisor has passed to this process. Calls fail if the process
-// has not begun to answer them within the timeout.
+// InheritSession returns the Session for the descriptors that the Supervisor has passed to this
+// process. A request fails with EIO if it stays queued for longer than timeout, as it does while
+// [Start] has not been called.
 func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 	control, err := socketConn(controlFD)
 	if err != nil {
@@ -64,8 +66,9 @@ func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 // StandInCommand is the hidden command of kvd that calls [StandIn].
 const StandInCommand = "stand-in"
 
-// StandIn is the main function of a process that takes a turn at a mount without serving it. Calls wait
-// for its successor, but killed callers can exit. It returns when the mount has ended.
+// StandIn is the main function of a process that holds a mount while no serving process can run.
+// Requests stay queued for the next serving process, except that those of killed callers fail so
+// that the callers can exit. StandIn returns when the mount has ended.
 func StandIn(log *slog.Logger) error {
 	if !IsServing() {
 		return errors.New("only kvd-csi can start a stand-in")
@@ -79,7 +82,8 @@ func StandIn(log *slog.Logger) error {
 	return nil
 }
 
-// watch lets killed callers go. It also sends the heartbeats, which thus stop if the conn is stuck.
+// watch periodically fails the requests of killed callers and sends a heartbeat to the supervisor.
+// One loop does both, so that the heartbeats stop and the process is replaced if the Conn is stuck.
 func (s *Session) watch(timeout time.Duration) {
 	for range time.Tick(heartbeatInterval / 4) {
 		s.conn.EndWaits(timeout)
@@ -88,17 +92,19 @@ func (s *Session) watch(timeout time.Duration) {
 }
 
 func (s *Session) send(r message, rights []byte) {
-	text, _ := json.Marshal(r)                          // cannot fail
-	_, _, _ = s.control.WriteMsgUnix(text, rights, nil) // this process dies with its supervisor
+	text, _ := json.Marshal(r) // A message can always be encoded.
+	// A write fails only if the supervisor is gone, and then the kernel kills this process too.
+	_, _, _ = s.control.WriteMsgUnix(text, rights, nil)
 }
 
 // Resumed reports whether an earlier process has served the mount.
 func (s *Session) Resumed() bool { return s.resumed }
 
-// Revision returns the ID of the revision that earlier processes have shown, if any.
+// Revision returns the ID of the revision that the mount has shown since it was created, or "" if
+// the mount is new or does not show a fixed revision.
 func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
 
-// Point returns the place of the mount. For a new one, it checks path as [Prepare] does.
+// Point returns the mount point. If nothing is mounted yet, it checks path as [Prepare] does.
 func (s *Session) Point(path string) (Point, error) {
 	switch {
 	case s.resumed:
@@ -113,14 +119,15 @@ func (s *Session) Point(path string) (Point, error) {
 // umount.
 func (s *Session) Done() <-chan struct{} { return s.conn.Done() }
 
-// Unblock helps a killed predecessor to exit, so that it gives up its files. A thread that was
-// invalidating the kernel's cache cannot die while a waiting call holds a lock on that part of it.
-//
-// Unblock fails the waiting calls with ESTALE, on which the kernel releases its locks and repeats
-// most of them once. It spares listings, because programs would overlook their errors.
+// Unblock helps the previous serving process to exit after it was killed, so that it releases the
+// lock of its cache directory. A thread of that process that was invalidating the kernel's cache
+// cannot die while a queued request holds a kernel lock that the invalidation needs. Unblock
+// therefore fails the queued requests with ESTALE, on which the kernel releases its locks and
+// repeats most of them. Only the first call has an effect.
 func (s *Session) Unblock() { s.unblock.Do(s.conn.FailWaiting) }
 
-// attach mounts the file system, unless that has been done.
+// attach mounts the file system unless it is mounted already, and records the settings of a new
+// mount in the state file for later serving processes.
 func (s *Session) attach(point Point, cfg Config) error {
 	if s.resumed {
 		return nil
@@ -139,8 +146,8 @@ func (s *Session) attach(point Point, cfg Config) error {
 	return nil
 }
 
-// End tells the Supervisor to end the mount and to exit with the given status. If the process exits
-// without calling End, the Supervisor starts another.
+// End tells the Supervisor to end the mount and to exit with the given status and error. If the
+// serving process exits without calling End, the Supervisor starts another.
 func (s *Session) End(code int, err error) {
 	exit := &ExitError{Code: code}
 	if err != nil {

@@ -12,38 +12,42 @@ import (
 )
 
 // The state file is shared memory that passes from one serving process to the next. It holds a
-// stateHeader, then the slots for requests, and then the records of inodes. A process can be killed
-// between any two instructions, so the file is valid at all times, and is never written on exit.
+// stateHeader, then the slots for the kernel's requests, and then the records of inodes. A process
+// can be killed between any two instructions, so it keeps the file valid at all times instead of
+// saving it on exit.
 const (
-	// stateFormat changes with the layout of the file, with the meaning of what it holds, and with
-	// the capabilities that are negotiated with the kernel.
+	// stateFormat is the version of the state file. Raise it after changing the file's layout, the
+	// meaning of its contents, or the capabilities that are negotiated with the kernel.
 	stateFormat = 5
 
 	slotsOffset   = 64 << 10
 	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
 
-	// idBits is the size of the range of node and handle IDs that each serving process has to
-	// itself.
+	// idBits is the number of low bits in a node or handle ID that a serving process assigns. The
+	// higher bits hold the process's generation, so no ID is used by two processes.
 	idBits = 40
 )
 
 type stateHeader struct {
 	format     uint64
 	generation uint64 // the number of serving processes so far
-	slots      uint64 // the number of slots that have ever been used
-	// rootNumber is random, and all inode numbers derive from it. Equal files on two mounts thus
-	// have different numbers, which process.hasWritable relies on.
+	slots      uint64 // the number of request slots that have ever been used
+	// rootNumber is the random inode number of the root directory, from which all other inode
+	// numbers are derived. The same file thus has different numbers on two mounts, which lets a
+	// mount recognize its own files among a process's descriptors.
 	rootNumber uint64
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
 	readOnly bool
-	point    [unix.PathMax]byte // empty until the file system is mounted
+	point    [unix.PathMax]byte // the mount point; empty until the file system is mounted
 
-	lockedHandles [filesystem.MaxLockedHandles]uint64 // see holderTable
+	// lockedHandles lists the IDs of the file handles that hold locks. Unused elements are zero.
+	lockedHandles [filesystem.MaxLockedHandles]uint64
 }
 
-// A state is a mapping of the state file, without the records.
+// A state is a memory mapping of the state file's header and request slots. Package filesystem maps
+// the inode records separately, because they grow.
 type state struct {
 	*stateHeader
 	file *os.File
@@ -65,7 +69,8 @@ func NewState() (*os.File, error) {
 	return file, nil
 }
 
-// openState begins a new generation. No earlier process may still use the file.
+// openState maps the state file and increments its generation. No earlier serving process may still
+// be using the file.
 func openState(file *os.File) (*state, error) {
 	mem, err := unix.Mmap(int(file.Fd()), 0, recordsOffset, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {

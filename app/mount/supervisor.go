@@ -19,36 +19,40 @@ import (
 )
 
 const (
-	// servingEnv tells a process that a Supervisor has started it. Its value is one of the next two.
+	// servingEnv is the environment variable that tells a process that a Supervisor has started it.
+	// Its value is withDevice if the process inherits a mounted /dev/fuse, and otherwise
+	// withoutDevice.
 	servingEnv    = "_KVD_SERVING"
 	withDevice    = "device"
 	withoutDevice = "new"
 
-	// The descriptors of a serving process.
+	// A serving process inherits the socket to its supervisor, the state file and /dev/fuse under
+	// these descriptor numbers.
 	controlFD = 3
 	stateFD   = 4
 	deviceFD  = 5
 
 	heartbeatInterval = time.Second
-	// maxSilence is the number of missed heartbeats after which a serving process is replaced.
-	// Counting them, instead of reading a clock, spares one that was suspended together with its
-	// supervisor.
+	// maxMissedHeartbeats is the number of consecutive missed heartbeats after which a serving
+	// process is killed and replaced. The supervisor counts its own ticks instead of reading a
+	// clock, so that suspending and resuming both processes does not look like a hang.
 	maxMissedHeartbeats = 10
-	// exitTimeout bounds the wait for a killed process. One of its threads may be stuck in the
-	// kernel until its successor answers a request.
+	// exitTimeout bounds the wait for a killed serving process to exit. One of its threads may be
+	// stuck in the kernel until the next serving process answers a request.
 	exitTimeout = 5 * time.Second
 
-	// ownExecutable is the running program, even if its file has been replaced.
+	// ownExecutable is a path of the running program that works even after an upgrade has replaced
+	// the program's file.
 	ownExecutable = "/proc/self/exe"
-	// maxReport is the size in bytes of the largest report.
+	// maxMessage is the size in bytes of the largest message from a serving process.
 	maxMessage = 64 << 10
 )
 
-// A report is a message from a serving process to its supervisor. An empty one is a heartbeat. A report
-// can carry the descriptor of a new mount.
+// A message is what a serving process sends to its supervisor, encoded as JSON. An empty message is
+// a heartbeat. After mounting, the process attaches the descriptor of /dev/fuse to a message.
 type message struct {
 	Ready bool       `json:"ready,omitempty"` // programs can use the mount
-	Exit  *ExitError `json:"exit,omitempty"`  // the process exits, and needs no successor
+	Exit  *ExitError `json:"exit,omitempty"`  // the mount ends, so the process must not be restarted
 }
 
 // An ExitError is the reason why a serving process has ended a mount.
@@ -61,28 +65,30 @@ func (e *ExitError) Error() string { return e.Message }
 
 // A Supervisor keeps a mount alive while the process that serves it is replaced.
 //
-// A mount consists of two files, Device and State, whose contents a Supervisor never reads. It lasts as
-// long as any process has both open, so another program can take a Supervisor's place, or pass them to
-// a new one.
+// A mount consists of two files, Device and State, whose contents a Supervisor never reads. The
+// mount lasts as long as any process has both files open, so another program can hold them and
+// later pass them to a new Supervisor.
 type Supervisor struct {
-	// Executable is run with Args, which start with the program's name. It must call
-	// [InheritSession].
+	// Executable is the path of the serving program, which must call [InheritSession]. It is run
+	// with Args, whose first element is the program's name.
 	Executable string
 	Args       []string
-	// Fallback is the program that has made the mount. It is run if Executable cannot take over. The
-	// default is the running program.
+	// Fallback is the path of the version of the serving program that created the mount. It is run
+	// if Executable fails to take over, as after an incompatible upgrade. The default is the
+	// running program.
 	Fallback string
 	// Device is a mounted descriptor of /dev/fuse. If it is nil, the first serving process mounts.
 	Device *os.File
-	// State comes from [NewState].
+	// State is the state file, which [NewState] creates.
 	State *os.File
 	// Resumed is set if another Supervisor has served the mount.
 	Resumed bool
 
-	// Signals are passed to the serving process. SIGHUP asks it to make way for a new one, and any
-	// other to stop.
+	// Signals delivers the signals to forward to the serving process. SIGHUP asks for a planned
+	// restart, and any other signal asks the process to stop the mount.
 	Signals <-chan os.Signal
-	// Leave, if it is closed, asks the serving process to make way as SIGHUP does, but none follows it.
+	// Closing Leave asks the serving process to exit as for a planned restart. Run then returns
+	// [ErrLeft] instead of starting another process.
 	Leave <-chan struct{}
 	// Ready is called each time that a serving process has become ready.
 	Ready  func()
@@ -98,7 +104,7 @@ var ErrLeft = errors.New("the mount's process is being replaced; try again")
 type outcome struct {
 	ready bool
 	exit  *ExitError // nil unless the process has asked to end the mount
-	err   error      // from waiting for the process
+	err   error      // the error from starting the process or waiting for it
 }
 
 // Run serves the mount until it is unmounted, stopped by a signal or by ctx, or can never be served
@@ -157,7 +163,8 @@ func (o outcome) backoff() time.Duration {
 	return time.Second
 }
 
-// supervise runs one serving process.
+// supervise runs one serving process until it exits or misses too many heartbeats. Meanwhile it
+// forwards signals to the process and handles the process's messages.
 func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcome) {
 	s.stopping = s.stopping || ctx.Err() != nil
 	cmd, control, err := s.start(executable)
@@ -181,16 +188,20 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			missed++
 		case <-canceled:
 			canceled = nil
-			s.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
+			// Send SIGINT, because the serving process may be ignoring SIGTERM.
+			s.forward(cmd.Process, os.Interrupt)
 		case <-leave:
 			leave = nil
 			if o.ready {
 				s.forward(cmd.Process, syscall.SIGHUP)
 			} else {
-				_ = cmd.Process.Kill() // it has nothing to lose
+				// A process that is not ready has served no request, so killing it loses nothing.
+				_ = cmd.Process.Kill()
 			}
 		case sig := <-s.Signals:
-			if sig != syscall.SIGHUP || o.ready { // a process that is starting is new enough
+			// Drop SIGHUP while the process is still starting, because there is no point in
+			// restarting it.
+			if sig != syscall.SIGHUP || o.ready {
 				s.forward(cmd.Process, sig)
 			}
 		case r, ok := <-messages:
@@ -202,7 +213,8 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			s.accept(r, &o)
 		}
 	}
-	_ = cmd.Process.Kill() // it may have exited
+	// The process has missed too many heartbeats. Kill fails only if it has exited anyway.
+	_ = cmd.Process.Kill()
 	select {
 	case <-exited:
 	case <-time.After(exitTimeout):
@@ -213,7 +225,8 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 
 func (s *Supervisor) forward(p *os.Process, sig os.Signal) {
 	s.stopping = s.stopping || sig != syscall.SIGHUP
-	_ = p.Signal(sig) // it may have exited
+	// Signal fails only if the process has exited, which the supervisor notices separately.
+	_ = p.Signal(sig)
 }
 
 func (s *Supervisor) accept(r receivedMessage, o *outcome) {
@@ -249,7 +262,8 @@ func (s *Supervisor) start(executable string) (*exec.Cmd, *net.UnixConn, error) 
 		Stdout:     os.Stdout,
 		Stderr:     os.Stderr,
 		ExtraFiles: files,
-		// Signals from the terminal go through the supervisor, and killing the supervisor ends the mount.
+		// Setsid keeps the terminal's signals from reaching the serving process except through the
+		// supervisor. Pdeathsig kills the serving process if the supervisor dies.
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL},
 	}
 	if err := cmd.Start(); err != nil {
@@ -259,8 +273,8 @@ func (s *Supervisor) start(executable string) (*exec.Cmd, *net.UnixConn, error) 
 	return cmd, ours, nil
 }
 
-// socketPair returns the two ends of a connection that keeps messages apart. The second is for a
-// child.
+// socketPair returns the two ends of a Unix socket connection that preserves message boundaries.
+// The second end is a file, to be passed to a child process.
 func socketPair() (*net.UnixConn, *os.File, error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
@@ -275,7 +289,7 @@ func socketPair() (*net.UnixConn, *os.File, error) {
 	return ours, theirs, nil
 }
 
-// socketConn takes ownership of a Unix domain socket.
+// socketConn converts the descriptor of a Unix domain socket to a connection. It closes fd.
 func socketConn(fd int) (*net.UnixConn, error) {
 	file := os.NewFile(uintptr(fd), "socket")
 	defer func() { _ = file.Close() }()
@@ -293,7 +307,8 @@ func readMessage(c *net.UnixConn, buf []byte) (n, fd int, err error) {
 	if err != nil {
 		return 0, -1, err
 	}
-	messages, _ := unix.ParseSocketControlMessage(oob[:oobLen]) // the kernel has encoded them
+	// Parsing cannot fail, because the kernel has encoded the control messages.
+	messages, _ := unix.ParseSocketControlMessage(oob[:oobLen])
 	for _, m := range messages {
 		if fds, _ := unix.ParseUnixRights(&m); len(fds) > 0 {
 			return n, fds[0], nil
@@ -304,10 +319,11 @@ func readMessage(c *net.UnixConn, buf []byte) (n, fd int, err error) {
 
 type receivedMessage struct {
 	message
-	device *os.File // may be nil
+	device *os.File // the descriptor of /dev/fuse that came with the message, or nil
 }
 
-// receive passes on reports until the serving process has ended or left is closed.
+// receive reads the serving process's messages from control and sends them to messages, until the
+// process has exited or left is closed. It then closes messages.
 func receive(control *net.UnixConn, messages chan<- receivedMessage, left <-chan struct{}) {
 	defer close(messages)
 	buf := make([]byte, maxMessage)
@@ -317,7 +333,8 @@ func receive(control *net.UnixConn, messages chan<- receivedMessage, left <-chan
 			return
 		}
 		var r receivedMessage
-		_ = json.Unmarshal(buf[:n], &r.message) // anything else is a sign of life
+		// A message that cannot be decoded still counts as a heartbeat.
+		_ = json.Unmarshal(buf[:n], &r.message)
 		if fd >= 0 {
 			r.device = os.NewFile(uintptr(fd), device)
 		}

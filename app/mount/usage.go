@@ -18,7 +18,9 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 	for syncutil.Sleep(ctx, reportInterval) {
 		usage := c.TakeUsage(time.Since(last))
 		last = time.Now()
-		// A program that only writes, or looks at a directory now and then, is not a job to be fed.
+		// Do not report an interval in which programs started no file and hardly waited. A program
+		// that only writes, or lists a directory now and then, should not appear as a job that
+		// loads data.
 		if usage.Files == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}
@@ -30,7 +32,8 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 			Blocked: usage.Blocked,
 		}
 		report, cancel := context.WithTimeout(ctx, reportInterval)
-		_ = cluster.ReportLoaders(report, []client.LoaderUsage{loader}) // a lost report affects only statistics
+		// The error is ignored, because a lost report affects only statistics.
+		_ = cluster.ReportLoaders(report, []client.LoaderUsage{loader})
 		cancel()
 	}
 }

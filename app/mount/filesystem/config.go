@@ -12,30 +12,32 @@ import (
 
 // Config configures an [FS]. All fields are required unless they say otherwise.
 type Config struct {
-	// Client selects the namespace. If it is a view of a revision, the mount never changes, and the
-	// kernel caches all of it.
+	// Client selects the namespace. If Client is a view of a revision, the files never change, and
+	// the kernel may cache them indefinitely.
 	Client *client.Client
 	// Prefix selects the keys to show. It is empty or ends in a slash.
 	Prefix string
 	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
 	ReadOnly bool
 	// WriteThrough makes each change return only once the origin has it, and fail if the origin
-	// refuses it. No other mount or program may write to the namespace, because refused changes are
-	// discarded.
+	// refuses it. No other mount or program may write to the namespace, because the mount discards
+	// the namespace's refused uploads.
 	WriteThrough bool
-	// Control, if set, tells kvctl how to reach a node that only this mount uses.
+	// Control is set if the mount runs an embedded node instead of using a cluster. It is the
+	// address at which kvctl can reach that node.
 	Control *control.Address
 
-	// TTL is how long the kernel may answer stat without asking. Opening a file always asks. The
-	// default is [DefaultTTL].
+	// TTL is how long the kernel may answer stat from its cache. Opening a file always checks for a
+	// newer version. Package mount supplies a default for zero.
 	TTL time.Duration
-	// Timeout bounds each request to the cluster. Pass [NoTimeout] to wait through outages.
+	// Timeout bounds each request to the cluster. With mount.NoTimeout, calls wait through outages.
 	Timeout time.Duration
 	// MaxInodes is the number of files and directories above which the kernel is asked to forget
 	// some.
 	MaxInodes int
 
-	// SpoolDir holds up to SpoolBytes of writes that are not sequential.
+	// SpoolDir is a local directory that holds up to SpoolBytes of writes that are not sequential,
+	// until their files are committed.
 	SpoolDir   string
 	SpoolBytes int64
 

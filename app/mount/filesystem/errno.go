@@ -34,12 +34,14 @@ func errnoOf(err error) syscall.Errno {
 	case errors.Is(err, client.ErrInvalidKey):
 		return syscall.EINVAL
 	case errors.As(err, &conflict) && conflict.Immutable, errors.Is(err, client.ErrInvalid):
-		return syscall.EPERM // the namespace's rules forbid the call
+		// The namespace's rules forbid the call, as when it would overwrite an immutable key.
+		return syscall.EPERM
 	case errors.Is(err, client.ErrConflict):
 		return syscall.EEXIST
 	}
-	// Pass on only the numbers that this package chooses, or that mean the same for the spool disk.
-	// One from a socket would mislead the program.
+	// If err wraps an error number, pass it on only if this package has chosen it or it describes
+	// the spool disk. A number from a network socket would mislead the program, so all others
+	// become EIO.
 	var errno syscall.Errno
 	errors.As(err, &errno)
 	switch errno {

@@ -13,40 +13,48 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// errReplaced means that the cluster no longer has the version that an inode stands for.
+// errReplaced means that the cluster no longer has the version of a file that a program has opened.
 var errReplaced = fmt.Errorf("%w: the file was replaced or removed; open it again", syscall.ESTALE)
 
-// A volume is what all files of a mount share.
+// A fileEnv holds the dependencies that all open files of a mount share.
 type fileEnv struct {
 	tree   tree
 	inodes *inodeTable
 	spool  *spoolArea
-	// invalidate makes the kernel look a name up again. It does not wait.
+	// invalidate makes the kernel drop a name from its cache, so that the next use looks the name
+	// up again. It returns without waiting for the kernel.
 	invalidate func(dentry)
-	// dropCache makes the kernel forget an inode's attributes, and its pages from an offset on. It waits
-	// for the reads of those pages, so the caller must not hold file.mu.
+	// dropCache makes the kernel drop an inode's cached attributes, and its cached pages from the
+	// offset from on. The kernel first waits for pending reads of those pages, which need file.mu,
+	// so the caller must not hold that mutex.
 	dropCache func(n *inode, from int64)
-	// report logs an error that no call can return. It ignores nil.
+	// logError logs an error that cannot be returned to any program. It does nothing if err is nil.
 	logError func(op string, n *inode, err error)
 }
 
-// attributesOnly is the offset with which volume.dropCache keeps all pages.
+// attributesOnly is the offset that makes fileEnv.dropCache drop an inode's attributes but none of
+// its pages.
 const attributesOnly = -1
 
-// unmark removes the marker that this mount wrote for a directory that is no longer empty, so that
-// other clients find only files.
+// removeMarker is called after an entry was added to dir. If this mount wrote a marker key to
+// represent dir while it was empty, removeMarker deletes that key, so that other clients list only
+// files.
 func (e *fileEnv) removeMarker(dir *inode) {
 	if e.inodes.setHasMarker(dir, false) {
-		_, _ = e.tree.remove(e.inodes.key(dir)) // a leftover marker is harmless
+		// The error is ignored, because a leftover directory marker is harmless.
+		_, _ = e.tree.remove(e.inodes.key(dir))
 	}
 }
 
-// keepAfterRemoving writes a marker if dir would otherwise vanish with the given key or subdirectory.
+// preserveDir is called before key, a file or a subdirectory, is removed from dir. A directory
+// exists only while some key has its prefix, so preserveDir writes a marker key for dir if key is
+// its last entry.
 func (e *fileEnv) preserveDir(dir *inode, key string) {
 	if dir.id == rootID {
 		return
 	}
-	// Ignore errors, so that files can be removed from a namespace that is full.
+	// Errors are ignored, so that files can still be removed when the namespace is too full to
+	// accept a directory marker.
 	prefix := e.inodes.key(dir)
 	last, err := e.tree.holdsOnly(prefix, key)
 	if err == nil && last && e.tree.writeMarker(prefix) == nil {
@@ -54,46 +62,63 @@ func (e *fileEnv) preserveDir(dir *inode, key string) {
 	}
 }
 
-// A file is the state of an open inode, which all of its handles share. It is safe for concurrent use.
+// A file is the state of an open inode, which all handles of that inode share. It is safe for
+// concurrent use.
 type file struct {
 	*fileEnv
 	node *inode
-	// awaited holds the processes whose close did not commit the draft because they had another
-	// descriptor. It has its own lock, so that closing an inherited descriptor never waits for a write.
+	// pendingClosers is the set of processes whose close did not commit the file because they had
+	// another writable descriptor for it. The set is not guarded by mu, so that closing an
+	// inherited descriptor never waits for a write.
 	pendingClosers sync.Map
 
-	// moving is held while the inode moves to another host's version. It guards the next two fields.
+	// versionMu is held while the inode switches to a version that another host has written. It
+	// also guards followedAt and divergedTag.
 	versionMu   sync.Mutex
 	followedAt  time.Time // when the cluster was last asked whether the file has grown
-	divergedTag uint64    // the tag of a version that does not extend base
+	divergedTag uint64    // the tag of the latest version found not to start with base's bytes
 
-	mu   sync.RWMutex
-	base *client.Reader // reads the committed contents; nil until it is needed
-	// At most one of these holds the uncommitted changes.
+	mu sync.RWMutex
+	// base reads the committed contents of the file. It is nil for a new file, and until the
+	// contents are needed.
+	base *client.Reader
+	// The uncommitted changes are in appendBuf if they are only appends to a log, and otherwise in
+	// writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
 
-	writers         int           // handles that may write
-	appenders       int           // those of them that append to a log
-	logTimer        *time.Timer   // set while a commit of the log is scheduled
-	logCommitTime   time.Duration // how long the last such commit took
-	sharedAppend    bool          // it was created as a log, to which other hosts may append too
-	contended       bool          // a program has asked for its lock
-	removedRemotely bool          // its key was gone when a program got the lock
-	// err is why a draft was discarded. All later calls return it, because a program that overlooks a
-	// failed write must not commit the rest.
+	writers       int           // the number of handles that are open for writing
+	appenders     int           // the number of writers that append to the file as a log
+	logTimer      *time.Timer   // set while a periodic commit of the log is scheduled
+	logCommitTime time.Duration // how long the last periodic commit took
+	// sharedAppend is set if the file was created with O_APPEND but without O_EXCL. Other hosts may
+	// be creating and appending to the same file.
+	sharedAppend bool
+	// contended is set once a program has asked for a lock on the file. Other hosts may be creating
+	// the same file in order to lock it too.
+	contended bool
+	// removedRemotely is set if another host had removed or renamed the file by the time that a
+	// program got its lock.
+	removedRemotely bool
+	// err is the reason why the file's uncommitted changes were discarded. All later reads, writes
+	// and commits return it, so that a program that overlooks a failed write cannot commit an
+	// incomplete file.
 	err error
 }
 
 func (f *file) dirtyLocked() bool { return f.writeBuf != nil || f.appendBuf != nil }
 
-// isBlankLocked reports whether the file is new, and has neither contents nor a commit.
+// isNewAndEmptyLocked reports whether the file was created through this mount, has never been
+// committed, and is empty.
 func (f *file) isNewAndEmptyLocked() bool {
 	return f.writeBuf != nil && f.base == nil && f.writeBuf.size == 0
 }
 
-// adopt reports whether the file is still current, given a Reader that was opened on its key after
-// the given epoch, or nil if the key was absent. If so, it takes ownership of r.
+// useIfCurrent reports whether an open may use this file, or must look the name up again to get a
+// newer version. r reads what the cluster has under the file's key, and is nil if the key is
+// absent. opened is the inode table's sequence number from before r was opened. Local changes that
+// are uncommitted or later than opened take precedence over r. If the result is true, useIfCurrent
+// takes ownership of r.
 func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -107,7 +132,8 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 			return true
 		}
 	case !f.dirtyLocked() && f.base == nil:
-		return false // nothing holds the contents, so reads would fail
+		// The cluster no longer has this version and no Reader holds it open, so reads would fail.
+		return false
 	case !f.dirtyLocked() && !n.unlinked && n.changed <= opened:
 		return false
 	}
@@ -117,8 +143,9 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	return true
 }
 
-// loadLocked opens f.base if necessary. After a restart, that may be a later version of a log, to
-// which follow then moves the inode.
+// loadLocked opens f.base unless it is open or the file has uncommitted changes. It returns
+// errReplaced if the cluster no longer has the inode's version. After a restart, it also accepts a
+// version to which other hosts have only appended, and file.follow later updates the inode's size.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
@@ -138,8 +165,9 @@ func (f *file) loadLocked() error {
 	return nil
 }
 
-// followLocked reopens a file that has been renamed and has no draft. It may be reading the origin's object
-// under its old name, which is about to be deleted.
+// reopenRenamedLocked reopens f.base under the file's new key after a rename. In a write-back
+// namespace, the old Reader may be reading the origin's object under the old name, which is about
+// to be deleted. The file must have no uncommitted changes.
 func (f *file) reopenRenamedLocked() {
 	old := f.base
 	if old == nil || !f.tree.client.WritesBack() {
@@ -153,7 +181,8 @@ func (f *file) reopenRenamedLocked() {
 	_ = old.Close()
 }
 
-// read reads into p and returns the part that it filled, which is short only at the end of the file.
+// read reads the bytes at off into p. It returns the part of p that it filled, which is shorter
+// than p only at the end of the file.
 func (f *file) read(p []byte, off int64) ([]byte, error) {
 	f.mu.RLock()
 	inBase := f.appendBuf == nil || off+int64(len(p)) <= f.baseSizeLocked()
@@ -187,10 +216,11 @@ func (f *file) readBaseLocked(p []byte, off int64) ([]byte, error) {
 	return p, f.tree.read(f.base, p, off)
 }
 
-// clip shortens a buffer for the bytes at off to the end of a file.
+// clip shortens p, a buffer for the bytes at off, so that it does not reach past the end of a file
+// of the given size.
 func clip(p []byte, off, size int64) []byte { return p[:max(0, min(int64(len(p)), size-off))] }
 
-// create starts the draft of a new file, given the flags of its open.
+// create starts the empty write buffer of a new file. flags are those of the call to open.
 func (f *file) create(flags uint32) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -206,7 +236,8 @@ func (f *file) create(flags uint32) {
 	f.inodes.markDirty(f.node, 0)
 }
 
-// write writes p at off. appending means that the caller relies on off being the end of the file.
+// write writes p at off. appending is set for a handle with O_APPEND, whose caller relies on off
+// being the end of the file.
 func (f *file) write(p []byte, off int64, appending bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -220,8 +251,8 @@ func (f *file) resize(newSize func(current int64) int64) error {
 	return f.resizeLocked(newSize)
 }
 
-// truncate sets the size for a caller that has no handle to close. It commits the change, unless that
-// would also publish the unfinished changes of a writer.
+// truncate implements truncate(2), which names a path, so that no close will follow. It therefore
+// commits the new size at once, unless that would also publish another writer's unfinished changes.
 func (f *file) truncate(size int64) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -250,7 +281,9 @@ func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) err
 		return f.err
 	}
 	if f.removedRemotely {
-		return errReplaced // it may only have been renamed, so the change must not be dropped
+		// Fail instead of accepting a write that will never be committed. The other host may only
+		// have renamed the file, in which case the program expects the write to last.
+		return errReplaced
 	}
 	if err := f.resolveAppendsLocked(); err != nil {
 		return err
@@ -291,7 +324,8 @@ func (f *file) setModTime(unixMS int64) error {
 	return nil
 }
 
-// commit makes any changes durable and visible.
+// commit stores the file's uncommitted changes in the cluster, which makes them durable and visible
+// to other hosts. If the commit fails, the changes are discarded.
 func (f *file) commit() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -303,7 +337,9 @@ func (f *file) commitLocked() error {
 	if !f.dirtyLocked() || n.unlinked {
 		return f.err
 	}
-	// Hosts that create a log or a lock file together must neither fail nor empty each other's.
+	// Several hosts may create the same log or lock file at once. Commit the empty file as an
+	// append of no bytes, which neither fails if the key exists nor erases what another host has
+	// written.
 	if f.isNewAndEmptyLocked() && (f.sharedAppend || f.contended) {
 		f.beginAppendsLocked()
 	}
@@ -325,12 +361,15 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	}
 	f.closeLocked()
 	f.inodes.markCommitted(f.node, tagOf(info.ETag))
-	// Open the new version before it can be replaced. After a failure, the next use tries again.
+	// Open the committed version now, so that it stays readable if another host replaces it. If
+	// that fails, the next use of the file tries again.
 	_ = f.loadLocked()
 	return nil
 }
 
-// postponeCommit leaves the commit to a later close by p, which may be that of another handle.
+// postponeCommit records that p has closed one writable descriptor but has another, so a later
+// close by p should commit the file. That close may belong to another handle. postponeCommit
+// returns the file's earlier error, if any.
 func (f *file) postponeCommit(p fuseconn.Process) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -340,18 +379,21 @@ func (f *file) postponeCommit(p fuseconn.Process) error {
 	return f.err
 }
 
-// awaits reports whether the commit was left to p.
+// isPendingCloser reports whether an earlier close by p has postponed the commit to a later one.
 func (f *file) isPendingCloser(p fuseconn.Process) bool {
 	_, ok := f.pendingClosers.Load(p)
 	return ok
 }
 
-// discard drops any changes and returns the reason, or nil if there never were any to drop.
+// discard drops the file's write buffer, and returns an error that wraps reason. If there is no
+// write buffer, it returns the file's earlier error, if any.
 func (f *file) discard(reason error) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.writeBuf == nil {
-		return f.err // a tail holds only what was appended, which is kept
+		// An append buffer is not discarded, because committing it cannot damage the existing
+		// contents.
+		return f.err
 	}
 	return f.discardLocked(reason)
 }
@@ -373,7 +415,8 @@ func (f *file) addWriter(log bool) {
 	}
 }
 
-// removeWriter commits the changes that remain when the last writer is gone.
+// removeWriter records that a writable handle was released. If it was the last one, removeWriter
+// commits any remaining changes, such as those made through a memory mapping after close.
 func (f *file) removeWriter(log bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -400,15 +443,17 @@ func (f *file) closeLocked() {
 	}
 }
 
-// A fileTable counts the references to open files. It is safe for concurrent use.
+// A fileTable holds the open files and counts the references to each. It is safe for concurrent
+// use.
 type fileTable struct {
 	env *fileEnv
 
 	mu   sync.Mutex
 	open map[*inode]*countedFile
-	// recent keeps files open for a kernel that does not report when they are opened and closed.
+	// recent is a ring of references that keep recently read files open. It serves reads that have
+	// no handle, as on a mount of a revision, where the kernel does not report open and close.
 	recent [1024]*file
-	oldest int // index in recent
+	oldest int // the index of the element of recent that is replaced next
 }
 
 type countedFile struct {
@@ -417,7 +462,8 @@ type countedFile struct {
 	isRecent bool
 }
 
-// acquire returns the file of an inode. The caller must release it.
+// acquire returns the open file of an inode, which it creates if necessary. The caller must pass
+// the file to release.
 func (t *fileTable) acquire(n *inode) *file {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -471,7 +517,8 @@ func (t *fileTable) release(f *file) {
 	}
 }
 
-// releaseLater is like release, but keeps f open until many other files have been passed to it.
+// releaseLater is like release, but keeps f open until len(t.recent) other files have been passed
+// to releaseLater.
 func (t *fileTable) releaseLater(f *file) {
 	t.mu.Lock()
 	if c := t.open[f.node]; !c.isRecent {
@@ -488,8 +535,8 @@ func (t *fileTable) releaseLater(f *file) {
 	}
 }
 
-// lock locks distinct acquired files in a fixed order. It returns a function that unlocks and releases
-// them.
+// lock locks the mutexes of files, which must be distinct and acquired. It does so in the order of
+// their node IDs, to avoid deadlocks. The returned function unlocks and releases the files.
 func (t *fileTable) lock(files []*file) (unlock func()) {
 	slices.SortFunc(files, func(a, b *file) int { return cmp.Compare(a.node.id, b.node.id) })
 	for _, f := range files {

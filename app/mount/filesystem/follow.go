@@ -7,8 +7,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// follow moves the inode to the key's current version if that only adds bytes. It does not ask the
-// cluster if it has done so after the given time.
+// follow lets the readers of an open file see what other hosts have appended, as tail -f expects.
+// It switches the inode to the key's current version if that version only adds bytes at the end.
+// follow does nothing if it has already asked the cluster after the time since.
 func (f *file) follow(since time.Time) error {
 	f.versionMu.Lock()
 	defer f.versionMu.Unlock()
@@ -38,19 +39,23 @@ func (f *file) follow(since time.Time) error {
 	return nil
 }
 
-// grow is like follow for a version that is already open. It reports whether it took ownership of r.
+// grow switches the inode to the version that r reads, if that version only adds bytes at the end.
+// It reports whether it did, in which case it has taken ownership of r.
 func (f *file) grow(r *client.Reader) bool {
 	f.versionMu.Lock()
 	defer f.versionMu.Unlock()
-	grown, _ := f.growLocked(r) // the caller can use another inode instead
+	// The error can be ignored, because the caller then gives the new version an inode of its own.
+	grown, _ := f.growLocked(r)
 	return grown
 }
 
-// growLocked needs f.moving, and not f.mu.
+// growLocked is like grow, but also returns the error of comparing the versions. The caller must
+// hold f.versionMu and must not hold f.mu.
 func (f *file) growLocked(r *client.Reader) (bool, error) {
 	f.mu.RLock()
 	base := f.base
-	size := f.inodes.copyOf(f.node).size // after a restart, base may be longer
+	// Use the size that the kernel knows. After a restart, f.base may already be a longer version.
+	size := f.inodes.copyOf(f.node).size
 	var ok bool
 	var err error
 	if base != nil && !f.dirtyLocked() && r.Size() > size {
@@ -66,9 +71,10 @@ func (f *file) growLocked(r *client.Reader) (bool, error) {
 	return f.switchVersion(r, size, func() bool { return f.base == base && !f.dirtyLocked() }), nil
 }
 
-// moveTo makes the inode stand for the version that r reads, which differs from the previous one only
-// from the given offset on. It takes ownership of r and returns true, unless allowed returns false. It
-// calls that with f.mu held. The caller must hold f.moving.
+// switchVersion makes the inode represent the version that r reads, whose bytes before the offset
+// from equal those of the previous version. It first calls allowed with f.mu held, and gives up if
+// that returns false. Otherwise it takes ownership of r and returns true. The caller must hold
+// f.versionMu.
 func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) bool {
 	f.mu.Lock()
 	if !allowed() {
@@ -79,7 +85,8 @@ func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) 
 	f.base = r
 	f.mu.Unlock()
 
-	// The kernel pads the last page with zeros, so that must be gone before it learns the new size.
+	// The kernel has padded the cached last page with zeros. Drop that page before publishing the
+	// new size, or readers would see the zeros in place of the appended bytes.
 	f.dropCache(f.node, from)
 
 	f.mu.Lock()
@@ -91,19 +98,23 @@ func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) 
 	return true
 }
 
-// catchUp lets the file that is open at l grow into what a request has found there, if it can. Its inode
-// then keeps the name, so that programs such as tail do not take the file for a new one.
+// followAt is called when a lookup or a listing has found the attributes found at l. If a file is
+// open there and other hosts have only appended to it, followAt switches its inode to the longer
+// version. The name then keeps its inode, so programs such as tail do not think that the file was
+// replaced.
 func (fs *FS) followAt(l dentry, found *attr) {
 	node := fs.inodes.at(l)
 	if node == nil || found == nil || !fs.followsAppends {
 		return
 	}
 	if n := fs.inodes.copyOf(node); n.tag != found.tag && n.size < found.size {
-		_ = fs.follow(node, time.Now()) // the name gets another inode instead
+		// After an error, the caller gives the longer version a new inode, which is also correct.
+		_ = fs.follow(node, time.Now())
 	}
 }
 
-// follow calls file.follow if the inode is open.
+// follow lets the readers of n see what other hosts have appended, if the file is open or may have
+// been opened through an earlier serving process. See file.follow for the meaning of since.
 func (fs *FS) follow(n *inode, since time.Time) error {
 	f := fs.files.acquireIfOpen(n)
 	switch {

@@ -17,18 +17,23 @@ import (
 )
 
 const (
-	// preferredIO is st_blksize, by which libraries size their buffers. It lets them read a typical
-	// sample with one call.
+	// preferredIO is the value of st_blksize, by which libraries size their buffers. It is large
+	// enough for them to read a typical training sample with one call.
 	preferredIO = 256 << 10
-	// forever is how long the kernel may cache what cannot change.
+	// forever is the cache timeout for names and attributes that cannot change.
 	forever = 365 * 24 * time.Hour
-	// revisionUseInterval is well below the hours for which using a revision keeps it.
+	// revisionUseInterval is how often a mount of a revision tells the cluster that the revision is
+	// in use. It is well below the hours after which the cluster may delete an unused revision.
 	revisionUseInterval = 10 * time.Minute
 )
 
-// fileSystem answers the kernel's requests. It is safe for concurrent use.
+// An FS presents a namespace as a file system. It is safe for concurrent use.
+//
+// The methods that are named after FUSE requests implement [fuseconn.FileSystem], and are called
+// only through the dispatcher from [FS.NewDispatcher]. The others control the file system's life
+// cycle.
 type FS struct {
-	fuse.RawFileSystem // answers ENOSYS
+	fuse.RawFileSystem // answers ENOSYS to the requests that FS does not implement
 	*fileEnv
 
 	cfg            Config
@@ -38,7 +43,7 @@ type FS struct {
 	baseID         uint64        // inodes with lower IDs come from earlier serving processes
 	kernel         Kernel
 	logLimiter     *rate.Limiter
-	owner          atomic.Pointer[fuse.Owner] // of all files
+	owner          atomic.Pointer[fuse.Owner] // the user and group that own all files
 
 	files   fileTable
 	handles registry[handle]
@@ -49,8 +54,8 @@ type FS struct {
 	lockCalls registry[lockCall]
 	nameCheck nameCheck
 
-	// renaming is held exclusively while a directory is renamed, and shared by the requests that could
-	// add a key or a draft to it.
+	// renameMu is held exclusively while a directory is renamed, which moves its keys one by one.
+	// Requests that could add a key or an uncommitted file to a directory hold renameMu shared.
 	renameMu sync.RWMutex
 }
 
@@ -75,14 +80,17 @@ func New(cfg Config, kernel Kernel) *FS {
 		tree:   tree{client: cfg.Client, timeout: cfg.Timeout},
 		inodes: newInodeTable(cfg.Prefix),
 		spool:  &spoolArea{dir: cfg.SpoolDir, limit: cfg.SpoolBytes},
-		// The kernel may hold the directory's lock until the current request is answered.
+		// Notify from another goroutine. The notification needs the directory's lock in the kernel,
+		// which may be held until the current request is answered.
 		invalidate: func(l dentry) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
 		dropCache:  func(n *inode, from int64) { fs.kernel.InodeNotify(n.id, from, 0) },
 		logError:   func(op string, n *inode, err error) { fs.status(op, n, err) },
 	}
 	if cfg.WriteThrough {
 		fs.tree.uploads = writethrough.New(cfg.Client)
-		fs.tree = fs.tree.revalidating() // an open must see what another host has closed
+		// Bypass the node's cache of the origin, so that an open sees a file that another host has
+		// just closed.
+		fs.tree = fs.tree.revalidating()
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
 	var service lockService = noopLockService{}
@@ -110,8 +118,9 @@ func (fs *FS) Admit(in *fuse.InHeader, changesFiles bool) fuse.Status {
 	return fuse.OK
 }
 
-// status converts the result of an operation on n. Since a program sees only a number, it logs the
-// cause of any error that a local file system would not have had.
+// status converts the result of the operation op on n to a FUSE status. A program sees only the
+// error number, so status also logs the cause of any error that a local file system would not have
+// had.
 func (fs *FS) status(op string, n *inode, err error) fuse.Status {
 	if err == nil {
 		return fuse.OK
@@ -125,7 +134,8 @@ func (fs *FS) status(op string, n *inode, err error) fuse.Status {
 	return fuse.Status(errno)
 }
 
-// locate returns the position and the key of a name in a directory.
+// locate returns the dentry for a name in the directory with the given node ID, and the key that a
+// regular file of that name has.
 func (fs *FS) locate(dirID uint64, name string) (dentry, string) {
 	l := dentry{fs.inodes.get(dirID), name}
 	return l, fs.inodes.key(l.parent) + name
@@ -152,23 +162,31 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 			out.SetEntryTimeout(0)
 		}
 	} else {
-		out.SetEntryTimeout(fs.absentTTL) // a node ID of zero means that the name does not exist
+		// A successful reply with a node ID of zero tells the kernel that the name does not exist,
+		// and lets it cache that fact.
+		out.SetEntryTimeout(fs.absentTTL)
 	}
 	return fuse.OK
 }
 
-// prepareForOutage fetches the attributes of a directory that a job may write to. The listings stay in
-// the client's cache, so that a later stat, as made by os.makedirs, need not wait for the origin.
+// prefetchDirAttr fetches the attributes of a directory in a write-back namespace. The listings
+// that this takes stay in the client's cache. If the origin later becomes unavailable, a job can
+// then still stat the directory, as os.makedirs does, and save its checkpoint.
 func (fs *FS) prefetchDirAttr(n *inode) {
 	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
-		_ = fs.refreshAttr(n) // a stat tries again
+		// The error is ignored, because a later stat fetches the attributes again.
+		_ = fs.refreshAttr(n)
 	}
 }
 
-// find returns what the cluster has under a name, or nil.
+// find returns the attributes of the file, directory or symbolic link whose path is key, or nil if
+// there is none. If the kernel is repeating caller's open after ESTALE, find returns the version
+// that the repeated open will get.
 func (fs *FS) find(caller fuseconn.Thread, key string) (*attr, error) {
 	if fs.retries.takeAbsent(caller, key) {
-		// A lock file may be created and removed all the time.
+		// The caller's open found no file, and the kernel repeats that open only once. Open the
+		// file now and keep it for the retry, because a lock file can be removed again at any
+		// moment.
 		if r, err := fs.tree.open(key); err == nil {
 			fs.retries.put(caller, key, r)
 		}
@@ -193,15 +211,19 @@ func (fs *FS) fillEntry(out *fuse.EntryOut, n *inode) {
 	fs.fillAttr(&out.Attr, n)
 }
 
-// attrTTL returns how much longer the attributes of an inode are valid. A directory's start out expired,
-// so that only a program that asks for them pays for finding its time.
+// attrTTL returns how much longer the kernel may cache the attributes of an inode. The attributes
+// of a directory start out expired, because finding its modification time takes a listing that only
+// programs that ask for the time should pay for.
 func (fs *FS) attrTTL(node *inode) time.Duration {
 	n := fs.inodes.copyOf(node)
 	switch {
 	case n.unlinked, !n.isDir && !fs.followsAppends:
-		return forever // a change from elsewhere arrives with a lookup
+		// Other hosts cannot change these attributes. A new version of the file gets a new inode.
+		return forever
 	case !n.isDir:
-		return fs.cfg.TTL // the kernel then asks before it reports the end of the file
+		// Other hosts may append to the file. Once the attributes have expired, the kernel asks for
+		// the size again before it reports the end of the file.
+		return fs.cfg.TTL
 	}
 	return max(fs.cfg.TTL-time.Since(n.modTimeCheckedAt), 0)
 }
@@ -232,7 +254,8 @@ func (fs *FS) fillAttr(out *fuse.Attr, node *inode) {
 		Mode:    modeOf(n.attr),
 		Owner:   *fs.owner.Load(),
 	}
-	// For a directory, one link tells programs such as find that the count is unknown.
+	// Directories also report a link count of one, which tells programs such as find that the
+	// number of subdirectories is unknown.
 	if !n.unlinked {
 		out.Nlink = 1
 	}
@@ -240,8 +263,9 @@ func (fs *FS) fillAttr(out *fuse.Attr, node *inode) {
 	out.SetTimes(&t, &t, &t)
 }
 
-// adopt makes a caller the owner of all files, if the mount has no fixed one. The kernel lets only the
-// owner set an access control list, as cp -p does. Root needs no ownership, and its agents poll the mount.
+// setOwner makes caller the owner of all files if Config.AnyOwner is set. The kernel lets only a
+// file's owner set an access control list, which cp -p does. Root is skipped: it needs no
+// ownership, and monitoring agents that run as root would keep taking ownership from the job.
 func (fs *FS) setOwner(caller *fuse.Owner) {
 	if fs.cfg.AnyOwner && !fs.cfg.ReadOnly && caller.Uid != 0 && *caller != *fs.owner.Load() {
 		fs.owner.Store(new(*caller))
@@ -328,7 +352,8 @@ func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) f
 	return fuse.OK
 }
 
-// Ioctl reveals the address of the mount's private node.
+// Ioctl returns the address of the mount's embedded node, which kvctl asks for. It rejects all
+// other commands.
 func (fs *FS) Ioctl(
 	_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte,
 ) fuse.Status {
@@ -340,7 +365,8 @@ func (fs *FS) Ioctl(
 	return fuse.OK
 }
 
-// Linux uses EPERM for a kind of file that a file system does not support.
+// Mknod and Link fail with EPERM, which is Linux's error for a kind of file or link that a file
+// system does not support.
 
 func (fs *FS) Mknod(<-chan struct{}, *fuse.MknodIn, string, *fuse.EntryOut) fuse.Status {
 	return fuse.EPERM

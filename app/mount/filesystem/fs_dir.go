@@ -15,21 +15,22 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// errIntoItself is the kernel's own check, which does not know that a directory can have two names.
+// errIntoItself rejects moving a directory below itself. The kernel checks that too, but misses the
+// case in which one of the two paths reaches the directory through an alias.
 var errIntoItself = errors.New("a directory cannot be moved into itself")
 
-// A dirHandle is an open directory. It holds one page of entries, however large the directory is, so
-// seeking back before the page lists again.
+// A dirHandle is an open directory. It holds only one page of entries, however large the directory
+// is. Seeking to a position before that page restarts the listing.
 type dirHandle struct {
 	node *inode
 
 	mu     sync.Mutex
-	cursor *cursor         // nil before the first read
+	cursor *cursor         // fetches the next page; nil before the first read
 	local  map[string]bool // the names of files that were being written when the listing began
 	page   []entry
 	first  uint64 // the position of page[0] in the listing
-	// listed and listedAt tell when the page was requested. They are zero for the first page, which
-	// does not come from the cluster.
+	// listed and listedAt are the inode table's sequence number and the time at which page was
+	// requested. listedAt is zero for the first page, which does not come from the cluster.
 	listed   seqNum
 	listedAt time.Time
 }
@@ -44,10 +45,12 @@ func (fs *FS) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fus
 
 func (fs *FS) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
 
-// FsyncDir has nothing to do, because changes to directories are durable when they return.
+// FsyncDir has nothing to do, because a change to a directory is already durable when its system
+// call returns.
 func (fs *FS) FsyncDir(<-chan struct{}, *fuse.FsyncIn) fuse.Status { return fuse.OK }
 
-// restart begins a listing with the entries that the cluster does not know.
+// rewindDir restarts the listing of d. The first page holds the entries that do not come from the
+// cluster: ".", "..", and the files with uncommitted changes.
 func (fs *FS) rewindDir(d *dirHandle) {
 	d.cursor = &cursor{tree: fs.tree, dir: fs.inodes.key(d.node)}
 	d.local = map[string]bool{}
@@ -62,14 +65,17 @@ func (fs *FS) rewindDir(d *dirHandle) {
 	}
 }
 
-// positionMask selects the position from an offset in a directory. The other bits identify the entry
-// before it, so that a listing can continue without its cursor even if the directory has changed.
+// positionMask selects the low bits of a directory offset, which hold a position in the listing.
+// The high bits hold a hash of the name before that position. With the hash, a listing can continue
+// after a restart of the mount, even if the directory has changed.
 const positionMask = 1<<32 - 1
 
 func nameHash(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positionMask }
 
-// findPosition returns the position at which a listing continues. If the entry before it has been removed,
-// that is the start, which suits a program that removes what it lists and omits nothing for others.
+// findPosition converts a directory offset from the kernel to the position at which the listing
+// continues. If d has no page for the offset, findPosition searches for the name that the offset
+// says was listed last. If that name is gone, the listing starts over. That omits no entry, and
+// repeats none for a program that removes what it lists.
 func (fs *FS) findPosition(d *dirHandle, offset uint64) (uint64, error) {
 	position := offset & positionMask
 	if position == 0 || (d.cursor != nil && position >= d.first) {
@@ -91,7 +97,8 @@ func (fs *FS) findPosition(d *dirHandle, offset uint64) (uint64, error) {
 	}
 }
 
-// seek returns the entries of the page from a position on. It returns none at the end of the directory.
+// seek fetches the page that contains position, and returns that page's entries from position on.
+// It returns no entries at the end of the directory.
 func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 	if d.cursor == nil || position == 0 || position < d.first {
 		fs.rewindDir(d)
@@ -118,7 +125,8 @@ func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 	return d.page[position-d.first:], nil
 }
 
-// ReadDirPlus lists a directory along with the attributes of its entries, which saves a lookup for each.
+// ReadDirPlus lists a directory along with the attributes of its entries, which saves the kernel a
+// lookup for each entry.
 func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
 	d := fs.dirs.get(in.Fh)
 	d.mu.Lock()
@@ -129,7 +137,8 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 		return fs.status("list", d.node, err)
 	}
 	entries, err := fs.seek(d, position)
-	// Attributes from an outdated page could bring back a file that has been removed.
+	// Pass the entries' attributes to the kernel only if the page is within the TTL and newer than
+	// the last local change to the directory. Older attributes could bring back a removed file.
 	ttl := fs.cfg.TTL - time.Since(d.listedAt)
 	current := ttl > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
 	for _, e := range entries {
@@ -182,12 +191,14 @@ func (fs *FS) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Stat
 	return fs.status("remove a directory", l.parent, err)
 }
 
-// keyOf returns the key or prefix of something of the given kind at l.
+// keyOf returns the key that a file or symbolic link at l would have, or the prefix that a
+// directory would have. kind selects among the three.
 func (fs *FS) keyOf(l dentry, kind attr) string {
 	return string(kind.appendKey([]byte(fs.inodes.key(l.parent)), l.name))
 }
 
-// keyAt returns the key or prefix of the inode at l, or else that of something of the given kind.
+// keyAt returns the key or prefix of the inode at l. If the kernel knows no inode there, keyAt
+// returns the one that an entry with the attributes kind would have.
 func (fs *FS) keyAt(l dentry, kind attr) string {
 	if n := fs.inodes.at(l); n != nil {
 		return fs.inodes.key(n)
@@ -195,7 +206,8 @@ func (fs *FS) keyAt(l dentry, kind attr) string {
 	return fs.keyOf(l, kind)
 }
 
-// checkEmpty returns ENOTEMPTY if there is a directory with entries at l.
+// checkEmpty returns ENOTEMPTY if l names a directory that has entries, including uncommitted
+// files.
 func (fs *FS) checkEmpty(l dentry) error {
 	if n := fs.inodes.at(l); n != nil && len(fs.inodes.dirtyBelow(n)) > 0 {
 		return syscall.ENOTEMPTY
@@ -212,13 +224,15 @@ func (fs *FS) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Sta
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
 	l := dentry{fs.inodes.get(in.NodeId), name}
-	// A concurrent commit must not bring the key back.
+	// Lock the file while its key is removed, so that a concurrent commit cannot bring the key
+	// back.
 	unlock := fs.files.lock(fs.acquireAt(l))
 	defer unlock()
 	return fs.status("remove a file", l.parent, fs.remove(l, attr{}))
 }
 
-// acquireAt acquires the files that the kernel knows at the given positions.
+// acquireAt acquires the file at each of the given dentries, skipping those for which the kernel
+// knows no inode. The caller must release the files.
 func (fs *FS) acquireAt(links ...dentry) (files []*file) {
 	for _, l := range links {
 		if n := fs.inodes.at(l); n != nil {
@@ -228,7 +242,7 @@ func (fs *FS) acquireAt(links ...dentry) (files []*file) {
 	return files
 }
 
-// remove removes the file, the link or the empty directory at l.
+// remove removes the file, symbolic link or empty directory at l.
 func (fs *FS) remove(l dentry, kind attr) error {
 	key := fs.keyAt(l, kind)
 	fs.preserveDir(l.parent, key)
@@ -237,7 +251,9 @@ func (fs *FS) remove(l dentry, kind attr) error {
 		return err
 	}
 	if n := fs.inodes.at(l); !found && !kind.isDir && n != nil && !fs.inodes.isDirty(n) {
-		return errLookUpAgain // another host may have replaced a file by a link, or the reverse
+		// The key was already gone. Another host may have replaced the file with a symbolic link or
+		// the reverse, and those have different keys, so the kernel must look the name up again.
+		return errLookUpAgain
 	}
 	fs.inodes.unlink(l)
 	return nil
@@ -266,7 +282,8 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 	return fs.status("rename", n, fs.renameFile(n, from, to, opts))
 }
 
-// renameFile first commits the file, because a draft belongs to one key.
+// renameFile renames a file or a symbolic link. It first commits any changes, because a write
+// buffer streams to the key for which it was created.
 func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
@@ -298,7 +315,9 @@ func (fs *FS) renameDir(n *inode, from, to dentry) error {
 	return fs.move(n, from, to, fs.tree.renameDir)
 }
 
-// move calls rename with the keys or prefixes of n at its old and new positions, and records the result.
+// move renames the inode n from one dentry to another. It calls rename with the old and new key, or
+// prefix for a directory, to make the change in the cluster. It also moves the locks and updates
+// the inode table.
 func (fs *FS) move(n *inode, from, to dentry, rename func(oldKey, newKey string) error) error {
 	oldKey := fs.inodes.key(n)
 	if from.parent != to.parent {
@@ -314,8 +333,9 @@ func (fs *FS) move(n *inode, from, to dentry, rename func(oldKey, newKey string)
 	if err := fs.locks.move(oldKey, newKey, func() error { return rename(oldKey, newKey) }); err != nil {
 		return err
 	}
-	// A link and a file have different keys. While both exist, the name is the file's, so it changes in
-	// one step whichever replaces the other.
+	// If a file replaces a symbolic link or the reverse, the replaced entry has another key, which
+	// must be removed too. While both keys exist, lookups find the file, so the name changes its
+	// meaning in one step in either direction.
 	if replacedKey != newKey {
 		if _, err := fs.tree.remove(replacedKey); err != nil {
 			return err

@@ -19,12 +19,15 @@ import (
 // maxFileSize is the size in bytes of the largest file that can be written.
 const maxFileSize = 1 << 43
 
-// errLookUpAgain makes the kernel look a name up again and repeat the request, once.
+// errLookUpAgain is returned as ESTALE, on which the kernel looks the name up again and repeats the
+// request once.
 var errLookUpAgain = fmt.Errorf("%w: the name refers to another file now", syscall.ESTALE)
 
 func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	if fs.immutable {
-		return fuse.ENOSYS // the kernel then opens files without asking, and reads without a handle
+		// The files of a revision never change. After ENOSYS, the kernel opens all files without
+		// asking the mount, and sends reads without a handle.
+		return fuse.ENOSYS
 	}
 	if wantsWrite(in.Flags) {
 		fs.renameMu.RLock()
@@ -52,7 +55,9 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	return fuse.OK
 }
 
-// revalidate returns errLookUpAgain unless f is the current version of its key in source.
+// revalidate returns errLookUpAgain unless f is the current version of its key in source, or can
+// grow into that version. It keeps the version that it found instead for the open that the kernel
+// will repeat.
 func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 	key := fs.inodes.key(f.node)
 	started := fs.inodes.currentSeq()
@@ -65,7 +70,9 @@ func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 		}
 	}
 	if r != nil && tagOf(r.Info().ETag) != fs.inodes.copyOf(f.node).tag {
-		fs.logError("commit a log", f.node, f.commitAppends()) // this shows what other hosts have appended
+		// Another host has changed the file. Commit any bytes that were appended here, which also
+		// switches the inode to a version with the other host's appends.
+		fs.logError("commit a log", f.node, f.commitAppends())
 	}
 	if f.useIfCurrent(r, started) || (r != nil && fs.followsAppends && f.grow(r)) {
 		return nil
@@ -76,9 +83,11 @@ func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 
 func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	out.Fh = fs.handles.add(h)
-	out.OpenFlags = fuse.FOPEN_KEEP_CACHE // the mount tells the kernel when an inode changes
+	// Keep the page cache across opens. The mount invalidates it explicitly when an inode changes.
+	out.OpenFlags = fuse.FOPEN_KEEP_CACHE
 	if h.log {
-		// The page cache would split a write, and put it where another host's bytes may end up.
+		// Appends bypass the page cache. The cache would split a write at page boundaries, and
+		// would store the bytes at an offset that another host's append may take.
 		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
 	}
 	if !h.writable {
@@ -96,7 +105,8 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	if strings.HasSuffix(name, symlinkSuffix) {
 		return fs.status("create a file", l.parent, errSymlinkName)
 	}
-	// Programs check the result of open far more often than that of close, which commits the file.
+	// Reject an invalid key now instead of at the commit in close. Programs check the result of
+	// open far more often than that of close.
 	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
 		return fs.status("create a file", l.parent, err)
 	}
@@ -111,7 +121,8 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 
 func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
-	// Only a direct read names an owner. The kernel does not ask for the size before one.
+	// READ_LOCKOWNER identifies a read with direct I/O. The kernel does not refresh the file's size
+	// before such a read, so check here whether other hosts have appended.
 	if fs.followsAppends && in.ReadFlags&fuse.READ_LOCKOWNER != 0 {
 		if err := fs.refreshAttr(n); err != nil {
 			return nil, fs.status("read", n, err)
@@ -121,9 +132,13 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	data, err := f.read(buf[:in.Size], int64(in.Offset))
 	switch current := fs.inodes.copyOf(n); {
 	case fs.immutable && int64(len(data)) < current.size:
-		fs.files.releaseLater(f) // further reads are likely, and should continue the read-ahead
+		// Further reads of this file are likely. Keep its Reader open, so that they continue its
+		// read-ahead.
+		fs.files.releaseLater(f)
 	case err == nil && current.hasDigest():
-		fs.files.releaseLater(f) // no handle keeps it open, and opening it may mean hashing it
+		// After a restart no handle keeps this file open, and opening it again may mean hashing all
+		// of its contents.
+		fs.files.releaseLater(f)
 	default:
 		fs.files.release(f)
 	}
@@ -152,12 +167,15 @@ func (h *handle) write(in *fuse.WriteIn, data []byte) error {
 	}
 	from := int64(in.Offset)
 	var err error
-	if in.Flags&syscall.O_APPEND != 0 { // fcntl can clear it
+	// Check the flags of this write, because fcntl can clear O_APPEND after the open.
+	if in.Flags&syscall.O_APPEND != 0 {
 		from, err = f.append(data)
 	} else {
 		err = f.write(data, from, false)
 	}
-	f.dropCache(f.node, from) // not all kernels do that for a direct write
+	// Drop the cached pages that the write has changed, because not all kernels do so after a
+	// direct write.
+	f.dropCache(f.node, from)
 	return err
 }
 
@@ -180,7 +198,9 @@ func (fs *FS) Fallocate(_ <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
 
 func (fs *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	if fs.cfg.ReadOnly {
-		return fuse.ENOSYS // the kernel then stops asking
+		// A read-only mount has nothing to commit. After ENOSYS, the kernel stops sending FLUSH
+		// requests.
+		return fuse.ENOSYS
 	}
 	h := fs.handles.get(in.Fh)
 	err := h.flush(fuseconn.Thread(in.Pid))
@@ -204,17 +224,20 @@ func (fs *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 }
 
 func (fs *FS) release(h *handle) {
-	fs.status("close", h.file.node, h.release()) // no program is waiting, so only the log has the error
+	// No program waits for the release of a handle, so status is called only to log any error.
+	fs.status("close", h.file.node, h.release())
 	fs.files.release(h.file)
 }
 
-// retryTimeout is how long a retryTable waits for the kernel to repeat an open.
+// retryTimeout is how long a retryTable keeps a Reader for an open that the kernel has yet to
+// repeat.
 const retryTimeout = time.Second
 
-// A retryTable holds the version that an open found in place of the one that it asked for. The kernel
-// repeats the lookup and the open only once, so both must see that version, even if the key is being
-// overwritten continuously. If the open found nothing, the lookup chooses the version. It is safe for
-// concurrent use.
+// A retryTable makes the kernel's retry of an open succeed. An open that finds a newer version of a
+// file fails with ESTALE, and the kernel then repeats the lookup and the open, but only once. The
+// table keeps a Reader of the newer version, so that both repeated requests see that version even
+// if the key is overwritten continuously. If the first open found no file, the repeated lookup
+// chooses the version. A retryTable is safe for concurrent use.
 type retryTable struct {
 	mu      sync.Mutex
 	readers map[retry]*client.Reader
@@ -225,7 +248,8 @@ type retry struct {
 	key    string
 }
 
-// put takes ownership of r, which is nil if the key was absent.
+// put keeps r for the open of key that the kernel will repeat for caller. It takes ownership of r,
+// which is nil if the key was absent.
 func (t *retryTable) put(caller fuseconn.Thread, key string, r *client.Reader) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -250,7 +274,8 @@ func (t *retryTable) put(caller fuseconn.Thread, key string, r *client.Reader) {
 	})
 }
 
-// takeAbsent removes a retry whose open found nothing, and reports whether there was one.
+// takeAbsent reports whether caller's previous open of key found no file, and if so removes that
+// entry from the table.
 func (t *retryTable) takeAbsent(caller fuseconn.Thread, key string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -272,7 +297,8 @@ func (t *retryTable) peek(caller fuseconn.Thread, key string) (client.Info, bool
 	return r.Info(), true
 }
 
-// take removes and returns the Reader for a retry, or nil.
+// take removes and returns the Reader that was kept for caller's repeated open of key, or returns
+// nil if there is none.
 func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -281,11 +307,13 @@ func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 	return r
 }
 
-// abandon closes a handle that no program has seen, without committing an empty file.
+// AbortOpen implements [fuseconn.FileSystem]. If the open created or truncated the file, that
+// change is discarded, so that an open that failed for its caller does not commit an empty file.
 func (fs *FS) AbortOpen(id uint64) {
 	h := fs.handles.remove(id)
 	if h.modified {
-		_ = h.file.discard(errKilled) // there is nobody to tell
+		// The error is ignored, because no program is waiting for a result.
+		_ = h.file.discard(errKilled)
 	}
 	fs.release(h)
 }

@@ -19,23 +19,29 @@ import (
 )
 
 const (
-	// releaseGrace is how long a call that must not block still waits for a lock. The kernel reports the
-	// close that ends a lock only after it has returned, so the holder may think that it has let go.
+	// releaseGrace is how long a non-blocking lock request waits before it fails. The kernel tells
+	// the mount of the close that ends an flock only after that close has returned. Without the
+	// wait, a request could fail on a lock that its owner has already given up.
 	releaseGrace = 250 * time.Millisecond
 	// maxLockPoll bounds the mean time between two requests for a lock that another host holds.
 	maxLockPoll = 150 * time.Millisecond
-	// parallelChecks is the number of cached names that are checked at a time.
+	// parallelChecks limits the concurrent requests that check the kernel's cached names after a
+	// lock is acquired.
 	parallelChecks = 32
-	// lastByte ends a lock that reaches to the end of any file.
+	// lastByte is the end offset of a lock that extends to the end of the file, however large the
+	// file grows.
 	lastByte = math.MaxInt64
 )
 
-// keepsLocks reports whether a mount keeps its programs' locks. If not, the kernel does, for each
-// inode: they guard no write, and thousands of them neither postpone a restart nor end in a crash.
+// keepsLocks reports whether the mount manages its programs' file locks. A read-only mount leaves
+// them to the kernel, because they guard no write there. Locks in the kernel cost no requests, do
+// not postpone a restart of the mount, and survive a crash of the serving process.
 func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 
-// sharesLocks reports whether a mount's locks exclude other hosts. Only then do they pass files
-// from one holder to the next, which takes requests that may wait for the origin.
+// sharesLocks reports whether the mount's locks exclude other hosts, which is so for a writable
+// mount of a cluster. Only such a mount commits files before unlocking and fetches other hosts'
+// changes after locking. With an embedded node, those steps would wait for the origin to no
+// purpose.
 func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 
 // lockOf returns the lock that a request describes.
@@ -58,7 +64,8 @@ func (fs *FS) lockOf(in *fuse.LkIn) lock {
 	return l
 }
 
-// GetLk describes another host's lock as one of the whole file, without a process.
+// GetLk reports a lock that conflicts with the requested one. The cluster knows neither ranges nor
+// processes, so another host's lock appears to cover the whole file and has no process ID.
 func (fs *FS) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
 	want := fs.lockOf(in)
 	found, local := fs.locks.conflict(want)
@@ -82,7 +89,8 @@ func (fs *FS) SetLk(_ <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	return fs.setLock(context.Background(), in, time.After(releaseGrace))
 }
 
-// SetLkw returns EINTR for any signal, as on a local disk.
+// SetLkw waits for a lock without a time limit. Any signal to the caller ends the wait with EINTR,
+// as on a local disk.
 func (fs *FS) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -96,13 +104,16 @@ func (fs *FS) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	return fs.setLock(ctx, in, nil)
 }
 
-// A lockCall is a call to setLock that is running. It outlives its handle if the caller is killed.
+// A lockCall represents a running call to setLock. If the calling program is killed, the kernel
+// releases its handle while the call still runs. released then tells the call to give up the lock
+// that it acquires.
 type lockCall struct {
 	handle   uint64
 	released atomic.Bool
 }
 
-// setLock waits for other owners until giveUp is ready.
+// setLock acquires, changes or releases a lock. While another owner has a conflicting lock, setLock
+// waits. It fails with EAGAIN when giveUp is ready, and with EINTR when ctx is done.
 func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
 	want := fs.lockOf(in)
 	unlocksAll := want.mode == client.Unlocked && want.start == 0 && want.end == lastByte
@@ -124,7 +135,8 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	case held > want.mode:
 		err = fs.commitBeforeUnlock(f.node, held)
 	case held == client.Shared && want.mode == client.Exclusive && want.owner.flock:
-		// As in Linux, so that two owners that both ask for more do not wait for each other.
+		// Release a shared flock before upgrading it, as Linux does. Two owners that both upgrade
+		// would otherwise wait for each other.
 		err = fs.unlock(want)
 	}
 	if err == nil {
@@ -172,7 +184,8 @@ func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time)
 	}
 }
 
-// unlock releases an owner's locks in a range, whatever it returns.
+// unlock releases the locks of l's owner in l's range. The locks are released even if unlock
+// returns an error.
 func (fs *FS) unlock(l lock) error {
 	l.mode = client.Unlocked
 	held := fs.locks.superseded(l)
@@ -183,7 +196,8 @@ func (fs *FS) unlock(l lock) error {
 	return errors.Join(err, fs.locks.set(context.Background(), l))
 }
 
-// unlockAtClose releases the fcntl locks of a process that closes a descriptor of the file.
+// unlockAtClose releases a process's fcntl locks on a file, which POSIX requires when the process
+// closes any descriptor of that file.
 func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	if len(fs.locks.all()) == 0 {
 		return nil
@@ -192,12 +206,15 @@ func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && fuseconn.Thread(in.Pid).Killed() {
 		f := fs.files.acquire(n)
 		defer fs.files.release(f)
-		_ = f.discard(errKilled) // it may have been writing through another descriptor
+		// The killed process may have been writing through another descriptor. Discard its changes,
+		// because unlocking would commit them half done.
+		_ = f.discard(errKilled)
 	}
 	return fs.unlock(whole)
 }
 
-// unlockAtRelease releases the locks that were taken through a handle, or are being taken.
+// unlockAtRelease releases the locks that were taken through a handle that the kernel has released.
+// It also tells running lock requests of that handle not to keep their locks.
 func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 	for _, call := range fs.lockCalls.all() {
 		if call.handle == handle {
@@ -217,8 +234,9 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 	return errors.Join(err, fs.locks.drop(handle))
 }
 
-// commitBeforeUnlock commits what the next holder expects to see: the file itself, and all logs. Other
-// files that are still open may be half written.
+// commitBeforeUnlock is called before a lock of mode held on n is released or downgraded. For an
+// exclusive lock, it commits what the lock's next owner expects to see: the locked file and all
+// logs. It does not commit other open files, because they may be half written.
 func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
 	if held != client.Exclusive || !sharesLocks(fs.cfg) {
 		return nil
@@ -234,15 +252,17 @@ func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
 	return errors.Join(errs...)
 }
 
-// expectRivals records that other hosts may create the file at the same time, to lock it.
+// markContended records that a program wants to lock the file, so other hosts may be creating the
+// same file in order to lock it too.
 func (f *file) markContended() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.contended = true
 }
 
-// refresh moves the inode to the key's current version, whatever that holds, unless the file has
-// changes of its own.
+// refresh is called after a lock on the file was acquired, so that the program sees what the lock's
+// previous owner wrote. It switches the inode to the key's current version, even if that version
+// has entirely different contents. It leaves a file with uncommitted writes alone.
 func (f *file) refresh() error {
 	f.versionMu.Lock()
 	defer f.versionMu.Unlock()
@@ -253,11 +273,13 @@ func (f *file) refresh() error {
 	if n.unlinked {
 		return nil
 	}
-	// A commit on this mount in the meantime is newer than what the request finds.
+	// unchanged detects a local change during the request below, whose result would then be out of
+	// date.
 	unchanged := func() bool { return f.err == nil && f.inodes.copyOf(f.node).changed == n.changed }
 	r, err := f.tree.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
-		// Programs that remove their lock files check st_nlink once they have the lock.
+		// Another host has removed the file. Report a link count of zero, because programs that
+		// remove their lock files check st_nlink once they have the lock.
 		f.mu.Lock()
 		if unchanged() && !f.dirtyLocked() {
 			f.removedRemotely = true
@@ -271,7 +293,9 @@ func (f *file) refresh() error {
 		return err
 	}
 	allowed := func() bool {
-		// With O_EXCL, the commit must fail instead of changing what another host has written.
+		// A new, empty file can give way to the version that another host has created. The
+		// exception is a file that was created with O_EXCL while the other version has contents:
+		// its commit must fail instead of changing those contents.
 		adoptable := f.isNewAndEmptyLocked() && (f.writeBuf.condition != ifAbsent || f.sharedAppend || r.Size() == 0)
 		return unchanged() && (adoptable || !f.dirtyLocked())
 	}
@@ -281,16 +305,20 @@ func (f *file) refresh() error {
 	return nil
 }
 
-// handovers tells whether the kernel's cache may predate what the holder of a lock has written.
+// A nameCheck records when the names in the kernel's cache were last compared with the cluster.
+// They must be compared again once another host has held an exclusive lock.
 type nameCheck struct {
 	mu        sync.Mutex
-	handovers uint64 // client.LockState.Handovers when the cache was last refreshed
+	handovers uint64 // the value of client.LockState.Handovers at the last comparison
 }
 
-// refreshNames makes the kernel forget what other hosts have changed under their locks. It has cached no
-// absent names, because the namespace accepts writes.
+// refreshNames is called after a lock on the inode locked was acquired. If another host has held an
+// exclusive lock since the last call, refreshNames invalidates the cached names whose files have
+// changed, and lets open files catch up with appends. New files need no invalidation, because the
+// kernel does not cache missing names in a writable namespace.
 func (fs *FS) refreshNames(locked *inode) error {
-	// Another inode may have the name by now, which does not see the changes to this one.
+	// The locked file's name may refer to a newer inode by now, which would not show changes made
+	// through the locked one. Make the kernel look the name up again.
 	if l := fs.inodes.copyOf(locked).dentry; fs.inodes.at(l) != locked {
 		fs.kernel.EntryNotify(l.parent.id, l.name)
 	}
@@ -302,14 +330,17 @@ func (fs *FS) refreshNames(locked *inode) error {
 	}
 	var g errgroup.Group
 	g.SetLimit(parallelChecks)
-	// The kernel starts an entry's time a little later than the mount does.
+	// Check every name that the kernel may still have cached. The extra second allows for the
+	// kernel starting a name's TTL a little later than the mount recorded it.
 	for _, n := range fs.inodes.expireLookups(fs.cfg.TTL + time.Second) {
 		g.Go(func() error { return fs.checkName(n) })
 	}
 	for _, f := range fs.files.acquireBelow(fs.inodes.get(rootID)) {
 		g.Go(func() error {
 			defer fs.files.release(f)
-			_ = f.follow(time.Now()) // the file's own reader gets the error from its next try
+			// The error need not fail the lock, because a reader of this file repeats the request
+			// and gets the error itself.
+			_ = f.follow(time.Now())
 			return nil
 		})
 	}
@@ -320,8 +351,8 @@ func (fs *FS) refreshNames(locked *inode) error {
 	return nil
 }
 
-// checkName makes the kernel look an inode's name up again if the cluster has something else there.
-// Doing that to all names would drop the page cache, and break getcwd.
+// checkName invalidates an inode's name in the kernel if the cluster now has something else under
+// that name. Invalidating all names without checking would drop the page cache and break getcwd.
 func (fs *FS) checkName(node *inode) error {
 	n := fs.inodes.copyOf(node)
 	found, err := fs.find(0, fs.inodes.key(n.parent)+n.name)

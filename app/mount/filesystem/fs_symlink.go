@@ -11,7 +11,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// errLinkName refuses a file that would come back as a symbolic link with another name.
+// errSymlinkName rejects a name that ends in the suffix reserved for the keys of symbolic links. A
+// file with such a name would later be listed as a link.
 var errSymlinkName = fmt.Errorf("keys that end in %s stand for symbolic links; choose another name", symlinkSuffix)
 
 func (fs *FS) Symlink(
@@ -36,8 +37,8 @@ func (fs *FS) Symlink(
 	return fuse.OK
 }
 
-// Readlink returns the current target, so that opening a file through a link is as up to date as opening
-// it by its name. Only at a revision does the kernel cache targets.
+// Readlink fetches the current target of a symbolic link, so that opening a file through a link is
+// as up to date as opening it by name. The kernel caches targets only on a mount of a revision.
 func (fs *FS) Readlink(_ <-chan struct{}, in *fuse.InHeader) ([]byte, fuse.Status) {
 	n := fs.inodes.get(in.NodeId)
 	target, err := fs.tree.readSymlink(fs.inodes.key(n))

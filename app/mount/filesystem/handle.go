@@ -12,23 +12,22 @@ import (
 
 var errKilled = errors.New("the writing process was killed")
 
-// A handle is the result of one call to open. It is safe for concurrent use.
-//
-// The kernel flushes a handle whenever any process closes any descriptor for it: after dup, when a
-// forked child exits, and when a writer is killed. Committing each time would publish partial files.
-// The kernel also reports when the last descriptor is gone, but close does not wait for that and cannot
-// return its errors. So a handle inspects the closing process to find the close that means "done".
+// A handle is the result of one call to open. It decides which close commits the file, as the
+// overview at the top of this file describes. It is safe for concurrent use.
 type handle struct {
 	file      *file
 	writable  bool
 	appending bool
-	log       bool // see volume.isLog
+	log       bool // the handle appends to a log, whose changes are committed periodically
 
 	mu       sync.Mutex
-	modified bool                                 // the file was changed through this handle
-	opener   fuseconn.Process                     // set if the handle is writable
-	users    map[fuseconn.Thread]fuseconn.Process // the threads that opened the handle or changed the file through it
-	// abandoned is set if a writer was killed while another user lives on, and nothing was written since.
+	modified bool             // the file was changed through this handle
+	opener   fuseconn.Process // the process that called open; set only if the handle is writable
+	// users maps each thread that opened the handle or changed the file through it to its process.
+	users map[fuseconn.Thread]fuseconn.Process
+	// writerKilled is set if a process that wrote through the handle was killed while another user
+	// still has the file open. The next write clears it. If it is still set at the last close, the
+	// changes are discarded.
 	writerKilled bool
 }
 
@@ -64,17 +63,20 @@ func (h *handle) usersLocked() []fuseconn.Process {
 	return slices.Compact(slices.Sorted(maps.Values(h.users)))
 }
 
-// flush is called when a thread closes a descriptor.
+// flush is called each time that a thread closes a descriptor of the handle. It commits the file,
+// discards its changes or does nothing, depending on which process is closing and why.
 func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
-	// A killed closer does not wait for the lock, and is then gone from /proc.
+	// Inspect the closing thread before waiting for h.mu. A killed thread may stop waiting for the
+	// reply, and then disappears from /proc.
 	closer := by.Process()
 	killed := by.Killed()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// The closer is not responsible for a descriptor that it only inherited.
+	// Only a process that opened the handle or wrote through it decides the commit. A child that
+	// merely inherited the descriptor closes it without knowing whether the file is complete.
 	responsible := h.modified && (closer == fuseconn.UnknownProcess || slices.Contains(h.usersLocked(), closer))
 	switch {
 	case !responsible && !h.file.isPendingCloser(closer):
@@ -87,7 +89,9 @@ func (h *handle) flush(by fuseconn.Thread) error {
 	return nil
 }
 
-// closedLocked finishes the file if a process has closed its last descriptor for writing.
+// closedLocked handles a close by a process that was not killed. If that was the process's last
+// writable descriptor of the file, closedLocked commits the file, or discards the changes if a
+// killed writer has left them incomplete. Otherwise it leaves the decision to a later close.
 func (h *handle) closedLocked(closer fuseconn.Process) error {
 	last := closer == fuseconn.UnknownProcess || !h.isOpenIn(closer)
 	switch {
@@ -101,11 +105,13 @@ func (h *handle) closedLocked(closer fuseconn.Process) error {
 	return h.file.postponeCommit(closer)
 }
 
-// killedLocked discards the changes of a killed process, unless another user may complete them.
+// killedLocked handles a close by a process that is being killed. It discards the file's changes,
+// unless they are appends or another process that uses the handle may still complete them.
 func (h *handle) killedLocked(killed fuseconn.Process) error {
 	switch {
 	case h.appending:
-		// Appending leaves the old contents intact, and a log is most useful after a crash.
+		// Commit what a killed process has appended. Appending leaves the old contents intact, and
+		// the last lines of a log are most useful after a crash.
 		return h.file.commit()
 	case killed != h.opener && slices.ContainsFunc(h.usersLocked(), h.isOpenIn):
 		h.writerKilled = true
@@ -114,13 +120,14 @@ func (h *handle) killedLocked(killed fuseconn.Process) error {
 	return h.file.discard(errKilled)
 }
 
-// isOpenIn reports whether p is known to have a descriptor for writing to the file.
+// isOpenIn reports whether /proc shows that p has a descriptor for writing to the handle's file.
 func (h *handle) isOpenIn(p fuseconn.Process) bool {
 	n := h.file.inodes.copyOf(h.file.node)
 	return p.HasWritable(n.name, n.number)
 }
 
-// release is called after the last descriptor is closed and the last mapping is removed.
+// release is called after the handle's last descriptor is closed and its last memory mapping is
+// removed. If this was the file's last writable handle, release commits the remaining changes.
 func (h *handle) release() error {
 	if !h.writable {
 		return nil
@@ -128,13 +135,14 @@ func (h *handle) release() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.writerKilled {
-		_ = h.file.discard(errKilled) // there is nobody to tell
+		// The error is ignored, because no program waits for the release of a handle.
+		_ = h.file.discard(errKilled)
 	}
 	return h.file.removeWriter(h.log)
 }
 
-// A registry assigns the numbers by which the kernel refers to handles. It never assigns zero. It is
-// safe for concurrent use.
+// A registry maps numeric IDs, such as the kernel's file handles, to values. It never assigns the
+// ID zero. It is safe for concurrent use.
 type registry[T any] struct {
 	mu     sync.Mutex
 	values map[uint64]*T
@@ -152,8 +160,8 @@ func (r *registry[T]) add(v *T) uint64 {
 	return r.last
 }
 
-// addMissing adds the result of create under a number that an earlier serving process has assigned,
-// unless the number is taken. It reports whether it did.
+// addMissing adds the result of create under id, which an earlier serving process has assigned. It
+// returns false without calling create if id already has a value.
 func (r *registry[T]) addMissing(id uint64, create func() *T) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

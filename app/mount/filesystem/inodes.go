@@ -13,66 +13,71 @@ import (
 // rootID is the node ID that FUSE assigns to the root directory.
 const rootID = 1
 
-// A link is the position of an inode in the tree.
+// A dentry is a name within a parent directory, like the kernel's structure of that name.
 type dentry struct {
 	parent *inode
 	name   string
 }
 
-// An inode is a directory or a version of a file that the kernel knows. A change made through this
-// mount modifies an inode, as in a local file system. A change made elsewhere replaces it, unless
-// it only appends to an open file, or a program takes the file's lock.
+// An inode is a directory, or one version of a file, that the kernel knows. A change made through
+// this mount modifies the inode, as in a local file system. A change made by another host results
+// in a new inode, unless it only appends to an open file or a program here takes the file's lock.
 //
-// The fields other than id and number are guarded by the table's mutex.
+// inodeTable.mu guards all fields other than id and number.
 type inode struct {
 	id     uint64 // the FUSE node ID, which is never reused
 	number uint64 // st_ino, which is the same if the kernel forgets the inode and looks it up again
 
 	dentry
 	attr
-	lookups   uint64 // the kernel's references
-	changed   seqNum // of the last local change to the file, or to the directory's entries
-	unlinked  bool   // it was removed through this mount
-	hasMarker bool   // this mount wrote the directory's marker
-	// timed is when a directory's time was last derived from its keys or changed through this mount.
+	lookups   uint64 // the number of references that the kernel holds
+	changed   seqNum // when the file, or the directory's entries, last changed through this mount
+	unlinked  bool   // the file was removed, but may still be open
+	hasMarker bool   // this mount wrote the marker key that represents the empty directory
+	// modTimeCheckedAt is when a directory's modification time was last derived from its keys or
+	// changed through this mount.
 	modTimeCheckedAt time.Time
-	// shown is when the kernel was last told that the name refers to the inode, in time since the table
-	// was created.
+	// cachedAt is when the kernel was last told that the name refers to this inode, measured from
+	// the creation of the inode table.
 	cachedAt time.Duration
 
-	// digest stands in for the contents after a planned restart, when the cluster may no longer
-	// have them.
+	// digest is a hash of the contents that is saved before a planned restart. With it, the next
+	// serving process can tell whether a longer version of the file starts with the same bytes.
 	digest digest
 
-	saved cellRef // its record
+	saved cellRef // the inode's record in the state file
 }
 
-// A digest is the hash of all bytes of the version with a given tag.
+// A digest holds sum, the hash of all bytes of the file version that tag identifies.
 type digest struct{ tag, sum uint64 }
 
 // hasDigest reports whether n.digest describes the inode's present version.
 func (n inode) hasDigest() bool { return n.tag != 0 && n.digest.tag == n.tag }
 
-// An epoch orders local changes and the start of requests to the cluster. It reveals that a response
-// may be older than what the table already holds.
+// A seqNum is a value of a counter that advances with each local change to an inode. A request to
+// the cluster notes the counter when it starts. If an inode has changed at a later seqNum, the
+// request's response may be older than the inode and must not overwrite it.
 type seqNum uint64
 
 // An inodeTable holds the inodes that the kernel knows. It is safe for concurrent use.
 type inodeTable struct {
-	prefix         string // of the root directory
-	defaultDirTime int64  // the time of a directory that has no keys
+	prefix         string // the key prefix of the root directory
+	defaultDirTime int64  // a directory's time until its keys provide one, in Unix milliseconds
 
 	mu       sync.Mutex
 	byID     map[uint64]*inode
-	byDentry map[dentry]*inode // omits inodes that were replaced or removed
+	byDentry map[dentry]*inode // the inode that each name refers to; omits replaced and removed ones
 	dirty    map[*inode]bool   // files with uncommitted changes
 	lastID   uint64
 	seq      seqNum
-	// changedAt is when the epoch began. It is zero before the first local change.
-	changedAt    time.Time
-	created      time.Time
-	expiredBelow seqNum // the results of requests that started before it must not be cached
-	// records passes the inodes on to the next serving process. It is nil until restore is called.
+	// changedAt is the time of the latest local change, or zero if there has been none.
+	changedAt time.Time
+	created   time.Time
+	// expiredBelow is the sequence number of the latest call to expireLookups. The kernel must not
+	// cache the result of a lookup that started earlier.
+	expiredBelow seqNum
+	// records keeps a copy of each inode in the state file, for the next serving process. It is nil
+	// until restore is called.
 	records *recordStore
 }
 
@@ -90,7 +95,7 @@ func newInodeTable(prefix string) *inodeTable {
 	}
 }
 
-// get returns the inode with the given ID, to which the kernel must hold a reference.
+// get returns the inode with the given node ID, or nil if the table has none.
 func (t *inodeTable) get(id uint64) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -104,7 +109,7 @@ func (t *inodeTable) at(l dentry) *inode {
 	return t.byDentry[l]
 }
 
-// snapshot returns a copy of n whose fields can be read without locking.
+// copyOf returns a copy of n whose fields can be read without holding the table's mutex.
 func (t *inodeTable) copyOf(n *inode) inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -137,20 +142,24 @@ func (t *inodeTable) appendKeyLocked(key []byte, n *inode) []byte {
 	return n.appendKey(t.appendKeyLocked(key, n.parent), n.name)
 }
 
-// observe records what a request that started at the given epoch found at l, which is nil if there is
-// nothing. It returns the inode at l with a new reference for the kernel, or nil.
+// observe updates the table with the result of a lookup or a listing that started at the sequence
+// number started. found describes what the cluster has at l, and is nil if there is nothing.
+// observe returns the inode that l now refers to, with one more reference for the kernel, or nil if
+// the name does not exist.
 func (t *inodeTable) observe(l dentry, found *attr, started seqNum) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n := t.byDentry[l]
 	switch {
 	case n != nil && (n.changed > started || t.dirty[n]):
-		// The local state is newer.
+		// The inode has changes that are uncommitted or later than the request, so keep it as it
+		// is.
 	case found == nil && (n == nil || len(t.dirtyBelowLocked(n)) == 0):
 		t.removeNameLocked(l)
 		return nil
 	case found == nil:
-		// The directory holds only files that are not committed yet.
+		// The cluster has no key under this directory, but it exists because it holds uncommitted
+		// files.
 	case n == nil || !n.sameKind(*found) || n.tag != found.tag:
 		n = t.addLocked(l, *found, found.tag)
 	case !n.isDir:
@@ -161,7 +170,7 @@ func (t *inodeTable) observe(l dentry, found *attr, started seqNum) *inode {
 	return n
 }
 
-// create adds an inode for a new file or directory, with a reference for the kernel.
+// create adds an inode for a new file or directory at l, and counts one reference for the kernel.
 func (t *inodeTable) create(l dentry, isDir bool) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -174,7 +183,8 @@ func (t *inodeTable) create(l dentry, isDir bool) *inode {
 	return n
 }
 
-// createLink is like create, for a symbolic link that the cluster has.
+// createSymlink adds an inode for a symbolic link that was just stored in the cluster with the
+// attributes a, and counts one reference for the kernel.
 func (t *inodeTable) createSymlink(l dentry, a attr) *inode {
 	n := t.create(l, false)
 	t.mu.Lock()
@@ -185,16 +195,18 @@ func (t *inodeTable) createSymlink(l dentry, a attr) *inode {
 	return n
 }
 
-// numberOf derives an inode number from a position and from salt.
+// numberOf derives an inode number from the parent's number, the name and salt. With a file's tag
+// as the salt, a version keeps its number when the kernel forgets it and looks it up again.
 func numberOf(l dentry, salt uint64) uint64 {
 	identity := make([]byte, 0, 16+maxName)
 	identity = binary.LittleEndian.AppendUint64(identity, l.parent.number)
 	identity = binary.LittleEndian.AppendUint64(identity, salt)
-	// Some programs keep inode numbers in signed integers.
+	// Clear the top bit, because some programs keep inode numbers in signed integers.
 	return xxh3.Hash(append(identity, l.name...)) >> 1
 }
 
-// numberAt returns the inode number that an entry of a directory has or will get.
+// numberAt returns the inode number to show in a listing for the entry at l with the attributes a.
+// It is the number that a lookup of the entry would return.
 func (t *inodeTable) numberAt(l dentry, a attr) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -221,7 +233,7 @@ func (t *inodeTable) addLocked(l dentry, a attr, salt uint64) *inode {
 	return n
 }
 
-// touchLocked records a local change to n.
+// touchLocked records a local change to n, and sets n's modification time to the current time.
 func (t *inodeTable) touchLocked(n *inode) {
 	t.advanceLocked()
 	n.changed = t.seq
@@ -234,14 +246,15 @@ func (t *inodeTable) advanceLocked() {
 	t.changedAt = time.Now()
 }
 
-// settled reports whether everything is committed, and nothing has changed for the given time.
+// isIdle reports whether all changes are committed and the latest one is at least d old.
 func (t *inodeTable) isIdle(d time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.dirty) == 0 && time.Since(t.changedAt) >= d
 }
 
-// forget drops references of the kernel.
+// forget subtracts lookups from the kernel's references to an inode, and removes the inode from the
+// table when none remain.
 func (t *inodeTable) forget(id, lookups uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -261,7 +274,8 @@ func (t *inodeTable) forget(id, lookups uint64) {
 	}
 }
 
-// vacateLocked takes its name from the inode at l, if there is one.
+// removeNameLocked makes the name l refer to no inode. An inode that had the name stays in the
+// table until the kernel forgets it.
 func (t *inodeTable) removeNameLocked(l dentry) {
 	if n := t.byDentry[l]; n != nil {
 		delete(t.byDentry, l)
@@ -275,7 +289,8 @@ func (t *inodeTable) detachLocked(n *inode) {
 	}
 }
 
-// modified records an uncommitted change to a file's contents.
+// markDirty records an uncommitted change to a file's contents, after which the file has the given
+// size.
 func (t *inodeTable) markDirty(n *inode, size int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -287,7 +302,8 @@ func (t *inodeTable) markDirty(n *inode, size int64) {
 	}
 }
 
-// committed records that the cluster has a file's contents.
+// markCommitted records that the cluster has stored a file's contents as the version with the given
+// tag.
 func (t *inodeTable) markCommitted(n *inode, tag uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -300,7 +316,8 @@ func (t *inodeTable) markCommitted(n *inode, tag uint64) {
 	t.saveLocked(n)
 }
 
-// moved records that a file stands for another version in the cluster, and has no uncommitted changes.
+// setVersion records that n now represents the given version in the cluster, and has no uncommitted
+// changes.
 func (t *inodeTable) setVersion(n *inode, version attr) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -315,7 +332,7 @@ func (t *inodeTable) setVersion(n *inode, version attr) {
 	t.saveLocked(n)
 }
 
-// removed records that another host has removed a file.
+// markRemoved records that another host has removed a file that is open here.
 func (t *inodeTable) markRemoved(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -324,15 +341,17 @@ func (t *inodeTable) markRemoved(n *inode) {
 	t.saveLocked(n)
 }
 
-// shown records that the kernel is about to cache an inode's name.
+// markCached records that the kernel is about to cache n's name, so that expireLookups can tell
+// which names the kernel may still have.
 func (t *inodeTable) markCached(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n.cachedAt = time.Since(t.created)
 }
 
-// outdate makes all requests that have started outdated. It returns the inodes whose names were shown
-// within the given time.
+// expireLookups prevents the kernel from caching the results of the lookups that are in progress.
+// It returns the inodes whose names were given to the kernel during the last period of length
+// within, which the caller must check for changes.
 func (t *inodeTable) expireLookups(within time.Duration) (nodes []*inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -347,16 +366,17 @@ func (t *inodeTable) expireLookups(within time.Duration) (nodes []*inode) {
 	return nodes
 }
 
-// isOutdated reports whether a request that started at the given epoch was overtaken by outdate. Call it
-// after shown, so that outdate finds the inode otherwise.
+// isLookupExpired reports whether expireLookups was called after a lookup started at the given
+// sequence number. Call it after markCached: a concurrent expireLookups then either returns the
+// inode or is detected here.
 func (t *inodeTable) isLookupExpired(started seqNum) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return started < t.expiredBelow
 }
 
-// discarded records that a file's changes were dropped. The kernel has cached them, so the inode is
-// not used again.
+// markDiscarded records that a file's uncommitted changes were dropped. The kernel's page cache
+// still has them, so the inode loses its name, and the next lookup creates a new one.
 func (t *inodeTable) markDiscarded(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -381,7 +401,9 @@ func (t *inodeTable) setDigest(n *inode, d digest) {
 	t.saveLocked(n)
 }
 
-// observeDirTime records the result of a call to tree.dirTime that started at the given time.
+// observeDirTime sets a directory's modification time to unixMS, which a request that began at
+// started has derived from its keys. It keeps the old time if that is more recent information, or
+// if unixMS is zero.
 func (t *inodeTable) observeDirTime(dir *inode, unixMS int64, started time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -399,7 +421,8 @@ func (t *inodeTable) isDirty(n *inode) bool {
 	return t.dirty[n]
 }
 
-// setMarked records whether this mount has a marker in dir, and returns the previous setting.
+// setHasMarker records whether this mount has written a marker key for dir, and returns the
+// previous setting.
 func (t *inodeTable) setHasMarker(dir *inode, marked bool) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -409,7 +432,8 @@ func (t *inodeTable) setHasMarker(dir *inode, marked bool) bool {
 	return was
 }
 
-// unlink removes the inode at l, if there is one.
+// unlink records that the name l was removed through this mount. Its inode, if there is one, stays
+// in the table until the kernel forgets it.
 func (t *inodeTable) unlink(l dentry) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -425,7 +449,7 @@ func (t *inodeTable) unlinkLocked(l dentry) {
 	}
 }
 
-// move puts n in place of the inode at the given position.
+// move records that n was renamed to the dentry to, replacing any inode that was there.
 func (t *inodeTable) move(n *inode, to dentry) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -469,8 +493,9 @@ func (n *inode) withinLocked(dir *inode) bool {
 	return n != nil
 }
 
-// sample returns up to count inodes other than the root, chosen arbitrarily. For shuffled epochs, that
-// is a better eviction policy than least recently used, which would never hit.
+// pickRandom returns up to count arbitrary inodes other than the root, as candidates for eviction.
+// Training reads every file once per epoch, so evicting the least recently used inode would tend to
+// evict the ones that are needed next.
 func (t *inodeTable) pickRandom(count int) []*inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()

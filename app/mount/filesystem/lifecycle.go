@@ -13,14 +13,15 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// commitTimeout bounds the last commits of a process.
+// commitTimeout bounds the wait for committing the open logs when the mount stops or restarts.
 const commitTimeout = 10 * time.Second
 
-// digestTimeout bounds the time for which calls wait while a planned restart hashes open files.
+// digestTimeout bounds the time that a planned restart spends on hashing open files, during which
+// all calls wait.
 const digestTimeout = 5 * time.Second
 
-// maxDigested is the size in bytes of the largest file that a planned restart hashes for its
-// readers.
+// maxDigested is the size in bytes of the largest file that a planned restart hashes if the file is
+// open only for reading.
 const maxDigested = 64 << 20
 
 // CheckRead lists the root directory once, and waits no longer than timeout. A new mount calls it to
@@ -64,7 +65,8 @@ func (fs *FS) Start(ctx context.Context) {
 // Idle reports whether all changes are committed and the latest one is at least d old.
 func (fs *FS) Idle(d time.Duration) bool { return fs.inodes.isIdle(d) }
 
-// commitLogs commits the files that are open for appending. It does not wait through an outage.
+// CommitLogs commits the files that are open for appending. It returns an error after commitTimeout
+// instead of waiting through an outage.
 func (fs *FS) CommitLogs() error {
 	result := make(chan error, 1)
 	go func() {
@@ -84,8 +86,10 @@ func (fs *FS) CommitLogs() error {
 	}
 }
 
-// saveDigests hashes the open files that other hosts may append to during a restart: the logs that
-// are written here, and then the small files. One that is left out gets ESTALE if it does grow.
+// SaveDigests prepares a planned restart by storing hashes of open files in the state file. If
+// another host appends to such a file during the restart, the hash lets the next serving process
+// keep the file open. The logs that are written here are hashed first, and then the small files,
+// until digestTimeout has passed. A file without a hash fails with ESTALE if it does grow.
 func (fs *FS) SaveDigests() {
 	if !fs.followsAppends {
 		return
@@ -111,7 +115,8 @@ func (fs *FS) SaveDigests() {
 	}
 }
 
-// beingWritten returns the keys of the files whose writers or locks would fail after a restart.
+// BusyKeys returns the sorted keys of the files that a restart would disturb: those that are
+// locked, and those that are open for writing, except for logs that still have a name.
 func (fs *FS) BusyKeys() (keys []string) {
 	for _, h := range fs.handles.all() {
 		if h.writable && (!h.log || fs.inodes.copyOf(h.file.node).unlinked) {
@@ -125,7 +130,7 @@ func (fs *FS) BusyKeys() (keys []string) {
 	return slices.Compact(keys)
 }
 
-// unfinished returns the keys of the files that have uncommitted changes.
+// DirtyKeys returns the sorted keys of the files that have uncommitted changes.
 func (fs *FS) DirtyKeys() (keys []string) {
 	for _, n := range fs.inodes.dirtyBelow(fs.inodes.get(rootID)) {
 		keys = append(keys, fs.inodes.key(&n))
@@ -134,16 +139,19 @@ func (fs *FS) DirtyKeys() (keys []string) {
 	return keys
 }
 
-// keepRevision uses the revision regularly until ctx is done. The cluster collects one that has no tag
-// and is not used, and it does not see the reads that the kernel answers.
+// keepRevision lists the mounted revision periodically until ctx is done. The cluster deletes a
+// revision that has no tag and appears unused, and it cannot see the reads that the kernel answers
+// from its cache.
 func (fs *FS) keepRevision(ctx context.Context) {
 	for syncutil.Sleep(ctx, revisionUseInterval) {
-		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1) // the next round tries again
+		// The error is ignored, because the next iteration tries again long before the revision
+		// expires.
+		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1)
 	}
 }
 
-// limitInodes asks the kernel to forget inodes whenever there are too many, until ctx is done. Left to
-// itself, the kernel keeps them until the host runs short of memory.
+// limitInodes asks the kernel to forget inodes whenever there are more than Config.MaxInodes, until
+// ctx is done. Otherwise the kernel would keep them until the host runs short of memory.
 func (fs *FS) limitInodes(ctx context.Context) {
 	const interval, batch = 100 * time.Millisecond, 4096
 	for syncutil.Sleep(ctx, interval) {
@@ -153,7 +161,7 @@ func (fs *FS) limitInodes(ctx context.Context) {
 	}
 }
 
-// evict asks the kernel to forget those of the inodes that are not in use.
+// evict asks the kernel to forget each of the given inodes that is not in use.
 func (fs *FS) evict(nodes []*inode) {
 	ids := make([]uint64, len(nodes))
 	for i, n := range nodes {
@@ -162,8 +170,8 @@ func (fs *FS) evict(nodes []*inode) {
 	if fs.kernel.PruneNotify(ids) != fuse.ENOSYS {
 		return
 	}
-	// Before Linux 6.18, only names can be invalidated. Doing that to a directory would break getcwd
-	// for the processes inside it.
+	// Kernels before Linux 6.18 cannot prune inodes, so invalidate the names instead. Skip
+	// directories, because invalidating one would break getcwd for the processes inside it.
 	for _, node := range nodes {
 		if n := fs.inodes.copyOf(node); !n.isDir {
 			fs.kernel.EntryNotify(n.parent.id, n.name)

@@ -22,26 +22,29 @@ var (
 	errLockLostInRestart = errors.New("lock lost: the mount restarted while a program held it; end that program")
 )
 
-// An owner is what the kernel says a lock belongs to: an open file or a table of descriptors.
+// A lockOwner identifies the owner of a lock as the kernel reports it. The owner is an open file
+// for flock, and normally a process's descriptor table for fcntl.
 type lockOwner struct {
-	id    uint64
-	flock bool // locks of flock and of fcntl do not see each other on one host
+	id uint64
+	// flock is set for a lock of flock(2), and clear for one of fcntl(2). On one host, the two
+	// kinds do not conflict with each other.
+	flock bool
 }
 
-// A lock is a range of a file that a program on this host holds or asks for.
+// A lock is a lock on a byte range of a file that a program on this host holds or requests.
 type lock struct {
 	owner      lockOwner
-	handle     uint64 // the number of the handle through which it was taken
+	handle     uint64 // the ID of the file handle through which the lock was taken
 	node       *inode
 	key        string
-	start, end uint64 // inclusive
+	start, end uint64 // the offsets of the first and the last locked byte
 	mode       client.LockMode
 	pid        uint32
 }
 
 func (l lock) overlaps(other lock) bool { return l.start <= other.end && other.start <= l.end }
 
-// without returns the parts of l that lie outside of hole, which overlaps it.
+// without returns the parts of l that lie outside the range of hole. The two ranges must overlap.
 func (l lock) without(hole lock) (parts []lock) {
 	if before := l; l.start < hole.start {
 		before.end = hole.start - 1
@@ -54,7 +57,8 @@ func (l lock) without(hole lock) (parts []lock) {
 	return parts
 }
 
-// strongest returns the mode in which the mount must hold a key for the given locks.
+// strongest returns the strongest mode among the given locks on key. That is the mode in which the
+// mount must hold the key's lock in the cluster.
 func strongest(locks []lock, key string) (mode client.LockMode) {
 	for _, l := range locks {
 		if l.key == key {
@@ -64,13 +68,15 @@ func strongest(locks []lock, key string) (mode client.LockMode) {
 	return mode
 }
 
-// An arbiter decides which hosts hold the lock of a key. [client.Client] documents the methods.
+// A lockService grants the locks of keys to hosts. [client.Client] implements the interface and
+// documents its methods.
 type lockService interface {
 	Lock(ctx context.Context, key []byte, mode client.LockMode) error
 	ConflictingLock(ctx context.Context, key []byte, mode client.LockMode) (client.LockMode, error)
 }
 
-// soleHost is the arbiter of a mount that knows of no other.
+// noopLockService grants every lock. A mount uses it when its locks do not exclude other hosts, as
+// with an embedded node.
 type noopLockService struct{}
 
 func (noopLockService) Lock(context.Context, []byte, client.LockMode) error { return nil }
@@ -79,24 +85,27 @@ func (noopLockService) ConflictingLock(context.Context, []byte, client.LockMode)
 	return client.Unlocked, nil
 }
 
-// A lockTable holds the locks of this host's programs, and arbitrates among them as the kernel would.
-// In the cluster, it holds each key as a whole, in the strongest mode that any of them has. It is safe
-// for concurrent use.
+// A lockTable holds the locks of this host's programs, and resolves conflicts among them as the
+// kernel would. In the cluster, the table locks each key as a whole, in the strongest mode that any
+// local lock on the key has. It is safe for concurrent use.
 //
-// A lock belongs to a key, because each host and each version of a file have different inodes.
+// Locks are matched by key instead of by inode, because each host and each version of a file has a
+// different inode.
 type lockTable struct {
 	tree    tree
 	service lockService
 	inodes  *inodeTable
 	handles *lockedHandleTable
-	// released is notified after the locks have changed.
+	// changed is notified after each change to the locks, which wakes the requests that wait for
+	// one.
 	changed syncutil.Notifier
 
-	// turn is full while the locks are being changed, which includes a request to the cluster.
+	// updateSem is a semaphore of capacity one that is held during a change to the locks, including
+	// the request to the cluster. It is a channel so that a wait for it can be canceled.
 	updateSem chan struct{}
 
 	mu    sync.Mutex
-	locks []lock // never modified in place
+	locks []lock // replaced on each change, so readers can keep the slice without holding mu
 }
 
 func newLockTable(t tree, a lockService, inodes *inodeTable) *lockTable {
@@ -109,7 +118,8 @@ func (t *lockTable) all() []lock {
 	return t.locks
 }
 
-// replace sets the locks. The caller must have the turn.
+// replace makes locks the table's contents, and wakes the waiting requests. The caller must hold
+// t.updateSem.
 func (t *lockTable) replace(locks []lock) {
 	t.handles.record(locks)
 	t.mu.Lock()
@@ -120,8 +130,8 @@ func (t *lockTable) replace(locks []lock) {
 
 func (t *lockTable) endUpdate() { <-t.updateSem }
 
-// sameFile reports whether two locks are on one file. As on a local disk, a file that has been removed
-// is not the one that has its name now.
+// sameFile reports whether two locks are on the same file. Different versions of a key count as the
+// same file. As on a local disk, a removed file is distinct from a new file of the same name.
 func (t *lockTable) sameFile(a, b lock) bool {
 	if a.node == b.node {
 		return true
@@ -129,12 +139,14 @@ func (t *lockTable) sameFile(a, b lock) bool {
 	return a.key == b.key && !t.inodes.copyOf(a.node).unlinked && !t.inodes.copyOf(b.node).unlinked
 }
 
-// supersedes reports whether want takes the place of part of l.
+// supersedes reports whether the request want replaces all or part of the existing lock l, which is
+// so if they have the same owner and overlap in the same file.
 func (t *lockTable) supersedes(want, l lock) bool {
 	return l.owner == want.owner && l.overlaps(want) && t.sameFile(l, want)
 }
 
-// superseded returns the strongest mode among the locks that want would take the place of.
+// superseded returns the strongest mode among the existing locks that the request want would
+// replace in whole or in part, or client.Unlocked if there are none.
 func (t *lockTable) superseded(want lock) (mode client.LockMode) {
 	for _, l := range t.all() {
 		if t.supersedes(want, l) {
@@ -144,7 +156,8 @@ func (t *lockTable) superseded(want lock) (mode client.LockMode) {
 	return mode
 }
 
-// conflict returns a lock on this host that excludes want.
+// conflict returns a lock of another owner on this host that prevents granting want, and whether
+// there is one.
 func (t *lockTable) conflict(want lock) (lock, bool) {
 	for _, l := range t.all() {
 		otherOwner := l.owner.flock == want.owner.flock && l.owner != want.owner
@@ -156,8 +169,9 @@ func (t *lockTable) conflict(want lock) (lock, bool) {
 	return lock{}, false
 }
 
-// set gives a range the mode of want, which may be client.Unlocked. It returns client.ErrLocked if
-// another owner on any host is in the way. Unlocking takes effect even if it fails.
+// set applies want, which locks a range or, with the mode client.Unlocked, unlocks it. It returns
+// client.ErrLocked without waiting if another owner on any host has a conflicting lock. Unlocking
+// takes effect even if the cluster returns an error.
 func (t *lockTable) set(ctx context.Context, want lock) error {
 	select {
 	case t.updateSem <- struct{}{}:
@@ -200,8 +214,9 @@ func (t *lockTable) drop(handle uint64) error {
 	return t.releaseUnneeded(old, slices.DeleteFunc(slices.Clone(old), func(l lock) bool { return l.handle == handle }))
 }
 
-// shrink makes next the locks, and gives up in the cluster what only those in held need. It returns an
-// error only if they had been lost. The caller must have the turn.
+// releaseUnneeded makes next the table's contents. The mount currently holds the cluster's locks
+// that cover held, and releaseUnneeded releases or downgrades those that next does not need. The
+// only error that it returns is client.ErrLockLost. The caller must hold t.updateSem.
 func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 	excess := map[string]client.LockMode{}
 	for _, l := range held {
@@ -218,7 +233,8 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 			continue
 		}
 		ctx, cancel := t.tree.context()
-		// After any other error, the SDK tells the cluster later.
+		// Errors other than ErrLockLost can be ignored, because the client keeps trying to release
+		// the lock in the background.
 		if lost := t.service.Lock(ctx, []byte(key), mode); errors.Is(lost, client.ErrLockLost) {
 			err = lost
 		}
@@ -228,8 +244,9 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 	return err
 }
 
-// move calls rename, which changes a key or prefix, and takes the locks along. It returns
-// client.ErrLocked instead if another host holds one of the new keys.
+// move calls rename, which renames the key or prefix from to the key or prefix to, and transfers
+// this host's locks to the new keys. If another host has a conflicting lock on one of the new keys,
+// move returns client.ErrLocked without calling rename.
 func (t *lockTable) move(from, to string, rename func() error) error {
 	moves := func(l lock) bool {
 		named := l.key == from || (strings.HasSuffix(from, "/") && strings.HasPrefix(l.key, from))
@@ -263,16 +280,16 @@ func (t *lockTable) move(from, to string, rename func() error) error {
 	return errors.Join(err, t.releaseUnneeded(held, next))
 }
 
-// A holderTable keeps the numbers of the handles that have locks in the state file. Those that an earlier
-// serving process has left there are orphans: their programs rely on locks that nothing renews. It is
-// safe for concurrent use.
+// A lockedHandleTable keeps the IDs of the file handles that have locks in the state file. Locks do
+// not survive a crash of the serving process, so the IDs that a new process finds there identify
+// programs that still rely on locks that are lost. It is safe for concurrent use.
 type lockedHandleTable struct {
 	lostCount atomic.Int64
 
 	mu      sync.Mutex
-	slots   []uint64 // zero if free
+	slots   []uint64 // handle IDs in shared memory; zero in a free slot
 	free    []int
-	current map[uint64]int // the slot of each handle
+	current map[uint64]int // the index in slots of each handle that has locks in this process
 	lost    map[uint64]int
 }
 
@@ -297,7 +314,8 @@ func (t *lockedHandleTable) full() bool {
 	return len(t.free) == 0
 }
 
-// record notes the handles of this process's locks. At most one may be new, and none if t is full.
+// record updates the state file to list the handles of locks, which are all the locks that this
+// process holds. At most one of the handles may be new to the table, and none if the table is full.
 func (t *lockedHandleTable) record(locks []lock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -324,7 +342,8 @@ func (t *lockedHandleTable) removeLocked(from map[uint64]int, handle uint64) {
 	delete(from, handle)
 }
 
-// orphaned reports whether a handle is an orphan. If released is set, it no longer is afterwards.
+// isLost reports whether a handle had locks that were lost in a restart. If released is set, the
+// program has given up those locks, and isLost also removes the handle from the table.
 func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 	if !t.anyLost() {
 		return false
@@ -339,8 +358,10 @@ func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 	return ok
 }
 
-// checkLosses returns client.ErrLockLost if the mount has lost locks since client.LockState.Losses had
-// the given value. The cluster checks the rest for a Writer that was created before the call.
+// checkLockLosses returns client.ErrLockLost if the mount has lost its locks since
+// client.LockState.Losses had the value losses. Data that was buffered before such a loss must not
+// be written. Call it after creating the Writer, because the cluster rejects that Writer after any
+// later loss.
 func (t tree) checkLockLosses(losses uint64) error {
 	if t.client.LockState().Losses != losses {
 		return client.ErrLockLost

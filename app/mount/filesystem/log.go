@@ -11,35 +11,37 @@ import (
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
-// A log is a file that is open for appending. Its commits only ever extend what the cluster has, so
-// several hosts can append to it, and an inode can move on to a later version without mixing bytes.
-
 const (
-	// logInterval is how long appended bytes wait for their commit.
+	// logInterval is how long appended bytes normally stay in memory before they are committed.
 	logInterval = 2 * time.Second
-	// maxLogInterval bounds the longer wait of a log whose commits are slow. Writes wait for a commit, and
-	// a mount that writes through uploads the whole log each time.
+	// maxLogInterval bounds the interval between the commits of a log, which grows if commits are
+	// slow. Appends block during a commit, and a write-through mount uploads the whole log each
+	// time, so frequent commits of a large log would stall its writer.
 	maxLogInterval = 30 * time.Second
-	// maxTail is the number of appended bytes from which they are committed at once.
+	// maxAppendBuffer is the number of uncommitted appended bytes at which a log is committed
+	// immediately.
 	maxAppendBuffer = 32 << 20
-	// maxAppendDelay bounds the mean pause after another host's commit has overtaken ours.
+	// maxAppendDelay bounds the mean pause before an append is retried because another host has
+	// appended to the same log first.
 	maxAppendDelay = 100 * time.Millisecond
 )
 
-// A tail holds the bytes that were appended to a log since its last commit. Their offset is known only
-// once they are committed, because another host may append first. They are therefore never read.
+// An appendBuffer holds the bytes that were appended to a log since its last commit. Their offset
+// in the file is unknown until they are committed, because another host may append first. A read
+// therefore commits the buffer instead of reading from it.
 type appendBuffer struct {
 	data       []byte
-	lockLosses uint64 // client.LockState.Losses when the tail was begun
+	lockLosses uint64 // the value of client.LockState.Losses when the buffer was created
 }
 
-// isLog reports whether an open with the given flags makes a file a log. In an immutable namespace, the
-// first commit would be the last.
+// isLog reports whether an open with the given flags treats the file as a log, whose appends are
+// committed periodically. An immutable namespace has no logs, because it would reject every commit
+// after the first.
 func (e *fileEnv) isLog(flags uint32) bool {
 	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !e.tree.client.Immutable()
 }
 
-// append adds p to the end of the file, and returns the size before that.
+// append adds p to the end of the file, and returns the file's previous size.
 func (f *file) append(p []byte) (oldSize int64, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -68,7 +70,8 @@ func (f *file) append(p []byte) (oldSize int64, err error) {
 	return n.size, nil
 }
 
-// beginTailLocked starts an empty tail, which takes the place of any blank draft.
+// beginAppendsLocked starts an empty append buffer. If the file is new and empty, the append buffer
+// replaces its write buffer.
 func (f *file) beginAppendsLocked() {
 	f.appendBuf = &appendBuffer{lockLosses: f.tree.client.LockState().Losses}
 	if f.writeBuf != nil {
@@ -94,7 +97,8 @@ func (f *file) scheduleCommitLocked() {
 		defer f.mu.Unlock()
 		f.logTimer = nil
 		began := time.Now()
-		f.logError("commit a log", f.node, f.commitLogLocked()) // the writer's next call gets the error too
+		// A failed commit also sets f.err, so the writer gets the error from its next call.
+		f.logError("commit a log", f.node, f.commitLogLocked())
 		f.logCommitTime = time.Since(began)
 		if f.dirtyLocked() && f.appenders > 0 && !f.inodes.copyOf(f.node).unlinked {
 			f.scheduleCommitLocked()
@@ -102,7 +106,7 @@ func (f *file) scheduleCommitLocked() {
 	})
 }
 
-// commitTail commits the tail, if there is one.
+// commitAppends commits the file's append buffer, if there is one. The caller must not hold f.mu.
 func (f *file) commitAppends() error {
 	f.mu.Lock()
 	if f.appendBuf == nil {
@@ -111,11 +115,13 @@ func (f *file) commitAppends() error {
 	}
 	err := f.commitLocked()
 	f.mu.Unlock()
-	f.dropCache(f.node, attributesOnly) // other hosts may have appended too
+	// The commit may have picked up other hosts' appends, so the kernel's cached size may be wrong.
+	f.dropCache(f.node, attributesOnly)
 	return err
 }
 
-// commitLog commits the changes to a log, unless some may be the unfinished work of another writer.
+// commitLog commits the changes to a log. It does nothing if the file has a write buffer and is
+// also open for writing without O_APPEND, because that writer's changes may be incomplete.
 func (f *file) commitLog() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -129,7 +135,9 @@ func (f *file) commitLogLocked() error {
 	return nil
 }
 
-// resolveTailLocked gives the bytes of any tail their offset, so that they can be read or changed.
+// resolveAppendsLocked gives the bytes in the append buffer a fixed offset, so that they can be
+// read or overwritten. It normally does so by committing them. A removed file cannot be committed,
+// so its appended bytes move to a write buffer instead.
 func (f *file) resolveAppendsLocked() error {
 	if f.appendBuf == nil {
 		return nil
@@ -146,7 +154,8 @@ func (f *file) resolveAppendsLocked() error {
 	return nil
 }
 
-// commitTailLocked appends the tail to the key's current value, and moves the inode to the result.
+// commitAppendsLocked appends the append buffer to the key's current value, and switches the inode
+// to the resulting version. It retries for as long as other hosts append first.
 func (f *file) commitAppendsLocked(unixMS int64) error {
 	key := f.inodes.key(f.node)
 	var written client.Info
@@ -158,9 +167,11 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		// A mount that writes through has discarded the change that the origin refused.
+		// On a write-through mount, another host's write shows up as a conflict in the origin. The
+		// refused append has been discarded, so it is safe to retry.
 		refused := errors.Is(err, client.ErrOriginConflict)
-		// If no rival's object turns up, the origin objects to the name itself.
+		// If the origin refuses to create the file twice, and still no other host's object is
+		// there, then the origin rejects the name itself and retrying cannot help.
 		permanent := refused && refusedAsNew && f.base == nil
 		if permanent || (!refused && !errors.Is(err, client.ErrConflict)) {
 			return f.discardLocked(err)
@@ -168,8 +179,10 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		refusedAsNew = refused && f.base == nil
 		time.Sleep(delay.Next())
 	}
-	// Another host may already have appended again.
-	next, _ := f.tree.open(key) // after a failure, the next use tries again
+	// Open the committed version for later reads. Another host may already have changed the key
+	// again, so keep the Reader only if it starts with what was committed. Without a Reader, the
+	// next use of the file opens one.
+	next, _ := f.tree.open(key)
 	if next != nil && next.Info().ETag != written.ETag && !f.includesAppendsLocked(next) {
 		_ = next.Close()
 		next = nil
@@ -183,8 +196,9 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 	return nil
 }
 
-// tryTailLocked brings f.base up to date and appends the tail to it. It returns client.ErrConflict if
-// the key changes in between.
+// tryAppendLocked makes one attempt to commit the append buffer. It updates f.base to the key's
+// current version, and appends on the condition that the key still has that version. It returns
+// client.ErrConflict if another host changes the key in between.
 func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	var current client.Info
 	r, err := f.tree.revalidating().open(key)
@@ -211,13 +225,14 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	if err := f.tree.checkLockLosses(f.appendBuf.lockLosses); err != nil {
 		return current, err
 	}
-	_, _ = w.Write(f.appendBuf.data) // Close returns any error
+	_, _ = w.Write(f.appendBuf.data) // Close also returns any error of Write.
 	w.SetModTime(storedTime(unixMS))
 	err = f.tree.change(key, w.Close)
 	return w.Info(), err
 }
 
-// rebaseLocked makes r the base, or closes it and returns errOvertaken unless it extends the base.
+// rebaseLocked replaces f.base with r, and takes ownership of r. It returns errWriteConflict and
+// keeps f.base if r does not start with the bytes of f.base.
 func (f *file) rebaseLocked(r *client.Reader) error {
 	if f.base != nil {
 		ok, err := f.tree.extends(r, f.base)
@@ -234,7 +249,8 @@ func (f *file) rebaseLocked(r *client.Reader) error {
 	return nil
 }
 
-// includesTailLocked reports whether r is known to start with the base and the tail.
+// includesAppendsLocked reports whether r starts with the bytes of f.base followed by those of the
+// append buffer. It returns false if r cannot be read.
 func (f *file) includesAppendsLocked(r *client.Reader) bool {
 	off := f.baseSizeLocked()
 	found := make([]byte, len(f.appendBuf.data))

@@ -15,11 +15,13 @@ import (
 const (
 	// MinRecordBytes is the initial size in bytes of the space for inode records.
 	MinRecordBytes = 1 << 20
-	// cellUnit divides the size of every cell.
+	// cellUnit is the number of bytes to a multiple of which each cell's size is rounded up, so
+	// that a free cell fits other records of similar size.
 	cellUnit = 32
 )
 
-// A record is the copy of an inode in the state file. Its name follows it.
+// A record is the copy of an inode in the state file. The nameLen bytes of the inode's name follow
+// the record in memory.
 type record struct {
 	parent, number, lookups, tag uint64
 	size, modTime                int64
@@ -51,26 +53,31 @@ func (r *record) attr() attr {
 	}
 }
 
-// A cell is the space for one record. It keeps its size when it is reused.
+// A cell is the space for one inode record and its name in the state file. Cells lie back to back,
+// and a cell keeps its size when it is reused.
 type cell struct {
-	id       atomic.Uint64 // the node ID, which is set last; zero if the cell is free
-	capacity uint64        // in bytes; zero after the last cell
+	// id is the inode's node ID, or zero if the cell is free. It is stored after the record, so
+	// that a crash never leaves a partial record in use.
+	id       atomic.Uint64
+	capacity uint64 // the cell's size in bytes; zero marks the end of the cells
 	record
 }
 
 const cellHeaderSize = int(unsafe.Sizeof(cell{}))
 
-// A cellRef is the offset of a cell plus one, or zero for none.
+// A cellRef refers to a cell by its offset in recordStore.mem plus one. The zero value refers to no
+// cell.
 type cellRef int
 
-// A recordStore keeps records in the state file. It replaces a record by writing another, so that a
-// kill leaves the old one, the new one or both. It is not safe for concurrent use.
+// A recordStore keeps inode records in the state file. A record is never changed in place: the new
+// one is added before the old one is removed, so a crash leaves at least one of them intact. A
+// recordStore is not safe for concurrent use.
 type recordStore struct {
 	file   *os.File
 	offset int64 // the position of mem in file
 	mem    []byte
 	end    int               // the offset after the last cell
-	free   map[int][]cellRef // by size
+	free   map[int][]cellRef // the free cells, by their size in bytes
 }
 
 func openRecords(file *os.File, offset int64) (*recordStore, error) {
@@ -118,8 +125,9 @@ func (s *recordStore) all() iter.Seq2[cellRef, *cell] {
 	}
 }
 
-// add stores a record. It returns zero if there is no memory, and the next process then answers
-// ESTALE for the inode.
+// add stores the record of the inode with the given node ID and name. It returns zero if the state
+// file cannot grow. The inode is then unknown to the next serving process, which answers ESTALE for
+// it.
 func (s *recordStore) add(id uint64, r record, name string) cellRef {
 	ref := s.allocate((cellHeaderSize + len(name) + cellUnit - 1) / cellUnit * cellUnit)
 	if ref == 0 {
@@ -168,7 +176,8 @@ func (s *recordStore) remove(ref cellRef) {
 	s.free[int(c.capacity)] = append(s.free[int(c.capacity)], ref)
 }
 
-// saveLocked copies n to the state file. Call it after changing n, and before answering the kernel.
+// saveLocked copies n to the state file. Call it after changing n and before answering the kernel,
+// so that the next serving process knows everything that the kernel has been told.
 func (t *inodeTable) saveLocked(n *inode) {
 	if t.records == nil || t.byID[n.id] != n || n.id == rootID {
 		return
@@ -199,8 +208,9 @@ func (t *inodeTable) saveLocked(n *inode) {
 	t.records.remove(old)
 }
 
-// restore fills a new table with the inodes of the previous process, and keeps records up to date
-// from then on. New inodes get IDs above baseID. It returns the files whose changes were lost.
+// restore fills a new table with the inodes that the previous serving process saved in records, and
+// keeps records up to date from then on. New inodes get IDs above baseID. restore returns the files
+// that had uncommitted changes, which are lost.
 func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -209,7 +219,9 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 	for ref, c := range records.all() {
 		id := c.id.Load()
 		if t.byID[id] != nil {
-			records.remove(ref) // the kernel was not told of the change, so either record will do
+			// The previous process died while replacing this inode's record. It had not told the
+			// kernel of the change, so either record will do.
+			records.remove(ref)
 			continue
 		}
 		t.byID[id] = &inode{
@@ -234,7 +246,8 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 		switch {
 		case n == root:
 		case !n.withinLocked(root):
-			// The kernel has forgotten a directory above it. Its last FORGET was lost in a crash.
+			// An ancestor of this inode has no record, so the kernel has forgotten that directory
+			// and therefore this inode too. The FORGET request for the inode was lost in a crash.
 			delete(t.byID, n.id)
 			records.remove(n.saved)
 		case records.cell(n.saved).flags&recordDirty != 0:

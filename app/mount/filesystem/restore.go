@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// errRestarted is the fate of a file that was open for writing in an earlier serving process.
+// errRestarted is the error for using a handle that was opened for writing before the serving
+// process restarted.
 var errRestarted = fmt.Errorf("%w: the mount restarted while the file was open; open it again", syscall.ESTALE)
 
 // State is the part of the mount's state file that an [FS] passes on to the next serving process.
@@ -54,8 +55,9 @@ func (fs *FS) Restore(state State) error {
 	return nil
 }
 
-// An heir is a fileSystem that also accepts the handles of earlier serving processes. Reading needs
-// only the inode. Writing fails, except that a log of which nothing was lost is opened again.
+// restoredHandles wraps an FS to accept the file handles that earlier serving processes gave to the
+// kernel. Reading through such a handle works, because it needs only the inode. Writing fails with
+// ESTALE, except that a handle for appending is opened again if its file lost no changes.
 type restoredHandles struct{ *FS }
 
 func (fs restoredHandles) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
@@ -77,7 +79,8 @@ func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data [
 func (fs restoredHandles) reopen(n *inode, in *fuse.WriteIn) {
 	h := newHandle(fs.files.acquire(n), in.Flags, fuseconn.Thread(in.Pid))
 	if h.log {
-		_ = h.file.resume() // append returns the error
+		// If resume fails, the append that follows opens the file again and reports any error.
+		_ = h.file.resume()
 	}
 	if !fs.handles.addMissing(in.Fh, func() *handle { return h }) {
 		fs.release(h)
@@ -121,13 +124,14 @@ func (fs restoredHandles) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldN
 	return fs.FS.Rename(cancel, in, oldName, newName)
 }
 
-// isLost reports whether changes to a file were dropped.
+// lostChanges reports whether uncommitted changes to n were discarded or were lost in a restart.
 func (fs restoredHandles) lostChanges(n *inode) bool {
 	current := fs.inodes.copyOf(n)
 	return current.tag == 0 && !fs.inodes.isDirty(n)
 }
 
-// confirm reports whether the cluster has all that was written through an earlier process's handle.
+// checkCommitted answers the operation op on a handle of an earlier serving process. It returns
+// ESTALE if changes to n were lost, and otherwise OK.
 func (fs restoredHandles) checkCommitted(op string, n *inode) fuse.Status {
 	if fs.lostChanges(n) {
 		return fs.status(op, n, errRestarted)
@@ -135,7 +139,8 @@ func (fs restoredHandles) checkCommitted(op string, n *inode) fuse.Status {
 	return fuse.OK
 }
 
-// refuse fails a change through an earlier process's handle, and with it the handle's close.
+// failChange rejects a change through a handle of an earlier serving process. It also marks the
+// file's changes as discarded, so that the program's close fails too.
 func (fs restoredHandles) failChange(op string, n *inode) fuse.Status {
 	f := fs.files.acquire(n)
 	defer fs.files.release(f)
@@ -144,8 +149,8 @@ func (fs restoredHandles) failChange(op string, n *inode) fuse.Status {
 	return fs.status(op, n, f.discardLocked(errRestarted))
 }
 
-// resume opens a file that programs have opened through an earlier serving process, and moves the
-// inode past what other hosts have appended since.
+// resume reopens a file that programs opened through an earlier serving process, and updates the
+// inode with what other hosts have appended since.
 func (f *file) resume() error {
 	f.mu.Lock()
 	err := f.loadLocked()
@@ -156,7 +161,8 @@ func (f *file) resume() error {
 	return f.follow(time.Now())
 }
 
-// saveDigest lets the next serving process recognize the versions that extend the file.
+// saveDigest stores a hash of the file's committed contents in the inode. With it, the next serving
+// process can recognize a later version that starts with the same bytes.
 func (f *file) saveDigest() {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
@@ -169,8 +175,8 @@ func (f *file) saveDigest() {
 	}
 }
 
-// checkVersion returns errReplaced unless r reads the version that n stands for, or one that n's
-// digest shows to extend it.
+// checkVersion returns errReplaced unless r reads the version that n represents, or a longer one
+// whose first n.size bytes match n's digest.
 func (t tree) checkVersion(r *client.Reader, n inode) error {
 	if tagOf(r.Info().ETag) == n.tag {
 		return nil
@@ -194,13 +200,15 @@ func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
 		if err := t.read(r, part, off); err != nil {
 			return 0, err
 		}
-		_, _ = hash.Write(part) // cannot fail
+		_, _ = hash.Write(part) // Writing to a hash cannot fail.
 	}
 	return hash.Sum64(), nil
 }
 
-// resumeFollowing opens a file that programs may have opened through an earlier serving process. If it
-// is longer now but cannot be shown to extend what they have, they must not wait for more in vain.
+// resumeFollowing updates an inode from an earlier serving process with what other hosts have
+// appended, because a program may still have the file open. If the file is longer now but cannot be
+// shown to start with the inode's contents, resumeFollowing returns errReplaced. A reader such as
+// tail -f would otherwise wait for ever for more data.
 func (fs *FS) resumeFollowing(node *inode) error {
 	n := fs.inodes.copyOf(node)
 	if n.unlinked || n.isSymlink {

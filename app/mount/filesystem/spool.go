@@ -9,7 +9,8 @@ import (
 	"syscall"
 )
 
-// spanOverhead is the space that a range is charged in addition to its length, for partly used blocks.
+// spanOverhead is the number of bytes that each spooled range counts toward the spool's limit in
+// addition to its length. It accounts for partly used disk blocks.
 const spanOverhead = 4096
 
 // A spoolArea bounds the local disk space for writes that cannot be streamed. It is safe for
@@ -20,7 +21,8 @@ type spoolArea struct {
 	used  atomic.Int64
 }
 
-// charge accounts for n more bytes, or releases space if n is negative.
+// charge counts n more bytes toward the limit, or returns ENOSPC if they do not fit. A negative n
+// releases space and always succeeds.
 func (a *spoolArea) charge(n int64) error {
 	if a.used.Add(n) > a.limit && n > 0 {
 		a.used.Add(-n)
@@ -29,7 +31,8 @@ func (a *spoolArea) charge(n int64) error {
 	return nil
 }
 
-// createFile returns a file without a name, so that a crash leaves nothing to clean up.
+// createFile returns a temporary file that is already unlinked, so that a crash leaves nothing to
+// clean up.
 func (a *spoolArea) createFile() (*os.File, error) {
 	f, err := os.CreateTemp(a.dir, "kvd-spool-")
 	if err != nil {
@@ -42,16 +45,17 @@ func (a *spoolArea) createFile() (*os.File, error) {
 	return f, nil
 }
 
-// A span is the range of bytes from start up to end.
+// A span is the range of byte offsets from start up to but not including end.
 type span struct{ start, end int64 }
 
 func (s span) cost() int64 { return s.end - s.start + spanOverhead }
 
-// A spoolFile holds written ranges at their own offsets in a sparse local file.
+// A spoolFile holds the non-sequential writes to one file in a sparse local file, each at its
+// original offset.
 type spoolFile struct {
 	area    *spoolArea
 	file    *os.File // nil until the first write
-	spans   []span   // sorted, and neither overlapping nor adjacent
+	spans   []span   // the written ranges; sorted, and neither overlapping nor adjacent
 	charged int64
 }
 
@@ -95,7 +99,7 @@ func (s *spoolFile) charge(n int64) error {
 	return err
 }
 
-// truncate drops the bytes from size on.
+// truncate drops the spooled bytes at offsets of size and above.
 func (s *spoolFile) truncate(size int64) error {
 	dropped := s.from(size)
 	if len(dropped) == 0 {
@@ -110,13 +114,14 @@ func (s *spoolFile) truncate(size int64) error {
 		s.spans = append(s.spans, kept)
 		freed -= kept.cost()
 	}
-	_ = s.charge(-freed) // releasing cannot fail
+	_ = s.charge(-freed) // Releasing space cannot fail.
 	return s.file.Truncate(size)
 }
 
 func (s *spoolFile) close() {
-	_ = s.charge(-s.charged) // releasing cannot fail
+	_ = s.charge(-s.charged) // Releasing space cannot fail.
 	if s.file != nil {
-		_ = s.file.Close() // its contents are no longer needed
+		// The error is ignored, because the spooled data is no longer needed.
+		_ = s.file.Close()
 	}
 }

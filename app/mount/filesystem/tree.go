@@ -25,33 +25,38 @@ const (
 	pageSize = 1000
 	// parallelRenames is the number of keys of a directory that are renamed at a time.
 	parallelRenames = 32
-	// timeSample is the number of keys of a listing that determine a directory's time.
+	// dirTimeKeys is the number of a directory's keys that are listed to derive its modification
+	// time.
 	dirTimeKeys = 256
 
-	// linkSuffix ends the key of a symbolic link, whose value is the target. rclone uses the same.
+	// symlinkSuffix ends the key of a symbolic link, whose value is the link's target. rclone uses
+	// the same convention.
 	symlinkSuffix = ".rclonelink"
-	// maxTarget is the length in bytes of the longest target that Linux accepts.
+	// maxTarget is the length in bytes of the longest target of a symbolic link that Linux accepts.
 	maxTarget = 4095
-	// aliasSuffix marks an alias of a directory, under which it is listed if a file has its name.
+	// aliasSuffix is added to the name of a directory if a file has the same name, as when the keys
+	// "a" and "a/b" both exist. The resulting name is the directory's alias.
 	aliasSuffix = ".kvd-dir"
 )
 
 // attr describes a directory, or one version of a file or a symbolic link.
 type attr struct {
 	isDir     bool
-	isAlias   bool // the directory is known by an alias
+	isAlias   bool // the directory's name carries aliasSuffix, because a file has its real name
 	isSymlink bool
-	tag       uint64 // identifies a file's contents; zero if they are not in the cluster
+	tag       uint64 // a hash of the version's ETag; zero if the contents are not in the cluster
 	size      int64
 	modTime   int64 // in Unix milliseconds
 }
 
-// sameKind reports whether a and b map a name to the same key.
+// sameKind reports whether a and b describe the same kind of entry: a file, a symbolic link, a
+// directory or a directory's alias. Entries of one name and kind have the same key.
 func (a attr) sameKind(b attr) bool {
 	return a.isDir == b.isDir && a.isAlias == b.isAlias && a.isSymlink == b.isSymlink
 }
 
-// appendKey appends the part of a key or prefix that stands for a name with these attributes.
+// appendKey appends name to key, the prefix of the parent directory, in the form that the kind of
+// entry requires: with a slash for a directory, and with symlinkSuffix for a symbolic link.
 func (a attr) appendKey(key []byte, name string) []byte {
 	if a.isAlias {
 		name, _ = cutAlias(name)
@@ -74,13 +79,16 @@ func aliasOf(name string, n int) string {
 	return name + aliasSuffix + strconv.Itoa(n)
 }
 
-// cutAlias returns the name of the directory that an alias stands for, and whether it is an alias.
+// cutAlias reports whether alias has the form of a directory's alias, such as a.kvd-dir2, and if so
+// returns the directory's real name.
 func cutAlias(alias string) (name string, ok bool) {
 	name, ok = strings.CutSuffix(strings.TrimRight(alias, "0123456789"), aliasSuffix)
 	return name, ok && validName(name)
 }
 
-// tagOf hashes an ETag. Unlike a version, an ETag survives a rename and a change of the time.
+// tagOf hashes an ETag to the nonzero tag that identifies a file's contents. The mount uses ETags
+// instead of the keys' version numbers, because an ETag survives a rename and a change of the
+// modification time.
 func tagOf(etag string) uint64 { return xxh3.HashString(etag) | 1 }
 
 func fileAttr(info client.Info) attr {
@@ -95,7 +103,8 @@ func itemAttr(item client.Item) attr {
 	return fileAttr(client.Info{Size: item.Size, ModTime: item.ModTime, ETag: item.ETag})
 }
 
-// storedTime converts Unix milliseconds for the SDK, to which the epoch itself would mean "now".
+// storedTime converts Unix milliseconds to a modification time for package client. Zero becomes one
+// millisecond, because the client would take the start of 1970 to mean the current time.
 func storedTime(unixMS int64) time.Time {
 	if unixMS == 0 {
 		return time.UnixMilli(1)
@@ -109,31 +118,35 @@ type entry struct {
 	attr
 }
 
-// A tree interprets the keys of a namespace as files and directories.
+// A tree interprets the keys of a namespace as files and directories. It caches nothing itself.
 //
-// A file is a key. A directory is a prefix that is empty or ends in a slash, and exists while some key
-// starts with it. An empty directory therefore needs a marker: an empty value whose key is the prefix.
-// A symbolic link is a key that ends in linkSuffix, so that a listing reveals it.
+// A file is a key. A directory is a prefix that is empty or ends in a slash, and exists while some
+// key starts with it. An empty directory therefore needs a marker: an empty value whose key is the
+// prefix. A symbolic link is a key that ends in symlinkSuffix, because listings carry no metadata
+// that could identify it.
 //
-// Several keys can claim one name. It goes to the file, or else to the directory, so that finding a file
-// takes no listing. The others stay visible: a directory under the first alias that no key claims,
-// and a link as a regular file that is named like its key.
+// Several keys can map to one name. The name then refers to the file, or else to the directory, so
+// that looking up a file takes no listing. The other entries stay visible under other names: a
+// directory under its first alias that is not taken, and a symbolic link as a regular file that is
+// named like its key.
 type tree struct {
 	client  *client.Client
-	timeout time.Duration        // for each request
-	uploads *writethrough.Waiter // nil unless changes wait for the origin
-	// revalidates makes stat, open and readLink ask the origin of a URL mount, whatever the TTL.
+	timeout time.Duration        // bounds each request to the cluster
+	uploads *writethrough.Waiter // waits for uploads to the origin; nil unless the mount writes through
+	// revalidates makes stat, open and readSymlink on an embedded node ask the origin, even if the
+	// node's cached answer has not expired.
 	revalidates bool
 }
 
-// revalidating returns the tree in which to read the version that a change derives from. An outdated one
-// would undo another host's write.
+// revalidating returns a copy of t that makes an embedded node check its cached answers with the
+// origin. Use it to read the version on which a change is based, because changing an outdated
+// version would undo another host's write.
 func (t tree) revalidating() tree {
 	t.revalidates = true
 	return t
 }
 
-// reader returns the client that looks up keys.
+// lookupClient returns the client with which to look up single keys, according to t.revalidates.
 func (t tree) lookupClient() *client.Client {
 	if t.revalidates {
 		return t.client.Revalidating()
@@ -149,7 +162,8 @@ func (t tree) timeoutError() error {
 	return fmt.Errorf("no response within %v: %w", t.timeout, context.DeadlineExceeded)
 }
 
-// lookup describes what a path refers to.
+// lookup returns the attributes of the file, directory or symbolic link at path, which is a key
+// without any suffix. It returns client.ErrNotFound if there is none.
 func (t tree) lookup(path string) (attr, error) {
 	info, err := t.stat(path)
 	if !errors.Is(err, client.ErrNotFound) {
@@ -209,7 +223,8 @@ func (t tree) stat(key string) (client.Info, error) {
 
 // open returns a Reader of the key's current value.
 func (t tree) open(key string) (*client.Reader, error) {
-	// The context also covers the Reader's later calls, so it cannot have a deadline.
+	// The Reader keeps using this context after Open returns, so the context cannot have a
+	// deadline. A timer cancels it only if Open itself takes too long.
 	ctx, cancel := context.WithCancel(context.Background())
 	timer := time.AfterFunc(t.timeout, cancel)
 	r, err := t.lookupClient().Open(ctx, []byte(key))
@@ -255,13 +270,14 @@ func (t tree) listKeys(dir string, opts ...client.ListOption) ([]client.Item, er
 	return items, nil
 }
 
-// holdsOnly reports whether dir contains nothing but the given key or subdirectory, if that.
+// holdsOnly reports whether dir is empty or has key, a file or a subdirectory, as its only entry.
 func (t tree) holdsOnly(dir, key string) (bool, error) {
 	items, err := t.list(dir, "", 2)
 	return len(items) == 0 || (len(items) == 1 && string(items[0].Key) == key), err
 }
 
-// mark writes a directory's marker. It returns client.ErrConflict if there is one already.
+// writeMarker writes the empty key that represents the directory dir while it has no entries. It
+// returns client.ErrConflict if that key exists.
 func (t tree) writeMarker(dir string) error {
 	ctx, cancel := t.context()
 	defer cancel()
@@ -285,7 +301,7 @@ func (t tree) remove(key string) (found bool, err error) {
 	return err == nil, err
 }
 
-// writeLink stores a symbolic link. It returns client.ErrConflict if there is one already.
+// writeSymlink stores a symbolic link under key. It returns client.ErrConflict if the key exists.
 func (t tree) writeSymlink(key, target string) (attr, error) {
 	w, err := t.create(key, false, t.ifUnchanged(0))
 	if err != nil {
@@ -294,20 +310,21 @@ func (t tree) writeSymlink(key, target string) (attr, error) {
 	defer w.Abort()
 	now := time.Now()
 	w.SetModTime(now)
-	_, _ = w.Write([]byte(target)) // Close returns any error
+	_, _ = w.Write([]byte(target)) // Close also returns any error of Write.
 	if err := t.change(key, w.Close); err != nil {
 		return attr{}, err
 	}
 	return attr{isSymlink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
 }
 
-// readLink returns the current target of a symbolic link.
+// readSymlink returns the current target of the symbolic link that is stored under key.
 func (t tree) readSymlink(key string) ([]byte, error) {
 	ctx, cancel := t.context()
 	defer cancel()
 	v, err := t.lookupClient().Get(ctx, []byte(key))
 	if err == nil && !validTarget(int64(len(v.Data))) {
-		return nil, client.ErrNotFound // the key is a regular file now
+		// The value cannot be the target of a link, so the key now appears as a regular file.
+		return nil, client.ErrNotFound
 	}
 	return v.Data, err
 }
@@ -335,7 +352,8 @@ func (t tree) rename(from, to string, opts ...client.WriteOption) error {
 	return err
 }
 
-// renameDir renames each key in a directory. After an error, each key is in at least one of the two.
+// renameDir renames each key under the prefix from to the prefix to. The rename is not atomic:
+// after an error, each file is in at least one of the two directories.
 func (t tree) renameDir(from, to string) error {
 	if t.client.WritesBack() {
 		return t.renameDirInOrder(from, to)
@@ -343,7 +361,8 @@ func (t tree) renameDir(from, to string) error {
 	g, ctx := errgroup.WithContext(context.Background())
 	g.SetLimit(parallelRenames)
 	for item, err := range t.client.List(ctx, []byte(from), client.KeysOnly()) {
-		// The listing yields the rest of its page even after a rename has failed.
+		// Check ctx explicitly, because the listing yields the rest of its current page even after
+		// a failed rename has canceled ctx.
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return cmp.Or(g.Wait(), err)
 		}
@@ -351,7 +370,7 @@ func (t tree) renameDir(from, to string) error {
 		g.Go(func() error {
 			err := t.rename(key, to+key[len(from):])
 			if errors.Is(err, client.ErrNotFound) {
-				return nil // deleted since it was listed
+				return nil // Another client has deleted the key since it was listed.
 			}
 			return err
 		})
@@ -359,19 +378,22 @@ func (t tree) renameDir(from, to string) error {
 	return g.Wait()
 }
 
-// renameDirInOrder is like renameDir, but keeps both directories valid in the origin, where a program
-// may take the file that was written last to mean that the others exist.
+// renameDirInOrder renames a directory in a write-back namespace. It copies the files in the order
+// in which they were written, and deletes them in reverse. A program that reads the origin may take
+// the last file, such as a checkpoint's completion file, to mean that the others exist, and this
+// order keeps that true in both directories.
 func (t tree) renameDirInOrder(from, to string) error {
 	items, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
 	if err != nil {
 		return err
 	}
 	if len(items) == 0 {
-		return client.ErrNotFound // another host has removed or renamed the directory
+		return client.ErrNotFound // Another host has removed or renamed the directory.
 	}
 	for _, item := range items {
 		err := t.copyItem(item, to+string(item.Key[len(from):]))
-		if err != nil && !errors.Is(err, client.ErrNotFound) { // or deleted since it was listed
+		// Skip a key that another client has deleted since it was listed.
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			return err
 		}
 	}
@@ -383,7 +405,7 @@ func (t tree) renameDirInOrder(from, to string) error {
 	return nil
 }
 
-// copyItem copies a listed key with its time.
+// copyItem copies a listed key to the key to, and preserves its modification time.
 func (t tree) copyItem(item client.Item, to string, opts ...client.WriteOption) error {
 	if len(to) > client.MaxKeySize {
 		return syscall.ENAMETOOLONG
@@ -396,7 +418,8 @@ func (t tree) copyItem(item client.Item, to string, opts ...client.WriteOption) 
 	})
 }
 
-// removeItem deletes a listed key, unless it has changed since.
+// removeItem deletes a listed key. If the key has changed or disappeared since it was listed,
+// removeItem leaves it alone and returns nil.
 func (t tree) removeItem(item client.Item) error {
 	ctx, cancel := t.context()
 	defer cancel()
@@ -417,13 +440,15 @@ type cursor struct {
 	dir   string
 	after string // the last key that was listed
 	done  bool
-	// files holds the listed keys that are prefixes of the latest one. Only those can still be followed
-	// by a directory or a link of the same name.
+	// files holds the keys of the listed files that are prefixes of the latest key. Keys are listed
+	// in order, so only these files can still be followed by a directory or a symbolic link of the
+	// same name.
 	files []string
 }
 
-// next returns the next entries, which may be none even if c.done is false. It also returns the keys
-// and prefixes that cannot be shown. After an error, it can be called again.
+// next returns the next page of entries, which may be empty even if c.done is false. hidden holds
+// the keys and prefixes that were omitted because they are not valid file names. After an error,
+// the cursor is unchanged and next can be called again.
 func (c *cursor) next() (entries []entry, hidden []string, err error) {
 	items, err := c.tree.list(c.dir, c.after, pageSize)
 	if err != nil {
@@ -436,14 +461,15 @@ func (c *cursor) next() (entries []entry, hidden []string, err error) {
 		key := string(item.Key)
 		advanced.after = key
 		if key == c.dir {
-			continue // the marker
+			continue // This key is the directory's own marker, not an entry.
 		}
 		e, err := advanced.entryOf(item, items[i:])
 		switch {
 		case err != nil:
 			return nil, nil, err
 		case validName(e.name):
-			e.name = strings.Clone(e.name) // do not let an inode's name retain the whole key
+			// Copy the name, so that an inode that keeps it does not keep the whole key in memory.
+			e.name = strings.Clone(e.name)
 			entries = append(entries, e)
 		default:
 			hidden = append(hidden, key)
@@ -453,8 +479,9 @@ func (c *cursor) next() (entries []entry, hidden []string, err error) {
 	return entries, hidden, nil
 }
 
-// entryOf names the item c.after as tree.lookup would, or returns an invalid name. rest holds the page
-// from that item on.
+// entryOf returns the directory entry for item, whose key is c.after, under the name by which
+// tree.lookup would find it. The name is invalid if the item cannot be shown. rest holds the items
+// of the page from item on.
 func (c *cursor) entryOf(item client.Item, rest []client.Item) (entry, error) {
 	key := c.after
 	for len(c.files) > 0 && !strings.HasPrefix(key, c.files[len(c.files)-1]) {
@@ -491,7 +518,7 @@ func (c *cursor) dirEntry(path string) (entry, error) {
 		found, err := c.tree.lookup(c.dir + alias)
 		switch {
 		case errors.Is(err, client.ErrNotFound):
-			return entry{}, nil // the directory has been removed
+			return entry{}, nil // The directory was removed after it was listed.
 		case err != nil:
 			return entry{}, err
 		case found.isAlias:
@@ -500,8 +527,9 @@ func (c *cursor) dirEntry(path string) (entry, error) {
 	}
 }
 
-// dirFollows reports whether the rest of the listing has a directory. It makes a request only if the
-// page ends too early to tell.
+// dirFollows reports whether the subdirectory dir comes later in the listing. It searches rest, the
+// remainder of the current page, and asks the cluster only if the page ends before dir would
+// appear.
 func (c *cursor) dirFollows(dir string, rest []client.Item) (bool, error) {
 	i, found := slices.BinarySearchFunc(rest, dir, func(item client.Item, dir string) int {
 		return strings.Compare(string(item.Key), dir)
@@ -516,7 +544,8 @@ func validName(name string) bool {
 	return name != "" && name != "." && name != ".." && len(name) <= maxName && !strings.Contains(name, "\x00")
 }
 
-// validLink reports whether a value of the given size can be a symbolic link with that name.
+// validSymlink reports whether a value of the given size can be shown as a symbolic link with the
+// given name.
 func validSymlink(name string, size int64) bool {
 	return validName(name) && !strings.HasSuffix(name, symlinkSuffix) && validTarget(size)
 }

@@ -11,54 +11,57 @@ import (
 )
 
 const (
-	// minShared is the length from which an unchanged range is shared with the previous version
-	// instead of copied. Sharing shorter ones would fragment the value.
+	// minShared is the smallest length in bytes of an unchanged range that a commit shares with the
+	// file's previous version instead of copying it. Sharing shorter ranges would fragment the
+	// value.
 	minShared = 8 << 20
-	// copyBufferSize is the amount of data that a commit moves at a time.
+	// copyBufferSize is the number of bytes that a commit copies to the cluster at a time.
 	copyBufferSize = 1 << 20
 )
 
-// errOvertaken means that a commit would have undone part of a write from elsewhere.
+// errWriteConflict means that a commit was rejected because it would have undone another client's
+// write.
 var errWriteConflict = fmt.Errorf("%w: another client changed the file while it was open; open it again", syscall.ESTALE)
 
-// A condition is what the cluster must hold for a draft to be committed.
+// A condition is the requirement on a key's current value under which a write buffer may be
+// committed.
 type condition uint8
 
 const (
-	always      condition = iota // the draft replaces the whole file
-	ifAbsent                     // the draft is a new file that must not replace another
-	ifUnchanged                  // the draft modifies the version that was opened
+	always      condition = iota // the buffer replaces the whole file, whatever the key holds
+	ifAbsent                     // the buffer is a new file that must not replace another
+	ifUnchanged                  // the buffer modifies the opened version, which must be current
 )
 
-// A draft holds the uncommitted contents of a file. Each byte comes from the first of these that has it:
+// A writeBuffer holds the uncommitted contents of a file. Each byte comes from the first of these
+// sources that has it: the spool file, which holds the writes that were not sequential; the stream,
+// which holds the sequentially written start of the file and is already in the cluster, although
+// not visible; and the base, which is the version that was opened. All other bytes are holes and
+// read as zeros.
 //
-//  1. the spool file, which holds the writes that were not sequential;
-//  2. the stream, which holds the start of the file and is already in the cluster, but not visible;
-//  3. the base, which is the version that was opened;
-//  4. a hole.
+// A stream cannot be read or truncated. When that becomes necessary, the stream is rewound: its
+// bytes become the new base, and all further writes are spooled.
 //
-// A stream cannot be read or cut short. When that becomes necessary, it is rewound and becomes the
-// base, and all further writes are spooled.
-//
-// After any error, a draft can only be closed. It is not safe for concurrent use.
+// After an error from any method other than ReadAt, a writeBuffer can only be closed. It is not
+// safe for concurrent use.
 type writeBuffer struct {
 	tree       tree
 	key        string // empty if the file has no name and will never be committed
 	condition  condition
 	log        bool        // the file was written with O_APPEND
-	original   client.Info // of the version that was opened, unless it was truncated to nothing
-	lockLosses uint64      // client.LockState.Losses when the draft was begun
+	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
+	lockLosses uint64      // the value of client.LockState.Losses when the buffer was created
 
 	size    int64
 	spooled spoolFile
-	writer  *writer // nil until it is needed
+	writer  *writer // writes the stream; nil until the first sequential write or the commit
 	base    *client.Reader
 	baseLen int64 // the number of leading bytes of base that are part of the file
-	rewound bool  // base came from writer, and belongs to the draft
+	rewound bool  // base reads the rewound stream, and the buffer must close it
 }
 
-// newDraft returns a draft that starts with the contents of base, which is nil for a new file and must
-// stay open for as long as the draft is.
+// newWriteBuffer returns a buffer that starts with the contents of base, which is nil for a new
+// file. The caller must keep base open until the buffer is closed.
 func newWriteBuffer(t tree, area *spoolArea, key string, base *client.Reader, c condition) *writeBuffer {
 	b := &writeBuffer{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
 	b.lockLosses = t.client.LockState().Losses
@@ -70,7 +73,7 @@ func newWriteBuffer(t tree, area *spoolArea, key string, base *client.Reader, c 
 	return b
 }
 
-// streamed returns the length of the stream.
+// streamed returns the number of bytes at the start of the file that b.writer already holds.
 func (b *writeBuffer) streamed() int64 {
 	if b.writer == nil {
 		return 0
@@ -79,7 +82,8 @@ func (b *writeBuffer) streamed() int64 {
 }
 
 func (b *writeBuffer) write(p []byte, off int64) error {
-	// A stream starts with all of the base, or with nothing if the base is no longer used.
+	// A write can start streaming to the cluster in two cases: at offset zero of an empty file, or
+	// at the end of the untruncated original, to which the stream then appends.
 	startsStream := off == b.baseLen && (off == 0 || off == b.original.Size)
 	if b.writer == nil && b.key != "" && b.spooled.empty() && startsStream {
 		if err := b.begin(off > 0); err != nil {
@@ -94,10 +98,13 @@ func (b *writeBuffer) write(p []byte, off int64) error {
 	return b.translateError(err)
 }
 
-// begin creates the Writer, which starts with the original contents if appending is set.
+// begin creates b.writer with the buffer's commit condition. If appending is set, the writer starts
+// with the contents of the version that was opened.
 func (b *writeBuffer) begin(appending bool) error {
 	opts := []client.WriteOption{client.AsLog(b.log)}
-	if b.original.ETag != "" && !appending { // an append keeps the attributes by itself
+	// Carry the opened version's content type and metadata over to the new one. An append keeps
+	// them without being asked.
+	if b.original.ETag != "" && !appending {
 		ctx, cancel := b.tree.context()
 		defer cancel()
 		original, err := b.base.StatForWrite(ctx)
@@ -110,7 +117,9 @@ func (b *writeBuffer) begin(appending bool) error {
 	case ifAbsent:
 		opts = append(opts, client.IfAbsent())
 	case ifUnchanged:
-		// A rename or a new modification time changes the version but not the contents.
+		// Compare ETags, and then make the write conditional on the current version number. A
+		// rename or a new modification time since the open changes the version number but not the
+		// contents, and must not fail the commit.
 		current, err := b.tree.revalidating().stat(b.key)
 		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
 			return errWriteConflict
@@ -125,7 +134,8 @@ func (b *writeBuffer) begin(appending bool) error {
 	return b.translateError(err)
 }
 
-// explain translates the failure of the draft's condition.
+// translateError converts an error that means that the buffer's commit condition has failed to the
+// error that the program should see. It returns other errors unchanged.
 func (b *writeBuffer) translateError(err error) error {
 	if b.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
 		return errWriteConflict
@@ -136,7 +146,8 @@ func (b *writeBuffer) translateError(err error) error {
 	return err
 }
 
-// rewindIfStreamed makes the stream the base if it holds the byte at off.
+// rewindIfStreamed makes the byte at off readable and changeable if it has been streamed to the
+// cluster. It does so by rewinding the writer and making the streamed bytes the buffer's base.
 func (b *writeBuffer) rewindIfStreamed(off int64) error {
 	if off >= b.streamed() {
 		return nil
@@ -167,7 +178,7 @@ func (b *writeBuffer) truncate(size int64) error {
 	return b.spooled.truncate(size)
 }
 
-// A layer is the part of a draft that has a range which is not in the stream.
+// A layer names the source of a range of a write buffer that has not been streamed to the cluster.
 type layer uint8
 
 const (
@@ -176,7 +187,8 @@ const (
 	fromHole
 )
 
-// layers divides a range that lies after the stream by where its bytes come from.
+// layers divides whole into consecutive ranges, and yields each with the source of its bytes. whole
+// must not overlap the part of the file that is held only by the stream.
 func (b *writeBuffer) layers(whole span) iter.Seq2[layer, span] {
 	return func(yield func(layer, span) bool) {
 		spooled := b.spooled.from(whole.start)
@@ -203,8 +215,8 @@ func (b *writeBuffer) layers(whole span) iter.Seq2[layer, span] {
 	}
 }
 
-// ReadAt fills p, which must not extend past the end of the file. The caller must first call
-// rewindIfStreamed. Unlike other errors, a failure to read leaves the draft usable.
+// ReadAt fills p with the bytes at off, which must not extend past the end of the file. The caller
+// must first call rewindIfStreamed(off). A failed read leaves the buffer usable.
 func (b *writeBuffer) ReadAt(p []byte, off int64) (n int, err error) {
 	for from, s := range b.layers(span{off, off + int64(len(p))}) {
 		part := p[s.start-off : s.end-off]
@@ -224,7 +236,8 @@ func (b *writeBuffer) ReadAt(p []byte, off int64) (n int, err error) {
 	return n, nil
 }
 
-// commit makes the draft the key's value, with the given modification time.
+// commit stores the buffer's contents as the key's value, with the given modification time in Unix
+// milliseconds.
 func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	if !b.spooled.empty() {
 		if err := b.rewindIfStreamed(b.spooled.spans[0].start); err != nil {
@@ -234,7 +247,9 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	if err := b.checkHoles(); err != nil {
 		return client.Info{}, err
 	}
-	repeatable := b.writer == nil // no bytes are lost with the Writer
+	// If nothing has been streamed, all bytes are still in the spool file or the base, so a failed
+	// commit can be repeated with a new writer.
+	repeatable := b.writer == nil
 	err := b.finish(unixMS, minShared)
 	if repeatable && errors.Is(err, client.ErrTooManyExtents) {
 		b.dropWriter()
@@ -246,7 +261,8 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	return b.writer.Info(), nil
 }
 
-// checkHoles keeps a huge sparse file from filling the cluster with zeros.
+// checkHoles returns EFBIG if the file's holes exceed the spool's limit. Holes are stored as zeros,
+// so a huge sparse file would otherwise fill the cluster.
 func (b *writeBuffer) checkHoles() error {
 	var holes int64
 	for from, s := range b.layers(span{b.streamed(), b.size}) {
@@ -262,8 +278,9 @@ func (b *writeBuffer) checkHoles() error {
 	return nil
 }
 
-// finish adds the rest of the file to the Writer and closes it. It shares the unchanged ranges that
-// have at least shareFrom bytes.
+// finish writes the part of the file that has not been streamed, and closes the writer, which
+// commits the file. An unchanged range of at least shareFrom bytes is shared with the base instead
+// of being copied.
 func (b *writeBuffer) finish(unixMS, shareFrom int64) error {
 	if b.writer == nil {
 		if err := b.begin(false); err != nil {
@@ -301,7 +318,7 @@ func (b *writeBuffer) dropWriter() {
 	}
 }
 
-// close releases the draft's resources, and discards it unless it was committed.
+// close releases the buffer's resources. Contents that were not committed are lost.
 func (b *writeBuffer) close() {
 	b.dropWriter()
 	b.spooled.close()

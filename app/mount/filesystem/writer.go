@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// A writer is a client.Writer whose calls have a timeout. A Writer has one context for as long as the
-// file is open, and by itself retries a chunk for as long as the cluster's settings allow.
+// A writer is a client.Writer with a timeout for each call. A client.Writer has only one context
+// for its whole life, so a deadline on that context would limit how long a file can stay open.
 type writer struct {
 	*client.Writer
 	tree   tree
@@ -32,7 +32,8 @@ func (t tree) create(key string, appending bool, opts ...client.WriteOption) (*w
 	return w, nil
 }
 
-// startTimeout returns a timer that fails the writer unless it is stopped in time.
+// startTimeout returns a timer that cancels the writer unless the caller stops the timer within the
+// mount's timeout.
 func (w *writer) startTimeout() *time.Timer {
 	return time.AfterFunc(w.tree.timeout, func() { w.cancel(w.tree.timeoutError()) })
 }

@@ -8,8 +8,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// upload waits until the origin has the changes of a key that began at since or later. It returns at once
-// unless the tree writes through. The timeout applies only while no upload makes progress.
+// awaitUpload waits until the origin has the changes to key that began at the time since or later.
+// It returns at once unless the mount writes through. The mount's timeout starts over whenever an
+// upload makes progress.
 func (t tree) awaitUpload(key string, since time.Time) error {
 	if t.uploads == nil {
 		return nil
@@ -21,7 +22,10 @@ func (t tree) awaitUpload(key string, since time.Time) error {
 	return t.uploads.Await(ctx, key, since, func() { stalled.Reset(t.timeout) })
 }
 
-// change calls write, which changes a key, and then waits as upload does.
+// change calls write, which changes key in the cluster. On a write-through mount, it then waits
+// until the origin has the change. If such a mount cannot tell whether write took effect, change
+// withdraws the upload, because a change that failed for the program must not reach the origin
+// later.
 func (t tree) change(key string, write func() error) error {
 	began := time.Now()
 	err := write()
@@ -34,8 +38,9 @@ func (t tree) change(key string, write func() error) error {
 	return t.awaitUpload(key, began)
 }
 
-// ifUnchanged returns the condition under which a version is modified. Mounts that write through meet
-// only in the origin, so that must check it too.
+// ifUnchanged returns the write option that requires a key to still have the given version. On a
+// write-through mount, the origin must check the condition too, because each host has its own
+// embedded node and only the origin sees the writes of all.
 func (t tree) ifUnchanged(version uint64) client.WriteOption {
 	if t.uploads != nil {
 		return client.IfVersion(version)
@@ -43,8 +48,9 @@ func (t tree) ifUnchanged(version uint64) client.WriteOption {
 	return client.IfUnchanged(version)
 }
 
-// renameThrough renames a file in two steps, so that it stays if the origin refuses its new name. If
-// another host writes the file between the steps, that counts as a write after the rename, and is kept.
+// renameThrough renames a file on a write-through mount. It copies the file, waits until the origin
+// has the copy, and only then deletes the old key, so the file survives if the origin refuses the
+// new name. If another host writes the old key between the two steps, that write is kept.
 func (t tree) renameThrough(from, to string, opts ...client.WriteOption) error {
 	info, err := t.stat(from)
 	if err != nil {

@@ -9,22 +9,24 @@ import (
 	"time"
 )
 
-// inspectTimeout bounds a look at a process's descriptors. A process that closes a file during exec
-// holds a lock that some kernels need for that, so waiting would deadlock.
+// inspectTimeout bounds the wait for reading a process's descriptors from /proc. A process that
+// closes a file during exec holds a lock that some kernels need for that read. The process in turn
+// waits for the mount to answer its close, so an unbounded wait would deadlock.
 const inspectTimeout = time.Second
 
-// A thread is the ID of the sender of a request. It is zero if the sender is the kernel or is outside
-// the mount's PID namespace.
+// A Thread is the ID of the thread that sent a FUSE request. It is zero if the sender is the kernel
+// or is outside the mount's PID namespace.
 type Thread uint32
 
-// A process is the ID of a thread group.
+// A Process is a process ID, which Linux calls a thread group ID.
 type Process uint32
 
 const UnknownProcess Process = 0
 
 // procField returns the value of a "name: value" line of a file in /proc, or "" if there is none.
 func procField(path, name string) string {
-	text, _ := os.ReadFile(path) // the process may be gone or hidden
+	// A read error yields no fields. The process may have exited, or may be hidden from the mount.
+	text, _ := os.ReadFile(path)
 	for line := range strings.Lines(string(text)) {
 		if value, ok := strings.CutPrefix(line, name+":"); ok {
 			return strings.TrimSpace(value)
@@ -36,19 +38,22 @@ func procField(path, name string) string {
 func (t Thread) status(name string) string { return procField(fmt.Sprintf("/proc/%d/status", t), name) }
 
 func (t Thread) Process() Process {
-	id, _ := strconv.ParseUint(t.status("Tgid"), 10, 32) // zero is UnknownProcess
+	// A parse error yields zero, which is UnknownProcess.
+	id, _ := strconv.ParseUint(t.status("Tgid"), 10, 32)
 	return Process(id)
 }
 
-// killed reports whether the thread is exiting because of a signal.
+// Killed reports whether the thread is exiting because of a signal.
 func (t Thread) Killed() bool {
-	// An exiting thread gives up its memory before it closes its files. Checking that first avoids
-	// reading stat, which blocks during exec.
+	// An exiting thread gives up its memory before it closes its files, so a thread that still has
+	// a VmSize is not exiting. This check comes first because reading /proc/PID/stat blocks while
+	// the process is in exec.
 	if t.status("VmSize") != "" {
 		return false
 	}
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", t))
-	// The name in field 2 may contain spaces. See proc_pid_stat(5).
+	// Field 2 of /proc/PID/stat is the command name in parentheses, which may contain spaces. The
+	// text after it starts with field 3. See proc_pid_stat(5).
 	const exitCodeField = 52
 	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
 	if len(fields) <= exitCodeField-3 {
@@ -75,8 +80,8 @@ func (t Thread) dying() bool {
 const harmlessSignals = (1<<syscall.SIGCHLD | 1<<syscall.SIGCONT | 1<<syscall.SIGURG | 1<<syscall.SIGWINCH |
 	1<<syscall.SIGSTOP | 1<<syscall.SIGTSTP | 1<<syscall.SIGTTIN | 1<<syscall.SIGTTOU) >> 1
 
-// HasWritable reports whether the process is known to have a descriptor for writing to the file with
-// the given name and inode number.
+// HasWritable reports whether the process has a descriptor that is open for writing to the file
+// with the given base name and inode number. It returns false if /proc does not tell in time.
 func (p Process) HasWritable(name string, number uint64) bool {
 	found := make(chan bool, 1)
 	go func() { found <- p.findWritable(name, number) }()
@@ -92,16 +97,18 @@ func (p Process) findWritable(name string, number uint64) bool {
 	dir := fmt.Sprintf("/proc/%d/", p)
 	descriptors, _ := os.ReadDir(dir + "fd")
 	for _, fd := range descriptors {
-		// Only the name is comparable, because the process may see the mount at another path. A call
-		// to stat could block on an unrelated file system.
+		// Compare only the base name of the descriptor's target, because the process may see the
+		// mount at another path. Calling stat on the descriptor instead could block on an unrelated
+		// file system.
 		target, _ := os.Readlink(dir + "fd/" + fd.Name())
-		// The kernel calls a file deleted once its name has been invalidated, even if it still exists.
+		// The kernel appends "(deleted)" to the path once the mount has invalidated the file's
+		// name, even if the file still exists.
 		if !strings.HasSuffix(target, "/"+name) && !strings.HasSuffix(target, "/"+name+" (deleted)") {
 			continue
 		}
 		info := dir + "fdinfo/" + fd.Name()
 		flags, _ := strconv.ParseUint(procField(info, "flags"), 8, 32)
-		ino := procField(info, "ino") // absent before Linux 5.14
+		ino := procField(info, "ino") // Linux reports the inode number only since 5.14.
 		if flags&syscall.O_ACCMODE != syscall.O_RDONLY && (ino == "" || ino == strconv.FormatUint(number, 10)) {
 			return true
 		}

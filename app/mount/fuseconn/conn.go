@@ -16,54 +16,58 @@ import (
 )
 
 const (
-	// patience is the age from which a request's caller is checked for a fatal signal.
+	// signalCheckAge is how long a request must have waited before the Conn checks whether its
+	// caller has received a fatal signal.
 	signalCheckAge = time.Second
-	// blindPatience is the age from which any signal ends the wait of a caller that is hidden in
-	// /proc.
+	// hiddenCallerTimeout applies to callers that /proc does not show, whose signals cannot be told
+	// apart. Once the request of such a caller has waited this long, any signal fails the request.
 	hiddenCallerTimeout = 5 * time.Second
 
 	outHeaderSize = int(unsafe.Sizeof(fuse.OutHeader{}))
 )
 
-// A handler answers requests.
+// A handler answers FUSE requests in their wire format.
 type handler interface {
-	// handle writes the reply to a request into buf, and returns its length. Zero means no reply.
-	// buf is empty for a request that has none.
+	// handle writes the reply to a request into buf, and returns the reply's length, or zero if
+	// there is no reply. buf is empty for the kinds of requests that never get a reply.
 	handle(request, buf []byte) int
-	// undo releases what a reply would have given to a kernel that no longer waits for it.
+	// undo releases the resources, such as a file handle, that a reply refers to. It is called when
+	// the kernel has rejected the reply because the request is no longer pending.
 	undo(opcode uint32, reply []byte)
 }
 
-// A call is this process's view of a slot. The conn's mutex guards its fields.
+// A call tracks one request of the kernel within this process. The request itself is in slot, which
+// is shared memory. Conn.mu guards the fields.
 type call struct {
 	slot        *slot
 	header      fuse.InHeader
 	arrived     time.Time
 	running     bool
 	interrupted bool // the caller has received a signal, which need not be fatal
-	failedEarly bool // the caller has been told not to wait
+	failedEarly bool // the kernel was sent an error before the handler finished
 
-	interruptErrno syscall.Errno // see interruptionOf
+	// interruptErrno is the error with which the request fails if a signal ends the caller's wait.
+	interruptErrno syscall.Errno
 }
 
-// A conn exchanges requests and replies with the kernel. It is safe for concurrent use.
+// A Conn exchanges requests and replies with the kernel. It is safe for concurrent use.
 //
-// The kernel copies each request straight into a slot of the state file, where it stays until it
-// has been answered. A new process thus finds the requests that its predecessor left, on any
-// kernel.
+// The kernel copies each request straight into a slot of the Conn's [Memory], where the request
+// stays until it has been answered. A new serving process thus finds the requests that the previous
+// one left unanswered, on any version of Linux.
 type Conn struct {
 	mem        Memory
 	log        *slog.Logger
 	maxReaders int
-	buffers    sync.Pool     // for replies
+	buffers    sync.Pool     // holds buffers for replies
 	done       chan struct{} // closed when the kernel has ended the mount
 	closeDone  func()
-	left       atomic.Bool // replies are left to the next process
+	left       atomic.Bool // set by Leave; no more replies are sent
 
 	mu      sync.Mutex
-	changed sync.Cond // a slot is free, or handler was set
-	device  int       // set once, before the first call
-	handler handler   // nil while requests are held back
+	changed sync.Cond // signaled when a slot is free, handler is set or a call has failed early
+	device  int       // the descriptor of /dev/fuse; set once by Attach
+	handler handler   // nil while requests are queued instead of answered
 	free    []*call
 	active  map[*call]struct{}
 	readers int
@@ -86,7 +90,9 @@ func New(mem Memory, log *slog.Logger) *Conn {
 	return c
 }
 
-// attach starts to accept requests from a mounted descriptor of /dev/fuse.
+// Attach starts to read requests from device, a mounted descriptor of /dev/fuse. It also takes over
+// the requests that an earlier serving process left unanswered. All requests are queued until Serve
+// is called.
 func (c *Conn) Attach(device int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -123,7 +129,7 @@ func (c *Conn) Pause() { c.setHandler(nil) }
 // Disconnect fails all queued and future requests with ENOTCONN.
 func (c *Conn) Disconnect() { c.setHandler(disconnected{}) }
 
-// serve passes requests to h from now on, or holds them back if h is nil.
+// setHandler passes requests to h from now on, or queues them if h is nil.
 func (c *Conn) setHandler(h handler) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -131,8 +137,9 @@ func (c *Conn) setHandler(h handler) {
 	c.changed.Broadcast()
 }
 
-// loop reads requests and answers them. It has been counted as a reader. Answering on the goroutine
-// that has read saves a context switch.
+// loop reads requests and answers them, until the mount ends or enough other goroutines are
+// reading. The caller must have counted the new goroutine in c.readers. Answering a request on the
+// goroutine that has read it saves a context switch.
 func (c *Conn) loop() {
 	for {
 		r := c.read()
@@ -162,8 +169,9 @@ func (c *Conn) joinReaders() bool {
 func (c *Conn) read() *call {
 	r := c.takeFree()
 	for {
-		// This also makes the page resident. The kernel fails a request if it is killed while it
-		// faults.
+		// Besides clearing the previous request, this write makes the slot's first page resident.
+		// If the process were killed during a page fault inside read, the kernel would fail the
+		// request instead of leaving it to the next serving process.
 		*r.slot = slot{}
 		_, err := unix.Read(c.device, r.slot.buffer())
 		switch {
@@ -193,7 +201,8 @@ func (c *Conn) takeFree() *call {
 	return r
 }
 
-// begin records a request that was just read, and makes sure that the next one is read too.
+// begin registers a request that was just read. If no other goroutine is reading, begin starts one,
+// so that a slow request does not delay the next.
 func (c *Conn) begin(r *call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -224,7 +233,8 @@ func (c *Conn) addLocked(r *call) {
 	}
 }
 
-// start waits until a request may run. It returns nil if nobody wants the answer any more.
+// start waits until the Conn has a handler, marks the call as running, and returns the handler. It
+// returns nil if the call has been failed in the meantime.
 func (c *Conn) start(r *call) handler {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -245,13 +255,16 @@ func (c *Conn) answer(r *call) {
 		return
 	}
 	if r.slot.started != 0 && !repeatable(r.slot.buffer()) {
-		// The kernel looks the path up again, and repeats the call if it still makes sense.
+		// An earlier serving process started this request, and running it twice could repeat a
+		// change. On ESTALE, the kernel looks the path up again and repeats the system call if it
+		// still applies.
 		c.fail(r.header.Unique, syscall.ESTALE)
 		c.end(r)
 		return
 	}
 	r.slot.started = 1
-	// The kernel sends hundreds of FORGET requests at once, and each buffer takes a megabyte.
+	// Take a buffer only for a request that gets a reply. The kernel sends hundreds of FORGET
+	// requests at once, and each buffer takes a megabyte.
 	var buf []byte
 	if hasReply(r.header.Opcode) {
 		pooled := c.buffers.Get().(*[SlotSize]byte)
@@ -284,7 +297,8 @@ func (c *Conn) end(r *call) {
 }
 
 func (c *Conn) endWaitLocked(r *call) {
-	// Monitoring agents call statfs all the time.
+	// A statfs call does not count as use of the mount, because monitoring agents make one all the
+	// time and would keep the mount from ever being idle.
 	if !hasCaller(r.header.Opcode) || r.header.Opcode == opStatFS {
 		return
 	}
@@ -308,10 +322,11 @@ func errorReply(unique uint64, errno syscall.Errno) []byte {
 }
 
 func (c *Conn) fail(unique uint64, errno syscall.Errno) {
-	_ = c.write(errorReply(unique, errno)) // it may have been answered
+	// The write fails if the request has been answered in the meantime, which is harmless.
+	_ = c.write(errorReply(unique, errno))
 }
 
-// waiting returns copies of the calls that programs wait for.
+// waiting returns copies of the unanswered calls that a program is blocked on.
 func (c *Conn) waiting() (calls []call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -323,12 +338,14 @@ func (c *Conn) waiting() (calls []call) {
 	return calls
 }
 
-// EndWaits ends the wait of callers that have received a fatal signal. Their requests run on, so no
-// code that waits for the cluster or for a lock needs to know. It also fails the requests that have
-// been held back for longer than timeout.
+// EndWaits fails the requests of callers that have received a fatal signal, so that those callers
+// can exit. The handlers of the requests keep running, so code that waits for the cluster or for a
+// lock needs no cancellation. EndWaits also fails the requests that have been queued for longer
+// than timeout. The Conn's owner must call it periodically.
 //
-// INTERRUPT requests cannot do this job. The kernel sends only one for a call, and does so for any
-// signal, but programs such as os.walk would take EINTR to mean that a file is missing.
+// FUSE's INTERRUPT requests cannot replace this polling. The kernel sends only one for a call, and
+// does so for any signal, even a harmless one. Answering them all with EINTR would make functions
+// such as Python's os.walk conclude that a file is missing.
 func (c *Conn) EndWaits(timeout time.Duration) {
 	for _, r := range c.waiting() {
 		age := time.Since(r.arrived)
@@ -357,7 +374,8 @@ func (c *Conn) FailWaiting() {
 	}
 }
 
-// abandon answers a request ahead of its handler.
+// failEarly fails the request with the given ID without waiting for its handler. A handler that is
+// already running continues, and the kernel rejects its reply.
 func (c *Conn) failEarly(unique uint64, errno syscall.Errno) {
 	defer c.fail(unique, errno)
 	c.mu.Lock()
@@ -371,7 +389,7 @@ func (c *Conn) failEarly(unique uint64, errno syscall.Errno) {
 	c.changed.Broadcast()
 }
 
-// idle reports whether no program has used the mount for the given time.
+// Idle reports whether no program has used the mount for the duration d.
 func (c *Conn) Idle(d time.Duration) bool {
 	if len(c.waiting()) > 0 {
 		return false
@@ -381,7 +399,8 @@ func (c *Conn) Idle(d time.Duration) bool {
 	return time.Since(c.lastUse) >= d
 }
 
-// changing reports whether a request is running that must not be cut off.
+// Changing reports whether a handler is running for a request that may change something. Exiting in
+// the middle of such a request could lose or repeat the change.
 func (c *Conn) Changing() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -398,8 +417,8 @@ func (c *Conn) AwaitsLock() bool {
 	return slices.ContainsFunc(c.waiting(), func(r call) bool { return r.header.Opcode == opSetLockWait })
 }
 
-// leave leaves all requests that are not answered yet to the next process. Errors that this process
-// causes by shutting down then reach no program.
+// Leave stops answering, and leaves all unanswered requests to the next serving process. Errors
+// that this process causes by shutting down then reach no program.
 func (c *Conn) Leave() {
 	c.Pause()
 	c.left.Store(true)
@@ -407,7 +426,8 @@ func (c *Conn) Leave() {
 
 func (c *Conn) notify(code int32, parts ...[]byte) fuse.Status {
 	message := slices.Concat(make([]byte, outHeaderSize), slices.Concat(parts...))
-	// go-fuse defines the codes as negative numbers.
+	// The kernel expects a positive notification code in the status field, but go-fuse defines the
+	// codes as negative numbers.
 	*View[fuse.OutHeader](message) = fuse.OutHeader{Length: uint32(len(message)), Status: -code}
 	err := c.write(message)
 	if errors.Is(err, unix.EINVAL) {
@@ -416,20 +436,22 @@ func (c *Conn) notify(code int32, parts ...[]byte) fuse.Status {
 	return fuse.ToStatus(err)
 }
 
-// EntryNotify makes the kernel look a name up again. It waits for the directory's lock.
+// EntryNotify makes the kernel drop a name in the directory parent from its cache, so that the next
+// use looks the name up again. It blocks until the kernel can take that directory's lock.
 func (c *Conn) EntryNotify(parent uint64, name string) fuse.Status {
 	out := fuse.NotifyInvalEntryOut{Parent: parent, NameLen: uint32(len(name))}
 	return c.notify(fuse.NOTIFY_INVAL_ENTRY, bytesOf(&out), []byte(name+"\x00"))
 }
 
 // InodeNotify drops the attributes of an inode from the kernel's cache. Unless off is negative, it
-// also drops length bytes at off, or with a length of zero all that follow.
+// also drops the cached pages of length bytes at off. A length of zero means up to the end of the
+// file.
 func (c *Conn) InodeNotify(id uint64, off, length int64) fuse.Status {
 	return c.notify(fuse.NOTIFY_INVAL_INODE, bytesOf(&fuse.NotifyInvalInodeOut{Ino: id, Off: off, Length: length}))
 }
 
-// PruneNotify asks the kernel to forget those of the inodes that are not in use. It returns ENOSYS
-// before Linux 6.18.
+// PruneNotify asks the kernel to forget each of the given inodes that is not in use. It returns
+// ENOSYS before Linux 6.18.
 func (c *Conn) PruneNotify(ids []uint64) fuse.Status {
 	parts := [][]byte{bytesOf(&fuse.NotifyPruneOut{Count: uint32(len(ids))})}
 	for i := range ids {

@@ -50,19 +50,23 @@ func (c *Conn) NewDispatcher(fs FileSystem, opts Options) *Dispatcher {
 	return d
 }
 
-// protocolOptions returns what is negotiated with the kernel. After a change, raise stateFormat.
+// protocolOptions returns the capabilities to negotiate with the kernel. The negotiation happens
+// once for each mount and binds all later serving processes, so a change here must raise
+// stateFormat in package mount.
 func protocolOptions(opts Options) *fuse.MountOptions {
 	return &fuse.MountOptions{
 		Name:          Subtype,
 		MaxWrite:      MaxRequest,
 		MaxBackground: 64,
 		DisableXAttrs: true,
-		// The contents of an inode change only through this kernel, which need not check for that.
+		// The file system invalidates cached pages itself when an inode's contents change, so the
+		// kernel need not drop them whenever the size or the modification time differs.
 		ExplicitDataCacheControl: true,
 		EnableSymlinkCaching:     opts.CacheSymlinks,
 		EnableLocks:              opts.ForwardLocks,
-		// Truncation is part of the open, so that it is not committed by itself. Logs use direct
-		// I/O.
+		// ATOMIC_O_TRUNC makes truncation part of the open request. As a separate request, it would
+		// be committed by itself and publish an empty file. DIRECT_IO_ALLOW_MMAP lets programs map
+		// files that are open for appending, which use direct I/O.
 		ExtraCapabilities: fuse.CAP_ATOMIC_O_TRUNC | fuse.CAP_DIRECT_IO_ALLOW_MMAP,
 		Logger:            slog.NewLogLogger(opts.Logger.Handler(), slog.LevelWarn),
 	}
@@ -82,7 +86,8 @@ func (d *Dispatcher) handle(request, buf []byte) int {
 	return n
 }
 
-// undo closes what was opened. It lets references to inodes leak, which costs only their memory.
+// undo closes the handle in a reply that the kernel has rejected. It does not undo the reference to
+// an inode that a reply may also carry, because leaking an inode costs only a little memory.
 func (d *Dispatcher) undo(opcode uint32, reply []byte) {
 	if View[fuse.OutHeader](reply).Status != 0 {
 		return
@@ -98,8 +103,8 @@ func (d *Dispatcher) undo(opcode uint32, reply []byte) {
 	}
 }
 
-// disconnected is the handler of a mount that has stopped. It answers as the kernel will once the
-// processes are gone.
+// disconnected is the handler of a mount that has stopped. It fails every request with ENOTCONN, as
+// the kernel itself will once the mount's processes have exited.
 type disconnected struct{}
 
 func (disconnected) handle(request, buf []byte) int {

@@ -10,11 +10,12 @@ import (
 const (
 	// slowCallInterval is the time between two checks for slow calls.
 	slowCallInterval = 2 * time.Second
-	// overdue is the age from which a call is mentioned in the log.
+	// slowCallAge is how long a call must have waited before a warning is logged.
 	slowCallAge = 10 * time.Second
 )
 
-// metered reports whether a request is one of those by which a job reads its data.
+// metered reports whether the wait for a request counts toward [Usage]. That is true of the
+// requests by which a job finds and reads its data.
 func metered(opcode uint32) bool {
 	switch opcode {
 	case opLookup, opGetAttr, opOpen, opRead, opReadDirPlus:
@@ -34,11 +35,13 @@ type Usage struct {
 // A meter measures how long the threads that read from a mount wait for it. The zero value is ready
 // for use. It is not safe for concurrent use.
 type meter struct {
-	waiting map[Thread]int // the number of requests, which read-ahead can raise above one
+	// waiting counts the unanswered requests of each thread. With read-ahead, a thread can have
+	// several.
+	waiting map[Thread]int
 	updated time.Time
 
-	// These cover the time since the last call to take.
-	wait  time.Duration // summed over the threads
+	// wait, peak and files cover the time since the last call to take.
+	wait  time.Duration // the time spent waiting, summed over all threads
 	peak  int           // the most threads that waited at once
 	files uint64
 }
@@ -68,9 +71,10 @@ func (m *meter) end(t Thread, now time.Time) {
 	}
 }
 
-// take returns the usage in the interval that ends now. A mount cannot see how many workers a job
-// has, so it counts the most that waited at once. Counting every thread would overlook a job that
-// starts one for each file.
+// take returns the usage during the interval that ends now, and starts a new interval. A mount
+// cannot see how many workers a job has, so take estimates that number as the most threads that
+// waited at once. Counting distinct threads would hide the waits of a job that starts a thread for
+// each file.
 func (m *meter) take(now time.Time, interval time.Duration) Usage {
 	m.advance(now)
 	usage := Usage{Files: m.files, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}
@@ -80,7 +84,8 @@ func (m *meter) take(now time.Time, interval time.Duration) Usage {
 	return usage
 }
 
-// usage returns how programs have spent the interval that ends now.
+// TakeUsage returns how long programs have waited since the previous call, which was made interval
+// ago.
 func (c *Conn) TakeUsage(interval time.Duration) Usage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -94,7 +99,9 @@ func (c *Conn) TakeUsage(interval time.Duration) Usage {
 	return usage
 }
 
-// logWaits explains why programs hang, until ctx is done. The status page may be down too.
+// LogWaits logs a warning when calls have been waiting for a long time, and a notice when they no
+// longer are, until ctx is done. During an outage of the cluster and its status page, the log is
+// the only place that explains why programs hang.
 func (c *Conn) LogWaits(ctx context.Context) {
 	var reported bool
 	for syncutil.Sleep(ctx, slowCallInterval) {

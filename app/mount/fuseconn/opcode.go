@@ -6,7 +6,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 )
 
-// The opcodes of linux/fuse.h that a conn tells apart.
+// These are the opcodes of linux/fuse.h that a Conn needs to tell apart.
 const (
 	opLookup      = 1
 	opForget      = 2
@@ -46,8 +46,8 @@ const (
 	opStatx       = 52
 )
 
-// onlyReads reports whether a request changes nothing, so that a process may exit in the middle of
-// it.
+// onlyReads reports whether a request changes nothing. A serving process may exit in the middle of
+// such a request, because the next process can simply repeat it.
 func onlyReads(opcode uint32) bool {
 	switch opcode {
 	case opLookup, opGetAttr, opReadLink, opRead, opStatFS, opGetXAttr, opListXAttr, opOpenDir, opFsyncDir,
@@ -57,7 +57,8 @@ func onlyReads(opcode uint32) bool {
 	return false
 }
 
-// changesFiles reports whether a request would change what the namespace holds.
+// changesFiles reports whether a request would create, modify, rename or remove a file or a
+// directory.
 func changesFiles(request []byte) bool {
 	switch View[fuse.InHeader](request).Opcode {
 	case opSetAttr, opSymlink, opMkdir, opUnlink, opRmdir, opRename, opRename2, opWrite, opCreate, opFallocate:
@@ -68,20 +69,24 @@ func changesFiles(request []byte) bool {
 	return false
 }
 
-// repeatable reports whether a request that a killed process had started can be started again.
+// repeatable reports whether it is safe to run a request again after a serving process was killed
+// in the middle of it.
 func repeatable(request []byte) bool {
 	opcode := View[fuse.InHeader](request).Opcode
 	switch opcode {
 	case opInit, opOpen, opFlush, opFsync, opRelease, opReleaseDir, opSetLock, opSetLockWait:
 		return true
 	case opWrite:
-		return View[fuse.WriteIn](request).Flags&syscall.O_APPEND == 0 // a log may have the bytes already
+		// A write at a fixed offset is idempotent, but repeating an append could add the bytes
+		// twice.
+		return View[fuse.WriteIn](request).Flags&syscall.O_APPEND == 0
 	}
 	return onlyReads(opcode)
 }
 
-// interruptionOf returns the error with which a signal ends the wait for a request that runs on.
-// After EINTR, programs repeat a call, and take a close to have succeeded.
+// interruptErrnoOf returns the error that a caller gets if a signal ends its wait while the request
+// keeps running. Programs repeat a call after EINTR, so only a repeatable request gets that error.
+// A close gets EIO, because programs treat EINTR from close as success.
 func interruptErrnoOf(request []byte) syscall.Errno {
 	if repeatable(request) && View[fuse.InHeader](request).Opcode != opFlush {
 		return syscall.EINTR

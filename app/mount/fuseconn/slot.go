@@ -27,7 +27,8 @@ type Memory struct {
 	Init []byte
 }
 
-// A slot holds a request from the moment that the kernel hands it out until it has been answered.
+// A slot holds a request from the moment that the kernel delivers it until it has been answered.
+// The request's body follows the header in memory.
 type slot struct {
 	started uint64 // nonzero once the request may have had an effect
 	header  fuse.InHeader
@@ -43,11 +44,12 @@ func (s *slot) buffer() []byte {
 // occupied reports whether the slot has a request.
 func (s *slot) occupied() bool { return s.header.Length != 0 }
 
-// view interprets the start of b as a T, which must not contain pointers.
+// View interprets the start of b as a T without copying. T must not contain pointers. View panics
+// if the capacity of b is less than the size of T.
 func View[T any](b []byte) *T {
 	var zero T
 	return (*T)(unsafe.Pointer(unsafe.SliceData(b[:unsafe.Sizeof(zero)])))
 }
 
-// bytesOf is the inverse of view.
+// bytesOf returns the memory of *v as a byte slice, without copying.
 func bytesOf[T any](v *T) []byte { return unsafe.Slice((*byte)(unsafe.Pointer(v)), unsafe.Sizeof(*v)) }
