@@ -1,27 +1,21 @@
-// Package mount presents a namespace as a Linux file system, using FUSE and the SDK's public API.
+// Package mount presents a namespace as a Linux file system, and keeps that file system available
+// while the process that serves it is replaced. docs/guides/semantics.md states the behavior that
+// programs see.
 //
-// Its parts, from the cluster to the kernel:
+// The mount consists of three packages, each of which imports only those after it:
 //
-//   - A tree interprets keys as files and directories. It holds no state.
-//   - An inodeTable holds the names that the kernel knows. Each version of a file has its own inode,
-//     so the kernel's page cache cannot mix versions.
-//   - A file is an open inode. Its draft holds the changes that are not committed yet: sequential
-//     writes stream to the cluster, and others wait in a spoolFile.
-//     What is appended to a log waits in its tail instead, and is committed every few seconds.
-//   - A handle is one call to open. It decides which call to close commits the draft.
-//   - A lockTable holds the programs' file locks, and the cluster's locks that cover them.
-//   - A fileSystem answers the kernel's requests, and a [Mount] attaches it to a directory.
+//   - This package mounts the file system on a [Point], supervises the serving process, and
+//     restarts and stops it. The overview in supervisor.go describes the restart.
+//   - Package [filesystem] implements files, directories and locks with the client's public API.
+//   - Package [fuseconn] exchanges FUSE requests and replies with the kernel.
 //
-// A mount outlives the process that serves it:
+// Package control, which kvctl imports too, locates the embedded node of a mount.
 //
-//   - A [Supervisor], in a process of its own, keeps /dev/fuse and the state file open, and starts one
-//     serving process after another.
-//   - The state file is shared memory with the unanswered requests and a record of each inode.
-//   - A [Session] is a serving process's turn. Its conn reads requests into the state file, and answers
-//     for callers that were killed. Everything else may therefore wait for as long as it takes.
+// A [Supervisor] runs in the process that the user starts. Each serving process that it starts
+// calls [InheritSession], connects to the cluster, and calls [Start]. The resulting [Mount] serves
+// requests until [Mount.Stop] ends the mount or [Mount.Leave] leaves it to the next process.
 //
-// Mutexes are acquired in the order fileSystem.renaming, handle.mu, file.moving, file.mu,
-// lockTable.turn, and then those of the tables, which are never held across a request to the cluster.
-//
-// docs/guides/semantics.md states the behavior that programs see.
+// A stopped mount stays in the mount table and fails all calls until the user unmounts it or mounts
+// again. Unmounting would let a job that is still running write to the local directory beneath, and
+// no permissions on that directory would stop root.
 package mount

@@ -18,6 +18,66 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
+// Restarting the serving process
+//
+// Programs mistake errors from a file system for missing files: Python's os.walk, glob and
+// os.path.exists all swallow them. A mount that failed calls during a crash or an upgrade would
+// silently show a job only part of its dataset. Calls must wait instead. The kernel, however,
+// disconnects a FUSE mount when the last descriptor of /dev/fuse is closed. It also expects whoever
+// answers next to know the node IDs, file handles and pending requests of the previous process.
+//
+// A mount therefore has two processes. The supervisor holds /dev/fuse and the state file, which is
+// shared memory, and starts one serving process after another. It reads neither file, so it rarely
+// needs an upgrade itself. The serving process keeps the state file current at all times. The file
+// holds the unanswered requests (package fuseconn), and a record of each inode and the handles that
+// have locks (package filesystem). Uncommitted file contents are not in it.
+//
+// A restart has these steps:
+//
+//  1. The serving process exits, crashes, or is killed after maxMissedHeartbeats. The kernel queues
+//     new requests, because the supervisor still has /dev/fuse open.
+//  2. The supervisor starts a new process with both files. If that process exits before it is
+//     ready, as when an upgrade has changed stateFormat, the supervisor runs the version that
+//     created the mount instead.
+//  3. InheritSession takes over the unanswered requests and reads new ones, but queues them all.
+//     From now on, killed callers can exit, however long the cluster takes to respond.
+//  4. Start restores the inodes and begins to answer. A request that the previous process had
+//     started is run again if that is harmless, and otherwise fails with ESTALE.
+//  5. Handles of the previous process are restored when they are first used. Reading continues.
+//     Writing fails with ESTALE, except for appends to a file that has lost nothing. The overview
+//     in filesystem/restore.go has the details.
+//
+// A planned restart, which SIGHUP requests, adds a step before the first. Mount.Quiesce waits until
+// no file is locked or open for writing, other than for appending. It commits the appended bytes,
+// stops starting requests, and lets the running changes finish. Step 4 then has no change to fail.
+//
+// For example, suppose that the serving process is killed while a job reads a sample, renames a
+// file and writes a checkpoint. The read is repeated, and the job notices only a delay. The rename
+// may or may not have reached the cluster, so it gets ESTALE. The kernel looks both names up again
+// and retries it, which fails with ENOENT if the first attempt did take effect. The next write to
+// the checkpoint and its close fail with ESTALE, and the file keeps its previous contents.
+//
+// The invariants are:
+//
+//   - The state file is valid between any two instructions, because a process that is killed has no
+//     chance to save anything.
+//   - Only one process at a time uses the state file, because nothing in it is locked. The
+//     supervisor starts a process only after the previous one has exited or has been sent SIGKILL.
+//   - A change to an inode is in the state file before the kernel learns of it. Otherwise the
+//     kernel could use a node ID that the next process does not know.
+//   - Each process assigns node and handle IDs from a range of its own, so an ID that the kernel
+//     still holds can never come to mean another file.
+//   - A request that is not safe to repeat is started at most once, because repeating an append,
+//     for example, would add its bytes twice.
+//
+// The kernel's FUSE_NOTIFY_RESEND could replace the requests in the state file. It was rejected
+// because it needs Linux 6.9 and does not tell which changes had already started. Deriving node IDs
+// from positions in a revision's index would need no inode records, but would cost a search for
+// each name, and would not help the mounts that show no fixed revision.
+//
+// Killing the supervisor disconnects the mount, unless another process, such as the CSI driver's
+// plugin, also holds the two files.
+
 const (
 	// servingEnv is the environment variable that tells a process that a Supervisor has started it.
 	// Its value is withDevice if the process inherits a mounted /dev/fuse, and otherwise

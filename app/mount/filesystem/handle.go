@@ -10,6 +10,64 @@ import (
 	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
+// Committing and discarding an open file's changes
+//
+// Programs change a file with many writes, but the cluster replaces a key's value as a whole. To
+// commit a file is to store its new contents in one step, after which they are durable and visible
+// to other hosts. The mount should commit when the program has finished the file. It must not
+// commit earlier, or after the program was killed, because a truncated checkpoint would replace a
+// good one.
+//
+// FUSE does not say when a program has finished. The kernel sends FLUSH for every close of every
+// descriptor: for a duplicate, in a forked child that exits, and in a process that is being killed.
+// It sends RELEASE after the last descriptor is gone, but close does not wait for that request and
+// cannot return its error. The mount therefore inspects the closing process in /proc.
+//
+// A file goes through these steps:
+//
+//  1. Creating, truncating or writing the file starts a writeBuffer, which all handles of the inode
+//     share. Sequential writes stream to the cluster, where they stay invisible. Other writes go to
+//     a spool file on the local disk. Each handle records the processes that opened it or wrote
+//     through it.
+//  2. A FLUSH from any other process is ignored, because that process only inherited the
+//     descriptor.
+//  3. If the closing process has another writable descriptor of the file, the commit is postponed
+//     until it closes that one. Otherwise the file is committed, and close returns the result.
+//  4. If the closing process is being killed, the changes are discarded. There are two exceptions.
+//     Appended bytes are committed. And if the process did not open the handle and another of the
+//     handle's users still has the file open, that user may complete the file: the changes are then
+//     discarded only if nothing is written before the last close.
+//  5. The RELEASE of the last writable handle commits whatever remains, such as writes through a
+//     memory mapping after close. An error can then only be logged.
+//
+// A file is also committed by fsync, by renaming it or a directory above it, and by releasing an
+// exclusive lock on it in a cluster. If /proc does not show the closing process, each close of a
+// handle that has changed the file commits, because losing an acknowledged write is worse than
+// publishing a file early.
+//
+// For example, a trainer overwrites model.pt, and halfway through starts a helper process that
+// inherits the descriptor and exits. The helper's FLUSH is ignored in step 2. The trainer is then
+// killed for lack of memory, and the kernel closes its descriptor. Step 4 finds the fatal signal
+// and aborts the stream. All hosts continue to read the previous model.pt.
+//
+// The invariants are:
+//
+//   - Other hosts see all of a commit or none of it, because streamed bytes become visible only
+//     when the client.Writer is closed.
+//   - Once changes have been discarded, for whatever reason, every later read, write and commit of
+//     the open file fails. A program that overlooks one failed write thus cannot commit a file with
+//     a gap.
+//   - An inode whose changes were discarded loses its name, because the page cache still holds
+//     those changes. The next open gets a new inode with the committed contents.
+//   - A commit that keeps bytes of the opened version requires that version to be current, because
+//     it would otherwise silently undo another host's write. A commit that replaces the whole file
+//     has no condition, unless the file was created with O_EXCL or O_APPEND.
+//
+// Spooling every file until close would be simpler than streaming, but would need a local disk as
+// large as a checkpoint. Allowing only sequential writes would break formats such as safetensors,
+// HDF5 and zip, whose writers go back to patch a header. Committing to a temporary key and renaming
+// it would expose that key to other clients and to the origin.
+
 var errKilled = errors.New("the writing process was killed")
 
 // A handle is the result of one call to open. It decides which close commits the file, as the

@@ -14,6 +14,61 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
+// File locks
+//
+// Libraries guard shared caches with flock and fcntl locks, and jobs run those libraries on many
+// hosts at once. Such a lock must exclude programs on other hosts. Its next owner must also see
+// what the previous one wrote, although mounts buffer writes and kernels cache names and pages.
+// Finally, a host that has lost a lock must not damage the work of the next owner.
+//
+// Locks have two levels. The lockTable resolves conflicts among this host's programs, including
+// byte ranges. In the cluster, the mount's client locks the whole key, in the strongest mode that
+// any local program holds. The client keeps its locks under a lease; see client.Client.Lock. A
+// mount with an embedded node has only the first level. A read-only mount leaves locks to the
+// kernel, and so does any mount for directories, whose locks FUSE does not forward.
+//
+// On a mount of a cluster, a lock goes through these steps:
+//
+//  1. The table checks for a conflicting local lock, and then asks the cluster for the key's lock.
+//     After a conflict, the request polls until it succeeds or gives up. Waiters have no order, and
+//     deadlocks are not detected.
+//  2. The locked file's inode switches to the key's current version, unless the file has
+//     uncommitted writes.
+//  3. If another client has held an exclusive lock since the last check, the mount compares the
+//     names that the kernel may have cached with the cluster, and invalidates those that have
+//     changed. A lock file usually guards other files, so refreshing only the locked one is not
+//     enough.
+//  4. Before an exclusive lock is released or downgraded, the mount commits the locked file and all
+//     logs. It commits no other open file, which might be a checkpoint that another thread is still
+//     writing.
+//  5. The table releases the key's lock in the cluster once no local lock needs it.
+//
+// For example, host A locks cache.lock, starts to rewrite an index, and is cut off from the
+// network. A's lease expires, and host B takes the lock and writes its own index. When A is
+// reachable again, the cluster rejects all of its writes, so its close fails with EIO and B's index
+// survives. A can write again after its programs have released all their locks. Even then it cannot
+// commit what it buffered before, because each buffer remembers the client's count of lock losses,
+// and its commit checks that count.
+//
+// The invariants are:
+//
+//   - The mount locks a key in the cluster before it grants a local lock, and commits before it
+//     unlocks the key. The next owner therefore finds every change that step 4 covers.
+//   - A lock belongs to a key, because hosts and versions have different inodes. A rename through
+//     this mount locks the new key before it moves the file, so the file is never unprotected.
+//   - After a lock is lost, every change through the mount fails, not only those of the lock's
+//     owner. The mount cannot tell which processes work under a lock, since children and other
+//     containers may write the guarded files. Failing an unrelated write is the lesser harm.
+//   - A new, empty file that a program locks is committed like a log, so hosts that create a lock
+//     file at the same time neither fail nor empty it.
+//   - Locks do not survive a crash of the serving process, because nothing renews the lease. The
+//     state file lists the handles that had locks, and the next process refuses all changes until
+//     each of them is unlocked or closed. A planned restart waits until there are no locks.
+//
+// Locking byte ranges in the cluster would gain nothing: a commit replaces the whole file, so two
+// hosts could not write different ranges anyway. Invalidating all cached names in step 3 would be
+// simpler than comparing them, but would drop the page cache and break getcwd.
+
 // MaxLockedHandles is the number of open files that can have locks at a time.
 const MaxLockedHandles = 7 << 10
 

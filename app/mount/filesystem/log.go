@@ -11,6 +11,65 @@ import (
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
+// Logs
+//
+// A log is a file that is open for appending. Logs need other rules than the files that are
+// committed at close. A job keeps its log open for days, and people want to read it meanwhile and
+// after a crash. Several hosts may append to one log, and none may overwrite the lines of another.
+// Readers such as tail -f expect their open file to grow, although each version of a file normally
+// has an inode of its own.
+//
+// One version extends another if it starts with all the bytes of that other version. Committing
+// appended bytes only ever extends the key's value, and an open inode may switch to a version that
+// extends its own, because every byte that the kernel has cached stays correct.
+//
+// Appending has these steps:
+//
+//  1. A write adds its bytes to the file's appendBuffer in memory and returns. The handle uses
+//     direct I/O, so the bytes bypass the page cache.
+//  2. The buffer is committed after logInterval, or later if commits are slow. It is also committed
+//     when it reaches maxAppendBuffer, at close and fsync, before its bytes are read or
+//     overwritten, before an exclusive lock is released, and before the mount stops or restarts.
+//  3. The commit opens the key's current version and checks that it extends the version that the
+//     inode represents. It then appends the buffer, on the condition that the key has not changed
+//     again.
+//  4. If another host has appended first, the condition fails, and the commit repeats step 3 after
+//     a random pause.
+//  5. The inode switches to the resulting version, which includes the other hosts' bytes.
+//
+// If the file already has a writeBuffer, appends go there instead, and the periodic commit waits
+// until all of the file's writers are appenders.
+//
+// Readers poll, and the cluster pushes nothing. When a read reaches the end of the file and the
+// cached attributes have expired, the kernel asks for the size. If the key then has a longer
+// version that extends the inode's, file.follow switches the inode to it. An open file that nobody
+// reads causes no requests.
+//
+// For example, hosts A and B both have a log of 100 bytes open, and each buffers a line of 10
+// bytes. Both commit on the condition that the log is unchanged, and A wins. B's commit fails,
+// finds that the 110 bytes extend its 100, and appends again, so its line lands at offset 110. Had
+// A replaced the log with other contents instead, B's check would have failed. B would then discard
+// its line, and its writer would get ESTALE and have to open the log again.
+//
+// The invariants are:
+//
+//   - Buffered bytes have no offset, and so are never read from the buffer or put in the page
+//     cache. In the example, B's kernel would otherwise have cached B's line where A's belongs.
+//   - A buffer is committed as a whole, so the writes of one host stay in order, and no other
+//     host's bytes end up inside a write request.
+//   - The kernel drops its last cached page before it learns a larger size, because it has padded
+//     that page with zeros.
+//   - Committing a new, empty log succeeds even if the key exists by then, unless it was created
+//     with O_EXCL. Hosts that create a log at the same time thus neither fail nor erase each
+//     other's lines.
+//   - The bytes that a killed writer has appended are committed, because they cannot damage the
+//     earlier contents. A crash of the serving process does lose the buffer.
+//
+// The mount compares contents to tell whether one version extends another, which is cheap because
+// an append shares the earlier chunks. An ID of the log in the value's metadata would be cheaper
+// still. It was rejected because any writer that changed the bytes but kept the metadata would make
+// the ID lie.
+
 const (
 	// logInterval is how long appended bytes normally stay in memory before they are committed.
 	logInterval = 2 * time.Second

@@ -15,6 +15,51 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// Restoring inodes and handles
+//
+// When the serving process is replaced, the kernel keeps using the node IDs and file handles that
+// the previous process gave it. The overview in package mount's supervisor.go describes the restart
+// as a whole. This file is the part that makes those IDs and handles work in the new process.
+//
+// Inodes are restored eagerly. The inodeTable copies each inode to a record in the state file
+// before the kernel learns of a change, and FS.Restore rebuilds the table from the records. A
+// record also says whether the file had uncommitted changes. Those changes died with the process,
+// so such an inode loses its tag and its name.
+//
+// Handles are not saved at all. Each request carries a node ID besides the handle, and
+// restoredHandles treats an unknown handle according to the request:
+//
+//   - A read needs only the inode. It opens the key again, and fails with ESTALE if the key no
+//     longer has the inode's version.
+//   - A listing gets a new dirHandle. The offset from the kernel includes a hash of the last name
+//     that was listed, so the listing continues after that name.
+//   - An append creates a new handle under the old ID, unless the file has lost changes.
+//   - Any other write or truncation fails with ESTALE, and makes the close fail too. The new
+//     process does not know which processes have used the handle, so it could not tell which close
+//     should commit the file.
+//   - A close or an fsync succeeds unless the file has lost changes.
+//
+// Other hosts may append to a log while the mount restarts, and the cluster then no longer has the
+// inode's version to compare the new one with. A planned restart therefore saves a hash of each
+// open log and of each small open file. The next process accepts a longer version whose leading
+// bytes match the hash.
+//
+// For example, tail -f has read the 100 bytes of a log when the mount restarts, and another host
+// then appends 10 more. After a planned restart, the hash of the first 100 bytes matches, and tail
+// goes on to read the new ones. After a crash there is no hash, so tail gets ESTALE instead of
+// waiting for ever at offset 100.
+//
+// The invariants are:
+//
+//   - A restored inode never shows bytes of an unrelated version, because the kernel may still have
+//     pages of the old one. A larger size alone would not prove that a file was only appended to.
+//   - If changes to a file were lost, closing it fails. The program would otherwise believe that
+//     the file was saved.
+//
+// Saving handles and write buffers would let writers survive a crash, but every write would have to
+// go to shared memory as well, and a stream to the cluster ends with its client. A planned restart
+// waits for writers to finish instead.
+
 // errRestarted is the error for using a handle that was opened for writing before the serving
 // process restarted.
 var errRestarted = fmt.Errorf("%w: the mount restarted while the file was open; open it again", syscall.ESTALE)

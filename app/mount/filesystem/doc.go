@@ -1,0 +1,57 @@
+// Package filesystem implements the files, directories and locks of a mount with the client's
+// public API. An [FS] answers the requests that package fuseconn delivers. docs/guides/semantics.md
+// states the behavior that programs see.
+//
+// # Structure
+//
+// From the cluster to the kernel, the parts are:
+//
+//   - A tree interprets keys as files, directories and symbolic links.
+//   - An inodeTable holds the inodes that the kernel knows, and copies them to the state file.
+//   - A file is an open inode. Its uncommitted changes are in a writeBuffer or, if they are only
+//     appends, in an appendBuffer.
+//   - A handle is the result of one call to open.
+//   - A lockTable holds the programs' file locks, and the cluster's locks that cover them.
+//
+// Four protocols have an overview at the top of their file: committing and discarding changes in
+// handle.go, logs in log.go, file locks in locks.go, and restoring inodes and handles after a
+// restart in restore.go.
+//
+// Mutexes are acquired in the order FS.renameMu, handle.mu, file.versionMu, file.mu,
+// lockTable.updateSem, and then those of the tables, which are never held across a request to the
+// cluster.
+//
+// # Versions and inodes
+//
+// Each version of a file has its own inode, so the kernel's page cache cannot mix two versions, and
+// an open file keeps reading the version that was opened. A version is identified by its tag, which
+// is a hash of its ETag. An open that finds a newer version fails with ESTALE, on which the kernel
+// looks the name up again and opens the new inode. An inode moves to another version in only three
+// cases: for a change through this mount, as POSIX requires; for another host's append; and when a
+// program acquires the file's lock.
+//
+// The package uses go-fuse's raw API, because go-fuse's own inode tree has no size limit and
+// assumes that a name keeps its inode.
+//
+// A mount of a revision lets the kernel open files without a request. Any other mount needs the
+// open and release requests to know which version each open file is reading.
+//
+// # Directories and attributes
+//
+// An empty directory is stored as a marker key. The mount removes its marker once the directory has
+// entries, so that a dataset written through a mount has the same keys as one that was uploaded. A
+// directory's modification time is derived from a bounded number of its keys. A stored time would
+// cost a write for each new file, and buckets that other tools fill would have none. Modes and
+// owners are not stored, because listings carry no metadata and each name would cost a request.
+//
+// A mount of a writable namespace does not let the kernel cache that a name is missing, because the
+// processes of a job often look for a file just before one of them writes it.
+//
+// # Writing through
+//
+// With an embedded node, each host has a cache of its own, and the hosts share only the origin.
+// Config.WriteThrough makes each change return only once the origin has it, so a job's own barriers
+// order the changes of its hosts. Looking up or opening a file then always asks the origin. A
+// change that fails is removed from the upload queue: it was never acknowledged, so it must not
+// replace a newer object later.
+package filesystem

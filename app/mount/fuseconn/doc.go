@@ -1,0 +1,22 @@
+// Package fuseconn exchanges FUSE requests and replies with the Linux kernel, in a way that lets
+// another process take over at any moment. It knows nothing of kvd's keys or clusters.
+//
+// A [Conn] reads requests from /dev/fuse. The kernel copies each one directly into a slot of shared
+// [Memory], where it stays until it has been answered. The Conn marks the slot before it runs the
+// request. If the process dies, the next one finds the unanswered requests and knows which of them
+// may have had an effect. This is the reason for a read loop of our own instead of go-fuse's
+// server. A [Dispatcher] uses go-fuse only to decode requests for a [FileSystem].
+//
+// A FileSystem may block for as long as an outage lasts. Once the kernel has delivered a request,
+// however, not even SIGKILL ends the caller's wait for the reply. [Conn.EndWaits] therefore looks
+// for fatal signals in /proc and fails the requests of dying callers. Their handlers keep running,
+// so a change that a killed program had begun may still take effect when the outage ends. Canceling
+// the handlers instead would need a context at every mutex, and would stop the rename of a
+// directory halfway.
+//
+// /proc does not show a caller in another PID namespace, so its signals cannot be told apart. Any
+// signal ends the wait of such a caller once its request is five seconds old, because a spurious
+// EINTR is a lesser harm than a container that cannot be deleted.
+//
+// A [Thread] and its [Process] let a FileSystem inspect the caller of a request.
+package fuseconn
