@@ -132,7 +132,8 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	return false, nil
 }
 
-// check reports the problems of a new mount that programs would otherwise see only as error numbers.
+// check reports the problems of a new mount that programs would otherwise see only as error
+// numbers.
 func check(fs *filesystem.FS, point Point, cfg Config) error {
 	if err := fs.CheckRead(checkTimeout); err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)
@@ -161,7 +162,10 @@ func (m *Mount) Stop(ctx context.Context) error {
 	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
 		m.log.Info("waiting for programs to close files", "keys", keys)
 	}
-	for !(m.fs.Idle(idleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
+	for !m.fs.Idle(idleTime) || !m.unused() {
+		if !syncutil.Sleep(ctx, 50*time.Millisecond) {
+			break
+		}
 	}
 	var err error
 	if !m.unused() {
@@ -175,6 +179,7 @@ func (m *Mount) Stop(ctx context.Context) error {
 	return err
 }
 
+// unused reports whether the file system was unmounted or no program has used it for idleTime.
 func (m *Mount) unused() bool {
 	select {
 	case <-m.conn.Done():
@@ -213,7 +218,7 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 // would now lose nothing.
 func (m *Mount) commitForRestart() bool {
 	// A restart would fail open writers and lose locks. A request that waits for a lock also rules
-	// a restart out: it may run for ever, and each attempt to drain it would pause all other
+	// a restart out: it may run forever, and each attempt to drain it would pause all other
 	// requests.
 	if len(m.fs.BusyKeys()) > 0 || m.conn.AwaitsLock() {
 		return false

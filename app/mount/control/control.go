@@ -1,9 +1,10 @@
-// Package control lets kvctl reach the private node of a mount, given only the mount point.
+// Package control lets kvctl reach the embedded node of a mount, given only the mount point.
 //
-// The node holds its user's credentials for the origin, so it has no port. It listens on a Unix socket
-// that accepts only that user and root. The socket is abstract, so that a crash leaves nothing behind,
-// and has a random name, which the mount reveals through an ioctl on any of its directories. A name
-// derived from the path could be taken by another user, or by a mount in another container.
+// The node holds its user's credentials for the origin, so it has no port. It listens on a Unix
+// socket that accepts only that user and root. The socket is abstract, so that a crash leaves
+// nothing behind, and has a random name, which the mount reveals through an ioctl on any of its
+// directories. A name derived from the path could be taken by another user, or by a mount in
+// another container.
 package control
 
 import (
@@ -26,7 +27,8 @@ import (
 const (
 	// maxAddress is the size of the ioctl's result, an Address in JSON that is padded with zeros.
 	maxAddress = 512
-	// Ioctl is _IOR('k', 1, char[maxAddress]).
+	// Ioctl is the command that asks a mount for its Address. In C, it is
+	// _IOR('k', 1, char[maxAddress]).
 	Ioctl = 2<<30 | maxAddress<<16 | 'k'<<8 | 1
 
 	fuseMagic = 0x65735546 // FUSE_SUPER_MAGIC
@@ -38,13 +40,14 @@ type Address struct {
 	Namespace string `json:"namespace"`
 }
 
-// Encode returns the result of the ioctl.
+// Encode returns the address in the form in which the mount answers [Ioctl].
 func (a Address) Encode() []byte {
-	data, _ := json.Marshal(a) // strings cannot fail
+	data, _ := json.Marshal(a) // A struct of strings can always be encoded.
 	return data
 }
 
-// Dial connects to the node. It is a client.Config.Dialer, and ignores the node's name.
+// Dial connects to the mount's embedded node. It can serve as a client.Config.Dialer, and ignores
+// the address that the client passes.
 func (a Address) Dial(ctx context.Context, _ string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "unix", a.Socket)
 }
@@ -63,7 +66,8 @@ func Find(dir string) (Address, error) {
 	if err := unix.Fstatfs(int(f.Fd()), &fs); err != nil {
 		return Address{}, &os.PathError{Op: "statfs", Path: dir, Err: err}
 	}
-	if fs.Type != fuseMagic { // a driver could give the ioctl's number another meaning
+	// Send the ioctl only to a FUSE file system. Another driver could give its number another meaning.
+	if fs.Type != fuseMagic {
 		return Address{}, errNoNode
 	}
 	var result [maxAddress]byte
@@ -75,8 +79,8 @@ func Find(dir string) (Address, error) {
 	return a, a.checkAccess()
 }
 
-// checkAccess explains why the node cannot be reached, which a client would only report as a broken
-// connection.
+// checkAccess returns an error that explains why this process cannot connect to the embedded node,
+// if it cannot. A client would report only a broken connection.
 func (a Address) checkAccess() error {
 	c, err := a.Dial(context.Background(), "")
 	if err != nil {
@@ -103,7 +107,8 @@ func peerUser(c *net.UnixConn) (int, error) {
 	return user, errors.Join(controlErr, err)
 }
 
-// Listen returns a listener that accepts only this user and root. Its Addr is an Address's Socket.
+// Listen returns a listener on a new abstract Unix socket that accepts connections only from this
+// user and from root. The listener's address is the value for [Address.Socket].
 func Listen() (net.Listener, error) {
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: "@kvd-mount-" + rand.Text()})
 	if err != nil {
@@ -127,11 +132,12 @@ func (l privateListener) Accept() (net.Conn, error) {
 	}
 }
 
-// command matches the start of a kvctl command in a remedy, including any namespace.
+// command matches the start of a kvctl command that an error message suggests, including a leading
+// -n or --mount flag.
 var command = regexp.MustCompile(`\bkvctl (-n \S+ |--mount )?`)
 
-// Readdress makes the kvctl commands in a message address the mount on dir. Nodes and the SDK write
-// their remedies for a cluster.
+// Readdress rewrites the kvctl commands in a message so that they address the mount on dir. Nodes
+// and clients suggest commands for a cluster, which would not reach a mount's embedded node.
 func Readdress(message, dir string) string {
 	return command.ReplaceAllStringFunc(message, func(start string) string {
 		if strings.Contains(start, "--mount") {

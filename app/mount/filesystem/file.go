@@ -521,17 +521,19 @@ func (t *fileTable) release(f *file) {
 // to releaseLater.
 func (t *fileTable) releaseLater(f *file) {
 	t.mu.Lock()
+	unneeded := f // If f is in the ring already, the ring needs no second reference.
 	if c := t.open[f.node]; !c.isRecent {
 		c.isRecent = true
-		f, t.recent[t.oldest] = t.recent[t.oldest], f
+		unneeded = t.recent[t.oldest]
+		t.recent[t.oldest] = f
 		t.oldest = (t.oldest + 1) % len(t.recent)
-		if f != nil {
-			t.open[f.node].isRecent = false
+		if unneeded != nil {
+			t.open[unneeded.node].isRecent = false
 		}
 	}
 	t.mu.Unlock()
-	if f != nil {
-		t.release(f)
+	if unneeded != nil {
+		t.release(unneeded)
 	}
 }
 

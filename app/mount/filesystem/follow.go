@@ -24,19 +24,27 @@ func (f *file) follow(since time.Time) error {
 	key := f.inodes.key(f.node)
 	info, err := f.tree.stat(key)
 	if err == nil && info.Size > n.size && tagOf(info.ETag) != f.divergedTag {
-		var r *client.Reader
-		if r, err = f.tree.open(key); err == nil {
-			var grown bool
-			if grown, err = f.growLocked(r); !grown {
-				_ = r.Close()
-			}
-		}
+		err = f.openAndGrowLocked(key)
 	}
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
 	f.followedAt = started
 	return nil
+}
+
+// openAndGrowLocked opens the current version of key, and switches the inode to that version if it
+// only adds bytes at the end. The caller must hold f.versionMu and must not hold f.mu.
+func (f *file) openAndGrowLocked(key string) error {
+	r, err := f.tree.open(key)
+	if err != nil {
+		return err
+	}
+	grown, err := f.growLocked(r)
+	if !grown {
+		_ = r.Close()
+	}
+	return err
 }
 
 // grow switches the inode to the version that r reads, if that version only adds bytes at the end.

@@ -335,8 +335,8 @@ func (fs *FS) setModTime(n *inode, unixMS int64) error {
 	return f.setModTime(unixMS)
 }
 
-// StatFs reports a large and empty volume. A namespace has no fixed capacity, and some programs refuse
-// to write unless they see free space.
+// StatFs reports a large and empty volume. A namespace has no fixed capacity, and some programs
+// refuse to write unless they see free space.
 func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
 	const blockSize, blocks, files = 4096, 1 << 38, 1 << 40
 	*out = fuse.StatfsOut{

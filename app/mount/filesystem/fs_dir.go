@@ -233,8 +233,8 @@ func (fs *FS) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Sta
 
 // acquireAt acquires the file at each of the given dentries, skipping those for which the kernel
 // knows no inode. The caller must release the files.
-func (fs *FS) acquireAt(links ...dentry) (files []*file) {
-	for _, l := range links {
+func (fs *FS) acquireAt(dentries ...dentry) (files []*file) {
+	for _, l := range dentries {
 		if n := fs.inodes.at(l); n != nil {
 			files = append(files, fs.files.acquire(n))
 		}

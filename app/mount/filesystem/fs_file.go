@@ -74,7 +74,10 @@ func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 		// switches the inode to a version with the other host's appends.
 		fs.logError("commit a log", f.node, f.commitAppends())
 	}
-	if f.useIfCurrent(r, started) || (r != nil && fs.followsAppends && f.grow(r)) {
+	if f.useIfCurrent(r, started) {
+		return nil
+	}
+	if r != nil && fs.followsAppends && f.grow(r) {
 		return nil
 	}
 	fs.retries.put(caller, key, r)

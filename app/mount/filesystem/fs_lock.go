@@ -121,7 +121,8 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 		return fs.status("use a lock", want.node, errLockLostInRestart)
 	}
 	call := &lockCall{handle: in.Fh}
-	defer fs.lockCalls.remove(fs.lockCalls.add(call))
+	callID := fs.lockCalls.add(call)
+	defer fs.lockCalls.remove(callID)
 	f := fs.files.acquire(want.node)
 	defer fs.files.release(f)
 	if want.mode == client.Unlocked {
@@ -296,8 +297,12 @@ func (f *file) refresh() error {
 		// A new, empty file can give way to the version that another host has created. The
 		// exception is a file that was created with O_EXCL while the other version has contents:
 		// its commit must fail instead of changing those contents.
-		adoptable := f.isNewAndEmptyLocked() && (f.writeBuf.condition != ifAbsent || f.sharedAppend || r.Size() == 0)
-		return unchanged() && (adoptable || !f.dirtyLocked())
+		replaceable := false
+		if f.isNewAndEmptyLocked() {
+			exclusive := f.writeBuf.condition == ifAbsent && !f.sharedAppend
+			replaceable = !exclusive || r.Size() == 0
+		}
+		return unchanged() && (replaceable || !f.dirtyLocked())
 	}
 	if tagOf(r.Info().ETag) == n.tag || !f.switchVersion(r, 0, allowed) {
 		_ = r.Close()
@@ -359,7 +364,10 @@ func (fs *FS) checkName(node *inode) error {
 	if err != nil {
 		return err
 	}
-	same := found != nil && n.sameKind(*found) && (n.isDir || (n.tag == found.tag && n.modTime == found.modTime))
+	same := found != nil && n.sameKind(*found)
+	if same && !n.isDir {
+		same = n.tag == found.tag && n.modTime == found.modTime
+	}
 	if !same && len(fs.inodes.dirtyBelow(node)) == 0 {
 		fs.kernel.EntryNotify(n.parent.id, n.name)
 	}

@@ -18,7 +18,7 @@ import (
 // commit earlier, or after the program was killed, because a truncated checkpoint would replace a
 // good one.
 //
-// FUSE does not say when a program has finished. The kernel sends FLUSH for every close of every
+// FUSE does not say when a program has finished. The kernel sends FLUSH forevery close of every
 // descriptor: for a duplicate, in a forked child that exits, and in a process that is being killed.
 // It sends RELEASE after the last descriptor is gone, but close does not wait for that request and
 // cannot return its error. The mount therefore inspects the closing process in /proc.

@@ -24,8 +24,8 @@ const digestTimeout = 5 * time.Second
 // open only for reading.
 const maxDigested = 64 << 20
 
-// CheckRead lists the root directory once, and waits no longer than timeout. A new mount calls it to
-// report a problem that programs would otherwise see only as an error number.
+// CheckRead lists the root directory once, and waits no longer than timeout. A new mount calls it
+// to report a problem that programs would otherwise see only as an error number.
 func (fs *FS) CheckRead(timeout time.Duration) error {
 	bounded := fs.tree
 	bounded.timeout = min(bounded.timeout, timeout)

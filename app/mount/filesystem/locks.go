@@ -73,7 +73,8 @@ import (
 const MaxLockedHandles = 7 << 10
 
 var (
-	errTooManyLocks      = fmt.Errorf("%w: %d open files have locks; mount datasets read-only", syscall.ENOLCK, MaxLockedHandles)
+	errTooManyLocks = fmt.Errorf("%w: %d open files have locks; mount datasets read-only",
+		syscall.ENOLCK, MaxLockedHandles)
 	errLockLostInRestart = errors.New("lock lost: the mount restarted while a program held it; end that program")
 )
 
@@ -101,11 +102,13 @@ func (l lock) overlaps(other lock) bool { return l.start <= other.end && other.s
 
 // without returns the parts of l that lie outside the range of hole. The two ranges must overlap.
 func (l lock) without(hole lock) (parts []lock) {
-	if before := l; l.start < hole.start {
+	if l.start < hole.start {
+		before := l
 		before.end = hole.start - 1
 		parts = append(parts, before)
 	}
-	if after := l; l.end > hole.end {
+	if l.end > hole.end {
+		after := l
 		after.start = hole.end + 1
 		parts = append(parts, after)
 	}
@@ -253,7 +256,9 @@ func (t *lockTable) set(ctx context.Context, want lock) error {
 	if want.mode != client.Unlocked {
 		next = append(next, want)
 	}
-	if mode := strongest(next, want.key); want.mode != client.Unlocked && mode >= strongest(old, want.key) {
+	mode := strongest(next, want.key)
+	weakens := want.mode == client.Unlocked || mode < strongest(old, want.key)
+	if !weakens {
 		if err := t.service.Lock(ctx, []byte(want.key), mode); err != nil {
 			return err
 		}
@@ -266,7 +271,8 @@ func (t *lockTable) drop(handle uint64) error {
 	t.updateSem <- struct{}{}
 	defer t.endUpdate()
 	old := t.all()
-	return t.releaseUnneeded(old, slices.DeleteFunc(slices.Clone(old), func(l lock) bool { return l.handle == handle }))
+	next := slices.DeleteFunc(slices.Clone(old), func(l lock) bool { return l.handle == handle })
+	return t.releaseUnneeded(old, next)
 }
 
 // releaseUnneeded makes next the table's contents. The mount currently holds the cluster's locks

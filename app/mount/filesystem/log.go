@@ -151,7 +151,9 @@ func (f *file) scheduleCommitLocked() {
 	if f.logTimer != nil {
 		return
 	}
-	f.logTimer = time.AfterFunc(min(max(logInterval, 10*f.logCommitTime), maxLogInterval), func() {
+	// Appends block during a commit, so keep commits to about a tenth of the time.
+	interval := min(max(logInterval, 10*f.logCommitTime), maxLogInterval)
+	f.logTimer = time.AfterFunc(interval, func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		f.logTimer = nil

@@ -129,7 +129,8 @@ func (s *recordStore) all() iter.Seq2[cellRef, *cell] {
 // file cannot grow. The inode is then unknown to the next serving process, which answers ESTALE for
 // it.
 func (s *recordStore) add(id uint64, r record, name string) cellRef {
-	ref := s.allocate((cellHeaderSize + len(name) + cellUnit - 1) / cellUnit * cellUnit)
+	units := (cellHeaderSize + len(name) + cellUnit - 1) / cellUnit
+	ref := s.allocate(units * cellUnit)
 	if ref == 0 {
 		return 0
 	}

@@ -47,7 +47,7 @@ import (
 // For example, tail -f has read the 100 bytes of a log when the mount restarts, and another host
 // then appends 10 more. After a planned restart, the hash of the first 100 bytes matches, and tail
 // goes on to read the new ones. After a crash there is no hash, so tail gets ESTALE instead of
-// waiting for ever at offset 100.
+// waiting forever at offset 100.
 //
 // The invariants are:
 //
@@ -253,7 +253,7 @@ func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
 // resumeFollowing updates an inode from an earlier serving process with what other hosts have
 // appended, because a program may still have the file open. If the file is longer now but cannot be
 // shown to start with the inode's contents, resumeFollowing returns errReplaced. A reader such as
-// tail -f would otherwise wait for ever for more data.
+// tail -f would otherwise wait forever for more data.
 func (fs *FS) resumeFollowing(node *inode) error {
 	n := fs.inodes.copyOf(node)
 	if n.unlinked || n.isSymlink {

@@ -63,7 +63,8 @@ func (s *spoolFile) empty() bool { return len(s.spans) == 0 }
 
 // from returns the spans that end after off.
 func (s *spoolFile) from(off int64) []span {
-	return s.spans[sort.Search(len(s.spans), func(i int) bool { return s.spans[i].end > off }):]
+	first := sort.Search(len(s.spans), func(i int) bool { return s.spans[i].end > off })
+	return s.spans[first:]
 }
 
 func (s *spoolFile) write(p []byte, off int64) error {

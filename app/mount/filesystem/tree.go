@@ -195,8 +195,8 @@ func (t tree) hasDir(dir string) (bool, error) {
 	return len(items) > 0, err
 }
 
-// dirTime returns the newest modification time among the first entries of a directory and the first keys
-// below it, in Unix milliseconds. It returns zero if there are none.
+// dirTime returns the newest modification time among the first entries of a directory and the first
+// keys below it, in Unix milliseconds. It returns zero if there are none.
 func (t tree) dirTime(dir string) (int64, error) {
 	items, err := t.list(dir, "", dirTimeKeys)
 	if err != nil {

@@ -21,7 +21,8 @@ const (
 
 // errWriteConflict means that a commit was rejected because it would have undone another client's
 // write.
-var errWriteConflict = fmt.Errorf("%w: another client changed the file while it was open; open it again", syscall.ESTALE)
+var errWriteConflict = fmt.Errorf("%w: another client changed the file while it was open; open it again",
+	syscall.ESTALE)
 
 // A condition is the requirement on a key's current value under which a write buffer may be
 // committed.

@@ -1,6 +1,7 @@
 package fuseconn
 
 import (
+	"bytes"
 	"fmt"
 	"os"
 	"strconv"
@@ -55,7 +56,8 @@ func (t Thread) Killed() bool {
 	// Field 2 of /proc/PID/stat is the command name in parentheses, which may contain spaces. The
 	// text after it starts with field 3. See proc_pid_stat(5).
 	const exitCodeField = 52
-	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
+	afterName := stat[bytes.LastIndexByte(stat, ')')+1:]
+	fields := strings.Fields(string(afterName))
 	if len(fields) <= exitCodeField-3 {
 		return false
 	}
@@ -73,7 +75,11 @@ func (t Thread) dying() bool {
 		return bits
 	}
 	pending := mask("SigPnd") | mask("ShdPnd")
-	return pending != 0 && pending&^(mask("SigBlk")|mask("SigIgn")|mask("SigCgt")|harmlessSignals) != 0
+	if pending == 0 {
+		return false
+	}
+	survivable := mask("SigBlk") | mask("SigIgn") | mask("SigCgt") | harmlessSignals
+	return pending&^survivable != 0
 }
 
 // harmlessSignals is the mask of the signals that do not end a process by default. See signal(7).
