@@ -61,9 +61,10 @@ import (
 //     containers may write the guarded files. Failing an unrelated write is the lesser harm.
 //   - A new, empty file that a program locks is committed like a log, so hosts that create a lock
 //     file at the same time neither fail nor empty it.
-//   - Locks do not survive a crash of the serving process, because nothing renews the lease. The
-//     state file lists the handles that had locks, and the next process refuses all changes until
-//     each of them is unlocked or closed. A planned restart waits until there are no locks.
+//   - Locks do not survive a crash of the serving process, because the table is in its memory and
+//     nothing renews its lease. The state file lists the handles that had locks, and the next
+//     process refuses all changes until each of them is unlocked or closed. A planned restart waits
+//     until there are no locks.
 //
 // Locking byte ranges in the cluster would gain nothing: a commit replaces the whole file, so two
 // hosts could not write different ranges anyway. Invalidating all cached names in step 3 would be
