@@ -6,85 +6,47 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"time"
 
-	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/app/mount/filesystem"
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// settleTime is how long a mount that is stopping stays after the last change. The program has yet
-// to get the result of its close, and may go on to rename the file or to write the next one.
-const settleTime = time.Second
+// idleTime is how long a mount must go unused before Stop considers its programs finished. A
+// program that has just closed a file may go on to rename it or to write the next one.
+const idleTime = time.Second
 
-// NoTimeout is a timeout that never expires. The SDK would replace zero with a default.
-const NoTimeout = 10 * forever
+// NoTimeout is a value of Config.Timeout that in practice never expires. Zero cannot serve that
+// purpose, because package client replaces it with a default.
+const NoTimeout = 10 * 365 * 24 * time.Hour
 
-// checkTimeout bounds the first request of a new mount, for which no program is waiting yet.
+// checkTimeout bounds the requests with which a new mount checks its access to the cluster. No
+// program is waiting yet, so an error is more useful than waiting through an outage.
 const checkTimeout = time.Minute
 
-// commitTimeout bounds the last commits of a process.
-const commitTimeout = 10 * time.Second
-
-// digestTimeout bounds the time for which calls wait while a planned restart hashes open files.
-const digestTimeout = 5 * time.Second
-
-// maxDigested is the size in bytes of the largest file that a planned restart hashes for its
-// readers.
-const maxDigested = 64 << 20
-
-// listingTTL is how long a listing of the origin is reused. It lets the lookup of a directory, its
-// time and its entries share one request.
+// listingTTL is the longest time for which the client reuses a listing of the origin. Reuse lets
+// the lookup of a directory, its modification time and its entries share one request.
 const listingTTL = time.Second
 
 // Config configures a mount. All fields are required unless they say otherwise.
 type Config struct {
-	// Client selects the namespace. If it is a view of a revision, the mount never changes, and the
-	// kernel caches all of it.
-	Client *client.Client
-	// Prefix selects the keys to show. It is empty or ends in a slash.
-	Prefix string
+	filesystem.Config
+
 	// Source names the mount in the mount table.
 	Source string
-	// Snapshot makes the mount table name the revision too. See [Point.Snapshot].
+	// Snapshot adds the ID of the Client's revision to the mount's entry in the mount table, so
+	// that a later mount on the same directory can keep that revision. See [Point.Snapshot].
 	Snapshot bool
-	// Name identifies the mount's readers on the status page.
+	// Name is the job name under which the status page shows the programs that read from the mount.
 	Name string
-	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
-	ReadOnly bool
-	// WriteThrough makes each change return only once the origin has it, and fail if the origin
-	// refuses it. No other mount or program may write to the namespace, because refused changes are
-	// discarded.
-	WriteThrough bool
-	// Control, if set, tells kvctl how to reach a node that only this mount uses.
-	Control *control.Address
-
-	// TTL is how long the kernel may answer stat without asking. Opening a file always asks. The
-	// default is [DefaultTTL].
-	TTL time.Duration
-	// Timeout bounds each request to the cluster. Pass [NoTimeout] to wait through outages.
-	Timeout time.Duration
-	// MaxInodes is the number of files and directories above which the kernel is asked to forget
-	// some.
-	MaxInodes int
-
-	// SpoolDir holds up to SpoolBytes of writes that are not sequential.
-	SpoolDir   string
-	SpoolBytes int64
-
-	// UID and GID own all files. Users other than the one who mounts have access only with
-	// AllowOther.
-	UID, GID   uint32
+	// AllowOther gives users other than the one who mounts access to the files.
 	AllowOther bool
-	// AnyOwner gives every user with access the rights of the owner. Unless the mount is read-only, files
-	// appear to belong to its latest user.
-	AnyOwner bool
-
-	Logger *slog.Logger
 }
 
-// DefaultTTL returns the default of Config.TTL for a namespace that accepts writes or does not.
+// DefaultTTL returns the default of Config.TTL. It is shorter for a writable namespace, whose files
+// other hosts may change at any time.
 func DefaultTTL(writable bool) time.Duration {
 	if writable {
 		return time.Second
@@ -94,14 +56,16 @@ func DefaultTTL(writable bool) time.Duration {
 
 // A Mount is a file system that this process serves.
 type Mount struct {
-	fs         *fileSystem
-	conn       *conn
-	dispatcher *dispatcher
+	fs         *filesystem.FS
+	conn       *fuseconn.Conn
+	dispatcher *fuseconn.Dispatcher
+	log        *slog.Logger
 	cancel     context.CancelFunc // ends the background work
 }
 
-// Start serves a namespace in the background, and mounts it unless the session has been resumed.
-// The caller must call Stop or Leave, and only then close the Client.
+// Start serves a namespace in the background. It also mounts the file system on point, unless an
+// earlier serving process has done so. The caller must call Stop or Leave, and only then close
+// cfg.Client.
 func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	cfg.TTL = cmp.Or(cfg.TTL, DefaultTTL(cfg.Client.Writable()))
 	readOnly, err := isReadOnly(session, cfg)
@@ -109,36 +73,43 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	if !cfg.WriteThrough { // otherwise other hosts write directly to the origin
+	// A write-through mount must not cache listings, because other hosts write directly to the
+	// origin and expect their files to be seen at once.
+	if !cfg.WriteThrough {
 		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
 	}
-	fs := newFileSystem(cfg)
+	fs := filesystem.New(cfg.Config, session.conn)
 	if !session.resumed {
-		if err := fs.check(point); err != nil {
+		if err := check(fs, point, cfg); err != nil {
 			return nil, err
 		}
 	}
-	if err := fs.inherit(session); err != nil {
+	if err := fs.Restore(session.state.fileSystem()); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	m := &Mount{fs: fs, conn: session.conn, dispatcher: newDispatcher(fs, session.conn.initRequest()), cancel: cancel}
+	m := &Mount{
+		fs:         fs,
+		conn:       session.conn,
+		dispatcher: fs.NewDispatcher(session.conn),
+		log:        cfg.Logger,
+		cancel:     cancel,
+	}
 	if err := session.attach(point, cfg); err != nil {
 		cancel()
 		return nil, err
 	}
-	m.conn.serve(m.dispatcher)
-	go fs.limitInodes(ctx)
+	m.conn.Serve(m.dispatcher)
+	fs.Start(ctx)
 	go reportUsage(ctx, m.conn, cfg.Client, cfg.Name)
-	if fs.immutable {
-		go fs.keepRevision(ctx)
-	}
-	session.send(report{Ready: true}, nil)
+	session.send(message{Ready: true}, nil)
 	return m, nil
 }
 
-// isReadOnly reports whether a mount must refuse writes. Without permission they would fail only at
-// close, whose result many programs ignore. The kernel is told once, so a later token changes nothing.
+// isReadOnly reports whether a mount must refuse writes. That includes a mount whose token lacks
+// write permission: its writes would otherwise fail only at close, whose result many programs
+// ignore. The kernel learns the answer only when mounting, so a resumed session keeps the original
+// answer even if the token has changed.
 func isReadOnly(session *Session, cfg Config) (bool, error) {
 	switch {
 	case cfg.ReadOnly, !cfg.Client.Writable(), cfg.Client.Revision() != "":
@@ -148,7 +119,8 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), min(cfg.Timeout, checkTimeout))
 	defer cancel()
-	// Testing the lock of any key needs write permission, and changes nothing.
+	// Probe for write permission by testing the lock of an arbitrary key. That request needs the
+	// permission but changes nothing.
 	_, err := cfg.Client.ConflictingLock(ctx, []byte("any"), client.Shared)
 	if errors.Is(err, client.ErrDenied) {
 		cfg.Logger.Warn("mounting read-only; to write, mount with a token that has write permission", "err", err)
@@ -160,168 +132,108 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	return false, nil
 }
 
-// inherit takes over the inodes that earlier serving processes have shown to the kernel.
-func (fs *fileSystem) inherit(session *Session) error {
-	records, err := openRecords(session.state.file)
-	if err != nil {
-		return err
+// check reports the problems of a new mount that programs would otherwise see only as error
+// numbers.
+func check(fs *filesystem.FS, point Point, cfg Config) error {
+	if err := fs.CheckRead(checkTimeout); err != nil {
+		return fmt.Errorf("read %s: %w", cfg.Source, err)
 	}
-	baseID := session.state.baseID()
-	fs.kernel = session.conn
-	fs.handles.last = baseID
-	fs.dirs.last = baseID
-	fs.baseID = baseID
-	fs.inodes.get(rootID).number = session.state.rootNumber
-	fs.locks.holders = newHolderTable(session.state.lockHolders[:])
-	if fs.locks.holders.anyOrphaned() {
-		fs.cfg.Logger.Warn("lost the locks that programs held; changes fail until they release them")
+	if cfg.ReadOnly {
+		return nil
 	}
-	for _, n := range fs.inodes.restore(records, baseID) {
-		fs.cfg.Logger.Warn("lost the changes to a file that was being written", "key", fs.inodes.key(n))
-		fs.invalidate(n.link)
+	if point.Covers(cfg.SpoolDir) {
+		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
+			cfg.SpoolDir)
+	}
+	if err := fs.CheckSpool(); err != nil {
+		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
 	}
 	return nil
 }
 
-// check reports the problems that would otherwise appear only as an error number in some program.
-func (fs *fileSystem) check(point Point) error {
-	impatient := fs.tree
-	impatient.timeout = min(impatient.timeout, checkTimeout)
-	if _, err := impatient.list(fs.cfg.Prefix, "", 1); err != nil {
-		return fmt.Errorf("read %s: %w", fs.cfg.Source, err)
-	}
-	if fs.cfg.ReadOnly {
-		return nil
-	}
-	fs.prepareForOutage(fs.inodes.get(rootID))
-	if point.Covers(fs.cfg.SpoolDir) {
-		return fmt.Errorf("use the spool directory: %s is inside the mount point; choose another with --spool-dir",
-			fs.cfg.SpoolDir)
-	}
-	f, err := fs.spool.createFile()
-	if err != nil {
-		return fmt.Errorf("use the spool directory: %w; choose another with --spool-dir", err)
-	}
-	return f.Close()
-}
-
-// Stop waits until programs no longer use the mount or ctx is done, and then fails all calls. It
-// commits the files that are being appended to, as if their writers had been killed. It returns an
-// error that names any other unfinished files, which keep their previous contents.
+// Stop waits until programs no longer use the mount or ctx is done, and then fails all further
+// calls. It commits the files that are open for appending. Other files with uncommitted changes
+// keep their previous contents, and the returned error names them.
 //
-// Stop does not unmount. A job that is still running would then write to the directory beneath.
+// Stop does not unmount, because a job that is still running would then write to the local
+// directory beneath the mount.
 func (m *Mount) Stop(ctx context.Context) error {
 	defer m.cancel()
-	if unfinished := m.unfinished(); len(unfinished) > 0 {
-		m.fs.cfg.Logger.Info("waiting for programs to close files", "keys", unfinished)
+	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
+		m.log.Info("waiting for programs to close files", "keys", keys)
 	}
-	for !(m.fs.inodes.settled(settleTime) && m.unused()) && syncutil.Sleep(ctx, 50*time.Millisecond) {
+	for !m.fs.Idle(idleTime) || !m.unused() {
+		if !syncutil.Sleep(ctx, 50*time.Millisecond) {
+			break
+		}
 	}
 	var err error
 	if !m.unused() {
 		err = errors.New("stop: programs were still using the mount, and now get errors")
 	}
-	m.conn.serve(disconnected{})
-	err = errors.Join(err, m.commitLogs())
-	if unfinished := m.unfinished(); len(unfinished) > 0 {
-		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", unfinished))
+	m.conn.Disconnect()
+	err = errors.Join(err, m.fs.CommitLogs())
+	if keys := m.fs.DirtyKeys(); len(keys) > 0 {
+		return errors.Join(err, fmt.Errorf("stop: discarded the changes to files that were still open: %q", keys))
 	}
 	return err
 }
 
+// unused reports whether the file system was unmounted or no program has used it for idleTime.
 func (m *Mount) unused() bool {
 	select {
-	case <-m.conn.done:
+	case <-m.conn.Done():
 		return true
 	default:
-		return m.conn.idle(settleTime)
+		return m.conn.Idle(idleTime)
 	}
 }
 
-// commitLogs commits the files that are open for appending. It does not wait through an outage.
-func (m *Mount) commitLogs() error {
-	result := make(chan error, 1)
-	go func() {
-		var errs []error
-		for _, h := range m.fs.handles.all() {
-			if h.appending {
-				errs = append(errs, h.file.commit())
-			}
-		}
-		result <- errors.Join(errs...)
-	}()
-	select {
-	case err := <-result:
-		return err
-	case <-time.After(commitTimeout):
-		return fmt.Errorf("commit the files that are open for appending: no response within %v", commitTimeout)
-	}
-}
-
-// Quiesce waits for a moment at which another process can take over without any program noticing,
-// and holds back all requests from then on. It returns false, and serves on, if ctx is done first.
+// Quiesce prepares a planned restart. It waits for a moment at which another serving process can
+// take over without any program noticing, queues all requests from then on, and returns true. If
+// ctx is done first, Quiesce returns false and the mount keeps serving.
 func (m *Mount) Quiesce(ctx context.Context) bool {
-	if keys := m.beingWritten(); len(keys) > 0 {
-		m.fs.cfg.Logger.Info("postponing the restart until programs close files", "keys", keys)
+	if keys := m.fs.BusyKeys(); len(keys) > 0 {
+		m.log.Info("postponing the restart until programs close files", "keys", keys)
 	}
 	for {
-		// Committing first keeps the pause short, and avoids it during an outage.
-		if m.save() {
-			m.conn.serve(nil)
-			if m.drain(ctx) && m.save() {
-				m.saveDigests()
+		// Commit once before pausing requests, so that the second commit has little to do and the
+		// pause is short. During an outage the first commit times out, so requests are not paused
+		// at all.
+		if m.commitForRestart() {
+			m.conn.Pause()
+			if m.drain(ctx) && m.commitForRestart() {
+				m.fs.SaveDigests()
 				return true
 			}
-			m.conn.serve(m.dispatcher)
+			m.conn.Serve(m.dispatcher)
 		}
-		if !syncutil.Sleep(ctx, settleTime/4) {
+		if !syncutil.Sleep(ctx, idleTime/4) {
 			return false
 		}
 	}
 }
 
-// save commits the logs, and reports whether a restart would now lose nothing.
-func (m *Mount) save() bool {
-	// A call that waits for a lock may never drain, and each attempt holds back all others.
-	if len(m.beingWritten()) > 0 || m.conn.awaitsLock() {
+// commitForRestart commits the files that are open for appending, and reports whether a restart
+// would now lose nothing.
+func (m *Mount) commitForRestart() bool {
+	// A restart would fail open writers and lose locks. A request that waits for a lock also rules
+	// a restart out: it may run forever, and each attempt to drain it would pause all other
+	// requests.
+	if len(m.fs.BusyKeys()) > 0 || m.conn.AwaitsLock() {
 		return false
 	}
-	_ = m.commitLogs() // a writer learns of a failure from its next call
-	return len(m.unfinished()) == 0
+	// The error can be ignored: a failed commit is reported to the file's writer by its next call.
+	_ = m.fs.CommitLogs()
+	return len(m.fs.DirtyKeys()) == 0
 }
 
-// saveDigests hashes the open files that other hosts may append to during a restart: the logs that
-// are written here, and then the small files. One that is left out gets ESTALE if it does grow.
-func (m *Mount) saveDigests() {
-	if !m.fs.follows {
-		return
-	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		for _, h := range m.fs.handles.all() {
-			if h.log {
-				h.file.saveDigest()
-			}
-		}
-		for _, f := range m.fs.files.acquireBelow(m.fs.inodes.get(rootID)) {
-			if m.fs.inodes.snapshot(f.node).size <= maxDigested {
-				f.saveDigest()
-			}
-			m.fs.files.release(f)
-		}
-	}()
-	select {
-	case <-done:
-	case <-time.After(digestTimeout):
-	}
-}
-
-// drain reports whether the requests that change something have ended soon enough.
+// drain waits briefly for the running requests that may change something, and reports whether they
+// have all finished.
 func (m *Mount) drain(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, settleTime/4)
+	ctx, cancel := context.WithTimeout(ctx, idleTime/4)
 	defer cancel()
-	for m.conn.changing() {
+	for m.conn.Changing() {
 		if !syncutil.Sleep(ctx, time.Millisecond) {
 			return false
 		}
@@ -329,33 +241,9 @@ func (m *Mount) drain(ctx context.Context) bool {
 	return true
 }
 
-// beingWritten returns the keys of the files whose writers or locks would fail after a restart.
-func (m *Mount) beingWritten() (keys []string) {
-	for _, h := range m.fs.handles.all() {
-		if h.writable && (!h.log || m.fs.inodes.snapshot(h.file.node).unlinked) {
-			keys = append(keys, m.fs.inodes.key(h.file.node))
-		}
-	}
-	for _, l := range m.fs.locks.all() {
-		keys = append(keys, l.key)
-	}
-	slices.Sort(keys)
-	return slices.Compact(keys)
-}
-
-// Leave leaves the mount to the next serving process. Unless Quiesce has succeeded, programs see
-// the same as after a crash.
+// Leave stops serving and leaves the mount to the next serving process. Unless Quiesce has
+// succeeded before, programs see the same effects as after a crash.
 func (m *Mount) Leave() {
-	m.conn.leave()
+	m.conn.Leave()
 	m.cancel()
-}
-
-// unfinished returns the keys of the files that have uncommitted changes.
-func (m *Mount) unfinished() (keys []string) {
-	inodes := m.fs.inodes
-	for _, n := range inodes.dirtyBelow(inodes.get(rootID)) {
-		keys = append(keys, inodes.key(&n))
-	}
-	slices.Sort(keys)
-	return keys
 }

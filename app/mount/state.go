@@ -4,47 +4,50 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"unsafe"
 
-	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/app/mount/filesystem"
+	"github.com/kvd-io/kvd/app/mount/fuseconn"
 )
 
 // The state file is shared memory that passes from one serving process to the next. It holds a
-// stateHeader, then the slots for requests, and then the records of inodes. A process can be killed
-// between any two instructions, so the file is valid at all times, and is never written on exit.
+// stateHeader, then the slots for the kernel's requests, and then the records of inodes. A process
+// can be killed between any two instructions, so it keeps the file valid at all times instead of
+// saving it on exit.
 const (
-	// stateFormat changes with the layout of the file, with the meaning of what it holds, and with
-	// the capabilities that are negotiated with the kernel.
+	// stateFormat is the version of the state file. Raise it after changing the file's layout, the
+	// meaning of its contents, or the capabilities that are negotiated with the kernel.
 	stateFormat = 5
 
 	slotsOffset   = 64 << 10
-	slotSize      = maxRequest + 8<<10
-	maxSlots      = 2048
-	recordsOffset = slotsOffset + maxSlots*slotSize
+	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
 
-	// idBits is the size of the range of node and handle IDs that each serving process has to
-	// itself.
+	// idBits is the number of low bits in a node or handle ID that a serving process assigns. The
+	// higher bits hold the process's generation, so no ID is used by two processes.
 	idBits = 40
 )
 
 type stateHeader struct {
 	format     uint64
 	generation uint64 // the number of serving processes so far
-	slots      uint64 // the number of slots that have ever been used
-	// rootNumber is random, and all inode numbers derive from it. Equal files on two mounts thus
-	// have different numbers, which process.hasWritable relies on.
+	slots      uint64 // the number of request slots that have ever been used
+	// rootNumber is the random inode number of the root directory, from which all other inode
+	// numbers are derived. The same file thus has different numbers on two mounts, which lets a
+	// mount recognize its own files among a process's descriptors.
 	rootNumber uint64
 
 	init     [256]byte // the kernel's INIT request, which it sends only once
 	revision [256]byte
 	readOnly bool
-	point    [unix.PathMax]byte // empty until the file system is mounted
+	point    [unix.PathMax]byte // the mount point; empty until the file system is mounted
 
-	lockHolders [maxLocks]uint64 // see holderTable
+	// lockedHandles lists the IDs of the file handles that hold locks. Unused elements are zero.
+	lockedHandles [filesystem.MaxLockedHandles]uint64
 }
 
-// A state is a mapping of the state file, without the records.
+// A state is a memory mapping of the state file's header and request slots. Package filesystem maps
+// the inode records separately, because they grow.
 type state struct {
 	*stateHeader
 	file *os.File
@@ -59,20 +62,21 @@ func NewState() (*os.File, error) {
 	}
 	file := os.NewFile(uintptr(fd), "state")
 	// The file is sparse, so only the pages that are used take memory.
-	if err := file.Truncate(recordsOffset + minRecordBytes); err != nil {
+	if err := file.Truncate(recordsOffset + filesystem.MinRecordBytes); err != nil {
 		_ = file.Close()
 		return nil, fmt.Errorf("create the mount's state: %w", err)
 	}
 	return file, nil
 }
 
-// openState begins a new generation. No earlier process may still use the file.
+// openState maps the state file and increments its generation. No earlier serving process may still
+// be using the file.
 func openState(file *os.File) (*state, error) {
-	mem, err := mapShared(file, 0, recordsOffset)
+	mem, err := unix.Mmap(int(file.Fd()), 0, recordsOffset, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("map the mount's state: %w", err)
 	}
-	s := &state{stateHeader: view[stateHeader](mem), file: file, mem: mem}
+	s := &state{stateHeader: fuseconn.View[stateHeader](mem), file: file, mem: mem}
 	if s.format != 0 && s.format != stateFormat {
 		return nil, fmt.Errorf("take over the mount: its state has format %d, and this kvd needs %d; "+
 			"unmount it to upgrade",
@@ -86,38 +90,18 @@ func openState(file *os.File) (*state, error) {
 	return s, nil
 }
 
-func mapShared(file *os.File, offset int64, size int) ([]byte, error) {
-	mem, err := unix.Mmap(int(file.Fd()), offset, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
-	if err != nil {
-		return nil, fmt.Errorf("map the mount's state: %w", err)
+// requests returns the part of the state file that holds the kernel's unanswered requests.
+func (s *state) requests() fuseconn.Memory {
+	return fuseconn.Memory{Slots: s.mem[slotsOffset:], SlotsUsed: &s.slots, Init: s.init[:]}
+}
+
+// fileSystem returns the part of the state file that describes inodes and locks.
+func (s *state) fileSystem() filesystem.State {
+	return filesystem.State{
+		File:          s.file,
+		RecordsOffset: recordsOffset,
+		LockedHandles: s.lockedHandles[:],
+		BaseID:        s.generation << idBits,
+		RootNumber:    s.rootNumber,
 	}
-	return mem, nil
 }
-
-// baseID returns a number above all node and handle IDs of earlier processes.
-func (s *state) baseID() uint64 { return s.generation << idBits }
-
-// A slot holds a request from the moment that the kernel hands it out until it has been answered.
-type slot struct {
-	started uint64 // nonzero once the request may have had an effect
-	header  fuse.InHeader
-}
-
-func (s *state) slot(i uint64) *slot { return view[slot](s.mem[slotsOffset+i*slotSize:]) }
-
-// buffer returns the memory into which the kernel writes a request.
-func (s *slot) buffer() []byte {
-	return unsafe.Slice((*byte)(unsafe.Pointer(&s.header)), slotSize-unsafe.Offsetof(s.header))
-}
-
-// occupied reports whether the slot has a request.
-func (s *slot) occupied() bool { return s.header.Length != 0 }
-
-// view interprets the start of b as a T, which must not contain pointers.
-func view[T any](b []byte) *T {
-	var zero T
-	return (*T)(unsafe.Pointer(unsafe.SliceData(b[:unsafe.Sizeof(zero)])))
-}
-
-// bytesOf is the inverse of view.
-func bytesOf[T any](v *T) []byte { return unsafe.Slice((*byte)(unsafe.Pointer(v)), unsafe.Sizeof(*v)) }

@@ -18,37 +18,101 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
+// Restarting the serving process
+//
+// Programs mistake errors from a file system for missing files: Python's os.walk, glob and
+// os.path.exists all swallow them. A mount that failed calls during a crash or an upgrade would
+// silently show a job only part of its dataset. Calls must wait instead. The kernel, however,
+// disconnects a FUSE mount when the last descriptor of /dev/fuse is closed. It also expects whoever
+// answers next to know the node IDs, file handles and pending requests of the previous process.
+//
+// A mount therefore has two processes. The supervisor holds /dev/fuse and the state file, which is
+// shared memory, and starts one serving process after another. It reads neither file, so it rarely
+// needs an upgrade itself. The serving process keeps the state file current at all times. The file
+// holds the unanswered requests (package fuseconn), and a record of each inode and the handles that
+// have locks (package filesystem). Uncommitted file contents are not in it.
+//
+// A restart has these steps:
+//
+//  1. The serving process exits, crashes, or is killed after maxMissedHeartbeats. The kernel queues
+//     new requests, because the supervisor still has /dev/fuse open.
+//  2. The supervisor starts a new process with both files. If that process exits before it is
+//     ready, as when an upgrade has changed stateFormat, the supervisor runs the version that
+//     created the mount instead.
+//  3. InheritSession takes over the unanswered requests and reads new ones, but queues them all.
+//     From now on, killed callers can exit, however long the cluster takes to respond.
+//  4. Start restores the inodes and begins to answer. A request that the previous process had
+//     started is run again if that is harmless, and otherwise fails with ESTALE.
+//  5. Handles of the previous process are restored when they are first used. Reading continues.
+//     Writing fails with ESTALE, except for appends to a file that has lost nothing. The overview
+//     in filesystem/restore.go has the details.
+//
+// A planned restart, which SIGHUP requests, adds a step before the first. Mount.Quiesce waits until
+// no file is locked or open for writing, other than for appending. It commits the appended bytes,
+// stops starting requests, and lets the running changes finish. Step 4 then has no change to fail.
+//
+// For example, suppose that the serving process is killed while a job reads a sample, renames a
+// file and writes a checkpoint. The read is repeated, and the job notices only a delay. The rename
+// may or may not have reached the cluster, so it gets ESTALE. The kernel looks both names up again
+// and retries it, which fails with ENOENT if the first attempt did take effect. The next write to
+// the checkpoint and its close fail with ESTALE, and the file keeps its previous contents.
+//
+// The invariants are:
+//
+//   - The state file is valid between any two instructions, because a process that is killed has no
+//     chance to save anything.
+//   - Only one process at a time uses the state file, because nothing in it is locked. The
+//     supervisor starts a process only after the previous one has exited or has been sent SIGKILL.
+//   - A change to an inode is in the state file before the kernel learns of it. Otherwise the
+//     kernel could use a node ID that the next process does not know.
+//   - Each process assigns node and handle IDs from a range of its own, so an ID that the kernel
+//     still holds can never come to mean another file.
+//   - A request that is not safe to repeat is started at most once, because repeating an append,
+//     for example, would add its bytes twice.
+//
+// The kernel's FUSE_NOTIFY_RESEND could replace the requests in the state file. It was rejected
+// because it needs Linux 6.9 and does not tell which changes had already started. Deriving node IDs
+// from positions in a revision's index would need no inode records, but would cost a search for
+// each name, and would not help the mounts that show no fixed revision.
+//
+// Killing the supervisor disconnects the mount, unless another process, such as the CSI driver's
+// plugin, also holds the two files.
+
 const (
-	// servingEnv tells a process that a Supervisor has started it. Its value is one of the next two.
+	// servingEnv is the environment variable that tells a process that a Supervisor has started it.
+	// Its value is withDevice if the process inherits a mounted /dev/fuse, and otherwise
+	// withoutDevice.
 	servingEnv    = "_KVD_SERVING"
 	withDevice    = "device"
 	withoutDevice = "new"
 
-	// The descriptors of a serving process.
+	// A serving process inherits the socket to its supervisor, the state file and /dev/fuse under
+	// these descriptor numbers.
 	controlFD = 3
 	stateFD   = 4
 	deviceFD  = 5
 
 	heartbeatInterval = time.Second
-	// maxSilence is the number of missed heartbeats after which a serving process is replaced.
-	// Counting them, instead of reading a clock, spares one that was suspended together with its
-	// supervisor.
-	maxSilence = 10
-	// exitTimeout bounds the wait for a killed process. One of its threads may be stuck in the
-	// kernel until its successor answers a request.
+	// maxMissedHeartbeats is the number of consecutive missed heartbeats after which a serving
+	// process is killed and replaced. The supervisor counts its own ticks instead of reading a
+	// clock, so that suspending and resuming both processes does not look like a hang.
+	maxMissedHeartbeats = 10
+	// exitTimeout bounds the wait for a killed serving process to exit. One of its threads may be
+	// stuck in the kernel until the next serving process answers a request.
 	exitTimeout = 5 * time.Second
 
-	// ownExecutable is the running program, even if its file has been replaced.
+	// ownExecutable is a path of the running program that works even after an upgrade has replaced
+	// the program's file.
 	ownExecutable = "/proc/self/exe"
-	// maxReport is the size in bytes of the largest report.
-	maxReport = 64 << 10
+	// maxMessage is the size in bytes of the largest message from a serving process.
+	maxMessage = 64 << 10
 )
 
-// A report is a message from a serving process to its supervisor. An empty one is a heartbeat. A report
-// can carry the descriptor of a new mount.
-type report struct {
+// A message is what a serving process sends to its supervisor, encoded as JSON. An empty message is
+// a heartbeat. After mounting, the process attaches the descriptor of /dev/fuse to a message.
+type message struct {
 	Ready bool       `json:"ready,omitempty"` // programs can use the mount
-	Exit  *ExitError `json:"exit,omitempty"`  // the process exits, and needs no successor
+	Exit  *ExitError `json:"exit,omitempty"`  // the mount ends, so the process must not be restarted
 }
 
 // An ExitError is the reason why a serving process has ended a mount.
@@ -61,28 +125,30 @@ func (e *ExitError) Error() string { return e.Message }
 
 // A Supervisor keeps a mount alive while the process that serves it is replaced.
 //
-// A mount consists of two files, Device and State, whose contents a Supervisor never reads. It lasts as
-// long as any process has both open, so another program can take a Supervisor's place, or pass them to
-// a new one.
+// A mount consists of two files, Device and State, whose contents a Supervisor never reads. The
+// mount lasts as long as any process has both files open, so another program can hold them and
+// later pass them to a new Supervisor.
 type Supervisor struct {
-	// Executable is run with Args, which start with the program's name. It must call
-	// [InheritSession].
+	// Executable is the path of the serving program, which must call [InheritSession]. It is run
+	// with Args, whose first element is the program's name.
 	Executable string
 	Args       []string
-	// Fallback is the program that has made the mount. It is run if Executable cannot take over. The
-	// default is the running program.
+	// Fallback is the path of the version of the serving program that created the mount. It is run
+	// if Executable fails to take over, as after an incompatible upgrade. The default is the
+	// running program.
 	Fallback string
 	// Device is a mounted descriptor of /dev/fuse. If it is nil, the first serving process mounts.
 	Device *os.File
-	// State comes from [NewState].
+	// State is the state file, which [NewState] creates.
 	State *os.File
 	// Resumed is set if another Supervisor has served the mount.
 	Resumed bool
 
-	// Signals are passed to the serving process. SIGHUP asks it to make way for a new one, and any
-	// other to stop.
+	// Signals delivers the signals to forward to the serving process. SIGHUP asks for a planned
+	// restart, and any other signal asks the process to stop the mount.
 	Signals <-chan os.Signal
-	// Leave, if it is closed, asks the serving process to make way as SIGHUP does, but none follows it.
+	// Closing Leave asks the serving process to exit as for a planned restart. Run then returns
+	// [ErrLeft] instead of starting another process.
 	Leave <-chan struct{}
 	// Ready is called each time that a serving process has become ready.
 	Ready  func()
@@ -98,7 +164,7 @@ var ErrLeft = errors.New("the mount's process is being replaced; try again")
 type outcome struct {
 	ready bool
 	exit  *ExitError // nil unless the process has asked to end the mount
-	err   error      // from waiting for the process
+	err   error      // the error from starting the process or waiting for it
 }
 
 // Run serves the mount until it is unmounted, stopped by a signal or by ctx, or can never be served
@@ -157,7 +223,8 @@ func (o outcome) backoff() time.Duration {
 	return time.Second
 }
 
-// supervise runs one serving process.
+// supervise runs one serving process until it exits or misses too many heartbeats. Meanwhile it
+// forwards signals to the process and handles the process's messages.
 func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcome) {
 	s.stopping = s.stopping || ctx.Err() != nil
 	cmd, control, err := s.start(executable)
@@ -165,58 +232,64 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 		return outcome{err: err}
 	}
 	defer func() { _ = control.Close() }()
-	reports := make(chan received)
+	messages := make(chan receivedMessage)
 	left := make(chan struct{})
 	defer close(left)
-	go receive(control, reports, left)
+	go receive(control, messages, left)
 	exited := make(chan error, 1)
 	go func() { exited <- cmd.Wait() }()
 
 	ticker := time.NewTicker(heartbeatInterval)
 	defer ticker.Stop()
 	canceled, leave := ctx.Done(), s.Leave
-	for silence := 0; silence < maxSilence; {
+	for missed := 0; missed < maxMissedHeartbeats; {
 		select {
 		case <-ticker.C:
-			silence++
+			missed++
 		case <-canceled:
 			canceled = nil
-			s.forward(cmd.Process, os.Interrupt) // it may ignore SIGTERM
+			// Send SIGINT, because the serving process may be ignoring SIGTERM.
+			s.forward(cmd.Process, os.Interrupt)
 		case <-leave:
 			leave = nil
 			if o.ready {
 				s.forward(cmd.Process, syscall.SIGHUP)
 			} else {
-				_ = cmd.Process.Kill() // it has nothing to lose
+				// A process that is not ready has served no request, so killing it loses nothing.
+				_ = cmd.Process.Kill()
 			}
 		case sig := <-s.Signals:
-			if sig != syscall.SIGHUP || o.ready { // a process that is starting is new enough
+			// Drop SIGHUP while the process is still starting, because there is no point in
+			// restarting it.
+			if sig != syscall.SIGHUP || o.ready {
 				s.forward(cmd.Process, sig)
 			}
-		case r, ok := <-reports:
+		case r, ok := <-messages:
 			if !ok {
 				o.err = <-exited
 				return o
 			}
-			silence = 0
+			missed = 0
 			s.accept(r, &o)
 		}
 	}
-	_ = cmd.Process.Kill() // it may have exited
+	// The process has missed too many heartbeats. Kill fails only if it has exited anyway.
+	_ = cmd.Process.Kill()
 	select {
 	case <-exited:
 	case <-time.After(exitTimeout):
 	}
-	o.err = fmt.Errorf("killed after %v without a sign of life", maxSilence*heartbeatInterval)
+	o.err = fmt.Errorf("killed after %v without a heartbeat", maxMissedHeartbeats*heartbeatInterval)
 	return o
 }
 
 func (s *Supervisor) forward(p *os.Process, sig os.Signal) {
 	s.stopping = s.stopping || sig != syscall.SIGHUP
-	_ = p.Signal(sig) // it may have exited
+	// Signal fails only if the process has exited, which the supervisor notices separately.
+	_ = p.Signal(sig)
 }
 
-func (s *Supervisor) accept(r received, o *outcome) {
+func (s *Supervisor) accept(r receivedMessage, o *outcome) {
 	if r.device != nil {
 		s.Device = r.device
 	}
@@ -249,7 +322,8 @@ func (s *Supervisor) start(executable string) (*exec.Cmd, *net.UnixConn, error) 
 		Stdout:     os.Stdout,
 		Stderr:     os.Stderr,
 		ExtraFiles: files,
-		// Signals from the terminal go through the supervisor, and killing the supervisor ends the mount.
+		// Setsid keeps the terminal's signals from reaching the serving process except through the
+		// supervisor. Pdeathsig kills the serving process if the supervisor dies.
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL},
 	}
 	if err := cmd.Start(); err != nil {
@@ -259,8 +333,8 @@ func (s *Supervisor) start(executable string) (*exec.Cmd, *net.UnixConn, error) 
 	return cmd, ours, nil
 }
 
-// socketPair returns the two ends of a connection that keeps messages apart. The second is for a
-// child.
+// socketPair returns the two ends of a Unix socket connection that preserves message boundaries.
+// The second end is a file, to be passed to a child process.
 func socketPair() (*net.UnixConn, *os.File, error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
@@ -275,7 +349,7 @@ func socketPair() (*net.UnixConn, *os.File, error) {
 	return ours, theirs, nil
 }
 
-// socketConn takes ownership of a Unix domain socket.
+// socketConn converts the descriptor of a Unix domain socket to a connection. It closes fd.
 func socketConn(fd int) (*net.UnixConn, error) {
 	file := os.NewFile(uintptr(fd), "socket")
 	defer func() { _ = file.Close() }()
@@ -293,7 +367,8 @@ func readMessage(c *net.UnixConn, buf []byte) (n, fd int, err error) {
 	if err != nil {
 		return 0, -1, err
 	}
-	messages, _ := unix.ParseSocketControlMessage(oob[:oobLen]) // the kernel has encoded them
+	// Parsing cannot fail, because the kernel has encoded the control messages.
+	messages, _ := unix.ParseSocketControlMessage(oob[:oobLen])
 	for _, m := range messages {
 		if fds, _ := unix.ParseUnixRights(&m); len(fds) > 0 {
 			return n, fds[0], nil
@@ -302,27 +377,29 @@ func readMessage(c *net.UnixConn, buf []byte) (n, fd int, err error) {
 	return n, -1, nil
 }
 
-type received struct {
-	report
-	device *os.File // may be nil
+type receivedMessage struct {
+	message
+	device *os.File // the descriptor of /dev/fuse that came with the message, or nil
 }
 
-// receive passes on reports until the serving process has ended or left is closed.
-func receive(control *net.UnixConn, reports chan<- received, left <-chan struct{}) {
-	defer close(reports)
-	buf := make([]byte, maxReport)
+// receive reads the serving process's messages from control and sends them to messages, until the
+// process has exited or left is closed. It then closes messages.
+func receive(control *net.UnixConn, messages chan<- receivedMessage, left <-chan struct{}) {
+	defer close(messages)
+	buf := make([]byte, maxMessage)
 	for {
 		n, fd, err := readMessage(control, buf)
 		if err != nil || n == 0 {
 			return
 		}
-		var r received
-		_ = json.Unmarshal(buf[:n], &r.report) // anything else is a sign of life
+		var r receivedMessage
+		// A message that cannot be decoded still counts as a heartbeat.
+		_ = json.Unmarshal(buf[:n], &r.message)
 		if fd >= 0 {
 			r.device = os.NewFile(uintptr(fd), device)
 		}
 		select {
-		case reports <- r:
+		case messages <- r:
 		case <-left:
 			return
 		}

@@ -1,0 +1,59 @@
+package filesystem
+
+import (
+	"log/slog"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/kvd-io/kvd/app/mount/control"
+	"github.com/kvd-io/kvd/client"
+)
+
+// Config configures an [FS]. All fields are required unless they say otherwise.
+type Config struct {
+	// Client selects the namespace. If Client is a view of a revision, the files never change, and
+	// the kernel may cache them indefinitely.
+	Client *client.Client
+	// Prefix selects the keys to show. It is empty or ends in a slash.
+	Prefix string
+	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
+	ReadOnly bool
+	// WriteThrough makes each change return only once the origin has it, and fail if the origin
+	// refuses it. No other mount or program may write to the namespace, because the mount discards
+	// the namespace's refused uploads.
+	WriteThrough bool
+	// Control is set if the mount runs an embedded node instead of using a cluster. It is the
+	// address at which kvctl can reach that node.
+	Control *control.Address
+
+	// TTL is how long the kernel may answer stat from its cache. Opening a file always checks for a
+	// newer version. Package mount supplies a default for zero.
+	TTL time.Duration
+	// Timeout bounds each request to the cluster. With mount.NoTimeout, calls wait through outages.
+	Timeout time.Duration
+	// MaxInodes is the number of files and directories above which the kernel is asked to forget
+	// some.
+	MaxInodes int
+
+	// SpoolDir is a local directory that holds up to SpoolBytes of writes that are not sequential,
+	// until their files are committed.
+	SpoolDir   string
+	SpoolBytes int64
+
+	// UID and GID own all files.
+	UID, GID uint32
+	// AnyOwner gives every user with access the rights of the owner. Unless the mount is read-only,
+	// all files appear to belong to the user who made the latest request.
+	AnyOwner bool
+
+	Logger *slog.Logger
+}
+
+// A Kernel invalidates the kernel's caches of a mount. [fuseconn.Conn] implements the interface and
+// documents its methods.
+type Kernel interface {
+	EntryNotify(parent uint64, name string) fuse.Status
+	InodeNotify(id uint64, off, length int64) fuse.Status
+	PruneNotify(ids []uint64) fuse.Status
+}

@@ -1,0 +1,347 @@
+package filesystem
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// errIntoItself rejects moving a directory below itself. The kernel checks that too, but misses the
+// case in which one of the two paths reaches the directory through an alias.
+var errIntoItself = errors.New("a directory cannot be moved into itself")
+
+// A dirHandle is an open directory. It holds only one page of entries, however large the directory
+// is. Seeking to a position before that page restarts the listing.
+type dirHandle struct {
+	node *inode
+
+	mu     sync.Mutex
+	cursor *cursor         // fetches the next page; nil before the first read
+	local  map[string]bool // the names of files that were being written when the listing began
+	page   []entry
+	first  uint64 // the position of page[0] in the listing
+	// listed and listedAt are the inode table's sequence number and the time at which page was
+	// requested. listedAt is zero for the first page, which does not come from the cluster.
+	listed   seqNum
+	listedAt time.Time
+}
+
+func (fs *FS) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	out.Fh = fs.dirs.add(&dirHandle{node: fs.inodes.get(in.NodeId)})
+	if fs.immutable {
+		out.OpenFlags = fuse.FOPEN_CACHE_DIR | fuse.FOPEN_KEEP_CACHE
+	}
+	return fuse.OK
+}
+
+func (fs *FS) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
+
+// FsyncDir has nothing to do, because a change to a directory is already durable when its system
+// call returns.
+func (fs *FS) FsyncDir(<-chan struct{}, *fuse.FsyncIn) fuse.Status { return fuse.OK }
+
+// rewindDir restarts the listing of d. The first page holds the entries that do not come from the
+// cluster: ".", "..", and the files with uncommitted changes.
+func (fs *FS) rewindDir(d *dirHandle) {
+	d.cursor = &cursor{tree: fs.tree, dir: fs.inodes.key(d.node)}
+	d.local = map[string]bool{}
+	d.page = []entry{{".", attr{isDir: true}}, {"..", attr{isDir: true}}}
+	d.first = 0
+	d.listedAt = time.Time{}
+	for _, n := range fs.inodes.dirtyBelow(d.node) {
+		if n.parent == d.node && !d.local[n.name] {
+			d.local[n.name] = true
+			d.page = append(d.page, entry{n.name, n.attr})
+		}
+	}
+}
+
+// positionMask selects the low bits of a directory offset, which hold a position in the listing.
+// The high bits hold a hash of the name before that position. With the hash, a listing can continue
+// after a restart of the mount, even if the directory has changed.
+const positionMask = 1<<32 - 1
+
+func nameHash(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positionMask }
+
+// findPosition converts a directory offset from the kernel to the position at which the listing
+// continues. If d has no page for the offset, findPosition searches for the name that the offset
+// says was listed last. If that name is gone, the listing starts over. That omits no entry, and
+// repeats none for a program that removes what it lists.
+func (fs *FS) findPosition(d *dirHandle, offset uint64) (uint64, error) {
+	position := offset & positionMask
+	if position == 0 || (d.cursor != nil && position >= d.first) {
+		return position, nil
+	}
+	precedes := func(e entry) bool { return nameHash(e.name) == offset&^positionMask }
+	entries, err := fs.seek(d, position-1)
+	if err != nil || (len(entries) > 0 && precedes(entries[0])) {
+		return position, err
+	}
+	for position = 0; ; position += uint64(len(entries)) {
+		entries, err = fs.seek(d, position)
+		if len(entries) == 0 {
+			return 0, err
+		}
+		if i := slices.IndexFunc(entries, precedes); i >= 0 {
+			return position + uint64(i) + 1, nil
+		}
+	}
+}
+
+// seek fetches the page that contains position, and returns that page's entries from position on.
+// It returns no entries at the end of the directory.
+func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
+	if d.cursor == nil || position == 0 || position < d.first {
+		fs.rewindDir(d)
+	}
+	for position >= d.first+uint64(len(d.page)) {
+		if d.cursor.done {
+			return nil, nil
+		}
+		listed := fs.inodes.currentSeq()
+		listedAt := time.Now()
+		page, hidden, err := d.cursor.next()
+		if err != nil {
+			return nil, err
+		}
+		if len(hidden) > 0 && fs.logLimiter.Allow() {
+			fs.cfg.Logger.Warn("hiding keys whose names are not valid in a path; rename them with kvctl mv",
+				"count", len(hidden), "example", hidden[0])
+		}
+		d.first += uint64(len(d.page))
+		d.page = slices.DeleteFunc(page, func(e entry) bool { return d.local[e.name] })
+		d.listed = listed
+		d.listedAt = listedAt
+	}
+	return d.page[position-d.first:], nil
+}
+
+// ReadDirPlus lists a directory along with the attributes of its entries, which saves the kernel a
+// lookup for each entry.
+func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	d := fs.dirs.get(in.Fh)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	position, err := fs.findPosition(d, in.Offset)
+	if err != nil {
+		d.cursor = nil
+		return fs.status("list", d.node, err)
+	}
+	entries, err := fs.seek(d, position)
+	// Pass the entries' attributes to the kernel only if the page is within the TTL and newer than
+	// the last local change to the directory. Older attributes could bring back a removed file.
+	ttl := fs.cfg.TTL - time.Since(d.listedAt)
+	current := ttl > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
+	for _, e := range entries {
+		l := dentry{d.node, e.name}
+		position++
+		reply := out.AddDirLookupEntry(fuse.DirEntry{
+			Name: e.name,
+			Mode: modeOf(e.attr),
+			Ino:  fs.inodes.numberAt(l, e.attr),
+			Off:  nameHash(e.name) | position,
+		})
+		if reply == nil {
+			break
+		}
+		if current {
+			fs.followAt(l, &e.attr)
+			fs.fillEntry(reply, fs.inodes.observe(l, &e.attr, d.listed))
+			reply.SetEntryTimeout(ttl)
+			if fs.inodes.isLookupExpired(d.listed) {
+				reply.SetEntryTimeout(0)
+			}
+		}
+	}
+	return fs.status("list", d.node, err)
+}
+
+func (fs *FS) Mkdir(_ <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	l, key := fs.locate(in.NodeId, name)
+	if len(key) >= client.MaxKeySize {
+		return fuse.Status(syscall.ENAMETOOLONG)
+	}
+	if err := fs.tree.writeMarker(key + "/"); err != nil {
+		return fs.status("make a directory", l.parent, err)
+	}
+	fs.removeMarker(l.parent)
+	fs.fillEntry(out, fs.inodes.create(l, true))
+	return fuse.OK
+}
+
+func (fs *FS) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	l := dentry{fs.inodes.get(in.NodeId), name}
+	err := fs.checkEmpty(l)
+	if err == nil {
+		err = fs.remove(l, attr{isDir: true})
+	}
+	return fs.status("remove a directory", l.parent, err)
+}
+
+// keyOf returns the key that a file or symbolic link at l would have, or the prefix that a
+// directory would have. kind selects among the three.
+func (fs *FS) keyOf(l dentry, kind attr) string {
+	return string(kind.appendKey([]byte(fs.inodes.key(l.parent)), l.name))
+}
+
+// keyAt returns the key or prefix of the inode at l. If the kernel knows no inode there, keyAt
+// returns the one that an entry with the attributes kind would have.
+func (fs *FS) keyAt(l dentry, kind attr) string {
+	if n := fs.inodes.at(l); n != nil {
+		return fs.inodes.key(n)
+	}
+	return fs.keyOf(l, kind)
+}
+
+// checkEmpty returns ENOTEMPTY if l names a directory that has entries, including uncommitted
+// files.
+func (fs *FS) checkEmpty(l dentry) error {
+	if n := fs.inodes.at(l); n != nil && len(fs.inodes.dirtyBelow(n)) > 0 {
+		return syscall.ENOTEMPTY
+	}
+	dir := fs.keyAt(l, attr{isDir: true})
+	empty, err := fs.tree.holdsOnly(dir, dir)
+	if err == nil && !empty {
+		return syscall.ENOTEMPTY
+	}
+	return err
+}
+
+func (fs *FS) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Status {
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	l := dentry{fs.inodes.get(in.NodeId), name}
+	// Lock the file while its key is removed, so that a concurrent commit cannot bring the key
+	// back.
+	unlock := fs.files.lock(fs.acquireAt(l))
+	defer unlock()
+	return fs.status("remove a file", l.parent, fs.remove(l, attr{}))
+}
+
+// acquireAt acquires the file at each of the given dentries, skipping those for which the kernel
+// knows no inode. The caller must release the files.
+func (fs *FS) acquireAt(dentries ...dentry) (files []*file) {
+	for _, l := range dentries {
+		if n := fs.inodes.at(l); n != nil {
+			files = append(files, fs.files.acquire(n))
+		}
+	}
+	return files
+}
+
+// remove removes the file, symbolic link or empty directory at l.
+func (fs *FS) remove(l dentry, kind attr) error {
+	key := fs.keyAt(l, kind)
+	fs.preserveDir(l.parent, key)
+	found, err := fs.tree.remove(key)
+	if err != nil {
+		return err
+	}
+	if n := fs.inodes.at(l); !found && !kind.isDir && n != nil && !fs.inodes.isDirty(n) {
+		// The key was already gone. Another host may have replaced the file with a symbolic link or
+		// the reverse, and those have different keys, so the kernel must look the name up again.
+		return errLookUpAgain
+	}
+	fs.inodes.unlink(l)
+	return nil
+}
+
+func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+	if in.Flags&^unix.RENAME_NOREPLACE != 0 {
+		return fuse.EINVAL
+	}
+	from := dentry{fs.inodes.get(in.NodeId), oldName}
+	to := dentry{fs.inodes.get(in.Newdir), newName}
+	n := fs.inodes.at(from)
+	if n == nil {
+		return fs.status("rename", from.parent, errLookUpAgain)
+	}
+	if fs.inodes.copyOf(n).isDir {
+		return fs.status("rename", n, fs.renameDir(n, from, to))
+	}
+	if strings.HasSuffix(newName, symlinkSuffix) {
+		return fs.status("rename", n, errSymlinkName)
+	}
+	var opts []client.WriteOption
+	if in.Flags&unix.RENAME_NOREPLACE != 0 {
+		opts = append(opts, client.IfAbsent())
+	}
+	return fs.status("rename", n, fs.renameFile(n, from, to, opts))
+}
+
+// renameFile renames a file or a symbolic link. It first commits any changes, because a write
+// buffer streams to the key for which it was created.
+func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
+	fs.renameMu.RLock()
+	defer fs.renameMu.RUnlock()
+	f := fs.files.acquire(n)
+	unlock := fs.files.lock(append(fs.acquireAt(to), f))
+	defer unlock()
+	if err := f.commitLocked(); err != nil {
+		return err
+	}
+	defer f.reopenRenamedLocked()
+	return fs.move(n, from, to, func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) })
+}
+
+func (fs *FS) renameDir(n *inode, from, to dentry) error {
+	fs.renameMu.Lock()
+	defer fs.renameMu.Unlock()
+	if err := fs.checkEmpty(to); err != nil {
+		return err
+	}
+	files := fs.files.acquireBelow(n)
+	unlock := fs.files.lock(files)
+	defer unlock()
+	for _, f := range files {
+		if err := f.commitLocked(); err != nil {
+			return err
+		}
+		defer f.reopenRenamedLocked()
+	}
+	return fs.move(n, from, to, fs.tree.renameDir)
+}
+
+// move renames the inode n from one dentry to another. It calls rename with the old and new key, or
+// prefix for a directory, to make the change in the cluster. It also moves the locks and updates
+// the inode table.
+func (fs *FS) move(n *inode, from, to dentry, rename func(oldKey, newKey string) error) error {
+	oldKey := fs.inodes.key(n)
+	if from.parent != to.parent {
+		fs.preserveDir(from.parent, oldKey)
+	}
+	kind := fs.inodes.copyOf(n).attr
+	kind.isAlias = false
+	newKey := fs.keyOf(to, kind)
+	if kind.isDir && strings.HasPrefix(newKey, oldKey) {
+		return errIntoItself
+	}
+	replacedKey := fs.keyAt(to, kind)
+	if err := fs.locks.move(oldKey, newKey, func() error { return rename(oldKey, newKey) }); err != nil {
+		return err
+	}
+	// If a file replaces a symbolic link or the reverse, the replaced entry has another key, which
+	// must be removed too. While both keys exist, lookups find the file, so the name changes its
+	// meaning in one step in either direction.
+	if replacedKey != newKey {
+		if _, err := fs.tree.remove(replacedKey); err != nil {
+			return err
+		}
+	}
+	fs.inodes.move(n, to)
+	fs.removeMarker(to.parent)
+	return nil
+}

@@ -1,0 +1,336 @@
+package filesystem
+
+import (
+	"bytes"
+	"errors"
+	"math/rand/v2"
+	"syscall"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/backoff"
+)
+
+// Logs
+//
+// A log is a file that is open for appending. Logs need other rules than the files that are
+// committed at close. A job keeps its log open for days, and people want to read it meanwhile and
+// after a crash. Several hosts may append to one log, and none may overwrite the lines of another.
+// Readers such as tail -f expect their open file to grow, although each version of a file normally
+// has an inode of its own.
+//
+// One version extends another if it starts with all the bytes of that other version. Committing
+// appended bytes only ever extends the key's value, and an open inode may switch to a version that
+// extends its own, because every byte that the kernel has cached stays correct.
+//
+// Appending has these steps:
+//
+//  1. A write adds its bytes to the file's appendBuffer in memory and returns. The handle uses
+//     direct I/O, so the bytes bypass the page cache.
+//  2. The buffer is committed after logInterval, or later if commits are slow. It is also committed
+//     when it reaches maxAppendBuffer, at close and fsync, before its bytes are read or
+//     overwritten, before an exclusive lock is released, and before the mount stops or restarts.
+//  3. The commit opens the key's current version and checks that it extends the version that the
+//     inode represents. It then appends the buffer, on the condition that the key has not changed
+//     again.
+//  4. If another host has appended first, the condition fails, and the commit repeats step 3 after
+//     a random pause.
+//  5. The inode switches to the resulting version, which includes the other hosts' bytes.
+//
+// If the file already has a writeBuffer, appends go there instead, and the periodic commit waits
+// until all of the file's writers are appenders.
+//
+// Readers poll, and the cluster pushes nothing. When a read reaches the end of the file and the
+// cached attributes have expired, the kernel asks for the size. If the key then has a longer
+// version that extends the inode's, file.follow switches the inode to it. An open file that nobody
+// reads causes no requests.
+//
+// For example, hosts A and B both have a log of 100 bytes open, and each buffers a line of 10
+// bytes. Both commit on the condition that the log is unchanged, and A wins. B's commit fails,
+// finds that the 110 bytes extend its 100, and appends again, so its line lands at offset 110. Had
+// A replaced the log with other contents instead, B's check would have failed. B would then discard
+// its line, and its writer would get ESTALE and have to open the log again.
+//
+// The invariants are:
+//
+//   - Buffered bytes have no offset, and so are never read from the buffer or put in the page
+//     cache. In the example, B's kernel would otherwise have cached B's line where A's belongs.
+//   - A buffer is committed as a whole, so the writes of one host stay in order, and no other
+//     host's bytes end up inside a write request.
+//   - The kernel drops its last cached page before it learns a larger size, because it has padded
+//     that page with zeros.
+//   - Committing a new, empty log succeeds even if the key exists by then, unless it was created
+//     with O_EXCL. Hosts that create a log at the same time thus neither fail nor erase each
+//     other's lines.
+//   - The bytes that a killed writer has appended are committed, because they cannot damage the
+//     earlier contents. A crash of the serving process does lose the buffer.
+//
+// The mount compares contents to tell whether one version extends another, which is cheap because
+// an append shares the earlier chunks. An ID of the log in the value's metadata would be cheaper
+// still. It was rejected because any writer that changed the bytes but kept the metadata would make
+// the ID lie.
+
+const (
+	// logInterval is how long appended bytes normally stay in memory before they are committed.
+	logInterval = 2 * time.Second
+	// maxLogInterval bounds the interval between the commits of a log, which grows if commits are
+	// slow. Appends block during a commit, and a write-through mount uploads the whole log each
+	// time, so frequent commits of a large log would stall its writer.
+	maxLogInterval = 30 * time.Second
+	// maxAppendBuffer is the number of uncommitted appended bytes at which a log is committed
+	// immediately.
+	maxAppendBuffer = 32 << 20
+	// maxAppendDelay bounds the mean pause before an append is retried because another host has
+	// appended to the same log first.
+	maxAppendDelay = 100 * time.Millisecond
+)
+
+// An appendBuffer holds the bytes that were appended to a log since its last commit. Their offset
+// in the file is unknown until they are committed, because another host may append first. A read
+// therefore commits the buffer instead of reading from it.
+type appendBuffer struct {
+	data       []byte
+	lockLosses uint64 // the value of client.LockState.Losses when the buffer was created
+}
+
+// isLog reports whether an open with the given flags treats the file as a log, whose appends are
+// committed periodically. An immutable namespace has no logs, because it would reject every commit
+// after the first.
+func (e *fileEnv) isLog(flags uint32) bool {
+	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !e.tree.client.Immutable()
+}
+
+// append adds p to the end of the file, and returns the file's previous size.
+func (f *file) append(p []byte) (oldSize int64, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	n := f.inodes.copyOf(f.node)
+	f.scheduleCommitLocked()
+	if f.sharedAppend && f.isNewAndEmptyLocked() && !n.unlinked {
+		f.beginAppendsLocked()
+	}
+	if f.writeBuf != nil || n.unlinked {
+		return n.size, f.modifyLocked(true, func(b *writeBuffer) error { return b.write(p, b.size) })
+	}
+	if f.err != nil {
+		return n.size, f.err
+	}
+	if f.appendBuf == nil {
+		if err := f.loadLocked(); err != nil {
+			return n.size, f.discardLocked(err)
+		}
+		f.beginAppendsLocked()
+	}
+	f.appendBuf.data = append(f.appendBuf.data, p...)
+	f.inodes.markDirty(f.node, f.baseSizeLocked()+int64(len(f.appendBuf.data)))
+	if len(f.appendBuf.data) >= maxAppendBuffer {
+		return n.size, f.commitLocked()
+	}
+	return n.size, nil
+}
+
+// beginAppendsLocked starts an empty append buffer. If the file is new and empty, the append buffer
+// replaces its write buffer.
+func (f *file) beginAppendsLocked() {
+	f.appendBuf = &appendBuffer{lockLosses: f.tree.client.LockState().Losses}
+	if f.writeBuf != nil {
+		f.appendBuf.lockLosses = f.writeBuf.lockLosses
+		f.writeBuf.close()
+		f.writeBuf = nil
+	}
+}
+
+func (f *file) baseSizeLocked() int64 {
+	if f.base == nil {
+		return 0
+	}
+	return f.base.Size()
+}
+
+func (f *file) scheduleCommitLocked() {
+	if f.logTimer != nil {
+		return
+	}
+	// Appends block during a commit, so keep commits to about a tenth of the time.
+	interval := min(max(logInterval, 10*f.logCommitTime), maxLogInterval)
+	f.logTimer = time.AfterFunc(interval, func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.logTimer = nil
+		began := time.Now()
+		// A failed commit also sets f.err, so the writer gets the error from its next call.
+		f.logError("commit a log", f.node, f.commitLogLocked())
+		f.logCommitTime = time.Since(began)
+		if f.dirtyLocked() && f.appenders > 0 && !f.inodes.copyOf(f.node).unlinked {
+			f.scheduleCommitLocked()
+		}
+	})
+}
+
+// commitAppends commits the file's append buffer, if there is one. The caller must not hold f.mu.
+func (f *file) commitAppends() error {
+	f.mu.Lock()
+	if f.appendBuf == nil {
+		f.mu.Unlock()
+		return nil
+	}
+	err := f.commitLocked()
+	f.mu.Unlock()
+	// The commit may have picked up other hosts' appends, so the kernel's cached size may be wrong.
+	f.dropCache(f.node, attributesOnly)
+	return err
+}
+
+// commitLog commits the changes to a log. It does nothing if the file has a write buffer and is
+// also open for writing without O_APPEND, because that writer's changes may be incomplete.
+func (f *file) commitLog() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.commitLogLocked()
+}
+
+func (f *file) commitLogLocked() error {
+	if f.appendBuf != nil || (f.writeBuf != nil && f.appenders == f.writers) {
+		return f.commitLocked()
+	}
+	return nil
+}
+
+// resolveAppendsLocked gives the bytes in the append buffer a fixed offset, so that they can be
+// read or overwritten. It normally does so by committing them. A removed file cannot be committed,
+// so its appended bytes move to a write buffer instead.
+func (f *file) resolveAppendsLocked() error {
+	if f.appendBuf == nil {
+		return nil
+	}
+	if !f.inodes.copyOf(f.node).unlinked {
+		return f.commitLocked()
+	}
+	data := f.appendBuf.data
+	f.appendBuf = nil
+	f.writeBuf = newWriteBuffer(f.tree, f.spool, "", f.base, always)
+	if err := f.writeBuf.write(data, f.writeBuf.size); err != nil {
+		return f.discardLocked(err)
+	}
+	return nil
+}
+
+// commitAppendsLocked appends the append buffer to the key's current value, and switches the inode
+// to the resulting version. It retries for as long as other hosts append first.
+func (f *file) commitAppendsLocked(unixMS int64) error {
+	key := f.inodes.key(f.node)
+	var written client.Info
+	var refusedAsNew bool
+	delay := backoff.Backoff{Min: 500 * time.Microsecond, Max: maxAppendDelay, Jitter: rand.Float64}
+	for {
+		var err error
+		written, err = f.tryAppendLocked(key, unixMS)
+		if err == nil {
+			break
+		}
+		// On a write-through mount, another host's write shows up as a conflict in the origin. The
+		// refused append has been discarded, so it is safe to retry.
+		refused := errors.Is(err, client.ErrOriginConflict)
+		// If the origin refuses to create the file twice, and still no other host's object is
+		// there, then the origin rejects the name itself and retrying cannot help.
+		permanent := refused && refusedAsNew && f.base == nil
+		if permanent || (!refused && !errors.Is(err, client.ErrConflict)) {
+			return f.discardLocked(err)
+		}
+		refusedAsNew = refused && f.base == nil
+		time.Sleep(delay.Next())
+	}
+	// Open the committed version for later reads. Another host may already have changed the key
+	// again, so keep the Reader only if it starts with what was committed. Without a Reader, the
+	// next use of the file opens one.
+	next, _ := f.tree.open(key)
+	if next != nil && next.Info().ETag != written.ETag && !f.includesAppendsLocked(next) {
+		_ = next.Close()
+		next = nil
+	}
+	f.closeLocked()
+	f.base = next
+	if next != nil {
+		written = next.Info()
+	}
+	f.inodes.setVersion(f.node, attr{tag: tagOf(written.ETag), size: written.Size, modTime: unixMS})
+	return nil
+}
+
+// tryAppendLocked makes one attempt to commit the append buffer. It updates f.base to the key's
+// current version, and appends on the condition that the key still has that version. It returns
+// client.ErrConflict if another host changes the key in between.
+func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
+	var current client.Info
+	r, err := f.tree.revalidating().open(key)
+	switch {
+	case errors.Is(err, client.ErrNotFound) && f.baseSizeLocked() > 0:
+		return current, errWriteConflict
+	case errors.Is(err, client.ErrNotFound):
+	case err != nil:
+		return current, err
+	default:
+		if err := f.rebaseLocked(r); err != nil {
+			return current, err
+		}
+		current = r.Info()
+		if len(f.appendBuf.data) == 0 {
+			return current, nil
+		}
+	}
+	w, err := f.tree.create(key, true, f.tree.ifUnchanged(current.Version))
+	if err != nil {
+		return current, err
+	}
+	defer w.Abort()
+	if err := f.tree.checkLockLosses(f.appendBuf.lockLosses); err != nil {
+		return current, err
+	}
+	_, _ = w.Write(f.appendBuf.data) // Close also returns any error of Write.
+	w.SetModTime(storedTime(unixMS))
+	err = f.tree.change(key, w.Close)
+	return w.Info(), err
+}
+
+// rebaseLocked replaces f.base with r, and takes ownership of r. It returns errWriteConflict and
+// keeps f.base if r does not start with the bytes of f.base.
+func (f *file) rebaseLocked(r *client.Reader) error {
+	if f.base != nil {
+		ok, err := f.tree.extends(r, f.base)
+		if err == nil && !ok {
+			err = errWriteConflict
+		}
+		if err != nil {
+			_ = r.Close()
+			return err
+		}
+		_ = f.base.Close()
+	}
+	f.base = r
+	return nil
+}
+
+// includesAppendsLocked reports whether r starts with the bytes of f.base followed by those of the
+// append buffer. It returns false if r cannot be read.
+func (f *file) includesAppendsLocked(r *client.Reader) bool {
+	off := f.baseSizeLocked()
+	found := make([]byte, len(f.appendBuf.data))
+	if r.Size() < off+int64(len(found)) || f.tree.read(r, found, off) != nil || !bytes.Equal(found, f.appendBuf.data) {
+		return false
+	}
+	if f.base == nil {
+		return true
+	}
+	ok, _ := f.tree.extends(r, f.base)
+	return ok
+}
+
+// extends reports whether r starts with all the bytes of old.
+func (t tree) extends(r, old *client.Reader) (bool, error) {
+	if r.Info().ETag == old.Info().ETag {
+		return true, nil
+	}
+	ctx, cancel := t.context()
+	defer cancel()
+	return r.HasPrefix(ctx, old)
+}

@@ -1,0 +1,326 @@
+package filesystem
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"syscall"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+const (
+	// minShared is the smallest length in bytes of an unchanged range that a commit shares with the
+	// file's previous version instead of copying it. Sharing shorter ranges would fragment the
+	// value.
+	minShared = 8 << 20
+	// copyBufferSize is the number of bytes that a commit copies to the cluster at a time.
+	copyBufferSize = 1 << 20
+)
+
+// errWriteConflict means that a commit was rejected because it would have undone another client's
+// write.
+var errWriteConflict = fmt.Errorf("%w: another client changed the file while it was open; open it again",
+	syscall.ESTALE)
+
+// A condition is the requirement on a key's current value under which a write buffer may be
+// committed.
+type condition uint8
+
+const (
+	always      condition = iota // the buffer replaces the whole file, whatever the key holds
+	ifAbsent                     // the buffer is a new file that must not replace another
+	ifUnchanged                  // the buffer modifies the opened version, which must be current
+)
+
+// A writeBuffer holds the uncommitted contents of a file. Each byte comes from the first of these
+// sources that has it: the spool file, which holds the writes that were not sequential; the stream,
+// which holds the sequentially written start of the file and is already in the cluster, although
+// not visible; and the base, which is the version that was opened. All other bytes are holes and
+// read as zeros.
+//
+// A stream cannot be read or truncated. When that becomes necessary, the stream is rewound: its
+// bytes become the new base, and all further writes are spooled.
+//
+// After an error from any method other than ReadAt, a writeBuffer can only be closed. It is not
+// safe for concurrent use.
+type writeBuffer struct {
+	tree       tree
+	key        string // empty if the file has no name and will never be committed
+	condition  condition
+	log        bool        // the file was written with O_APPEND
+	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
+	lockLosses uint64      // the value of client.LockState.Losses when the buffer was created
+
+	size    int64
+	spooled spoolFile
+	writer  *writer // writes the stream; nil until the first sequential write or the commit
+	base    *client.Reader
+	baseLen int64 // the number of leading bytes of base that are part of the file
+	rewound bool  // base reads the rewound stream, and the buffer must close it
+}
+
+// newWriteBuffer returns a buffer that starts with the contents of base, which is nil for a new
+// file. The caller must keep base open until the buffer is closed.
+func newWriteBuffer(t tree, area *spoolArea, key string, base *client.Reader, c condition) *writeBuffer {
+	b := &writeBuffer{tree: t, key: key, condition: c, base: base, spooled: spoolFile{area: area}}
+	b.lockLosses = t.client.LockState().Losses
+	if base != nil {
+		b.original = base.Info()
+		b.size = base.Size()
+		b.baseLen = base.Size()
+	}
+	return b
+}
+
+// streamed returns the number of bytes at the start of the file that b.writer already holds.
+func (b *writeBuffer) streamed() int64 {
+	if b.writer == nil {
+		return 0
+	}
+	return b.writer.Size()
+}
+
+func (b *writeBuffer) write(p []byte, off int64) error {
+	// A write can start streaming to the cluster in two cases: at offset zero of an empty file, or
+	// at the end of the untruncated original, to which the stream then appends.
+	startsStream := off == b.baseLen && (off == 0 || off == b.original.Size)
+	if b.writer == nil && b.key != "" && b.spooled.empty() && startsStream {
+		if err := b.begin(off > 0); err != nil {
+			return err
+		}
+	}
+	b.size = max(b.size, off+int64(len(p)))
+	if b.writer == nil || b.rewound || off != b.streamed() || len(b.spooled.from(off)) > 0 {
+		return b.spooled.write(p, off)
+	}
+	_, err := b.writer.Write(p)
+	return b.translateError(err)
+}
+
+// begin creates b.writer with the buffer's commit condition. If appending is set, the writer starts
+// with the contents of the version that was opened.
+func (b *writeBuffer) begin(appending bool) error {
+	opts := []client.WriteOption{client.AsLog(b.log)}
+	// Carry the opened version's content type and metadata over to the new one. An append keeps
+	// them without being asked.
+	if b.original.ETag != "" && !appending {
+		ctx, cancel := b.tree.context()
+		defer cancel()
+		original, err := b.base.StatForWrite(ctx)
+		if err != nil {
+			return err
+		}
+		opts = append(opts, client.AttributesOf(original))
+	}
+	switch b.condition {
+	case ifAbsent:
+		opts = append(opts, client.IfAbsent())
+	case ifUnchanged:
+		// Compare ETags, and then make the write conditional on the current version number. A
+		// rename or a new modification time since the open changes the version number but not the
+		// contents, and must not fail the commit.
+		current, err := b.tree.revalidating().stat(b.key)
+		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
+			return errWriteConflict
+		}
+		if err != nil {
+			return err
+		}
+		opts = append(opts, b.tree.ifUnchanged(current.Version))
+	}
+	var err error
+	b.writer, err = b.tree.create(b.key, appending, opts...)
+	return b.translateError(err)
+}
+
+// translateError converts an error that means that the buffer's commit condition has failed to the
+// error that the program should see. It returns other errors unchanged.
+func (b *writeBuffer) translateError(err error) error {
+	if b.condition == ifUnchanged && errors.Is(err, client.ErrConflict) {
+		return errWriteConflict
+	}
+	if b.condition == ifAbsent && errors.Is(err, client.ErrOriginConflict) {
+		return fmt.Errorf("%w: another program has created the object in the origin", client.ErrConflict)
+	}
+	return err
+}
+
+// rewindIfStreamed makes the byte at off readable and changeable if it has been streamed to the
+// cluster. It does so by rewinding the writer and making the streamed bytes the buffer's base.
+func (b *writeBuffer) rewindIfStreamed(off int64) error {
+	if off >= b.streamed() {
+		return nil
+	}
+	r, err := b.writer.Rewind()
+	if err != nil {
+		return err
+	}
+	b.base = r
+	b.baseLen = r.Size()
+	b.rewound = true
+	return nil
+}
+
+func (b *writeBuffer) truncate(size int64) error {
+	if size == 0 {
+		b.dropWriter()
+		b.original = client.Info{}
+		if b.condition == ifUnchanged {
+			b.condition = always
+		}
+	}
+	if err := b.rewindIfStreamed(size); err != nil {
+		return err
+	}
+	b.size = size
+	b.baseLen = min(b.baseLen, size)
+	return b.spooled.truncate(size)
+}
+
+// A layer names the source of a range of a write buffer that has not been streamed to the cluster.
+type layer uint8
+
+const (
+	fromSpool layer = iota
+	fromBase
+	fromHole
+)
+
+// layers divides whole into consecutive ranges, and yields each with the source of its bytes. whole
+// must not overlap the part of the file that is held only by the stream.
+func (b *writeBuffer) layers(whole span) iter.Seq2[layer, span] {
+	return func(yield func(layer, span) bool) {
+		spooled := b.spooled.from(whole.start)
+		for pos := whole.start; pos < whole.end; {
+			from := fromHole
+			end := whole.end
+			switch {
+			case len(spooled) > 0 && spooled[0].start <= pos:
+				from = fromSpool
+				end = min(end, spooled[0].end)
+				spooled = spooled[1:]
+			case pos < b.baseLen:
+				from = fromBase
+				end = min(end, b.baseLen)
+			}
+			if len(spooled) > 0 {
+				end = min(end, spooled[0].start)
+			}
+			if !yield(from, span{pos, end}) {
+				return
+			}
+			pos = end
+		}
+	}
+}
+
+// ReadAt fills p with the bytes at off, which must not extend past the end of the file. The caller
+// must first call rewindIfStreamed(off). A failed read leaves the buffer usable.
+func (b *writeBuffer) ReadAt(p []byte, off int64) (n int, err error) {
+	for from, s := range b.layers(span{off, off + int64(len(p))}) {
+		part := p[s.start-off : s.end-off]
+		switch from {
+		case fromSpool:
+			_, err = b.spooled.file.ReadAt(part, s.start)
+		case fromBase:
+			err = b.tree.read(b.base, part, s.start)
+		case fromHole:
+			clear(part)
+		}
+		if err != nil {
+			return n, err
+		}
+		n += len(part)
+	}
+	return n, nil
+}
+
+// commit stores the buffer's contents as the key's value, with the given modification time in Unix
+// milliseconds.
+func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
+	if !b.spooled.empty() {
+		if err := b.rewindIfStreamed(b.spooled.spans[0].start); err != nil {
+			return client.Info{}, err
+		}
+	}
+	if err := b.checkHoles(); err != nil {
+		return client.Info{}, err
+	}
+	// If nothing has been streamed, all bytes are still in the spool file or the base, so a failed
+	// commit can be repeated with a new writer.
+	repeatable := b.writer == nil
+	err := b.finish(unixMS, minShared)
+	if repeatable && errors.Is(err, client.ErrTooManyExtents) {
+		b.dropWriter()
+		err = b.finish(unixMS, b.size+1)
+	}
+	if err != nil {
+		return client.Info{}, b.translateError(err)
+	}
+	return b.writer.Info(), nil
+}
+
+// checkHoles returns EFBIG if the file's holes exceed the spool's limit. Holes are stored as zeros,
+// so a huge sparse file would otherwise fill the cluster.
+func (b *writeBuffer) checkHoles() error {
+	var holes int64
+	for from, s := range b.layers(span{b.streamed(), b.size}) {
+		if from == fromHole {
+			holes += s.end - s.start
+		}
+	}
+	if holes > b.spooled.area.limit {
+		return fmt.Errorf(
+			"%w: the file has %d bytes of holes, which would be stored as zeros; raise --spool-size to allow that",
+			syscall.EFBIG, holes)
+	}
+	return nil
+}
+
+// finish writes the part of the file that has not been streamed, and closes the writer, which
+// commits the file. An unchanged range of at least shareFrom bytes is shared with the base instead
+// of being copied.
+func (b *writeBuffer) finish(unixMS, shareFrom int64) error {
+	if b.writer == nil {
+		if err := b.begin(false); err != nil {
+			return err
+		}
+	}
+	if err := b.tree.checkLockLosses(b.lockLosses); err != nil {
+		return err
+	}
+	rest := span{b.streamed(), b.size}
+	buf := make([]byte, min(rest.end-rest.start, copyBufferSize))
+	for from, s := range b.layers(rest) {
+		var err error
+		if n := s.end - s.start; from == fromBase && n >= shareFrom {
+			err = b.writer.CopyRange(b.base, s.start, n)
+		} else {
+			_, err = io.CopyBuffer(struct{ io.Writer }{b.writer}, io.NewSectionReader(b, s.start, n), buf)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	b.writer.SetModTime(storedTime(unixMS))
+	return b.tree.change(b.key, b.writer.Close)
+}
+
+func (b *writeBuffer) dropWriter() {
+	if b.rewound {
+		_ = b.base.Close()
+		b.rewound = false
+	}
+	if b.writer != nil {
+		b.writer.Abort()
+		b.writer = nil
+	}
+}
+
+// close releases the buffer's resources. Contents that were not committed are lost.
+func (b *writeBuffer) close() {
+	b.dropWriter()
+	b.spooled.close()
+}
