@@ -6,6 +6,9 @@ updates:
     schedule: { interval: weekly }
     groups:
       go: { patterns: ["*"] }
+    ignore:
+      # Versions after 1.8.0 depend on Apache Arrow, which would slow down every cold build.
+      - dependency-name: github.com/Azure/azure-sdk-for-go/sdk/storage/azblob
   - package-ecosystem: pip
     directory: /python
     schedule: { interval: monthly }

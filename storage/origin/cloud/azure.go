@@ -3,7 +3,6 @@ package cloud
 import (
 	"cmp"
 	"context"
-	"encoding/xml"
 	"errors"
 	"fmt"
 	"maps"
@@ -12,30 +11,26 @@ import (
 	"os"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore/policy"
 	"github.com/Azure/azure-sdk-for-go/sdk/azidentity"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/blob"
-	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/sas"
+	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
 	"golang.org/x/oauth2"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// This is the driver for Azure Blob Storage. Microsoft's SDK provides the tokens and signatures,
-// and the driver makes the requests itself. See docs/adr/0045-hub-and-azure.md.
+// This is the driver for Azure Blob Storage. Microsoft's SDK makes the requests, over the origin's
+// own connections and without retrying them. See docs/adr/0045-hub-and-azure.md.
 
 const (
-	// azureVersion is the first version of the REST API in which a listing can start at a key.
-	azureVersion = "2026-02-06"
-	azureScope   = "https://storage.azure.com/.default"
-	// signatureLifetime is as long as Azure's tolerance for a wrong clock.
-	signatureLifetime = 15 * time.Minute
+	azureScope = "https://storage.azure.com/.default"
 	// azureTokenTimeout allows for starting the Azure CLI.
 	azureTokenTimeout = 30 * time.Second
 )
@@ -107,7 +102,7 @@ func parseConnectionString(text string) azureSettings {
 	return s
 }
 
-func newAzure(query url.Values) (func(container string) api, error) {
+func newAzure(query url.Values) (func(name string) api, error) {
 	if err := checkParameters(query, "account_name", "endpoint", "anonymous"); err != nil {
 		return nil, err
 	}
@@ -136,9 +131,9 @@ func newAzure(query url.Values) (func(container string) api, error) {
 			return nil, err
 		}
 	}
-	return func(container string) api {
+	return func(name string) api {
 		return &azureContainer{
-			address:    endpoint.String() + "/" + container,
+			address:    endpoint.String() + "/" + name,
 			credential: credential,
 			http:       newHTTPClient(http.DefaultTransport.(*http.Transport).Clone()),
 		}
@@ -148,7 +143,7 @@ func newAzure(query url.Values) (func(container string) api, error) {
 func (s azureSettings) credential(endpoint *url.URL) (azureCredential, error) {
 	switch {
 	case s.key != "":
-		key, err := blob.NewSharedKeyCredential(s.account, s.key)
+		key, err := container.NewSharedKeyCredential(s.account, s.key)
 		if err != nil {
 			return nil, errors.New("the account key in the environment is not Base64; copy it again")
 		}
@@ -168,8 +163,8 @@ func (s azureSettings) credential(endpoint *url.URL) (azureCredential, error) {
 
 // An azureCredential is shared by the origins of a store.
 type azureCredential interface {
-	// authorize adds to the header or the query of a request.
-	authorize(ctx context.Context, header http.Header, query url.Values) error
+	// newClient returns a client that authorizes its requests. It may modify the arguments.
+	newClient(address string, query url.Values, options *container.ClientOptions) (*container.Client, error)
 	reload()
 }
 
@@ -178,30 +173,24 @@ type azureSignature url.Values
 
 func (azureSignature) reload() {}
 
-func (s azureSignature) authorize(_ context.Context, _ http.Header, query url.Values) error {
+func (s azureSignature) newClient(
+	address string, query url.Values, options *container.ClientOptions,
+) (*container.Client, error) {
 	maps.Copy(query, s)
-	return nil
+	return container.NewClientWithNoCredential(address+"?"+query.Encode(), options)
 }
 
-// An azureKey gives each request a signature that allows only reading and listing.
-type azureKey struct{ key *blob.SharedKeyCredential }
+// An azureKey is the key of an account.
+type azureKey struct {
+	key *container.SharedKeyCredential
+}
 
 func (azureKey) reload() {}
 
-func (k azureKey) authorize(ctx context.Context, header http.Header, query url.Values) error {
-	now := time.Now().UTC()
-	signed, err := sas.AccountSignatureValues{
-		Version:       azureVersion,
-		StartTime:     now.Add(-signatureLifetime), // an account's expiration policy requires one
-		ExpiryTime:    now.Add(signatureLifetime),
-		Permissions:   "rl",
-		ResourceTypes: "co",
-	}.SignWithSharedKey(k.key)
-	if err != nil {
-		return errNoAzureCredentials
-	}
-	signature, _ := url.ParseQuery(signed.Encode()) // Encode's result is valid
-	return azureSignature(signature).authorize(ctx, header, query)
+func (k azureKey) newClient(
+	address string, query url.Values, options *container.ClientOptions,
+) (*container.Client, error) {
+	return container.NewClientWithSharedKeyCredential(address+"?"+query.Encode(), k.key, options)
 }
 
 // An azureIdentity gets tokens from DefaultAzureCredential.
@@ -212,17 +201,27 @@ type azureIdentity struct {
 
 func (i *azureIdentity) reload() { i.tokens.reload() }
 
-func (i *azureIdentity) authorize(ctx context.Context, header http.Header, _ url.Values) error {
+// newClient does not use the SDK's policy for tokens, which repeats a request that is challenged.
+func (i *azureIdentity) newClient(
+	address string, query url.Values, options *container.ClientOptions,
+) (*container.Client, error) {
+	options.PerCallPolicies = []policy.Policy{i}
+	return container.NewClientWithNoCredential(address+"?"+query.Encode(), options)
+}
+
+// Do implements policy.Policy. It adds a token to the request.
+func (i *azureIdentity) Do(req *policy.Request) (*http.Response, error) {
+	ctx := req.Raw().Context()
 	// A slow renewal outlasts the request that began it, so that a later one can use its token.
 	select {
 	case result := <-i.renewal.DoChan("", i.token):
 		if result.Err != nil {
-			return result.Err
+			return nil, result.Err
 		}
-		header.Set("Authorization", "Bearer "+result.Val.(*oauth2.Token).AccessToken)
-		return nil
+		req.Raw().Header.Set("Authorization", "Bearer "+result.Val.(*oauth2.Token).AccessToken)
+		return req.Next()
 	case <-ctx.Done():
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
 }
 
@@ -259,8 +258,7 @@ func (s azureTokenSource) Token() (*oauth2.Token, error) {
 	return &oauth2.Token{AccessToken: token.Token, Expiry: token.ExpiresOn}, err
 }
 
-// azureContainer uses the REST API, and its versions are ETags. See
-// https://learn.microsoft.com/rest/api/storageservices/blob-service-rest-api.
+// An azureContainer is the api of one container. Its versions are ETags.
 type azureContainer struct {
 	address    string
 	credential azureCredential
@@ -275,33 +273,57 @@ func (c *azureContainer) reloadCredentials() { c.credential.reload() }
 // unsorted is true of a Data Lake, which sorts the slash before all other characters.
 func (c *azureContainer) unsorted() bool { return c.hierarchical.Load() }
 
-// do requests the blob at key or, if key is empty, the container. The caller closes the body.
-func (c *azureContainer) do(
-	ctx context.Context, method, key string, query url.Values, header http.Header,
-) (*http.Response, error) {
-	header.Set("X-Ms-Version", azureVersion)
-	if err := c.credential.authorize(ctx, header, query); err != nil {
+// client returns a client that adds a query to each of its requests. A client has no state, such as
+// connections or tokens, so each request creates its own.
+func (c *azureContainer) client(query url.Values) (*container.Client, error) {
+	options := &container.ClientOptions{}
+	options.Transport = azureTransport{c.http}
+	options.Retry.MaxRetries = -1 // the origin retries
+	client, err := c.credential.newClient(c.address, query, options)
+	return client, convertAzureError(err)
+}
+
+// blobClient returns the client of a blob's version, or of the current one if versionID is empty.
+// It avoids the SDK's WithVersionID, which does not escape the ID.
+func (c *azureContainer) blobClient(key, versionID string) (*blob.Client, error) {
+	query := url.Values{}
+	if versionID != "" {
+		query.Set("versionid", versionID)
+	}
+	client, err := c.client(query)
+	if err != nil {
 		return nil, err
 	}
-	address := c.address
-	if key != "" {
-		address += "/" + escapePath(key)
-	}
-	address += "?" + strings.ReplaceAll(query.Encode(), "+", "%20")
-	req, err := http.NewRequestWithContext(ctx, method, address, nil)
-	if err != nil {
-		return nil, transportError(err)
-	}
-	req.Header = header
-	resp, err := c.http.Do(req)
-	if err != nil {
-		return nil, transportError(err)
-	}
-	if resp.StatusCode >= http.StatusMultipleChoices {
+	return client.NewBlobClient(key), nil
+}
+
+// An azureTransport drops the bodies of errors. The header has the error's code, and the SDK would
+// lose the status if it failed to read the body.
+type azureTransport struct{ http httpClient }
+
+// Do implements policy.Transporter.
+func (t azureTransport) Do(req *http.Request) (*http.Response, error) {
+	resp, err := t.http.Do(req)
+	if err == nil && resp.StatusCode >= http.StatusMultipleChoices {
 		discard(resp.Body)
-		return nil, azureError(resp.StatusCode, resp.Header.Get("X-Ms-Error-Code"))
+		resp.Body = http.NoBody
 	}
-	return resp, nil
+	return resp, err
+}
+
+// convertAzureError converts an error of the SDK, which may be nil.
+func convertAzureError(err error) error {
+	if response, ok := errors.AsType[*azcore.ResponseError](err); ok {
+		return azureError(response.StatusCode, response.ErrorCode)
+	}
+	switch {
+	case err == nil, errors.Is(err, errNoAzureCredentials), errors.Is(err, errNoRenewal):
+		return err
+	case err == context.Canceled, err == context.DeadlineExceeded:
+		// Once the context is done, the SDK returns its error in place of the transport's.
+		return transportError(&url.Error{Err: err})
+	}
+	return transportError(err)
 }
 
 func azureError(status int, code string) error {
@@ -334,13 +356,6 @@ func azureError(status int, code string) error {
 	return statusError(status, code)
 }
 
-func versionQuery(id string) url.Values {
-	if id == "" {
-		return url.Values{}
-	}
-	return url.Values{"versionid": {id}}
-}
-
 // describeBlob converts the header of a response. A Data Lake, and tools that imitate one, keep an
 // empty blob under the name of each directory. It is no object, or it would hide the directory.
 func describeBlob(resp *http.Response) (origin.Object, error) {
@@ -363,25 +378,39 @@ func (c *azureContainer) head(ctx context.Context, key string) (origin.Object, s
 }
 
 func (c *azureContainer) headVersion(ctx context.Context, key, id string) (origin.Object, error) {
-	resp, err := c.do(ctx, http.MethodHead, key, versionQuery(id), http.Header{})
+	client, err := c.blobClient(key, id)
 	if err != nil {
 		return origin.Object{}, err
 	}
-	defer resp.Body.Close()
+	var resp *http.Response
+	if _, err := client.GetProperties(policy.WithCaptureResponse(ctx, &resp), nil); err != nil {
+		return origin.Object{}, convertAzureError(err)
+	}
 	return describeBlob(resp)
 }
 
 func (c *azureContainer) get(ctx context.Context, r origin.Range) (download, error) {
-	header := http.Header{"Range": {rangeHeader(r)}}
+	var conditions blob.ModifiedAccessConditions
 	if r.Version != "" {
 		if !isPrintable(r.Version) {
 			return download{}, origin.ErrChanged // the requested version is not an ETag
 		}
-		header.Set("If-Match", `"`+r.Version+`"`)
+		conditions.IfMatch = new(azcore.ETag(`"` + r.Version + `"`))
 	}
-	resp, err := c.do(ctx, http.MethodGet, r.Key, versionQuery(r.VersionID), header)
+	client, err := c.blobClient(r.Key, r.VersionID)
 	if err != nil {
 		return download{}, err
+	}
+	var resp *http.Response
+	_, err = client.DownloadStream(policy.WithCaptureResponse(ctx, &resp), &blob.DownloadStreamOptions{
+		Range:            blob.HTTPRange{Offset: r.Offset, Count: r.Length},
+		AccessConditions: &blob.AccessConditions{ModifiedAccessConditions: &conditions},
+	})
+	if err != nil {
+		if resp != nil {
+			resp.Body.Close() // the SDK leaves it open if a header is malformed
+		}
+		return download{}, convertAzureError(err)
 	}
 	obj, err := describeBlob(resp)
 	if err != nil {
@@ -391,133 +420,157 @@ func (c *azureContainer) get(ctx context.Context, r origin.Range) (download, err
 	return download{object: obj, contentRange: resp.Header.Get("Content-Range"), body: resp.Body}, nil
 }
 
-// An azureName is escaped if it has characters that XML cannot hold.
-type azureName struct {
-	Text    string `xml:",chardata"`
-	Encoded bool   `xml:",attr"`
-}
-
-// String returns the name, or "" if it is malformed.
-func (n azureName) String() string {
-	if !n.Encoded {
-		return n.Text
+// valueOf returns the value of one of the SDK's optional fields, or zero if it is absent.
+func valueOf[T any](field *T) (value T) {
+	if field != nil {
+		value = *field
 	}
-	name, _ := url.PathUnescape(n.Text)
-	return name
+	return value
 }
 
-type azureBlob struct {
-	Name         azureName
-	VersionID    string `xml:"VersionId"`
-	ETag         string `xml:"Properties>Etag"`
-	Size         *int64 `xml:"Properties>Content-Length"`
-	Modified     string `xml:"Properties>Last-Modified"`
-	ResourceType string `xml:"Properties>ResourceType"` // only in a Data Lake
-	IsFolder     string `xml:"Metadata>hdi_isfolder"`
-	IsFolderToo  string `xml:"Metadata>Hdi_isfolder"` // as tools in Go spell it
+// resourceType returns "file" or "directory" in a Data Lake, and "" in other accounts.
+func resourceType(p *container.BlobProperties) string {
+	return valueOf(valueOf(p).ResourceType)
 }
 
-func (b azureBlob) isDirectory() bool {
-	return b.ResourceType == "directory" || strings.EqualFold(cmp.Or(b.IsFolder, b.IsFolderToo), "true")
+func isDirectoryBlob(b *container.BlobItem) bool {
+	return resourceType(b.Properties) == "directory" || strings.EqualFold(valueOf(b.Metadata["hdi_isfolder"]), "true")
 }
 
-func (b azureBlob) convert() origin.Object {
-	modTime, _ := http.ParseTime(b.Modified) // it is optional
+func convertBlob(b *container.BlobItem) origin.Object {
+	properties := valueOf(b.Properties)
 	return origin.Object{
-		Key:     b.Name.String(),
-		Size:    sizeOf(b.Size),
-		Version: strings.Trim(b.ETag, `"`),
-		ModTime: modTime,
+		Key:     valueOf(b.Name),
+		Size:    sizeOf(properties.ContentLength),
+		Version: strings.Trim(string(valueOf(properties.ETag)), `"`),
+		ModTime: valueOf(properties.LastModified).UTC(),
 	}
 }
 
-type azureListing struct {
-	XMLName    xml.Name    `xml:"EnumerationResults"`
-	Blobs      []azureBlob `xml:"Blobs>Blob"`
-	Prefixes   []azureBlob `xml:"Blobs>BlobPrefix"`
-	NextMarker string
+// An azurePage is a page of a listing.
+type azurePage struct {
+	blobs    []*container.BlobItem
+	prefixes []*container.BlobPrefix
+	next     string // the marker of the next page, or empty
 }
 
-// listBlobs returns the page that starts at marker, which is empty for the first.
+// isDataLake reports whether the page shows that the account is a Data Lake.
+func (p azurePage) isDataLake() bool {
+	typedBlob := func(b *container.BlobItem) bool { return resourceType(b.Properties) != "" }
+	typedPrefix := func(b *container.BlobPrefix) bool { return resourceType(b.Properties) != "" }
+	return slices.ContainsFunc(p.blobs, typedBlob) || slices.ContainsFunc(p.prefixes, typedPrefix)
+}
+
+// listBlobs returns the page that starts at marker, which is empty for the first. The page may
+// include the key q.After.
 func (c *azureContainer) listBlobs(
-	ctx context.Context, query url.Values, marker string, limit int,
-) (azureListing, error) {
-	query.Set("restype", "container")
-	query.Set("comp", "list")
-	query.Set("maxresults", strconv.Itoa(limit))
-	query.Set("marker", marker)
-	maps.DeleteFunc(query, func(_ string, values []string) bool { return values[0] == "" })
-	resp, err := c.do(ctx, http.MethodGet, "", query, http.Header{})
+	ctx context.Context, q origin.Query, include container.ListBlobsInclude, marker string, limit int,
+) (azurePage, error) {
+	query := url.Values{}
+	if q.After > q.Prefix {
+		query.Set("startFrom", q.After) // version 1.8.0 of the SDK ignores its option StartFrom
+	}
+	client, err := c.client(query)
 	if err != nil {
-		return azureListing{}, err
+		return azurePage{}, err
 	}
-	defer discard(resp.Body)
-	var page azureListing
-	if err := xml.NewDecoder(resp.Body).Decode(&page); err != nil {
-		return azureListing{}, transportError(err)
+	options := container.ListBlobsFlatOptions{
+		Prefix:     optional(q.Prefix),
+		Include:    include,
+		Marker:     optional(marker),
+		MaxResults: new(int32(limit)),
 	}
-	typed := func(b azureBlob) bool { return b.ResourceType != "" }
-	if slices.ContainsFunc(page.Blobs, typed) || slices.ContainsFunc(page.Prefixes, typed) {
+	listPage := listFlat
+	if q.Shallow {
+		listPage = listHierarchy
+	}
+	page, err := listPage(ctx, client, options)
+	if page.isDataLake() {
 		c.hierarchical.Store(true)
 	}
-	return page, nil
+	return page, err
+}
+
+// errNoListing keeps a proxy's page, which the SDK decodes without an error, from passing for an
+// empty container.
+var errNoListing = malformed("the response is malformed")
+
+func listFlat(ctx context.Context, client *container.Client, o container.ListBlobsFlatOptions) (azurePage, error) {
+	resp, err := client.NewListBlobsFlatPager(&o).NextPage(ctx)
+	if err != nil {
+		return azurePage{}, convertAzureError(err)
+	}
+	if resp.Segment == nil {
+		return azurePage{}, errNoListing
+	}
+	return azurePage{blobs: resp.Segment.BlobItems, next: valueOf(resp.NextMarker)}, nil
+}
+
+func listHierarchy(ctx context.Context, client *container.Client, o container.ListBlobsFlatOptions) (azurePage, error) {
+	resp, err := client.NewListBlobsHierarchyPager("/", &container.ListBlobsHierarchyOptions{
+		Prefix:     o.Prefix,
+		Include:    o.Include,
+		Marker:     o.Marker,
+		MaxResults: o.MaxResults,
+	}).NextPage(ctx)
+	if err != nil {
+		return azurePage{}, convertAzureError(err)
+	}
+	if resp.Segment == nil {
+		return azurePage{}, errNoListing
+	}
+	segment := resp.Segment
+	return azurePage{blobs: segment.BlobItems, prefixes: segment.BlobPrefixes, next: valueOf(resp.NextMarker)}, nil
 }
 
 func (c *azureContainer) list(
 	ctx context.Context, q origin.Query, token string, limit int,
 ) ([]origin.Object, string, error) {
-	query := url.Values{"prefix": {q.Prefix}, "include": {"metadata"}}
-	if q.Shallow {
-		query.Set("delimiter", "/")
-	}
-	if q.After > q.Prefix {
-		query.Set("startFrom", q.After)
-	}
-	page, err := c.listBlobs(ctx, query, token, limit)
+	page, err := c.listBlobs(ctx, q, container.ListBlobsInclude{Metadata: true}, token, limit)
 	if err != nil {
 		return nil, "", err
 	}
 	var objects []origin.Object
-	for _, b := range page.Blobs {
-		if !b.isDirectory() {
-			objects = append(objects, b.convert())
+	for _, b := range page.blobs {
+		if !isDirectoryBlob(b) {
+			objects = append(objects, convertBlob(b))
 		}
 	}
-	for _, prefix := range page.Prefixes {
-		objects = append(objects, origin.Object{Key: prefix.Name.String(), IsDir: true})
+	for _, prefix := range page.prefixes {
+		objects = append(objects, origin.Object{Key: valueOf(prefix.Name), IsDir: true})
 	}
-	return objects, page.NextMarker, nil
+	return objects, page.next, nil
 }
 
 // keepsVersions looks for blobs with version IDs, because only Azure's management API has the setting.
 func (c *azureContainer) keepsVersions(ctx context.Context) (bool, error) {
-	page, err := c.listBlobs(ctx, url.Values{}, "", listPageSize)
-	return slices.ContainsFunc(page.Blobs, func(b azureBlob) bool { return b.VersionID != "" }), err
+	page, err := c.listBlobs(ctx, origin.Query{}, container.ListBlobsInclude{}, "", listPageSize)
+	return slices.ContainsFunc(page.blobs, func(b *container.BlobItem) bool { return valueOf(b.VersionID) != "" }), err
 }
 
 func (c *azureContainer) findVersion(ctx context.Context, obj origin.Object) (string, error) {
 	if c.hierarchical.Load() {
 		return "", origin.ErrChanged // a Data Lake has no versions
 	}
+	include := container.ListBlobsInclude{Versions: true}
 	for at := (cursor{}); ; {
-		query := url.Values{"prefix": {obj.Key}, "include": {"versions"}}
-		page, err := c.listBlobs(ctx, query, at.token, versionPageSize)
+		page, err := c.listBlobs(ctx, origin.Query{Prefix: obj.Key}, include, at.token, versionPageSize)
 		if err != nil {
 			return "", err
 		}
-		for _, b := range page.Blobs {
-			found := b.convert()
+		for _, b := range page.blobs {
+			found := convertBlob(b)
 			if found.Key != obj.Key {
 				return "", origin.ErrChanged
 			}
-			if found.Version == obj.Version && found.Size == obj.Size && b.VersionID != "" {
-				return b.VersionID, nil
+			if id := valueOf(b.VersionID); found.Version == obj.Version && found.Size == obj.Size && id != "" {
+				return id, nil
 			}
 		}
-		if page.NextMarker == "" {
+		if page.next == "" {
 			return "", origin.ErrChanged
 		}
-		if at, err = at.advance(page.NextMarker); err != nil {
+		if at, err = at.advance(page.next); err != nil {
 			return "", err
 		}
 	}

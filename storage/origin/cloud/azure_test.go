@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/xml"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/http/httptest"
@@ -16,6 +17,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -156,6 +158,7 @@ func (f *fakeAzure) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodGet {
 			w.Header().Del("Content-Length")
 		}
+		r.Header.Set("Range", r.Header.Get("X-Ms-Range"))
 		http.ServeContent(w, r, "", fakeBlobTime, bytes.NewReader(b.data))
 	}
 }
@@ -255,6 +258,65 @@ func TestRefusedSearchForVersionIsNoFault(t *testing.T) {
 	_, err := open(t, "az://container", "test").FindVersion(t.Context(), origin.Object{Key: "key", Version: "old"})
 	require.ErrorIs(t, err, origin.ErrChanged)
 	require.False(t, origin.IsFault(err))
+}
+
+func TestAzureListingStartsAtKey(t *testing.T) {
+	f := (&fakeAzure{}).start(t)
+	c := openAzure(t, "az://container")
+	for _, shallow := range []bool{false, true} {
+		_, _, err := c.list(t.Context(), origin.Query{After: "a b+c", Shallow: shallow}, "", 1)
+		require.NoError(t, err)
+		require.Equal(t, "a b+c", f.lastRequest().URL.Query().Get("startFrom"))
+	}
+}
+
+func TestAzureReadsLargeRange(t *testing.T) {
+	f := (&fakeAzure{}).start(t)
+	const size = maxListingBytes + 1
+	require.NoError(t, f.put("key", make([]byte, size), layout.Attributes{}))
+	d, err := openAzure(t, "az://container").get(t.Context(), origin.Range{Key: "key", Length: size})
+	require.NoError(t, err)
+	defer d.body.Close()
+	n, err := io.Copy(io.Discard, d.body)
+	require.NoError(t, err)
+	require.EqualValues(t, size, n)
+}
+
+func TestAzureBehindFaultyProxy(t *testing.T) {
+	isolate(t)
+	for _, test := range []struct {
+		status int
+		body   string
+		want   error
+	}{
+		{http.StatusOK, "", origin.ErrUnavailable},
+		{http.StatusOK, "<html>Log in</html>", origin.ErrUnavailable},
+		{http.StatusForbidden, strings.Repeat("x", 2*maxErrorBytes), origin.ErrDenied},
+		{http.StatusServiceUnavailable, "", origin.ErrOverloaded},
+	} {
+		var requests atomic.Int32
+		proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			requests.Add(1)
+			w.WriteHeader(test.status)
+			_, _ = io.WriteString(w, test.body)
+		}))
+		t.Cleanup(proxy.Close)
+		c := openAzure(t, "az://container?account_name=account&anonymous=true&endpoint="+proxy.URL)
+		for _, shallow := range []bool{false, true} {
+			_, _, err := c.list(t.Context(), origin.Query{Shallow: shallow}, "", 1)
+			require.ErrorIs(t, err, test.want)
+			require.EqualValues(t, 1, requests.Swap(0), "the SDK does not retry")
+		}
+	}
+}
+
+func openAzure(t *testing.T, url string) *azureContainer {
+	store, err := NewStore("test", url)
+	require.NoError(t, err)
+	d, err := store.Open("")
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, d.Close()) })
+	return d.(readOnlyBucket).api.(*azureContainer)
 }
 
 func TestAzureSpellings(t *testing.T) {

@@ -51,7 +51,7 @@ func newHTTPClient(t *http.Transport) httpClient {
 // Do sends a request. It does not follow redirects, which could make a node fetch from an address that
 // its operator did not configure.
 func (c httpClient) Do(req *http.Request) (*http.Response, error) {
-	isData := req.Header.Get("Range") != ""
+	isData := hasRange(req.Header)
 	var via http.RoundTripper = c.transport
 	if isData && c.conns.accepts(req) {
 		via = c.conns
@@ -66,6 +66,18 @@ func (c httpClient) Do(req *http.Request) (*http.Response, error) {
 		resp.Body = http.MaxBytesReader(nil, resp.Body, maxListingBytes)
 	}
 	return resp, nil
+}
+
+// hasRange reports whether a request reads a range of an object. Azure's SDK uses a header of its
+// own, whose name it does not canonicalize.
+func hasRange(h http.Header) bool {
+	const azureRange = "x-ms-range"
+	for name := range h {
+		if name == "Range" || strings.EqualFold(name, azureRange) {
+			return true
+		}
+	}
+	return false
 }
 
 func (c httpClient) close() {
