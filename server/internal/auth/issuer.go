@@ -22,6 +22,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
+	lru "github.com/hashicorp/golang-lru/v2"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
@@ -85,9 +86,9 @@ type Issuer struct {
 		fetchedAt time.Time // when the latest successful fetch began
 		fault     error     // of the latest fetch
 		// unknownSince holds when each unknown key ID was first presented.
-		unknownSince map[string]time.Time
+		unknownSince *lru.Cache[string, time.Time]
 		// verified saves checking a signature on each request. It is indexed by the token's hash.
-		verified map[[sha256.Size]byte]*jwt.Claims
+		verified *lru.Cache[[sha256.Size]byte, *jwt.Claims]
 	}
 }
 
@@ -95,8 +96,8 @@ type Issuer struct {
 func NewIssuer(cfg IssuerConfig, fs vfs.FS, dir string, log *slog.Logger) *Issuer {
 	i := &Issuer{cfg: cfg, fs: fs, path: fs.PathJoin(dir, issuerFile), log: log, wanted: syncutil.NewSignal()}
 	i.mu.keys = &issuerKeys{}
-	i.mu.unknownSince = map[string]time.Time{}
-	i.mu.verified = map[[sha256.Size]byte]*jwt.Claims{}
+	i.mu.unknownSince, _ = lru.New[string, time.Time](maxRemembered) // the size is positive
+	i.mu.verified, _ = lru.New[[sha256.Size]byte, *jwt.Claims](maxRemembered)
 	return i
 }
 
@@ -142,7 +143,7 @@ func (i *Issuer) setKeys(keys *issuerKeys) bool {
 		return false
 	}
 	i.mu.keys = keys
-	clear(i.mu.verified)
+	i.mu.verified.Purge()
 	return true
 }
 
@@ -277,9 +278,10 @@ func (i *Issuer) Verify(token string, now time.Time) (account string, err error)
 func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 	hash := sha256.Sum256([]byte(token))
 	i.mu.Lock()
-	keys, claims := i.mu.keys, i.mu.verified[hash]
+	keys := i.mu.keys
+	claims, verified := i.mu.verified.Get(hash)
 	i.mu.Unlock()
-	if claims != nil {
+	if verified {
 		return claims, nil
 	}
 
@@ -299,11 +301,8 @@ func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if len(i.mu.verified) == maxRemembered {
-		clear(i.mu.verified)
-	}
 	if i.mu.keys == keys { // otherwise the key may have been withdrawn
-		i.mu.verified[hash] = claims
+		i.mu.verified.Add(hash, claims)
 	}
 	return claims, nil
 }
@@ -316,15 +315,12 @@ func (i *Issuer) unknownKey(id string, searched *issuerKeys) error {
 	defer i.wanted.Notify()
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	since, seen := i.mu.unknownSince[id]
+	since, seen := i.mu.unknownSince.Get(id)
 	if seen && i.mu.fetchedAt.After(since) && i.mu.keys == searched {
 		return errForeignToken
 	}
 	if !seen {
-		if len(i.mu.unknownSince) == maxRemembered {
-			clear(i.mu.unknownSince)
-		}
-		i.mu.unknownSince[id] = time.Now()
+		i.mu.unknownSince.Add(id, time.Now())
 	}
 	const pause = keysMinInterval / 4
 	if i.mu.fault != nil {

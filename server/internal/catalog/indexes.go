@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 
@@ -94,7 +95,8 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 // OpenIndex returns a stored index, which it reads from the archive if the replicas fail. If the index
 // or one of its chunks is missing or corrupt, the file's errors wrap index.ErrDamaged.
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
-	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
+	recent, _ := lru.New[string, []byte](recentChunks) // the size is positive
+	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id, recent: recent}
 	if archived := s.Archive.OpenIndex(id); archived != nil {
 		return archivedFile{replicas: replicas, archive: archived, detour: &s.detour}
 	}
@@ -108,13 +110,8 @@ type indexFile struct {
 	id        uint64
 
 	mu       sync.Mutex
-	manifest layout.Manifest // zero until it has been read
-	recent   []storedChunk   // least recently used first
-}
-
-type storedChunk struct {
-	key  string
-	data []byte
+	manifest layout.Manifest            // zero until it has been read
+	recent   *lru.Cache[string, []byte] // chunks by key
 }
 
 func (s *indexFile) Size(ctx context.Context) (int64, error) {
@@ -163,22 +160,15 @@ func (s *indexFile) Read(ctx context.Context, reads []index.Read) error {
 }
 
 func (s *indexFile) chunk(ctx context.Context, key []byte) ([]byte, error) {
-	c := storedChunk{key: string(key)}
-	if i := slices.IndexFunc(s.recent, func(other storedChunk) bool { return other.key == c.key }); i >= 0 {
-		c = s.recent[i]
-		s.recent = slices.Delete(s.recent, i, i+1)
-	} else {
-		resp, err := s.get(ctx, key)
-		if err != nil {
-			return nil, err
-		}
-		c.data = resp.GetValue()
+	if data, ok := s.recent.Get(string(key)); ok {
+		return data, nil
 	}
-	if len(s.recent) == recentChunks {
-		s.recent = slices.Delete(s.recent, 0, 1)
+	resp, err := s.get(ctx, key)
+	if err != nil {
+		return nil, err
 	}
-	s.recent = append(s.recent, c)
-	return c.data, nil
+	s.recent.Add(string(key), resp.GetValue())
+	return resp.GetValue(), nil
 }
 
 func (s *indexFile) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, error) {

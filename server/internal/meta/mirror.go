@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	lru "github.com/hashicorp/golang-lru/v2"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -67,7 +68,7 @@ type Mirror struct {
 		leader      raft.NodeID
 		confirmedAt time.Time
 		// unknownSince holds when each unknown token ID was first presented.
-		unknownSince map[string]time.Time
+		unknownSince *lru.Cache[string, time.Time]
 	}
 }
 
@@ -76,7 +77,7 @@ func NewMirror(cfg MirrorConfig) *Mirror {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	m := &Mirror{cfg: cfg}
 	m.mu.changed = make(chan struct{})
-	m.mu.unknownSince = map[string]time.Time{}
+	m.mu.unknownSince, _ = lru.New[string, time.Time](maxUnknownTokens) // the size is positive
 	return m
 }
 
@@ -208,13 +209,10 @@ func (m *Mirror) IsCurrent() bool {
 func (m *Mirror) WouldKnowToken(id string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if since, ok := m.mu.unknownSince[id]; ok {
+	if since, ok := m.mu.unknownSince.Get(id); ok {
 		return m.mu.confirmedAt.After(since)
 	}
-	if len(m.mu.unknownSince) == maxUnknownTokens {
-		clear(m.mu.unknownSince)
-	}
-	m.mu.unknownSince[id] = time.Now()
+	m.mu.unknownSince.Add(id, time.Now())
 	return false
 }
 

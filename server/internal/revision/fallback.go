@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/sync/singleflight"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -133,7 +134,7 @@ func (s *Service) readPage(id pageID) (*page, error) {
 	if id.offset >= size {
 		return nil, fmt.Errorf("%w: it is too short", index.ErrDamaged)
 	}
-	p := &page{id: id, indexSize: size, data: make([]byte, min(size-id.offset, layout.IndexPageSize))}
+	p := &page{indexSize: size, data: make([]byte, min(size-id.offset, layout.IndexPageSize))}
 	return p, file.Read(ctx, []index.Read{{Offset: id.offset, Dst: p.data}})
 }
 
@@ -145,28 +146,30 @@ type pageID struct {
 
 // A page is an immutable part of an index.
 type page struct {
-	id        pageID
 	indexSize int64
 	data      []byte
 }
 
-// indexPages caches the pages that were used last. The zero value is ready to use.
+// indexPages caches the pages that were used last.
 type indexPages struct {
 	loading singleflight.Group
+	recent  *lru.Cache[pageID, *page]
+}
 
-	mu     sync.Mutex
-	recent []*page // least recently used first
+func newIndexPages() *indexPages {
+	recent, _ := lru.New[pageID, *page](maxPages) // the size is positive
+	return &indexPages{recent: recent}
 }
 
 // get returns a page. Concurrent callers share one call of load.
 func (c *indexPages) get(ctx context.Context, id pageID, load func(pageID) (*page, error)) (*page, error) {
-	if p := c.find(id); p != nil {
+	if p, ok := c.recent.Get(id); ok {
 		return p, nil
 	}
 	loaded := c.loading.DoChan(fmt.Sprint(id), func() (any, error) {
 		p, err := load(id)
 		if err == nil {
-			c.add(p)
+			c.recent.Add(id, p)
 		}
 		return p, err
 	})
@@ -176,25 +179,4 @@ func (c *indexPages) get(ctx context.Context, id pageID, load func(pageID) (*pag
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-}
-
-func (c *indexPages) find(id pageID) *page {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	i := slices.IndexFunc(c.recent, func(p *page) bool { return p.id == id })
-	if i < 0 {
-		return nil
-	}
-	p := c.recent[i]
-	c.recent = append(slices.Delete(c.recent, i, i+1), p)
-	return p
-}
-
-func (c *indexPages) add(p *page) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if len(c.recent) == maxPages {
-		c.recent = slices.Delete(c.recent, 0, 1)
-	}
-	c.recent = append(c.recent, p)
 }

@@ -103,7 +103,7 @@ type Service struct {
 	}
 	running sync.WaitGroup
 
-	pages     indexPages
+	pages     *indexPages
 	copyReads copyReads
 }
 
@@ -112,7 +112,8 @@ func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	metrics := promauto.With(cfg.Metrics)
 	s := &Service{
-		cfg: cfg,
+		cfg:   cfg,
+		pages: newIndexPages(),
 		warmBytes: metrics.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_cache_warm_bytes", Help: "Progress of the latest warm-up, by state: done or total. One node reports it.",
 		}, []string{"namespace", "state"}),

@@ -7,10 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
-	"sync"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
@@ -122,18 +121,12 @@ type segmentCache struct {
 	store *store
 	// loading is held while a segment is read, so that concurrent readers of one segment share a request.
 	loading *semaphore.Weighted
-
-	mu     sync.Mutex
-	recent []cachedSegment // oldest first
+	recent  *lru.Cache[string, []byte] // segments by key
 }
 
 func newSegmentCache(s *store) *segmentCache {
-	return &segmentCache{store: s, loading: semaphore.NewWeighted(1)}
-}
-
-type cachedSegment struct {
-	key  string
-	data []byte
+	recent, _ := lru.New[string, []byte](cachedSegments) // the size is positive
+	return &segmentCache{store: s, loading: semaphore.NewWeighted(1), recent: recent}
 }
 
 // readAt fills dst with the bytes of a blob at an offset.
@@ -155,38 +148,22 @@ func (c *segmentCache) readAt(ctx context.Context, b *kvdv1.StateBlob, dst []byt
 
 func (c *segmentCache) segment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]byte, error) {
 	key := segmentKey(b, i)
-	if data := c.find(key); data != nil {
+	if data, ok := c.recent.Get(key); ok {
 		return data, nil
 	}
 	if err := c.loading.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
 	defer c.loading.Release(1)
-	if data := c.find(key); data != nil {
+	if data, ok := c.recent.Get(key); ok {
 		return data, nil
 	}
 	data, err := c.store.readSegment(ctx, b, i)
 	if err != nil {
 		return nil, err
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if len(c.recent) == cachedSegments {
-		c.recent = slices.Delete(c.recent, 0, 1)
-	}
-	c.recent = append(c.recent, cachedSegment{key, data})
+	c.recent.Add(key, data)
 	return data, nil
-}
-
-func (c *segmentCache) find(key string) []byte {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, segment := range c.recent {
-		if segment.key == key {
-			return segment.data
-		}
-	}
-	return nil
 }
 
 // open returns a reader of a blob that works until ctx is done.

@@ -18,6 +18,8 @@ import (
 	"sync"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
+
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -158,6 +160,8 @@ func (h *hub) open(location string) (origin.Driver, error) {
 		api:      h.endpoint.String() + "/api/" + kind + "/" + name,
 		resolver: h.endpoint.String() + "/" + strings.TrimPrefix(kind+"/", "models/") + name + "/resolve",
 		revision: revision,
+		commits:  newMemo[hubCommit](),
+		files:    newMemo[hubFile](),
 	}
 	return newBucket(r, prefix), nil
 }
@@ -617,11 +621,15 @@ func convertHubEntries(entries []hubEntry, q origin.Query, c hubCommit) ([]origi
 	return objects, nil
 }
 
-// A memo remembers values that are costly to load. It forgets all when it is full. The zero value is
-// empty, and it is safe for concurrent use.
+// A memo remembers the most recently used of some values that are costly to load. It is safe for
+// concurrent use.
 type memo[V any] struct {
-	mu      sync.Mutex
-	entries map[string]*memoEntry[V]
+	entries *lru.Cache[string, *memoEntry[V]]
+}
+
+func newMemo[V any]() memo[V] {
+	entries, _ := lru.New[string, *memoEntry[V]](maxRemembered) // the size is positive
+	return memo[V]{entries}
 }
 
 type memoEntry[V any] struct {
@@ -631,7 +639,7 @@ type memoEntry[V any] struct {
 }
 
 // get returns the value of a key. Callers take turns to load it until one succeeds.
-func (m *memo[V]) get(ctx context.Context, key string, load func() (V, error)) (value V, err error) {
+func (m memo[V]) get(ctx context.Context, key string, load func() (V, error)) (value V, err error) {
 	e := m.entry(key)
 	select {
 	case e.turn <- struct{}{}:
@@ -647,33 +655,21 @@ func (m *memo[V]) get(ctx context.Context, key string, load func() (V, error)) (
 }
 
 // set replaces the value of a key. It does not wait for a load.
-func (m *memo[V]) set(key string, value V) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	e := m.addLocked(key)
-	e.value = value
-	e.loaded = true
+func (m memo[V]) set(key string, value V) {
+	m.entries.Add(key, &memoEntry[V]{turn: make(chan struct{}, 1), loaded: true, value: value})
 }
 
-func (m *memo[V]) entry(key string) *memoEntry[V] {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if e := m.entries[key]; e != nil {
+// entry returns the entry of a key, which it creates if necessary. Concurrent callers get the same
+// one.
+func (m memo[V]) entry(key string) *memoEntry[V] {
+	if e, ok := m.entries.Get(key); ok {
 		return e
 	}
-	return m.addLocked(key)
-}
-
-func (m *memo[V]) addLocked(key string) *memoEntry[V] {
-	if m.entries == nil || len(m.entries) == maxRemembered {
-		m.entries = map[string]*memoEntry[V]{}
+	created := &memoEntry[V]{turn: make(chan struct{}, 1)}
+	if e, ok, _ := m.entries.PeekOrAdd(key, created); ok {
+		return e
 	}
-	m.entries[key] = &memoEntry[V]{turn: make(chan struct{}, 1)}
-	return m.entries[key]
+	return created
 }
 
-func (m *memo[V]) forget(key string) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	delete(m.entries, key)
-}
+func (m memo[V]) forget(key string) { m.entries.Remove(key) }
