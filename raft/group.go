@@ -126,9 +126,7 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 	if ls, err = reconcile(gc.ID, h.cfg.Log, ls, st); err != nil {
 		return nil, err
 	}
-	if chaos.Broken(chaos.ForgetTerm) && ls.Hard != nil {
-		ls.Hard = &raftpb.HardState{Term: new(uint64(0)), Vote: new(uint64(0)), Commit: ls.Hard.Commit}
-	}
+	ls.Hard = restartState(ls.Hard)
 	g := &Group{h: h, id: gc.ID, sm: gc.StateMachine}
 	g.storage = newCoreStorage(g.id, h.cfg.Log, ls, st)
 	g.written.hard, g.written.truncated = ls.Hard, ls.Truncated
@@ -164,6 +162,15 @@ func openGroup(h *Host, gc GroupConfig) (*Group, error) {
 		return nil, fmt.Errorf("raft: group %d: create RawNode: %w", gc.ID, err)
 	}
 	return g, nil
+}
+
+// restartState returns the hard state with which a replica restarts, given the stored one, which
+// may be nil. The term and the vote must survive, or the replica could vote twice in one term.
+func restartState(stored *raftpb.HardState) *raftpb.HardState {
+	if chaos.Enabled && chaos.Broken(chaos.ForgetTerm) && stored != nil {
+		return &raftpb.HardState{Term: new(uint64(0)), Vote: new(uint64(0)), Commit: stored.Commit}
+	}
+	return stored
 }
 
 // ID returns the group's ID.

@@ -292,11 +292,7 @@ func (g *Group) publishLocked(p *pass, rd *etcdraft.Ready) {
 		g.commit.Store(rd.HardState.GetCommit())
 		if t := rd.HardState.GetTerm(); t > c.term {
 			c.term, termChanged = t, true
-			if chaos.Enabled && chaos.Broken(chaos.TermAfterMessage) {
-				chaos.Later(g, func() { g.sm.SetTerm(t) })
-			} else {
-				g.sm.SetTerm(t)
-			}
+			g.publishTermLocked(t)
 			g.h.count.terms.Add(1)
 		}
 	}
@@ -318,15 +314,22 @@ func (g *Group) publishLocked(p *pass, rd *etcdraft.Ready) {
 	}
 }
 
+// publishTermLocked makes a new term visible to one-sided reads before it returns, and thus before
+// any message of that term is sent.
+func (g *Group) publishTermLocked(term uint64) {
+	if chaos.Enabled && chaos.Broken(chaos.TermAfterMessage) {
+		chaos.Later(g, func() { g.sm.SetTerm(term) })
+		return
+	}
+	g.sm.SetTerm(term)
+}
+
 func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 	c := &g.mu.core
 	if c.leadTerm != 0 {
 		c.serving = 0
 		g.sm.SetServing(0)
-		if chaos.Broken(chaos.OldTermAcknowledged) {
-			g.ackUncommittedLocked()
-		}
-		g.failProposalsLocked(fmt.Errorf("%w: leadership was lost", ErrOutcomeUnknown))
+		g.abandonProposalsLocked()
 		g.mu.reads.fail(ErrNotLeader)
 		g.progress.Store(nil)
 		g.h.commits.dropGroup(g.id)
@@ -347,6 +350,15 @@ func (g *Group) changeLeadTermLocked(leadTerm uint64) {
 	}
 }
 
+// abandonProposalsLocked ends the proposals that are pending when leadership is lost. Their outcome
+// is unknown, because the next leader may either commit or overwrite their entries.
+func (g *Group) abandonProposalsLocked() {
+	if chaos.Broken(chaos.OldTermAcknowledged) {
+		g.ackUncommittedLocked()
+	}
+	g.failProposalsLocked(fmt.Errorf("%w: leadership was lost", ErrOutcomeUnknown))
+}
+
 // dispatchLocked routes each message of rd to the log writer, the apply queue or p's outgoing
 // messages. The two local queues are filled under the group's lock to preserve Ready order. Their
 // goroutines are woken later, after p has sent its messages.
@@ -356,12 +368,7 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		c.last = rd.Snapshot.GetMetadata().GetIndex()
 		c.restored, c.acceptedSnap = c.last, true
 	}
-	if chaos.Broken(chaos.OldTermAcknowledged) {
-		g.noteIndexesLocked(rd.Entries)
-	}
-	if n := len(rd.Entries); n > 0 {
-		c.last = rd.Entries[n-1].GetIndex()
-	}
+	g.noteAppendedLocked(rd.Entries)
 	var voteRequests []*raftpb.Message
 	for _, m := range rd.Messages {
 		switch m.GetTo() {
@@ -391,6 +398,17 @@ func (g *Group) dispatchLocked(p *pass, rd *etcdraft.Ready) error {
 		panic("raft: vote requests without a hard state write") // etcd/raft puts both in one Ready
 	}
 	return nil
+}
+
+// noteAppendedLocked advances the end of the log. It does not tell proposals their indexes, since
+// an entry that is only appended may still be overwritten.
+func (g *Group) noteAppendedLocked(entries []*raftpb.Entry) {
+	if chaos.Enabled && chaos.Broken(chaos.OldTermAcknowledged) {
+		g.noteIndexesLocked(entries)
+	}
+	if n := len(entries); n > 0 {
+		g.mu.core.last = entries[n-1].GetIndex()
+	}
 }
 
 // queueAppendLocked queues a Ready's log write. Its vote requests are sent only once the write is

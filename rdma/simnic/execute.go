@@ -170,7 +170,7 @@ func (c *conn) rejectLocked(refusal error) {
 
 // executedLocked schedules the current batch's completion and starts the next batch.
 func (c *conn) executedLocked() {
-	if c.t.dead && !chaos.Broken(chaos.FrozenMapping) {
+	if !c.t.completesReadsLocked() {
 		c.loseLocked("the target process has exited")
 		return
 	}
@@ -185,6 +185,12 @@ func (c *conn) executedLocked() {
 	if c.executed < len(c.queue) {
 		c.f.scheduleLocked(&c.execute, max(0, c.queue[c.executed].started.Sub(now)))
 	}
+}
+
+// completesReadsLocked reports whether a READ of the target can succeed. None does once its process
+// has exited, because its memory would show a leader that never learns of a newer term.
+func (t *target) completesReadsLocked() bool {
+	return !t.dead || chaos.Broken(chaos.FrozenMapping)
 }
 
 // deliverLocked completes the oldest executed batch. Completions arrive in order, so a late one

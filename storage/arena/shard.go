@@ -296,9 +296,7 @@ func (s *Shard) Drop() {
 // batches of buckets. Until it is done, lookups in the shard fail and nothing is evicted from it.
 func (s *Shard) discardTableLocked() {
 	const batch = 64 // buckets per lock acquisition
-	if s.dropped || !chaos.Broken(chaos.SnapshotUnannounced) {
-		s.bumpLocked()
-	}
+	s.announceDiscardLocked()
 	t := s.table
 	if t == nil {
 		return
@@ -313,4 +311,12 @@ func (s *Shard) discardTableLocked() {
 	s.frozen = false
 	s.hidden = false
 	s.n.retirePagesLocked(t.region, t.page, t.pages)
+}
+
+// announceDiscardLocked tells clients that their cached addresses are invalid. It must precede the
+// removal of a table, whether the shard is dropped or a snapshot replaces its contents.
+func (s *Shard) announceDiscardLocked() {
+	if s.dropped || !chaos.Broken(chaos.SnapshotUnannounced) {
+		s.bumpLocked()
+	}
 }

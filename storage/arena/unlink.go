@@ -26,18 +26,10 @@ type successor struct {
 func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExists bool, next successor) {
 	n := s.n
 	old := n.blockLocked(t.slot(r).Place())
-	unmarked := reason == layout.StateEvicted && chaos.Broken(chaos.EvictUnmarked)
-	if stillExists && !unmarked {
+	if stillExists && leavesMark(reason) {
 		s.markIncompleteLocked(t, r.bucket)
 	}
-	if next.slot != 0 && chaos.Broken(chaos.OverwriteReversed) {
-		s.setSlotLocked(t, r, next.slot)
-		s.setStateLocked(next.block, layout.StateLive)
-		chaos.Linger()
-	}
-	if !unmarked {
-		s.setStateLocked(old, reason)
-	}
+	s.invalidateLocked(t, r, old, reason, next)
 	s.setSlotLocked(t, r, next.slot)
 	if next.slot != 0 {
 		s.goLiveLocked(t, next.block)
@@ -47,6 +39,26 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExis
 	s.sealLocked(t, r.bucket)
 	s.accountLocked(old, -1)
 	n.freeBlockLocked(old)
+}
+
+// leavesMark reports whether a removal is recorded in the object and its bucket. Even an eviction
+// must be, or readers would keep using the object's address, or conclude that its key is absent.
+func leavesMark(reason layout.State) bool {
+	return !chaos.Enabled || reason != layout.StateEvicted || !chaos.Broken(chaos.EvictUnmarked)
+}
+
+// invalidateLocked stores the state of the object that leaves a slot. Its successor must not be
+// live yet, or a reader with a cached address could return the old value after another has returned
+// the new one.
+func (s *Shard) invalidateLocked(t *table, r slotRef, old block, reason layout.State, next successor) {
+	if chaos.Enabled && next.slot != 0 && chaos.Broken(chaos.OverwriteReversed) {
+		s.setSlotLocked(t, r, next.slot)
+		s.setStateLocked(next.block, layout.StateLive)
+		chaos.Linger()
+	}
+	if leavesMark(reason) {
+		s.setStateLocked(old, reason)
+	}
 }
 
 // linkLocked inserts a new key. It stores the slot, then the bucket's checksum, then the live

@@ -349,6 +349,11 @@ func (s *Store) seal(e *entry, w *writer, c Contents) error {
 	s.mu.Lock()
 	s.publishLocked(e, c)
 	s.mu.Unlock()
+	return s.syncDirectory(d)
+}
+
+// syncDirectory makes the names of a drive's files durable. Until then, a crash can undo a seal.
+func (s *Store) syncDirectory(d *drive) error {
 	if chaos.Broken(chaos.DirectoryUnsynced) {
 		return nil
 	}

@@ -37,7 +37,7 @@ func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 		switch {
 		case t.leaderFailure != reasonNone:
 			return t.leaderFailure
-		case t.leader && (rt.Quorum.Reached(t.confirmed) || chaos.Broken(chaos.NoConfirmation)):
+		case t.leader && termConfirmed(rt, t.confirmed):
 			r.count.confirmed.Add(1)
 			req := &g.requests[0]
 			req.s.Replica(g.sh.ID).Observe(&req.rec, 0)
@@ -70,6 +70,13 @@ func (r *readCall) confirm(rt *session.Route, gen uint64) reason {
 		}
 		g.markLate()
 	}
+}
+
+// termConfirmed reports whether the voters in the bitmask, which know of no newer term, prove that
+// the route's leader is current. Only a quorum does, because a deposed leader may not know of its
+// successor.
+func termConfirmed(rt *session.Route, voters uint8) bool {
+	return rt.Quorum.Reached(voters) || chaos.Broken(chaos.NoConfirmation)
 }
 
 // tally summarizes the responses to the control record READs of one read attempt.
@@ -118,10 +125,17 @@ func (req *readRequest) check(rt *session.Route, gen uint64) reason {
 		return reasonIdentity
 	}
 	why := checkRecord(rt, &req.rec, req.expectedTerm(rt), req.leader)
-	if why == reasonNone && req.leader && req.rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored) {
+	if why == reasonNone && req.leader && !addressesValid(gen, req.rec.LayoutGen) {
 		return reasonLayout
 	}
 	return why
+}
+
+// addressesValid reports whether addresses that were learned in one layout generation of a replica
+// hold in its current one. A replica starts a new generation to invalidate all the addresses that
+// clients know.
+func addressesValid(learned, current uint64) bool {
+	return learned == current || chaos.Broken(chaos.LayoutGenIgnored)
 }
 
 // checkRecord validates a control record against the given term. The leader flag says whether the record

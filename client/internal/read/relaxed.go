@@ -5,7 +5,6 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -198,7 +197,7 @@ func (r *readCall) absentAt(s *session.Session, gen uint64) verdict {
 		return r.fail(why)
 	}
 	rec, _ := layout.DecodeRecord(r.g.record[:])
-	if rec.LayoutGen != gen && !chaos.Broken(chaos.LayoutGenIgnored) {
+	if !addressesValid(gen, rec.LayoutGen) {
 		return r.fail(reasonLayout)
 	}
 	if rec.Applied == 0 {

@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/client/internal/conn"
 	"github.com/kvd-io/kvd/client/internal/loccache"
 	"github.com/kvd-io/kvd/client/internal/session"
-	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/nodehealth"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -446,7 +445,7 @@ func (sh *roundShard) quorumAgrees() bool {
 			agreed |= v.bit
 		}
 	}
-	return sh.rt.Quorum.Reached(agreed) || chaos.Broken(chaos.NoConfirmation)
+	return termConfirmed(sh.rt, agreed)
 }
 
 // record decodes the control record in the given slot into rec and reports whether it describes the
@@ -466,7 +465,7 @@ func (n *roundNode) record(shard, slot uint32, rec *layout.Record) bool {
 // complete stores the result for the item's key. It returns false if this round produced no valid
 // result for the key.
 func (r *round) complete(it *roundItem) bool {
-	if !it.sh.valid || (it.gen != it.sh.gen && !chaos.Broken(chaos.LayoutGenIgnored)) {
+	if !it.sh.valid || !addressesValid(it.gen, it.sh.gen) {
 		return false
 	}
 	if it.state == itemSized {

@@ -218,7 +218,7 @@ func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error
 
 // applyPieces returns the outcome of each step of op, or none if op is from an earlier term.
 func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOutcome, error) {
-	if op.GetTerm() != s.applyingTerm && !chaos.Broken(chaos.RowsUnfenced) {
+	if !s.decidedInTerm(op) {
 		return nil, nil
 	}
 	outcomes := make([]kvdv1.WriteOutcome, len(op.GetSteps()))
@@ -241,6 +241,12 @@ func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOu
 	return outcomes, nil
 }
 
+// decidedInTerm reports whether op was decided in the term of its log entry. A decision from an
+// earlier term may ignore what another leader has changed since.
+func (s *Shard) decidedInTerm(op *kvdv1.PieceOp) bool {
+	return op.GetTerm() == s.applyingTerm || chaos.Broken(chaos.RowsUnfenced)
+}
+
 // writtenUpload returns the record of the open upload to which a step's writer may add pieces, or nil.
 func writtenUpload(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
 	rec, err := openUpload(r, id, &kvdv1.UploadOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})
@@ -256,10 +262,17 @@ func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Pi
 	}
 	// The leader repeats an attempt with other holders if some refuse it.
 	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
-	if err != nil || (Sealed(old) && !chaos.Broken(chaos.SealIgnored)) || old.GetAttempt() > p.Attempt {
+	if err != nil || !mayReplacePiece(old, p) {
 		return outcomeConflict, err
 	}
 	return outcomeApplied, s.savePiece(b, p)
+}
+
+// mayReplacePiece reports whether p may take the place of old, which may be nil. A late request
+// must undo neither a seal nor a later attempt.
+func mayReplacePiece(old, p *kvdv1.Piece) bool {
+	open := !Sealed(old) || chaos.Broken(chaos.SealIgnored)
+	return open && old.GetAttempt() <= p.Attempt
 }
 
 func (s *Shard) sealPiece(
@@ -311,10 +324,17 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
 	// The leader may have decided without knowing of an earlier entry, on which it had given up.
-	if SyncedCopies(p) < min(before, int(p.RequiredCopies)) && !chaos.Broken(chaos.DropBeforeConfirm) {
+	if !keepsEnoughCopies(p, before) {
 		return outcomeConflict, nil
 	}
 	return outcomeApplied, s.savePiece(b, p)
+}
+
+// keepsEnoughCopies reports whether p, from which copies were dropped, still has the synced copies
+// that it requires, or at least as many as before. A copy may thus go only once its replacement is
+// synced.
+func keepsEnoughCopies(p *kvdv1.Piece, before int) bool {
+	return SyncedCopies(p) >= min(before, int(p.RequiredCopies)) || chaos.Broken(chaos.DropBeforeConfirm)
 }
 
 // Coverage says whether the pieces of an upload allow it to commit.

@@ -316,14 +316,8 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 }
 
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
-	// If the key is in the arena, that copy is current and is much cheaper to look up than the one
-	// in the engine. Skip this shortcut when tests inject the EngineAhead bug, which leaves the
-	// arena stale and is meant to affect only readers.
-	//
-	// If the put conflicts, later entries of the batch see the assumed value, which lacks the time and
-	// the digest. Those of a written key are stored again when it is evicted.
-	mayAssume := !layout.IsWrittenKey(op.GetKey()) && !chaos.Broken(chaos.EngineAhead)
-	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssume {
+	// The arena's copy of a key is much cheaper to look up than the engine's.
+	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssumeFromArena(op.GetKey()) {
 		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
 			b.Assume(op.GetNamespaceId(), op.GetKey(),
 				engine.Value{Version: h.Version, Expiry: h.Expiry, Flags: h.Flags}, h.ValueLen)
@@ -367,22 +361,23 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
 }
 
+// mayAssumeFromArena reports whether a put may take the key's previous value from the arena, whose
+// copy is current. The variant EngineAhead leaves that copy stale, and is meant to affect only
+// readers.
+//
+// If the put conflicts, later entries of the batch see the assumed value, which lacks the time and
+// the digest. Those of a written key are stored again when it is evicted.
+func mayAssumeFromArena(key []byte) bool {
+	return !layout.IsWrittenKey(key) && !chaos.Broken(chaos.EngineAhead)
+}
+
 // store publishes and stores v. The caller must have released the key's previous value.
 func (s *Shard) store(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value,
 ) (WriteResult, error) {
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
 	s.lastWrite[s.stripe(key)] = index
-	sp := s.openSpace(namespace)
-	it := arenaItem(key, v)
-	switch {
-	case chaos.Enabled && chaos.Broken(chaos.EngineAhead):
-		chaos.Later(s.StateMachine, func() { sp.Put(it) })
-	case s.KeepsInMemory(len(v.Data)):
-		r.Location, r.Resident = sp.Put(it)
-	default:
-		sp.Skip(it.Key)
-	}
+	r.Location, r.Resident = s.publishPut(s.openSpace(namespace), arenaItem(key, v), len(v.Data))
 	s.usage.add(namespace, key, chargedSize(v, len(v.Data)), +1)
 	if v.Expiry != 0 {
 		if err := b.PutAux(auxExpiry, expiryKey(v.Expiry, namespace, key),
@@ -391,6 +386,30 @@ func (s *Shard) store(
 		}
 	}
 	return r, b.Put(namespace, key, v)
+}
+
+// publishPut shows one-sided readers a new value of the given size. The arena must change before
+// the engine does, or a read of the arena could return an older value than an earlier read of the
+// engine.
+func (s *Shard) publishPut(sp *arena.Shard, it arena.Item, size int) (loc arena.Location, resident bool) {
+	switch {
+	case chaos.Enabled && chaos.Broken(chaos.EngineAhead):
+		chaos.Later(s.StateMachine, func() { sp.Put(it) })
+	case s.KeepsInMemory(size):
+		return sp.Put(it)
+	default:
+		sp.Skip(it.Key)
+	}
+	return arena.Location{}, false
+}
+
+// publishDelete is like publishPut for the removal of a key.
+func (s *Shard) publishDelete(sp *arena.Shard, key []byte, state layout.State) {
+	if chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
+		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })
+		return
+	}
+	sp.Delete(key, state)
 }
 
 func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) (WriteResult, error) {
@@ -430,11 +449,7 @@ func (s *Shard) remove(
 		return err
 	}
 	s.lastWrite[s.stripe(key)] = index
-	if sp := s.openSpace(namespace); chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
-		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })
-	} else {
-		sp.Delete(key, state)
-	}
+	s.publishDelete(s.openSpace(namespace), key, state)
 	if err := dropExpiry(b, namespace, key, expiry); err != nil {
 		return err
 	}
@@ -449,8 +464,7 @@ func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error 
 		}
 		// The key needs no validation by checkKey: it has an effect only if it matches a stored
 		// key, and stored keys were validated when they were written.
-		same := old.Version == k.GetVersion() || chaos.Broken(chaos.ExpiryUnfenced)
-		if !stored || !same || (old.Expiry == 0 && !op.GetEvict()) {
+		if !stored || !expiryApplies(k, old.Version) || (old.Expiry == 0 && !op.GetEvict()) {
 			continue
 		}
 		if id, i, ok := layout.ParseChunkKey(k.GetKey()); ok {
@@ -463,6 +477,12 @@ func (s *Shard) expire(b *engine.Batch, index uint64, op *kvdv1.ExpireOp) error 
 		}
 	}
 	return s.writers.expire(b, op.GetWriters(), op.GetWritersIdleSinceUnixMs())
+}
+
+// expiryApplies reports whether an expiry is meant for the key's stored version. The key may have
+// been written again since the leader proposed the expiry.
+func expiryApplies(k *kvdv1.ExpireOp_Key, stored uint64) bool {
+	return k.GetVersion() == stored || chaos.Broken(chaos.ExpiryUnfenced)
 }
 
 // expiryKey encodes a key of the expiry index, which is ordered by expiry time.

@@ -263,11 +263,7 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 	if err != nil {
 		return nil, err
 	}
-	w, ok := result.(fsm.WriteResult)
-	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {
-		w = fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
-		ok = true
-	}
+	w, ok := appliedResult(result, index)
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
 			"shard %d: the result of the write in log entry %d is unknown because this node received it as part of a snapshot",
@@ -278,6 +274,16 @@ func (s *Service) writeResponse(shard uint32, result any, index uint64, err erro
 		resp.Location = s.location(w.Location)
 	}
 	return resp, nil
+}
+
+// appliedResult returns the result of the write at an index, and whether it is known. Only the
+// state machine's result proves that a write was applied.
+func appliedResult(result any, index uint64) (fsm.WriteResult, bool) {
+	w, ok := result.(fsm.WriteResult)
+	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {
+		return fsm.WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}, true
+	}
+	return w, ok
 }
 
 // propose submits a client's command if there is enough disk space.
