@@ -196,7 +196,7 @@ func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 // Upload starts working off the upload queues that this node has come to lead, in the background, and
 // stops the work of past terms.
 func (c *Core) Upload(context.Context) error {
-	c.n.checkpoint.WriteBack.Elect(c.n.life.Context())
+	c.n.checkpoint.WriteBack.UpdateLeaders(c.n.life.Context())
 	return nil
 }
 

@@ -289,7 +289,7 @@ func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
 	if n.life.Err() == nil {
 		n.drainOnce.Do(func() { n.drain(ctx) })
 	}
-	return n.checkpoint.WriteBack.Stranded(ctx)
+	return n.checkpoint.WriteBack.RemainingBacklogs(ctx)
 }
 
 func (n *Node) drain(ctx context.Context) {

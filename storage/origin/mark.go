@@ -25,17 +25,17 @@ const (
 	markInterval = 5 * time.Second
 )
 
-// Sightings is a node's durable set of the marks that it has seen in buckets. An element stands for a
+// SeenMarks is a node's durable set of the marks that it has seen in buckets. An element stands for a
 // mark and its location. Implementations are safe for concurrent use.
-type Sightings interface {
-	Contains(sighting string) bool
-	Add(sighting string)
+type SeenMarks interface {
+	Contains(mark string) bool
+	Add(mark string)
 }
 
 // A mark is the object that an Origin must see before it writes.
 type mark struct {
 	id        string // empty if none is required
-	sightings Sightings
+	seenMarks SeenMarks
 	seen      atomic.Pointer[time.Time]
 }
 
@@ -63,9 +63,9 @@ func (o *Origin) putMark(ctx context.Context, id string) error {
 
 // RequireMark makes Inspect and all writes call [Origin.CheckMark] for the mark with the given ID. Call
 // it before any other method.
-func (o *Origin) RequireMark(id string, sightings Sightings) {
+func (o *Origin) RequireMark(id string, seenMarks SeenMarks) {
 	o.mark.id = id
-	o.mark.sightings = sightings
+	o.mark.seenMarks = seenMarks
 }
 
 // CheckMark returns [ErrMisconfigured] if the origin lacks the required mark, unless this node may
@@ -88,8 +88,8 @@ func (o *Origin) checkMark(ctx context.Context) error {
 	inBucket := o.location.Bucket != ""
 	switch {
 	case err == nil && inBucket:
-		o.mark.sightings.Add(o.sighting())
-	case errors.Is(err, ErrNotFound) && inBucket && o.mark.sightings.Contains(o.sighting()):
+		o.mark.seenMarks.Add(o.markAtLocation())
+	case errors.Is(err, ErrNotFound) && inBucket && o.mark.seenMarks.Contains(o.markAtLocation()):
 		err = o.putMark(ctx, o.mark.id)
 	case errors.Is(err, ErrNotFound):
 		return fmt.Errorf("%w: this node does not see %s, which marks the namespace's origin; give every node the "+
@@ -102,8 +102,8 @@ func (o *Origin) checkMark(ctx context.Context) error {
 	return err
 }
 
-// sighting identifies the required mark at the origin's location.
-func (o *Origin) sighting() string {
+// markAtLocation identifies the required mark at the origin's location.
+func (o *Origin) markAtLocation() string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", o.location.Bucket, o.location.Prefix))
 	return fmt.Sprintf("%s %x", o.mark.id, sum[:16])
 }

@@ -42,23 +42,23 @@ func TestWritesRequireTheMark(t *testing.T) {
 	require.NoError(t, right.ProbeWrite(ctx))
 }
 
-type sightingSet map[string]bool
+type markSet map[string]bool
 
-func (s sightingSet) Contains(sighting string) bool { return s[sighting] }
-func (s sightingSet) Add(sighting string)           { s[sighting] = true }
+func (s markSet) Contains(mark string) bool { return s[mark] }
+func (s markSet) Add(mark string)           { s[mark] = true }
 
 func TestMarkIsRecreatedOnlyWhereItWasSeen(t *testing.T) {
 	ctx := t.Context()
 	creator, dir := tree(t, "old")
 	require.NoError(t, creator.Mark(ctx, "id"))
-	check := func(at Location, id string, seen Sightings) error {
+	check := func(at Location, id string, seen SeenMarks) error {
 		store := DirStore("test", dir)
 		store.Locate = func(string) Location { return at }
 		o := open(t, store, "test")
 		o.RequireMark(id, seen)
 		return o.CheckMark(ctx)
 	}
-	seen := sightingSet{}
+	seen := markSet{}
 	bucket := Location{Bucket: "a", Prefix: "runs/"}
 	require.NoError(t, check(bucket, "id", seen))
 	require.NoError(t, check(Location{}, "id", seen))
@@ -69,7 +69,7 @@ func TestMarkIsRecreatedOnlyWhereItWasSeen(t *testing.T) {
 		require.ErrorIs(t, check(other, "id", seen), ErrMisconfigured)
 	}
 	require.ErrorIs(t, check(bucket, "another", seen), ErrMisconfigured)
-	require.ErrorIs(t, check(bucket, "id", sightingSet{}), ErrMisconfigured)
+	require.ErrorIs(t, check(bucket, "id", markSet{}), ErrMisconfigured)
 	require.NoFileExists(t, name)
 	require.NoError(t, check(bucket, "id", seen))
 	require.FileExists(t, name)

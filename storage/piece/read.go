@@ -87,7 +87,7 @@ func (s *Store) WasRead(c Chunk) bool {
 // Read reads the blocks with the n bytes at off of a chunk into a buffer of c.BufferSize(off, n) bytes. See
 // Lacks for its errors.
 func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Blocks, err error) {
-	err = s.absence()
+	err = s.notFoundError()
 	for _, e := range s.holding(c) {
 		f := s.fileOf(e)
 		position := (c.Index - f.First) * int64(recordSize(f.ChunkSize))
@@ -101,7 +101,7 @@ func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Bl
 }
 
 // absence returns the error for a chunk that is not in the index.
-func (s *Store) absence() error {
+func (s *Store) notFoundError() error {
 	for _, d := range s.drives {
 		if !d.loaded.Load() {
 			return fmt.Errorf("list the copies in %s: %w", d.dir, d.problem())

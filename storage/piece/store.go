@@ -68,7 +68,7 @@ type Config struct {
 type Store struct {
 	cfg        Config
 	drives     []*drive
-	turn       atomic.Uint64 // spreads copies over the drives
+	nextDrive  atomic.Uint64 // spreads copies over the drives
 	generation atomic.Uint64
 
 	ctx   context.Context // ends with Close

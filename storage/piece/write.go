@@ -79,7 +79,7 @@ func (s *Store) Create(ctx context.Context, id ID, chunkSize, chunks int) error 
 // candidates returns the drives, those with the least left to write first.
 func (s *Store) candidates() []*drive {
 	current := s.drives[:len(s.cfg.Dirs)]
-	first := int(s.turn.Add(1) % uint64(len(current)))
+	first := int(s.nextDrive.Add(1) % uint64(len(current)))
 	drives := slices.Concat(current[first:], current[:first])
 	slices.SortStableFunc(drives, func(a, b *drive) int { return cmp.Compare(a.reserved.Load(), b.reserved.Load()) })
 	return drives

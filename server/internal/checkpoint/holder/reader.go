@@ -25,8 +25,8 @@ import (
 const (
 	// maxRounds limits how often a piece's holders are asked, if they are busy or keep changing.
 	maxRounds = 10
-	// maxKnownSpans limits the records of pieces that a node remembers.
-	maxKnownSpans = 4096
+	// maxCachedSpans limits the records of pieces that a node remembers.
+	maxCachedSpans = 4096
 )
 
 // Locator finds the records of pieces. pieces.Client implements it.
@@ -46,8 +46,8 @@ type ReaderConfig struct {
 // A Reader reads the chunks of pieces, from this node's copies or from those of other holders. It
 // performs no authorization, and is safe for concurrent use.
 type Reader struct {
-	cfg   ReaderConfig
-	known knownPieces
+	cfg       ReaderConfig
+	locations locationCache
 }
 
 // NewReader returns a Reader.
@@ -64,25 +64,25 @@ type span struct {
 	first     int64
 }
 
-// knownPieces remembers where pieces were. Sealed pieces never change, so an outdated entry costs only time.
-type knownPieces struct {
+// locationCache remembers where pieces were. Sealed pieces never change, so an outdated entry costs only time.
+type locationCache struct {
 	mu    sync.Mutex
 	spans map[span][]*kvdv1.Piece
 }
 
-func (k *knownPieces) get(s span) []*kvdv1.Piece {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.spans[s]
+func (c *locationCache) get(s span) []*kvdv1.Piece {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.spans[s]
 }
 
-func (k *knownPieces) put(s span, pieces []*kvdv1.Piece) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.spans == nil || len(k.spans) >= maxKnownSpans {
-		k.spans = map[span][]*kvdv1.Piece{}
+func (c *locationCache) put(s span, pieces []*kvdv1.Piece) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.spans == nil || len(c.spans) >= maxCachedSpans {
+		c.spans = map[span][]*kvdv1.Piece{}
 	}
-	k.spans[s] = pieces
+	c.spans[s] = pieces
 }
 
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
@@ -94,7 +94,7 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 		Stale:       stale,
 	})
 	if err == nil {
-		r.known.put(s, resp.GetPieces())
+		r.locations.put(s, resp.GetPieces())
 	}
 	return resp.GetPieces(), resp.GetLost(), err
 }
@@ -118,14 +118,14 @@ func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 }
 
 func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
-	pieces := r.known.get(s)
+	pieces := r.locations.get(s)
 	if pieces == nil {
 		pieces, _, _ = r.locate(ctx, s, true) // after an error, the leader is asked below
 	}
 	delays := backoff.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	var err error
 	var lost []int64
-	settled := false // the holders that were asked are the current ones
+	upToDate := false // the holders that were asked are the current ones
 	for range maxRounds {
 		for _, p := range pieces {
 			r.fromPiece(ctx, read, p, pending)
@@ -139,8 +139,8 @@ func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending
 		}
 		asked := pieces
 		pieces, lost, err = r.locate(ctx, s, false)
-		settled = err == nil && slices.EqualFunc(asked, pieces, func(a, b *kvdv1.Piece) bool { return proto.Equal(a, b) })
-		if err != nil || settled {
+		upToDate = err == nil && slices.EqualFunc(asked, pieces, func(a, b *kvdv1.Piece) bool { return proto.Equal(a, b) })
+		if err != nil || upToDate {
 			break
 		}
 	}
@@ -148,9 +148,9 @@ func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending
 		i := slices.IndexFunc(pieces, func(p *kvdv1.Piece) bool { return covers(p, c) })
 		switch {
 		case c.Busy():
-		case settled && i < 0:
+		case upToDate && i < 0:
 			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, "a chunk of the value no longer exists")
-		case settled && (c.Err == nil || slices.Contains(lost, pieces[i].GetFirstChunk())):
+		case upToDate && (c.Err == nil || slices.Contains(lost, pieces[i].GetFirstChunk())):
 			c.Err = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
 				"the value was lost: no node that answers has an intact copy of its chunk %d; "+
 					"kvctl flush names the lost files, and the remedy", c.Index)

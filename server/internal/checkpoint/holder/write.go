@@ -17,14 +17,14 @@ import (
 )
 
 // A source is where the data of a batch comes from.
-type source struct {
+type batchInput struct {
 	data []byte // if it is in the request
 	// read fills a buffer otherwise, and returns the name of the transport.
-	read func(*delivery, *buffer) (transport string, err error)
+	read func(*incomingBatch, *buffer) (transport string, err error)
 }
 
 // A delivery is a validated batch on its way to a copy.
-type delivery struct {
+type incomingBatch struct {
 	*openCopy
 	namespace *kvdv1.NamespaceInfo
 	batch     *kvdv1.ChunkBatch
@@ -37,14 +37,14 @@ func (s *Service) Write(ctx context.Context, req *kvdv1.WriteChunksRequest) (*kv
 		return nil, err
 	}
 	defer release()
-	return s.fromWriter(ctx, req.GetBatch(), source{data: req.GetData()})
+	return s.fromWriter(ctx, req.GetBatch(), batchInput{data: req.GetData()})
 }
 
 // WriteLent implements kvdv1.HolderServer.
 func (s *Service) WriteLent(
 	ctx context.Context, req *kvdv1.WriteLentChunksRequest,
 ) (*kvdv1.WriteChunksResponse, error) {
-	read := func(_ *delivery, b *buffer) (string, error) {
+	read := func(_ *incomingBatch, b *buffer) (string, error) {
 		offset := req.GetOffset()
 		for i := range b.Chunks() {
 			if err := s.cfg.Sessions.ReadLent(ctx, req.GetSessionId(), b.Data(i), offset); err != nil {
@@ -54,13 +54,13 @@ func (s *Service) WriteLent(
 		}
 		return "shm", nil
 	}
-	return s.fromWriter(ctx, req.GetBatch(), source{read: read})
+	return s.fromWriter(ctx, req.GetBatch(), batchInput{read: read})
 }
 
 func (s *Service) fromWriter(
-	ctx context.Context, batch *kvdv1.ChunkBatch, from source,
+	ctx context.Context, batch *kvdv1.ChunkBatch, from batchInput,
 ) (*kvdv1.WriteChunksResponse, error) {
-	d, err := s.newDelivery(ctx, batch)
+	d, err := s.newIncomingBatch(ctx, batch)
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +92,7 @@ func (s *Service) fromWriter(
 }
 
 // forward offers another holder the address of a batch. If that does not work, it sends the data.
-func forward(ctx context.Context, to kvdv1.HolderClient, d *delivery, b *buffer, copyID uint64) error {
+func forward(ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *buffer, copyID uint64) error {
 	batch := proto.CloneOf(d.batch)
 	batch.CopyId = copyID
 	if b.slot != nil && d.namespace.GetOneSided() {
@@ -108,13 +108,13 @@ func forward(ctx context.Context, to kvdv1.HolderClient, d *delivery, b *buffer,
 
 // Forward implements kvdv1.HolderServer.
 func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) (*kvdv1.WriteChunksResponse, error) {
-	d, err := s.newDelivery(ctx, req.GetBatch())
+	d, err := s.newIncomingBatch(ctx, req.GetBatch())
 	if err != nil {
 		return nil, err
 	}
-	from := source{data: req.GetData()}
+	from := batchInput{data: req.GetData()}
 	if len(from.data) == 0 {
-		from.read = func(d *delivery, b *buffer) (string, error) {
+		from.read = func(d *incomingBatch, b *buffer) (string, error) {
 			reads := make([]rdma.Read, b.Chunks())
 			for i := range reads {
 				offset := req.GetOffset() + uint64(b.Offset(i))
@@ -135,8 +135,8 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	return &kvdv1.WriteChunksResponse{Unread: b == nil}, nil
 }
 
-// newDelivery authorizes the caller to write to a batch's namespace, and finds its copy.
-func (s *Service) newDelivery(ctx context.Context, batch *kvdv1.ChunkBatch) (*delivery, error) {
+// newIncomingBatch authorizes the caller to write to a batch's namespace, and finds its copy.
+func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch) (*incomingBatch, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, batch.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -153,12 +153,12 @@ func (s *Service) newDelivery(ctx context.Context, batch *kvdv1.ChunkBatch) (*de
 		return nil, rpcerr.Invalid("a batch has %d bytes and %d checksums; it needs one for each of 1 to %d chunks",
 			batch.GetSize(), len(batch.GetChecksums()), layout.RunChunks)
 	}
-	return &delivery{openCopy: c, namespace: ns, batch: batch}, nil
+	return &incomingBatch{openCopy: c, namespace: ns, batch: batch}, nil
 }
 
 // receive copies a batch into a buffer, verifies it and starts writing it. The caller must release the buffer.
 // It is nil if the sender's memory could not be read.
-func (s *Service) receive(ctx context.Context, d *delivery, share share, from source) (*buffer, error) {
+func (s *Service) receive(ctx context.Context, d *incomingBatch, share share, from batchInput) (*buffer, error) {
 	size := int(d.batch.GetSize())
 	if from.read == nil && len(from.data) != size {
 		return nil, rpcerr.Invalid("a batch of %d bytes has come with %d", size, len(from.data))

@@ -175,7 +175,7 @@ func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_
 // the origin has all values that use it. Before it returns true, it replaces those values by stubs, which
 // send readers to the origin. Evicting them only when a reader asks keeps them cached through a restart
 // of the whole cluster.
-func (d *Directory) abandon(ctx context.Context, r *replica.Replica, p *kvdv1.Piece) bool {
+func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *kvdv1.Piece) bool {
 	d.mu.Lock()
 	m := d.monitors[p.GetNamespaceId()]
 	d.mu.Unlock()
@@ -213,8 +213,8 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	v := d.view()
 	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != health.Dead }
 	for _, p := range resp.Pieces {
-		abandoned := v.condition(p) >= Unreachable && d.abandon(ctx, r, p)
-		if abandoned || !slices.ContainsFunc(v.holding(p), mayReturn) {
+		evicted := v.condition(p) >= Unreachable && d.evictForReader(ctx, r, p)
+		if evicted || !slices.ContainsFunc(v.syncedMembers(p), mayReturn) {
 			resp.Lost = append(resp.Lost, p.GetFirstChunk())
 		}
 	}
@@ -239,7 +239,7 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 		return nil, err
 	}
 	// A barrier would wake an idle shard, and a stale read that finds a copy only delays its collection.
-	released, err := d.review(l, req)
+	released, err := d.compareReport(l, req)
 	if err != nil {
 		return nil, err
 	}
@@ -247,7 +247,7 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 		if _, err := d.cfg.Shards.Barrier(ctx, req.GetShard()); err != nil {
 			return nil, err
 		}
-		if released, err = d.review(l, req); err != nil {
+		if released, err = d.compareReport(l, req); err != nil {
 			return nil, err
 		}
 	}
@@ -256,7 +256,7 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 
 // review returns the reported copies that are in no piece. It also notes those that their piece cannot
 // find elsewhere, as happens when a node returns under a new ID.
-func (d *Directory) review(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
+func (d *Directory) compareReport(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
 	v := d.view()
 	for _, reported := range req.GetCopies() {
 		id, err := parsePieceID(reported)
@@ -277,7 +277,7 @@ func (d *Directory) review(l *leader, req *kvdv1.ReportCopiesRequest) (released 
 		}
 		c := p.GetCopies()[i]
 		if c.GetNodeId() != req.GetNodeId() && (!c.GetSynced() || !v.isMember(c.GetNodeId())) {
-			l.addSighting(c.GetId(), req.GetNodeId())
+			l.addReportedCopy(c.GetId(), req.GetNodeId())
 		}
 	}
 	return released, nil

@@ -22,17 +22,17 @@ type goal struct {
 
 	// salvage means that the piece has just lost its last synced copy. If the copies are damaged in different
 	// chunks, a pull still succeeds.
-	salvage bool
+	allDamaged bool
 
-	spare     bool              // the piece should have maxCopies
-	sightings map[uint64]uint64 // see leader.sightings
+	extraCopy  bool              // the piece should have maxCopies
+	reportedAt map[uint64]uint64 // see leader.sightings
 }
 
 // maxCopies is the number of copies of a piece that its origin has lacked for long.
 const maxCopies = 3
 
 func (g goal) copies(v view) int {
-	if g.spare {
+	if g.extraCopy {
 		return max(v.required, maxCopies)
 	}
 	return v.required
@@ -41,16 +41,16 @@ func (g goal) copies(v view) int {
 // counted returns the holders that count toward the goal.
 func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 	if g.forWriter {
-		return v.holding(p)
+		return v.syncedMembers(p)
 	}
-	return v.keepers(p, g.copies(v))
+	return v.retained(p, g.copies(v))
 }
 
 // target returns the member that should get another copy of a piece, or nil.
 func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
-	holders := v.holding(p)
-	hasSource := v.answering(holders) > 0 || (g.forWriter && len(holders) > 0)
-	if !hasSource && !g.salvage {
+	holders := v.syncedMembers(p)
+	hasSource := v.countReachable(holders) > 0 || (g.forWriter && len(holders) > 0)
+	if !hasSource && !g.allDamaged {
 		return nil
 	}
 	counted := g.counted(v, p)
@@ -60,9 +60,9 @@ func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	}
 	eligible := func(m *member) bool {
 		improves := !enough || !sharesHost(m, counted)
-		return improves && refused.spares(m) && !slices.Contains(holders, m) && (g.forWriter || v.ready(m))
+		return improves && refused.allows(m) && !slices.Contains(holders, m) && (g.forWriter || v.ready(m))
 	}
-	return v.choose(choice{piece: idOf(p), beside: counted, failed: g.failed, eligible: eligible})
+	return v.choose(choice{piece: idOf(p), holders: counted, failed: g.failed, eligible: eligible})
 }
 
 func anyShareHost(ms []*member) bool {
@@ -76,8 +76,8 @@ func anyShareHost(ms []*member) bool {
 
 // surplus returns the IDs of the copies that a piece can do without.
 func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
-	kept := v.keepers(p, g.copies(v))
-	if v.answering(kept) < v.required {
+	kept := v.retained(p, g.copies(v))
+	if v.countReachable(kept) < v.required {
 		return nil
 	}
 	for _, c := range p.GetCopies() {
@@ -95,8 +95,8 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 
 // met reports whether ensure would have nothing to do, if all holders confirmed their synced copies.
 func (g goal) met(v view, p *kvdv1.Piece) bool {
-	doubtful := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
-	return !slices.ContainsFunc(p.GetCopies(), doubtful) && int(p.GetRequiredCopies()) == v.required &&
+	unconfirmed := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
+	return !slices.ContainsFunc(p.GetCopies(), unconfirmed) && int(p.GetRequiredCopies()) == v.required &&
 		g.target(v, p, nil) == nil && len(g.surplus(v, p)) == 0
 }
 
@@ -104,13 +104,13 @@ func (g goal) met(v view, p *kvdv1.Piece) bool {
 // adds what is missing, and only then drops what is not needed.
 //
 // The outcome is that of Pieces.Seal. A status error means that the piece lacks copies, but may yet get them.
-func (k *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
+func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
 	unlock, err := l.lock(ctx, id)
 	if err != nil {
 		return 0, err
 	}
 	defer unlock()
-	t := &task{view: k.directory.view, holders: k.holders, leader: l, id: id, goal: g, refused: refusals{}}
+	t := &task{view: m.directory.view, holders: m.holders, leader: l, id: id, goal: g, refused: refusals{}}
 	if t.piece, err = l.piece(id); err != nil {
 		return 0, err
 	}
@@ -122,8 +122,8 @@ func (k *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 			return 0, err
 		}
 	}
-	v := k.directory.view()
-	switch holders := len(v.holding(t.piece)); {
+	v := m.directory.view()
+	switch holders := len(v.syncedMembers(t.piece)); {
 	case !fsm.Sealed(t.piece):
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil
 	case holders == 0 && len(t.refused) == 0:
@@ -166,36 +166,36 @@ func (t *task) confirmCopies(ctx context.Context) error {
 	v := t.view()
 	var likely, unlikely []*kvdv1.PieceCopy
 	for _, c := range t.piece.GetCopies() {
-		node := cmp.Or(t.goal.sightings[c.GetId()], c.GetNodeId())
+		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
 		switch {
 		case c.GetSynced() && t.goal.forWriter: // the writer has retried
-		case v.isMember(node) && (!v.answers(node) || slices.Contains(t.goal.failed, node)):
+		case v.isMember(node) && (!v.reachable(node) || slices.Contains(t.goal.failed, node)):
 			unlikely = append(unlikely, c)
 		default:
 			likely = append(likely, c)
 		}
 	}
-	readable := v.answering(v.holding(t.piece)) > 0
-	if err := t.ask(ctx, v, likely); err != nil || fsm.SyncedCopies(t.piece) > 0 {
+	readable := v.countReachable(v.syncedMembers(t.piece)) > 0
+	if err := t.confirmAll(ctx, v, likely); err != nil || fsm.SyncedCopies(t.piece) > 0 {
 		return err
 	}
 	if !t.goal.forWriter {
-		t.goal.salvage = readable && len(likely) > 1
+		t.goal.allDamaged = readable && len(likely) > 1
 		return nil
 	}
 	// A writer waits for nodes that may hang only if no other has the piece.
-	return t.ask(ctx, v, unlikely)
+	return t.confirmAll(ctx, v, unlikely)
 }
 
 // ask has the holders of some copies confirm them, and commits the answers that are news.
-func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error {
+func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error {
 	if t.piece == nil {
 		return nil
 	}
 	answers := make([]*kvdv1.PieceCopy, len(copies))
 	errs := make([]error, len(copies))
 	concurrently(copies, func(i int, c *kvdv1.PieceCopy) {
-		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: cmp.Or(t.goal.sightings[c.GetId()], c.GetNodeId())}
+		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())}
 		if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
 			answers[i].Synced = true
 			return
@@ -264,8 +264,8 @@ func (t *task) addCopies(ctx context.Context) error {
 func (t *task) dropCopies(ctx context.Context) error {
 	v := t.view()
 	// The holders that stay must have just confirmed their copies.
-	for _, m := range v.keepers(t.piece, t.goal.copies(v)) {
-		if !t.refused.spares(m) {
+	for _, m := range v.retained(t.piece, t.goal.copies(v)) {
+		if !t.refused.allows(m) {
 			return nil
 		}
 	}

@@ -46,7 +46,7 @@ type leader struct {
 	inFlight int                       // log entries
 	locked   map[pieceID]chan struct{} // closed when the piece is unlocked
 	// sightings has the nodes that have reported a copy which its piece expects elsewhere, by copy ID.
-	sightings map[uint64]uint64
+	reportedAt map[uint64]uint64
 }
 
 type queuedStep struct {
@@ -58,12 +58,12 @@ type queuedStep struct {
 
 func newLeader(cfg *DirectoryConfig, r *replica.Replica, term uint64) *leader {
 	return &leader{
-		cfg:       cfg,
-		replica:   r,
-		term:      term,
-		last:      lastPass{audited: map[uint64]audit{}},
-		locked:    map[pieceID]chan struct{}{},
-		sightings: map[uint64]uint64{},
+		cfg:        cfg,
+		replica:    r,
+		term:       term,
+		last:       lastPass{audited: map[uint64]audit{}},
+		locked:     map[pieceID]chan struct{}{},
+		reportedAt: map[uint64]uint64{},
 	}
 }
 
@@ -171,18 +171,18 @@ func (l *leader) unlock(id pieceID) {
 	delete(l.locked, id)
 }
 
-// addSighting records that a node claims to have a copy.
-func (l *leader) addSighting(copyID, node uint64) {
+// addReportedCopy records that a node claims to have a copy.
+func (l *leader) addReportedCopy(copyID, node uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.sightings[copyID] = node
+	l.reportedAt[copyID] = node
 }
 
-// takeSightings returns and forgets the sightings. Nodes repeat their reports.
-func (l *leader) takeSightings() map[uint64]uint64 {
+// takeReportedCopies returns and forgets the sightings. Nodes repeat their reports.
+func (l *leader) takeReportedCopies() map[uint64]uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	taken := maps.Clone(l.sightings)
-	clear(l.sightings)
+	taken := maps.Clone(l.reportedAt)
+	clear(l.reportedAt)
 	return taken
 }

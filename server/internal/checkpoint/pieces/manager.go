@@ -53,11 +53,11 @@ func NewManager(cfg ManagerConfig) *Manager {
 }
 
 // Locate implements kvdv1.PiecesServer.
-func (k *Manager) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
-	return k.directory.locate(ctx, req)
+func (m *Manager) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
+	return m.directory.locate(ctx, req)
 }
 
 // Report implements kvdv1.PiecesServer.
-func (k *Manager) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
-	return k.directory.report(ctx, req)
+func (m *Manager) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
+	return m.directory.report(ctx, req)
 }

@@ -291,7 +291,7 @@ func (r *Report) firstUnavailable(id pieceID) time.Time {
 //
 // It asks for their conditions again instead of trusting scanPieces, which may have read a piece's record
 // before its copies were confirmed and its value was committed.
-func (m *Monitor) judge(r *Report, index uint64, needed []*kvdv1.Piece) (v UnavailableValue, unavailable bool) {
+func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v UnavailableValue, unavailable bool) {
 	v.Index = index
 	for _, p := range needed {
 		condition := m.cfg.Cluster.Condition(p)
@@ -312,7 +312,7 @@ func (m *Monitor) scanQueued(r *Report) error {
 	err := m.queue.Scan(0, func(c *kvdv1.Change) bool {
 		var needed []*kvdv1.Piece
 		needed, failure = m.queue.PiecesToSend(c)
-		v, unavailable := m.judge(r, c.Index, needed)
+		v, unavailable := m.classify(r, c.Index, needed)
 		if unavailable {
 			v.Copyable, failure = m.queue.OriginCanCopy(c)
 			r.Queued = append(r.Queued, v)
@@ -328,7 +328,7 @@ func (m *Monitor) scanClean(r *Report) error {
 	err := m.queue.ScanClean(func(c *kvdv1.Change) bool {
 		var needed []*kvdv1.Piece
 		needed, failure = m.queue.CleanPieces(c)
-		if v, unavailable := m.judge(r, c.Index, needed); unavailable {
+		if v, unavailable := m.classify(r, c.Index, needed); unavailable {
 			r.clean = append(r.clean, v)
 		}
 		return failure == nil

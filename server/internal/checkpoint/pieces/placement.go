@@ -104,7 +104,7 @@ type view struct {
 func (v view) isMember(node uint64) bool { return v.byID[node] != nil }
 
 // answers reports whether a node is a member that is not known to be down.
-func (v view) answers(node uint64) bool { return v.isMember(node) && v.health[node] < health.Down }
+func (v view) reachable(node uint64) bool { return v.isMember(node) && v.health[node] < health.Down }
 
 // ready reports whether nothing speaks against giving a member a copy.
 func (v view) ready(m *member) bool {
@@ -117,10 +117,10 @@ func sharesHost(m *member, others []*member) bool {
 
 // A choice describes the search for one more holder of a piece.
 type choice struct {
-	piece  pieceID
-	beside []*member // the piece's other holders
-	local  []uint64  // the nodes on the writer's host
-	failed []uint64  // those that have failed the writer
+	piece   pieceID
+	holders []*member // the piece's other holders
+	local   []uint64  // the nodes on the writer's host
+	failed  []uint64  // those that have failed the writer
 	// eligible excludes members from the search.
 	eligible func(*member) bool
 }
@@ -131,7 +131,7 @@ func (v view) choose(c choice) (best *member) {
 	hash := layout.PiecePlacement(c.piece.upload, c.piece.first)
 	var bestRank rank
 	for _, m := range v.all {
-		if slices.Contains(c.beside, m) || !c.eligible(m) {
+		if slices.Contains(c.holders, m) || !c.eligible(m) {
 			continue
 		}
 		r := v.rank(c, m)
@@ -146,24 +146,24 @@ func (v view) choose(c choice) (best *member) {
 
 // A rank has the objections to a holder, from the gravest to the slightest.
 type rank struct {
-	failing    bool
-	sharesHost bool
-	unready    bool
-	standIn    bool // it is neither on the writer's host, for the first copy, nor a partner
-	domains    int  // that it shares with the other holders
-	score      float64
+	failing      bool
+	sharesHost   bool
+	unready      bool
+	notPreferred bool // it is neither on the writer's host, for the first copy, nor a partner
+	domains      int  // that it shares with the other holders
+	score        float64
 }
 
 func (v view) rank(c choice, m *member) rank {
 	id := m.GetNodeId()
 	r := rank{
-		failing:    !v.answers(id) || slices.Contains(c.failed, id),
-		sharesHost: sharesHost(m, c.beside),
-		unready:    !v.ready(m),
-		standIn:    len(c.beside) > 0 || !slices.Contains(c.local, id),
+		failing:      !v.reachable(id) || slices.Contains(c.failed, id),
+		sharesHost:   sharesHost(m, c.holders),
+		unready:      !v.ready(m),
+		notPreferred: len(c.holders) > 0 || !slices.Contains(c.local, id),
 	}
-	for _, other := range c.beside {
-		r.standIn = r.standIn && other.partner != m
+	for _, other := range c.holders {
+		r.notPreferred = r.notPreferred && other.partner != m
 		r.domains += sharedDomains(m, other)
 	}
 	return r
@@ -172,7 +172,7 @@ func (v view) rank(c choice, m *member) rank {
 // compare returns a negative number if a is better than b.
 func (a rank) compare(b rank) int {
 	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.sharesHost, b.sharesHost),
-		compareBool(a.unready, b.unready), compareBool(a.standIn, b.standIn),
+		compareBool(a.unready, b.unready), compareBool(a.notPreferred, b.notPreferred),
 		cmp.Compare(a.domains, b.domains), cmp.Compare(b.score, a.score))
 }
 

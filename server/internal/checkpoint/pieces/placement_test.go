@@ -43,7 +43,7 @@ func TestPartners(t *testing.T) {
 			received := map[*member]int{}
 			unpaired := 0
 			for _, m := range v.all {
-				second := v.choose(choice{beside: []*member{m}, eligible: anyMember})
+				second := v.choose(choice{holders: []*member{m}, eligible: anyMember})
 				require.Same(t, m.partner, second)
 				require.NotEqual(t, m.GetHost(), second.GetHost())
 				if hosts%2 == 0 {
@@ -67,7 +67,7 @@ func TestChoiceOfHolders(t *testing.T) {
 		return v.choose(c).GetNodeId()
 	}
 	owners := map[uint64]bool{}
-	standIns := map[uint64]bool{}
+	substitutes := map[uint64]bool{}
 	for n := range int64(200) {
 		id := pieceID{first: n * layout.PieceChunks}
 		v := testView(records, nil)
@@ -77,17 +77,17 @@ func TestChoiceOfHolders(t *testing.T) {
 
 		writer := v.byID[1]
 		v.health = map[uint64]health.HolderState{writer.partner.GetNodeId(): health.Down}
-		standIns[first(v, choice{piece: id, beside: []*member{writer}})] = true
+		substitutes[first(v, choice{piece: id, holders: []*member{writer}})] = true
 		v.health = map[uint64]health.HolderState{8: health.Penalized}
 		for node := uint64(3); node < 8; node++ {
 			v.health[node] = health.Down
 		}
-		require.EqualValues(t, 8, first(v, choice{piece: id, beside: []*member{writer}}), "another host comes first")
+		require.EqualValues(t, 8, first(v, choice{piece: id, holders: []*member{writer}}), "another host comes first")
 		v.health[8] = health.Down
-		require.EqualValues(t, 2, first(v, choice{piece: id, beside: []*member{writer}}), "any two nodes will do")
+		require.EqualValues(t, 2, first(v, choice{piece: id, holders: []*member{writer}}), "any two nodes will do")
 	}
 	require.Len(t, owners, len(records))
-	require.Len(t, standIns, 3, "the other nodes of the other rack share the load")
+	require.Len(t, substitutes, 3, "the other nodes of the other rack share the load")
 }
 
 // From any state, repair ends with the best copies that the cluster allows, and never drops one too early.
@@ -108,8 +108,8 @@ func TestRepairConverges(t *testing.T) {
 			}
 		}
 		v := testView(records, holders)
-		g := goal{spare: rnd.IntN(2) == 0}
-		readable := v.answering(v.holding(p)) > 0
+		g := goal{extraCopy: rnd.IntN(2) == 0}
+		readable := v.countReachable(v.syncedMembers(p)) > 0
 
 		for m := g.target(v, p, nil); m != nil; m = g.target(v, p, nil) {
 			require.True(t, readable && v.ready(m))
@@ -128,8 +128,8 @@ func TestRepairConverges(t *testing.T) {
 			continue
 		}
 		require.Len(t, p.Copies, min(g.copies(v), len(ready)))
-		require.Subset(t, ready, v.holding(p))
-		require.Equal(t, min(len(p.Copies), countHosts(ready)), countHosts(v.holding(p)))
+		require.Subset(t, ready, v.syncedMembers(p))
+		require.Equal(t, min(len(p.Copies), countHosts(ready)), countHosts(v.syncedMembers(p)))
 	}
 }
 

@@ -25,8 +25,8 @@ const (
 	auditPage = 16
 	// retryInterval is how long a piece that could not be repaired waits, unless the nodes change.
 	retryInterval = 5 * time.Second
-	// spareAfter is how long a change stays in its upload queue before its pieces get a third copy.
-	spareAfter = 5 * time.Minute
+	// extraCopyAfter is how long a change stays in its upload queue before its pieces get a third copy.
+	extraCopyAfter = 5 * time.Minute
 
 	// repairsPerNode scales the number of pieces that are repaired at a time with the cluster.
 	repairsPerNode = 2
@@ -48,53 +48,53 @@ type audit struct {
 }
 
 // Run polls holders and repairs pieces until ctx is done.
-func (k *Manager) Run(ctx context.Context) {
+func (m *Manager) Run(ctx context.Context) {
 	// Polls have their own goroutine, so that the pieces' conditions stay current during a long repair.
 	var polling sync.WaitGroup
 	defer polling.Wait()
-	polling.Go(func() { clock.Every(ctx, k.cfg.Clock, pollInterval, func() { k.poll(ctx) }) })
-	clock.Every(ctx, k.cfg.Clock, pollInterval, func() {
-		if err := k.repair(ctx); err != nil && ctx.Err() == nil {
-			k.cfg.Logger.Info("failed to repair pieces; will retry", "err", err)
+	polling.Go(func() { clock.Every(ctx, m.cfg.Clock, pollInterval, func() { m.poll(ctx) }) })
+	clock.Every(ctx, m.cfg.Clock, pollInterval, func() {
+		if err := m.repair(ctx); err != nil && ctx.Err() == nil {
+			m.cfg.Logger.Info("failed to repair pieces; will retry", "err", err)
 		}
 	})
 }
 
 // Repair does one round of Run's work. Calls must not overlap with each other, or with Run.
-func (k *Manager) Repair(ctx context.Context) error {
-	k.poll(ctx)
-	return k.repair(ctx)
+func (m *Manager) Repair(ctx context.Context) error {
+	m.poll(ctx)
+	return m.repair(ctx)
 }
 
 // poll asks the nodes that have copies whether they are still there, and the others whether they are back.
-func (k *Manager) poll(ctx context.Context) {
-	v := k.directory.view()
-	k.holders.forgetUnless(v.isMember)
+func (m *Manager) poll(ctx context.Context) {
+	v := m.directory.view()
+	m.holders.forgetUnless(v.isMember)
 	nodes := sortedKeys(v.health)
-	for _, l := range k.directory.leaders() {
+	for _, l := range m.directory.leaders() {
 		nodes = append(nodes, sortedKeys(l.replica.CopiesByNode())...)
 	}
 	slices.Sort(nodes)
 	nodes = slices.DeleteFunc(slices.Compact(nodes), func(node uint64) bool { return !v.isMember(node) })
-	concurrently(nodes, func(_ int, node uint64) { _ = k.holders.poll(ctx, node) }) // it records the result
+	concurrently(nodes, func(_ int, node uint64) { _ = m.holders.poll(ctx, node) }) // it records the result
 }
 
-func (k *Manager) repair(ctx context.Context) error {
-	leaders := k.directory.leaders()
+func (m *Manager) repair(ctx context.Context) error {
+	leaders := m.directory.leaders()
 	errs := make([]error, len(leaders))
-	concurrently(leaders, func(i int, l *leader) { errs[i] = k.repairShard(ctx, l) })
+	concurrently(leaders, func(i int, l *leader) { errs[i] = m.repairShard(ctx, l) })
 	return cmp.Or(errs...)
 }
 
 // repairShard calls ensure for each of a shard's pieces that needs it.
-func (k *Manager) repairShard(ctx context.Context, l *leader) error {
-	now := k.cfg.Clock.Now()
-	v := k.directory.view()
-	sightings := l.takeSightings()
-	audits := k.dueAudits(l, v, now)
+func (m *Manager) repairShard(ctx context.Context, l *leader) error {
+	now := m.cfg.Clock.Now()
+	v := m.directory.view()
+	reportedAt := l.takeReportedCopies()
+	audits := m.dueAudits(l, v, now)
 	unchanged := v.members == l.last.members && maps.Equal(v.health, l.last.health)
 	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval // unless the clock has jumped
-	if unchanged && waiting && len(audits)+len(sightings) == 0 {
+	if unchanged && waiting && len(audits)+len(reportedAt) == 0 {
 		return nil
 	}
 	l.last.members = v.members
@@ -114,26 +114,26 @@ func (k *Manager) repairShard(ctx context.Context, l *leader) error {
 	if err != nil {
 		return err
 	}
-	overdue, err := overdueUploads(l.replica.Shard, pieces, now.Add(-spareAfter))
+	overdue, err := overdueUploads(l.replica.Shard, pieces, now.Add(-extraCopyAfter))
 	if err != nil {
 		return err
 	}
-	denied := k.audit(ctx, l, pieces, audits)
-	goalOf := func(p *kvdv1.Piece) goal { return goal{spare: overdue[idOf(p).upload], sightings: sightings} }
-	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return !denied[idOf(p)] && goalOf(p).met(v, p) })
+	missing := m.audit(ctx, l, pieces, audits)
+	goalOf := func(p *kvdv1.Piece) goal { return goal{extraCopy: overdue[idOf(p).upload], reportedAt: reportedAt} }
+	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return !missing[idOf(p)] && goalOf(p).met(v, p) })
 	if len(pieces) == 0 && !unsealed {
 		l.last.next = now.Add(auditInterval)
 	}
 
 	// Those with the fewest copies go first.
 	slices.SortStableFunc(pieces, func(a, b *kvdv1.Piece) int {
-		return cmp.Compare(v.answering(v.holding(a)), v.answering(v.holding(b)))
+		return cmp.Compare(v.countReachable(v.syncedMembers(a)), v.countReachable(v.syncedMembers(b)))
 	})
 	var repairs errgroup.Group
 	repairs.SetLimit(min(repairsPerNode*max(v.staying, 1), maxRepairs))
 	for _, p := range pieces {
 		repairs.Go(func() error {
-			_, err := k.ensure(ctx, l, idOf(p), goalOf(p))
+			_, err := m.ensure(ctx, l, idOf(p), goalOf(p))
 			return err
 		})
 	}
@@ -141,14 +141,14 @@ func (k *Manager) repairShard(ctx context.Context, l *leader) error {
 }
 
 // dueAudits returns the nodes that should answer for all their copies, with what to record if they do.
-func (k *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
+func (m *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 	due := map[uint64]audit{}
 	copies := l.replica.CopiesByNode()
 	maps.DeleteFunc(l.last.audited, func(node uint64, _ audit) bool { return copies[node] == 0 })
 	for node := range copies {
 		last := l.last.audited[node]
-		generation := k.holders.generation(node)
-		if v.answers(node) && (last.generation != generation || now.Sub(last.at).Abs() >= auditInterval) {
+		generation := m.holders.generation(node)
+		if v.reachable(node) && (last.generation != generation || now.Sub(last.at).Abs() >= auditInterval) {
 			due[node] = audit{generation, now}
 		}
 	}
@@ -156,7 +156,7 @@ func (k *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 }
 
 // audit asks some nodes about their synced copies, and returns the pieces for which one denies having it.
-func (k *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
+func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
 	byNode := map[uint64][]*kvdv1.Assignment{}
 	for _, p := range pieces {
 		for _, c := range p.GetCopies() {
@@ -166,18 +166,18 @@ func (k *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 		}
 	}
 	var mu sync.Mutex
-	denied := map[pieceID]bool{}
+	missing := map[pieceID]bool{}
 	concurrently(sortedKeys(due), func(_ int, node uint64) {
 		clean := true
 		for page := range slices.Chunk(byNode[node], auditPage) {
-			synced, err := k.holders.confirm(ctx, node, page...)
+			synced, err := m.holders.confirm(ctx, node, page...)
 			if err != nil {
 				return
 			}
 			mu.Lock()
 			for i, a := range page {
 				if !synced[i] {
-					denied[idOf(a.GetPiece())] = true
+					missing[idOf(a.GetPiece())] = true
 					clean = false
 				}
 			}
@@ -190,7 +190,7 @@ func (k *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 			mu.Unlock()
 		}
 	})
-	return denied
+	return missing
 }
 
 // overdueUploads returns the uploads whose chunks are used by a change that was queued before a time. It

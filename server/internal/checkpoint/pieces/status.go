@@ -36,7 +36,7 @@ const (
 )
 
 // holding returns the members that have a synced copy of a piece, each once.
-func (v view) holding(p *kvdv1.Piece) (holders []*member) {
+func (v view) syncedMembers(p *kvdv1.Piece) (holders []*member) {
 	for _, c := range p.GetCopies() {
 		if m := v.byID[c.GetNodeId()]; m != nil && c.GetSynced() && !slices.Contains(holders, m) {
 			holders = append(holders, m)
@@ -45,9 +45,9 @@ func (v view) holding(p *kvdv1.Piece) (holders []*member) {
 	return holders
 }
 
-func (v view) answering(ms []*member) (n int) {
+func (v view) countReachable(ms []*member) (n int) {
 	for _, m := range ms {
-		if v.answers(m.GetNodeId()) {
+		if v.reachable(m.GetNodeId()) {
 			n++
 		}
 	}
@@ -55,11 +55,11 @@ func (v view) answering(ms []*member) (n int) {
 }
 
 func (v view) condition(p *kvdv1.Piece) Condition {
-	holders := v.holding(p)
-	switch answering := v.answering(holders); {
-	case answering >= v.required:
+	holders := v.syncedMembers(p)
+	switch countReachable := v.countReachable(holders); {
+	case countReachable >= v.required:
 		return Safe
-	case answering > 0:
+	case countReachable > 0:
 		return Degraded
 	case len(holders) > 0:
 		return Unreachable
@@ -68,18 +68,18 @@ func (v view) condition(p *kvdv1.Piece) Condition {
 }
 
 // keepers returns up to n holders of a piece whose copies can stay, on as many hosts as possible.
-func (v view) keepers(p *kvdv1.Piece, n int) (kept []*member) {
-	var doubled []*member
-	for _, m := range v.holding(p) {
+func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
+	var colocated []*member
+	for _, m := range v.syncedMembers(p) {
 		switch {
 		case m.leaving(), v.health[m.GetNodeId()] == health.Departing, v.health[m.GetNodeId()] == health.Dead:
 		case sharesHost(m, kept):
-			doubled = append(doubled, m)
+			colocated = append(colocated, m)
 		default:
 			kept = append(kept, m)
 		}
 	}
-	kept = append(kept, doubled...)
+	kept = append(kept, colocated...)
 	return kept[:min(n, len(kept))]
 }
 

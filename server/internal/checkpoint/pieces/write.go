@@ -57,8 +57,8 @@ type writerRequest interface {
 }
 
 // checkWriter authorizes and validates a writer's request. The log entry checks that the upload is its own.
-func (k *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
-	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, k.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
+func (m *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, m.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, pieceID{}, err
 	}
@@ -71,30 +71,30 @@ func (k *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.Na
 }
 
 // Open implements kvdv1.PiecesServer.
-func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
-	ns, id, err := k.checkWriter(ctx, req)
+func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
+	ns, id, err := m.checkWriter(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	if size := req.GetChunkSize(); size == 0 || size > layout.ChunkSize {
 		return nil, rpcerr.Invalid("chunk size is %d bytes; it must be 1 to %d", size, layout.ChunkSize)
 	}
-	l, err := k.directory.leaderOf(id.upload.Shard())
+	l, err := m.directory.leaderOf(id.upload.Shard())
 	if err != nil {
 		return nil, err
 	}
-	if err := k.cfg.Quotas.CheckChunk(ns, 0); err != nil {
+	if err := m.cfg.Quotas.CheckChunk(ns, 0); err != nil {
 		return nil, err
 	}
 	owner := auth.FromContext(ctx).ID()
 	refused := refusals{}
 	for {
-		p := k.place(req, id, refused)
+		p := m.place(req, id, refused)
 		if p == nil {
-			return nil, refused.err(k.directory.view().required)
+			return nil, refused.err(m.directory.view().required)
 		}
 		if chaos.Broken(chaos.FileBeforeRow) {
-			_ = k.holders.prepare(ctx, p, p.Copies[0], owner)
+			_ = m.holders.prepare(ctx, p, p.Copies[0], owner)
 		}
 		step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
 		outcome, err := l.commit(ctx, step)
@@ -105,7 +105,7 @@ func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 			return &kvdv1.PieceResponse{Outcome: outcome}, nil
 		}
 		errs := make([]error, len(p.Copies))
-		concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = k.holders.prepare(ctx, p, c, owner) })
+		concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = m.holders.prepare(ctx, p, c, owner) })
 		if cmp.Or(errs...) == nil {
 			return &kvdv1.PieceResponse{Outcome: applied, Piece: p}, nil
 		}
@@ -121,33 +121,33 @@ func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 }
 
 // place returns the record of a new piece, or nil if too many nodes have refused it.
-func (k *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
-	v := k.directory.view()
+func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
+	v := m.directory.view()
 	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
 	p := &kvdv1.Piece{
 		NamespaceId:    req.GetNamespaceId(),
 		UploadId:       id.upload[:],
 		FirstChunk:     id.first,
 		ChunkSize:      req.GetChunkSize(),
-		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(k.cfg.PieceChunks)),
+		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(m.cfg.PieceChunks)),
 		Attempt:        req.GetAttempt(),
 		RequiredCopies: uint32(v.required),
-		OpenedUnixMs:   k.cfg.Clock.Now().UnixMilli(),
+		OpenedUnixMs:   m.cfg.Clock.Now().UnixMilli(),
 	}
 	local := req.GetLocalNodes()
 	c := choice{
 		piece:    id,
 		local:    local[:min(len(local), maxHints)],
 		failed:   req.GetFailedNodes(),
-		eligible: refused.spares,
+		eligible: refused.allows,
 	}
 	for range min(v.required, writtenCopies) {
-		m := v.choose(c)
-		if m == nil {
+		holder := v.choose(c)
+		if holder == nil {
 			return nil
 		}
-		c.beside = append(c.beside, m)
-		p.Copies = append(p.Copies, newCopy(m))
+		c.holders = append(c.holders, holder)
+		p.Copies = append(p.Copies, newCopy(holder))
 	}
 	return p
 }
@@ -159,15 +159,15 @@ func newCopy(holder *member) *kvdv1.PieceCopy {
 }
 
 // Seal implements kvdv1.PiecesServer.
-func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
-	_, id, err := k.checkWriter(ctx, req)
+func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
+	_, id, err := m.checkWriter(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	if req.GetSize() < 0 {
 		return nil, rpcerr.Invalid("a piece cannot have %d bytes", req.GetSize())
 	}
-	l, err := k.directory.leaderOf(id.upload.Shard())
+	l, err := m.directory.leaderOf(id.upload.Shard())
 	if err != nil {
 		return nil, err
 	}
@@ -195,8 +195,8 @@ func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 		err     error
 	}
 	done := make(chan result, 1)
-	k.cfg.Life.Go(func(ctx context.Context) {
-		outcome, err := k.ensure(ctx, l, id, goal{forWriter: true, failed: req.GetFailedNodes()})
+	m.cfg.Life.Go(func(ctx context.Context) {
+		outcome, err := m.ensure(ctx, l, id, goal{forWriter: true, failed: req.GetFailedNodes()})
 		done <- result{outcome, err}
 	})
 	select {
@@ -214,7 +214,7 @@ func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 type refusals map[uint64]error
 
 // spares reports whether a member has yet to refuse.
-func (r refusals) spares(m *member) bool { return r[m.GetNodeId()] == nil }
+func (r refusals) allows(m *member) bool { return r[m.GetNodeId()] == nil }
 
 // err returns the status error for a piece that did not get the required copies.
 func (r refusals) err(required int) error {

@@ -38,7 +38,7 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 func (s *Service) backlog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
-	if s.obstacles.Load() == nil { // a recovered node may not have applied the record of a loss yet
+	if s.queueErrors.Load() == nil { // a recovered node may not have applied the record of a loss yet
 		return nil, rpcerr.ErrStarting
 	}
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
@@ -61,7 +61,7 @@ func (s *Service) backlog(
 	}
 	if err == nil && req.GetWait() {
 		if l := s.leaderOf(ns.GetId()); l != nil {
-			l.uploader.hurry(through)
+			l.uploader.expedite(through)
 		}
 		err = awaitWatermark(ctx, r.Shard, queue, through)
 	}
@@ -81,7 +81,7 @@ func (s *Service) backlog(
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	return s.complete(ns, r, b)
+	return s.addUploadStatus(ns, r, b)
 }
 
 // awaitWatermark waits for up to maxWait until the changes up to an index have left a queue.
@@ -110,11 +110,11 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 	if size.Oldest != nil {
 		b.AgeMs = s.ageMs(size.Oldest)
 	}
-	return s.complete(ns, r, b)
+	return s.addUploadStatus(ns, r, b)
 }
 
 // complete adds what the uploader knows to a backlog that was read from r.
-func (s *Service) complete(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog) (*kvdv1.Backlog, error) {
+func (s *Service) addUploadStatus(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog) (*kvdv1.Backlog, error) {
 	var err error
 	b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	switch {
@@ -154,14 +154,14 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 // BlockedReason says why the uploads of a namespace whose queue this node leads were blocked a moment ago. It
 // returns "" if they were not. It is cheap enough for every write.
 func (s *Service) BlockedReason(namespace uint32) string {
-	if obstacles := s.obstacles.Load(); obstacles != nil {
-		return (*obstacles)[namespace].message
+	if queueErrors := s.queueErrors.Load(); queueErrors != nil {
+		return (*queueErrors)[namespace].message
 	}
 	return ""
 }
 
 // An obstacle is what keeps a namespace's changes from its origin.
-type obstacle struct {
+type queueError struct {
 	message string
 	lost    bool // a change has lost its data
 }
@@ -169,8 +169,8 @@ type obstacle struct {
 // CheckLoss returns a status error while a queue that this node leads has a lost change. A write would
 // never reach the origin then, and a rollback would discard it. It is cheap enough for every write.
 func (s *Service) CheckLoss(namespace uint32) error {
-	obstacles := s.obstacles.Load()
-	if obstacles == nil || !(*obstacles)[namespace].lost {
+	queueErrors := s.queueErrors.Load()
+	if queueErrors == nil || !(*queueErrors)[namespace].lost {
 		return nil
 	}
 	l := s.leaderOf(namespace)
@@ -180,8 +180,8 @@ func (s *Service) CheckLoss(namespace uint32) error {
 	return l.uploader.lossError(l.uploader.lostChanges()) // the loss may have been resolved since
 }
 
-func (s *Service) noteObstacles() {
-	obstacles := map[uint32]obstacle{}
+func (s *Service) recordQueueErrors() {
+	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {
 		if r := s.localReplica(ns); r == nil || r.Usage(ns.GetId()).DirtyChanges == 0 {
 			continue
@@ -190,10 +190,10 @@ func (s *Service) noteObstacles() {
 		lost := b.GetLostChanges() > 0
 		aboutToBeDiscarded := ns.GetName() == s.cfg.WriteThrough && (lost || needsOperator(b.GetError()))
 		if (lost || b.GetBlocked()) && !aboutToBeDiscarded {
-			obstacles[ns.GetId()] = obstacle{message: b.GetError().GetMessage(), lost: lost}
+			queueErrors[ns.GetId()] = queueError{message: b.GetError().GetMessage(), lost: lost}
 		}
 	}
-	s.obstacles.Store(&obstacles)
+	s.queueErrors.Store(&queueErrors)
 }
 
 func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }

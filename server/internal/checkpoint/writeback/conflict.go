@@ -22,7 +22,7 @@ func isStale(c *kvdv1.Change, now time.Time) bool {
 }
 
 // A finding is what the origin has under a key whose change is about to be sent.
-type finding struct {
+type observedObject struct {
 	scope   layout.CacheScope
 	change  *kvdv1.Change
 	known   *kvdv1.OriginState // nil if the cluster knows of no object
@@ -31,62 +31,62 @@ type finding struct {
 }
 
 // conflict returns an error that wraps origin.ErrConflict unless the change may replace what was found.
-func (f finding) conflict(now time.Time) error {
+func (o observedObject) conflict(now time.Time) error {
 	var because string
-	switch condition := f.change.Condition; {
+	switch condition := o.change.Condition; {
 	case condition == kvdv1.Change_CONDITION_NONE:
 		return nil
-	case f.isFromLaterChange():
+	case o.isFromLaterChange():
 		return fmt.Errorf("%w, or by a later change that a recovery has lost", origin.ErrConflict)
-	case f.isKnown():
+	case o.isKnown():
 		return nil
 	case condition == kvdv1.Change_CONDITION_KNOWN:
 		because = "this change has a condition"
-	case f.current.Version == "":
+	case o.current.Version == "":
 		return nil
-	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE && f.change.Delete:
+	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE && o.change.Delete:
 		because = "this delete follows a rename or copy of the earlier version, which was discarded"
 	case condition == kvdv1.Change_CONDITION_KNOWN_OR_GONE:
 		because = "this change appends to the earlier version"
-	case isStale(f.change, now):
+	case isStale(o.change, now):
 		because = fmt.Sprintf("this change has waited for more than %.0f minutes", staleAfter.Minutes())
 	default:
 		return nil
 	}
-	return fmt.Errorf("%w, and %s", &origin.ConflictError{Current: f.current, WriteID: f.writeID}, because)
+	return fmt.Errorf("%w, and %s", &origin.ConflictError{Current: o.current, WriteID: o.writeID}, because)
 }
 
 // isKnown reports whether the origin has what the cluster expected.
-func (f finding) isKnown() bool {
-	seen := f.known.GetSeen()
-	version, _, own := f.ownWrite()
+func (o observedObject) isKnown() bool {
+	seen := o.known.GetSeen()
+	version, _, own := o.ownWrite()
 	switch {
-	case f.known == nil && own:
+	case o.known == nil && own:
 		return true
 	case seen == 0:
-		return f.current.Version == string(f.known.GetVersion())
+		return o.current.Version == string(o.known.GetVersion())
 	case own && version == seen: // the key's record was pruned after the writer had read it
 		return true
 	}
-	m := f.scope.Manifest(layout.WrittenName(f.change.Key), f.current.Version, f.current.Size)
-	return f.current.Version != "" && m.ID.ObjectVersion() == seen
+	m := o.scope.Manifest(layout.WrittenName(o.change.Key), o.current.Version, o.current.Size)
+	return o.current.Version != "" && m.ID.ObjectVersion() == seen
 }
 
 // isOutside reports whether the origin has another program's object that the writer has not looked up.
-func (f finding) isOutside() bool {
-	if _, _, own := f.ownWrite(); own || f.current.Version == "" {
+func (o observedObject) isOutside() bool {
+	if _, _, own := o.ownWrite(); own || o.current.Version == "" {
 		return false
 	}
 	// A file system may have no place for a write's ID. A touch or a discard gives the object an index too.
-	writtenOrSeen := f.known.GetIndex() != 0 || f.known.GetSeen() != 0
-	return !writtenOrSeen || !f.isKnown()
+	writtenOrSeen := o.known.GetIndex() != 0 || o.known.GetSeen() != 0
+	return !writtenOrSeen || !o.isKnown()
 }
 
 // isFromLaterChange reports whether this cluster has already uploaded a newer value, which it can only
 // have forgotten in a recovery. Log indexes repeat after one, and clocks differ, so both must agree.
-func (f finding) isFromLaterChange() bool {
-	version, unixMs, own := f.ownWrite()
-	return own && version > f.change.Version && unixMs > f.change.UnixMs
+func (o observedObject) isFromLaterChange() bool {
+	version, unixMs, own := o.ownWrite()
+	return own && version > o.change.Version && unixMs > o.change.UnixMs
 }
 
 // writeIDFormat joins a key's tag and a change's version and time. The time tells apart changes that get
@@ -98,10 +98,10 @@ func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
 }
 
 // ownWrite reports whether the object comes from a change of this key in this namespace, and from which.
-func (f finding) ownWrite() (version uint64, unixMs int64, own bool) {
+func (o observedObject) ownWrite() (version uint64, unixMs int64, own bool) {
 	var tag []byte
-	_, err := fmt.Sscanf(f.writeID, writeIDFormat, &tag, &version, &unixMs)
-	return version, unixMs, err == nil && bytes.Equal(tag, keyTag(f.scope, f.change.Key))
+	_, err := fmt.Sscanf(o.writeID, writeIDFormat, &tag, &version, &unixMs)
+	return version, unixMs, err == nil && bytes.Equal(tag, keyTag(o.scope, o.change.Key))
 }
 
 // keyTag identifies a written key, its namespace and the cluster. Hashing keeps the seed secret.

@@ -55,7 +55,7 @@ type world struct {
 	uploads map[string]bool // the open ones
 	created int
 	// strays are the requests of crashed leaders that have not arrived. Each is tried after every change.
-	strays []stray
+	lateRequests []lateRequest
 	// onChange is called, with mu, when the origin has a write. replaced is what the key had before.
 	onChange  func(write origin.Write, replaced object)
 	fault     func(op, key string) error // called without mu
@@ -71,7 +71,7 @@ type world struct {
 	points, crashAt int
 }
 
-type stray struct {
+type lateRequest struct {
 	sent  time.Time
 	apply func() error
 }
@@ -260,7 +260,7 @@ func (w *world) overwrite(name string) error {
 }
 
 // flush does what a waiting client's request does.
-func (w *world) flush() { w.uploader.hurry(w.shard.AppliedIndex()) }
+func (w *world) flush() { w.uploader.expedite(w.shard.AppliedIndex()) }
 
 func (w *world) replaced() int64 {
 	r, err := w.shard.Queue(1).Replacements()
@@ -393,7 +393,7 @@ func (n *node) request(op, key string, apply func() error) error {
 	n.mu.Lock()
 	fault := n.fault
 	if now && op == "change" {
-		n.strays = append(n.strays, stray{time.Now(), apply})
+		n.lateRequests = append(n.lateRequests, lateRequest{time.Now(), apply})
 	}
 	n.mu.Unlock()
 	if dead {
@@ -405,7 +405,7 @@ func (n *node) request(op, key string, apply func() error) error {
 	}
 	if injected == errLate {
 		n.mu.Lock()
-		n.strays = append(n.strays, stray{time.Now(), apply})
+		n.lateRequests = append(n.lateRequests, lateRequest{time.Now(), apply})
 		n.mu.Unlock()
 	}
 	if injected != nil && injected != errLostResponse && injected != errInternal {
@@ -414,8 +414,8 @@ func (n *node) request(op, key string, apply func() error) error {
 	n.mu.Lock()
 	err := errors.Join(apply(), injected)
 	if op == "change" {
-		arrives := func(s stray) bool { return time.Since(s.sent) < lifetime && s.apply() == nil }
-		n.strays = slices.DeleteFunc(n.strays, arrives)
+		arrives := func(s lateRequest) bool { return time.Since(s.sent) < lifetime && s.apply() == nil }
+		n.lateRequests = slices.DeleteFunc(n.lateRequests, arrives)
 	}
 	n.mu.Unlock()
 	if dead, _ := n.point(); dead {

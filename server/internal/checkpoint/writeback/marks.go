@@ -21,13 +21,13 @@ import (
 // probe of a handover makes another voter recreate it.
 
 const (
-	// A node looks for marks every lookInterval, and every retryInterval for those that it has missed.
-	lookInterval  = 10 * time.Minute
-	retryInterval = 30 * time.Second
+	// A node looks for marks every markCheckInterval, and every markRetryInterval for those that it has missed.
+	markCheckInterval = 10 * time.Minute
+	markRetryInterval = 30 * time.Second
 	// announceTimeout is how long the creation of a namespace waits for the nodes to see its mark.
 	announceTimeout = time.Second
 
-	sightingsFile = "marks.json"
+	seenMarksFile = "marks.json"
 )
 
 // AnnounceMark has the connected nodes look for the mark of a new namespace. Those that fail try again
@@ -54,12 +54,12 @@ func (s *Service) watchMarks(ctx context.Context) {
 	seen := map[uint32]time.Time{}
 	for {
 		for _, ns := range s.cfg.Namespaces.List() {
-			due := ns.GetWritable() && time.Since(seen[ns.GetId()]) >= lookInterval
+			due := ns.GetWritable() && time.Since(seen[ns.GetId()]) >= markCheckInterval
 			if due && s.checkMark(ctx, ns) == nil { // backlogs report a failure once it matters
 				seen[ns.GetId()] = time.Now()
 			}
 		}
-		if !syncutil.Sleep(ctx, retryInterval) {
+		if !syncutil.Sleep(ctx, markRetryInterval) {
 			return
 		}
 	}
@@ -76,7 +76,7 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 }
 
 // sightings implements origin.Sightings with a file.
-type sightings struct {
+type seenMarks struct {
 	fs   vfs.FS
 	path string
 	log  *slog.Logger
@@ -85,33 +85,33 @@ type sightings struct {
 	set map[string]bool
 }
 
-// OpenSightings returns the marks that the node with the given data directory has seen. Failures are
+// OpenSeenMarks returns the marks that the node with the given data directory has seen. Failures are
 // only logged: a node that forgets a mark sees it again, or leaves it to others.
-func OpenSightings(fs vfs.FS, dataDir string, log *slog.Logger) origin.Sightings {
-	s := &sightings{fs: fs, path: fs.PathJoin(dataDir, sightingsFile), log: log, set: map[string]bool{}}
+func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) origin.SeenMarks {
+	s := &seenMarks{fs: fs, path: fs.PathJoin(dataDir, seenMarksFile), log: log, set: map[string]bool{}}
 	var stored []string
 	if err := datadir.ReadRecord(fs, s.path, &stored); err != nil {
 		log.Warn("failed to read which marks this node has seen", "err", err)
 	}
-	for _, sighting := range stored {
-		s.set[sighting] = true
+	for _, mark := range stored {
+		s.set[mark] = true
 	}
 	return s
 }
 
-func (s *sightings) Contains(sighting string) bool {
+func (s *seenMarks) Contains(mark string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.set[sighting]
+	return s.set[mark]
 }
 
-func (s *sightings) Add(sighting string) {
+func (s *seenMarks) Add(mark string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.set[sighting] {
+	if s.set[mark] {
 		return
 	}
-	s.set[sighting] = true
+	s.set[mark] = true
 	if err := datadir.WriteRecord(s.fs, s.path, slices.Sorted(maps.Keys(s.set))); err != nil {
 		s.log.Warn("failed to record that this node has seen a mark", "err", err)
 	}

@@ -25,14 +25,14 @@ type order struct {
 
 // A turn is a change's place in an order.
 type turn struct {
-	order     *order
-	index     uint64
-	storedKey []byte
-	isLog     bool
-	lender    []byte // the key whose object the change borrows, if any
+	order      *order
+	index      uint64
+	storedKey  []byte
+	isLog      bool
+	stubSource []byte // the key whose object the change borrows, if any
 
-	wanted syncutil.Signal // ends the deferral of a log
-	done   chan struct{}   // closed when the change has left the queue
+	expedited syncutil.Signal // ends the deferral of a log
+	done      chan struct{}   // closed when the change has left the queue
 }
 
 // add returns the turn of a change. Every earlier change that is still queued must have one.
@@ -42,11 +42,11 @@ func (o *order) add(c *kvdv1.Change) *turn {
 		index:     c.Index,
 		storedKey: c.Key,
 		isLog:     c.Log,
-		wanted:    syncutil.NewSignal(),
+		expedited: syncutil.NewSignal(),
 		done:      make(chan struct{}),
 	}
 	if len(c.Stub) > 0 {
-		t.lender = c.SourceKey
+		t.stubSource = c.SourceKey
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -87,13 +87,13 @@ func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 		if other.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
 			return false
 		}
-		if bytes.Equal(other.lender, t.storedKey) {
+		if bytes.Equal(other.stubSource, t.storedKey) {
 			return true
 		}
 		return bytes.Equal(other.storedKey, t.storedKey) || bytes.Equal(other.storedKey, source)
 	})
 	if !t.isLog {
-		hurry(turns)
+		expedite(turns)
 	}
 	return await(ctx, turns)
 }
@@ -105,7 +105,7 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 	defer timer.Stop()
 	select {
 	case <-timer.C:
-	case <-t.wanted:
+	case <-t.expedited:
 	case <-ctx.Done():
 		return false
 	}
@@ -129,13 +129,13 @@ func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	}
 	// The logs are asked for only now, so that each is uploaded once, in its newest version.
 	logs := t.earlier(func(other *turn) bool { return other.index <= c.After })
-	hurry(logs)
+	expedite(logs)
 	return await(ctx, logs)
 }
 
-func hurry(turns []*turn) {
+func expedite(turns []*turn) {
 	for _, t := range turns {
-		t.wanted.Notify()
+		t.expedited.Notify()
 	}
 }
 

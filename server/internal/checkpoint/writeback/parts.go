@@ -21,7 +21,7 @@ const (
 	// to upload a part. That is long, because all nodes may be sharing a slow link to the origin.
 	partTimeout = 30 * time.Second
 	timePerMiB  = 4 * time.Second
-	// maxYield is how long a part waits for a save. It is below minPatience, so that the node does not seem slow.
+	// maxYield is how long a part waits for a save. It is below minStragglerTimeout, so that the node does not seem slow.
 	maxYield = time.Second
 )
 

@@ -43,10 +43,10 @@ type room struct {
 }
 
 // A verdict is the answer to a claim.
-type verdict int
+type decision int
 
 const (
-	granted verdict = iota
+	granted decision = iota
 	mustWait
 	refused // waiting could last forever
 )
@@ -55,7 +55,7 @@ const (
 func (r room) free() int64 { return r.hardLimit - r.dirty - r.open - r.pending }
 
 // decide answers a claim, and returns the bytes that it grants.
-func (r room) decide(c kv.Claim) (verdict, int64) {
+func (r room) decide(c kv.Claim) (decision, int64) {
 	// Open uploads fill at most half of the dirty limit, since they may be waiting for this write.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
 	free := r.free()
@@ -151,7 +151,7 @@ func errHardLimit(ns *kvdv1.NamespaceInfo, needed int64) error {
 }
 
 // errNoRoom tells a claim that must wait which limit it has reached, and what takes the room.
-func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, obstacle string) error {
+func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string) error {
 	limit := r.dirtyLimit
 	limitName := "dirty limit"
 	if c.Bytes > r.free() {
@@ -168,8 +168,8 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, obstacle string) err
 	case c.Bytes > r.hardLimit-r.open: // an empty queue would not help
 		usage = formatBytes(r.open) + " of unfinished writes and multipart uploads"
 		advice = "finish or abort them (an S3 client can list the multipart uploads)"
-	case obstacle != "":
-		advice = "its uploads are blocked: " + obstacle
+	case blockedReason != "":
+		advice = "its uploads are blocked: " + blockedReason
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_DIRTY_LIMIT, dirtyRetryDelay,
 		"namespace %s has %s, and its %s is %s; %s; to raise the limit, run %s",

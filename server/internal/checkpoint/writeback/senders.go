@@ -18,15 +18,15 @@ const (
 	partsPerNode = 16
 
 	// An idle holder takes over a part that has been running for slowFactor times as long as its own
-	// latest part did, and at least for minPatience. If it has sent none yet, it waits for firstPatience.
-	slowFactor    = 4
-	minPatience   = 2 * time.Second
-	firstPatience = 10 * time.Second
-	// patienceInterval is how often that is checked.
-	patienceInterval = 500 * time.Millisecond
+	// latest part did, and at least for minStragglerTimeout. If it has sent none yet, it waits for firstStragglerTimeout.
+	slowFactor            = 4
+	minStragglerTimeout   = 2 * time.Second
+	firstStragglerTimeout = 10 * time.Second
+	// stragglerCheckInterval is how often that is checked.
+	stragglerCheckInterval = 500 * time.Millisecond
 )
 
-var errOvertaken = errors.New("the node is much slower than another holder")
+var errStraggler = errors.New("the node is much slower than another holder")
 
 // A partJob is a part that some node must send.
 type partJob struct {
@@ -90,7 +90,7 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
-		if failure == nil || errors.Is(failure, errOvertaken) || (node == s.self && !errors.Is(err, errOvertaken)) {
+		if failure == nil || errors.Is(failure, errStraggler) || (node == s.self && !errors.Is(err, errStraggler)) {
 			failure = err
 		}
 	}
@@ -103,15 +103,15 @@ func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(c
 	defer cancel(nil)
 	began := time.Now()
 	go func() {
-		for syncutil.Sleep(ctx, patienceInterval) {
-			if s.isOvertaken(job, node, time.Since(began)) {
-				cancel(errOvertaken)
+		for syncutil.Sleep(ctx, stragglerCheckInterval) {
+			if s.isStraggler(job, node, time.Since(began)) {
+				cancel(errStraggler)
 			}
 		}
 	}()
 	err := send(ctx, node)
-	if err != nil && errors.Is(context.Cause(ctx), errOvertaken) {
-		return errOvertaken
+	if err != nil && errors.Is(context.Cause(ctx), errStraggler) {
+		return errStraggler
 	}
 	if err == nil {
 		s.mu.Lock()
@@ -121,20 +121,20 @@ func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(c
 	return err
 }
 
-// isOvertaken reports whether another holder would finish a part sooner than the node that is sending it.
+// isStraggler reports whether another holder would finish a part sooner than the node that is sending it.
 // Holders are compared with each other, because a fixed time limit cannot tell a slow node from a slow origin.
-func (s *senders) isOvertaken(job partJob, node uint64, elapsed time.Duration) bool {
-	if elapsed < minPatience {
+func (s *senders) isStraggler(job partJob, node uint64, elapsed time.Duration) bool {
+	if elapsed < minStragglerTimeout {
 		return false
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.ContainsFunc(s.untried(job, job.holders), func(other uint64) bool {
-		patience := firstPatience
+		timeout := firstStragglerTimeout
 		if p, ok := s.latest[other]; ok {
-			patience = slowFactor * p.took * time.Duration(max(job.size/p.size, 1))
+			timeout = slowFactor * p.took * time.Duration(max(job.size/p.size, 1))
 		}
-		return s.hasFailed(node) || (s.busy[other] == 0 && elapsed >= patience)
+		return s.hasFailed(node) || (s.busy[other] == 0 && elapsed >= timeout)
 	})
 }
 

@@ -60,12 +60,12 @@ import (
 )
 
 const (
-	// electInterval is how often a node checks which queues it leads.
-	electInterval = 200 * time.Millisecond
+	// leaderCheckInterval is how often a node checks which queues it leads.
+	leaderCheckInterval = 200 * time.Millisecond
 	// diskInterval is how often it checks that its disk has room for the clean values.
 	diskInterval = 5 * time.Second
-	// abandonTimeout limits the time for aborting the uploads of a dropped namespace.
-	abandonTimeout = 10 * time.Second
+	// abortTimeout limits the time for aborting the uploads of a dropped namespace.
+	abortTimeout = 10 * time.Second
 
 	defaultMemoryBytes = 256 << 20
 )
@@ -147,8 +147,8 @@ type Config struct {
 	// Its uploads wait for BeginWriteThrough.
 	WriteThrough string
 
-	// HandsOver means that other nodes take this node's copies of pieces during Flush.
-	HandsOver bool
+	// MovesCopies means that other nodes take this node's copies of pieces during Flush.
+	MovesCopies bool
 
 	Namespaces *meta.Namespaces
 	Meta       Meta
@@ -167,7 +167,7 @@ type Config struct {
 	Drives    Drives
 	Holder    Holder
 	Permits   Permits
-	Sightings origin.Sightings
+	SeenMarks origin.SeenMarks
 
 	Life    *lifecycle.State
 	Clock   clock.Clock
@@ -192,7 +192,7 @@ type Service struct {
 		origins map[uint32]*origin.Origin
 	}
 	// obstacles describes the blocked namespaces by ID. It is nil until Run is called.
-	obstacles atomic.Pointer[map[uint32]obstacle]
+	queueErrors atomic.Pointer[map[uint32]queueError]
 
 	throughBegun chan struct{} // closed by BeginWriteThrough
 
@@ -225,7 +225,7 @@ func New(cfg Config) *Service {
 // Run works off the queues that this node leads until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	defer s.running.Wait()
-	s.noteObstacles()
+	s.recordQueueErrors()
 	s.running.Go(func() { s.watchMarks(ctx) })
 	s.running.Go(func() {
 		for syncutil.Sleep(ctx, diskInterval) {
@@ -233,21 +233,21 @@ func (s *Service) Run(ctx context.Context) {
 		}
 	})
 	s.running.Go(func() {
-		for syncutil.Sleep(ctx, handOverAfter) {
-			s.handOver(ctx)
+		for syncutil.Sleep(ctx, transferAfter) {
+			s.transferBlockedQueues(ctx)
 		}
 	})
-	for syncutil.Sleep(ctx, electInterval) {
-		s.Elect(ctx)
+	for syncutil.Sleep(ctx, leaderCheckInterval) {
+		s.UpdateLeaders(ctx)
 	}
 }
 
 // Elect starts the work on the queues that this node has come to lead, which lasts at most until ctx is
 // done, and stops that of past terms. Run calls it periodically.
-func (s *Service) Elect(ctx context.Context) {
+func (s *Service) UpdateLeaders(ctx context.Context) {
 	s.retireLeaders()
-	s.noteObstacles()
-	s.hurryForWriters()
+	s.recordQueueErrors()
+	s.expediteForWriters()
 	for _, ns := range s.cfg.Namespaces.List() {
 		if r := s.localReplica(ns); r != nil && s.leaderOf(ns.GetId()) == nil {
 			s.lead(ctx, ns, r)
@@ -286,11 +286,11 @@ func (s *Service) retireLeaders() {
 	}
 }
 
-// hurryForWriters uploads the deferred logs of the namespaces in which writers wait for room.
-func (s *Service) hurryForWriters() {
+// expediteForWriters uploads the deferred logs of the namespaces in which writers wait for room.
+func (s *Service) expediteForWriters() {
 	for _, ns := range s.cfg.Namespaces.List() {
 		if l := s.leaderOf(ns.GetId()); l != nil && s.claims.writersWaiting(ns.GetId()) {
-			l.uploader.hurry(l.replica.AppliedIndex())
+			l.uploader.expedite(l.replica.AppliedIndex())
 		}
 	}
 }
@@ -331,13 +331,13 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.leaders[ns.GetId()] = l
-	s.running.Go(func() { l.tidy(l.ctx) })
+	s.running.Go(func() { l.reclaimSpace(l.ctx) })
 	s.running.Go(func() {
 		l.uploader.run(l.ctx)
 		if s.cfg.Namespaces.Dropped(ns.GetId()) {
-			ctx, cancel := context.WithTimeout(ctx, abandonTimeout)
+			ctx, cancel := context.WithTimeout(ctx, abortTimeout)
 			defer cancel()
-			l.uploader.abandon(ctx)
+			l.uploader.abortUploads(ctx)
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -367,7 +367,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	if err != nil {
 		return nil, err
 	}
-	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.Sightings)
+	o.RequireMark(s.cfg.Cache.MarkID(ns), s.cfg.SeenMarks)
 	o.RequirePermit(func(ctx context.Context) error { return s.cfg.Permits.AwaitUploadable(ctx, ns.GetId()) })
 	s.mu.origins[ns.GetId()] = o
 	return o, nil

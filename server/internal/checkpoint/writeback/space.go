@@ -33,7 +33,7 @@ const (
 )
 
 // tidy evicts values and prunes records until ctx is done.
-func (l *leader) tidy(ctx context.Context) {
+func (l *leader) reclaimSpace(ctx context.Context) {
 	pruned := time.Now()
 	var last pruneInputs
 	for syncutil.Sleep(ctx, evictInterval) {

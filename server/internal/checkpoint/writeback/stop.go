@@ -47,7 +47,7 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	for !s.cfg.Namespaces.Dropped(ns.GetId()) {
 		b, err := s.askLeader(ctx, ns, req)
 		if err == nil {
-			if b.GetChanges() == 0 || s.hasHandedOver(b) {
+			if b.GetChanges() == 0 || s.hasMovedCopies(b) {
 				return nil
 			}
 			left = b
@@ -77,15 +77,15 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	return nil
 }
 
-// hasHandedOver reports whether a backlog no longer needs this node.
-func (s *Service) hasHandedOver(b *kvdv1.Backlog) bool {
-	return s.cfg.HandsOver && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
+// hasMovedCopies reports whether a backlog no longer needs this node.
+func (s *Service) hasMovedCopies(b *kvdv1.Backlog) bool {
+	return s.cfg.MovesCopies && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
 }
 
 // awaitsRepair reports whether repair may be about to copy a dirty piece from this node, because the node
 // is handing its copies over or may have the last one.
 func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
-	return s.cfg.HandsOver || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
+	return s.cfg.MovesCopies || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
 }
 
 // holdsDirty reports whether this node has a copy of a piece that the origin lacks.
@@ -98,7 +98,7 @@ func (s *Service) holdsDirty(b *kvdv1.Backlog) bool {
 // Stranded returns the backlogs that this node's replicas have and that no other node works on. Call
 // it once this node answers no more requests. Of several nodes that stop, the last then gets no
 // answer, so that writes that were acknowledged during their flushes do not go unreported.
-func (s *Service) Stranded(ctx context.Context) []*kvdv1.Backlog {
+func (s *Service) RemainingBacklogs(ctx context.Context) []*kvdv1.Backlog {
 	stopped := func(context.Context, *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 		return nil, rpcerr.ErrShuttingDown
 	}

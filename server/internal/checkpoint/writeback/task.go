@@ -25,8 +25,8 @@ import (
 type task struct {
 	*uploaderConfig
 	*turn
-	queue  fsm.Queue
-	copies *semaphore.Weighted
+	queue            fsm.Queue
+	serverSideCopies *semaphore.Weighted
 	// checkEarlier fails while a change before the given index lacks data.
 	checkEarlier func(index uint64) error
 
@@ -46,7 +46,7 @@ type failure struct {
 	err   *kvdv1.ItemError
 	began time.Time
 	// impossible means that the change cannot be made, whatever version of its key the origin has.
-	impossible bool
+	permanent bool
 }
 
 func (f *failure) isLoss() bool {
@@ -70,7 +70,7 @@ func (t *task) run(ctx context.Context) bool {
 	if !ahead && !t.awaitEarlier(ctx, t.change) {
 		return false
 	}
-	if !t.retry(ctx, t.seal) {
+	if !t.retry(ctx, t.freeze) {
 		return false
 	}
 	if t.change == nil {
@@ -93,7 +93,7 @@ func (t *task) reload(context.Context) error {
 }
 
 // seal makes the change's value final.
-func (t *task) seal(ctx context.Context) error {
+func (t *task) freeze(ctx context.Context) error {
 	if t.change.Sealed || t.change.Delete {
 		return nil
 	}
@@ -119,8 +119,8 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.index+1) != nil {
 			return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD}) == nil
 		}
-		impossible := errors.Is(err, errSourceLost) || isInvalidKey(err)
-		f := &failure{err: t.explain(err), began: began, impossible: impossible}
+		permanent := errors.Is(err, errSourceLost) || isInvalidKey(err)
+		f := &failure{err: t.explain(err), began: began, permanent: permanent}
 		reason := f.err.GetDetail().GetReason()
 		if last := t.failure.Swap(f); last == nil || last.err.GetDetail().GetReason() != reason {
 			if !t.writeThrough || !needsOperator(f.err) {
@@ -176,14 +176,14 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 
 // prepare uploads a value's parts, unless only the record of its completion is missing.
 func (t *task) prepare(ctx context.Context) error {
-	if version, err := t.landed(ctx); version != "" || err != nil {
+	if version, err := t.completedVersion(ctx); version != "" || err != nil {
 		return err
 	}
 	return t.uploadParts(ctx)
 }
 
 // landed returns the version that an earlier leader's multipart upload has made in the origin, or "".
-func (t *task) landed(ctx context.Context) (version string, err error) {
+func (t *task) completedVersion(ctx context.Context) (version string, err error) {
 	if t.change.UploadId == "" {
 		return "", nil
 	}
@@ -251,10 +251,10 @@ func (t *task) uploadParts(ctx context.Context) error {
 		return nil
 	}
 	if t.change.SourceIndex != 0 { // the nodes limit the parts that they send themselves
-		if err := t.copies.Acquire(ctx, 1); err != nil {
+		if err := t.serverSideCopies.Acquire(ctx, 1); err != nil {
 			return err
 		}
-		defer t.copies.Release(1)
+		defer t.serverSideCopies.Release(1)
 	}
 	if t.upload.ID == "" {
 		if err := t.createUpload(ctx); err != nil {
@@ -262,7 +262,7 @@ func (t *task) uploadParts(ctx context.Context) error {
 		}
 	}
 	if len(t.change.Stub) > 0 {
-		return t.checkUpload(t.copyBorrowed(ctx))
+		return t.checkUpload(t.copyFromStub(ctx))
 	}
 	source, err := t.queue.OriginState(t.change.SourceKey)
 	if err != nil {
@@ -389,7 +389,7 @@ func (t *task) publish(ctx context.Context) error {
 	if origin.IsMarker(t.key()) {
 		return t.publishMarker(ctx)
 	}
-	if err := t.checkSettled(); err != nil {
+	if err := t.checkLateRequests(); err != nil {
 		return err
 	}
 	var obj origin.Object
@@ -407,8 +407,8 @@ func (t *task) publish(ctx context.Context) error {
 	return t.finish(ctx, obj.Version)
 }
 
-// checkSettled fails while a request for an earlier change of the key may still arrive.
-func (t *task) checkSettled() error {
+// checkLateRequests fails while a request for an earlier change of the key may still arrive.
+func (t *task) checkLateRequests() error {
 	state, err := t.queue.OriginState(t.storedKey)
 	if err != nil {
 		return err
@@ -424,7 +424,7 @@ func (t *task) checkSettled() error {
 
 func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	if t.upload.ID == "" || t.sent.Load() < t.change.Size {
-		obj.Version, err = t.landed(ctx)
+		obj.Version, err = t.completedVersion(ctx)
 		if err != nil {
 			return obj, err
 		}
@@ -488,7 +488,7 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 		if err != nil {
 			return err
 		}
-		f := finding{scope: t.scope, change: t.change, known: known, current: current, writeID: writeID}
+		f := observedObject{scope: t.scope, change: t.change, known: known, current: current, writeID: writeID}
 		if err := f.conflict(t.clock.Now()); err != nil {
 			return err
 		}

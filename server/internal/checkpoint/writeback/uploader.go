@@ -24,8 +24,8 @@ import (
 const (
 	// maxTasks is how far an uploader looks ahead in its queue. Logs do not count, because they wait.
 	maxTasks = 256
-	// maxCopies is the number of values that the origin is copying at the same time.
-	maxCopies = 16
+	// maxServerSideCopies is the number of values that the origin is copying at the same time.
+	maxServerSideCopies = 16
 	// maxParts is the number of one value's parts that are in flight or waiting for a node.
 	maxParts = 256
 
@@ -87,9 +87,9 @@ type uploaderConfig struct {
 // each of the oldest changes, and keeps nothing that its successor cannot rebuild from the log.
 type uploader struct {
 	uploaderConfig
-	queue  fsm.Queue
-	copies *semaphore.Weighted
-	pauses chan pause
+	queue            fsm.Queue
+	serverSideCopies *semaphore.Weighted
+	pauses           chan pause
 
 	mu    sync.Mutex
 	tasks []*task // in order of their changes
@@ -103,10 +103,10 @@ type pause struct {
 
 func newUploader(cfg uploaderConfig) *uploader {
 	return &uploader{
-		uploaderConfig: cfg,
-		queue:          cfg.shard.Queue(cfg.scope.Namespace),
-		copies:         semaphore.NewWeighted(maxCopies),
-		pauses:         make(chan pause),
+		uploaderConfig:   cfg,
+		queue:            cfg.shard.Queue(cfg.scope.Namespace),
+		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
+		pauses:           make(chan pause),
 	}
 }
 
@@ -204,13 +204,13 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 // add creates the task of a change.
 func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
 	t := &task{
-		uploaderConfig: &u.uploaderConfig,
-		turn:           turn,
-		queue:          u.queue,
-		copies:         u.copies,
-		checkEarlier:   u.checkEarlier,
-		change:         c,
-		alone:          u.cluster.Alone(),
+		uploaderConfig:   &u.uploaderConfig,
+		turn:             turn,
+		queue:            u.queue,
+		serverSideCopies: u.serverSideCopies,
+		checkEarlier:     u.checkEarlier,
+		change:           c,
+		alone:            u.cluster.Alone(),
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -264,10 +264,10 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 
 // hurry ends the deferral of the logs up to an index. It affects only those that have a task, so a caller
 // that waits for them must repeat it.
-func (u *uploader) hurry(through uint64) {
+func (u *uploader) expedite(through uint64) {
 	for _, t := range u.currentTasks() {
 		if t.index <= through {
-			t.wanted.Notify()
+			t.expedited.Notify()
 		}
 	}
 }
@@ -281,7 +281,7 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	tasks := u.currentTasks()
 	i := slices.IndexFunc(tasks, func(t *task) bool { return t.index == index })
 	if i >= 0 {
-		if f := tasks[i].failure.Load(); f != nil && f.impossible {
+		if f := tasks[i].failure.Load(); f != nil && f.permanent {
 			return rpcerr.Invalid("overwriting cannot help: %s", f.err.GetMessage())
 		}
 	}
@@ -308,7 +308,7 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	defer cancel()
 	changes := u.discardable(asking, queued)
 	for _, c := range changes {
-		if err := u.checkCopies(asking, c); err != nil {
+		if err := u.checkDependentCopies(asking, c); err != nil {
 			return err
 		}
 	}
@@ -386,7 +386,7 @@ func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 }
 
 // abandon aborts the uploads that the tasks had open when run returned. Call it if no successor will.
-func (u *uploader) abandon(ctx context.Context) {
+func (u *uploader) abortUploads(ctx context.Context) {
 	for _, t := range u.currentTasks() {
 		if t.upload.ID == "" {
 			continue

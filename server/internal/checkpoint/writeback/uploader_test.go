@@ -64,8 +64,8 @@ func TestCrashAtEveryPoint(t *testing.T) {
 			w.crashAt = crashAt
 			w.elect()
 			w.settle()
-			if len(w.strays) > 0 {
-				w.strays[0].sent = time.Now() // the next leader takes over at once
+			if len(w.lateRequests) > 0 {
+				w.lateRequests[0].sent = time.Now() // the next leader takes over at once
 			}
 			done = w.points < crashAt
 			w.elect()

@@ -10,19 +10,19 @@ import (
 )
 
 const (
-	// handOverAfter is how old a blocked backlog is before its leader looks for a node that can do better,
+	// transferAfter is how old a blocked backlog is before its leader looks for a node that can do better,
 	// and how often it looks.
-	handOverAfter = 15 * time.Second
+	transferAfter = 15 * time.Second
 	probeTimeout  = 4 * time.Second
 )
 
-// handOver moves the leadership of blocked queues whose origins work on another voter but not on this
+// transferBlockedQueues moves the leadership of blocked queues whose origins work on another voter but not on this
 // node. Only a leader completes uploads, so one node's missing mount or expired credentials would
 // otherwise stop them all.
-func (s *Service) handOver(ctx context.Context) {
+func (s *Service) transferBlockedQueues(ctx context.Context) {
 	for _, ns := range s.cfg.Namespaces.List() {
 		b := s.LedBacklog(ns)
-		if b.GetError() == nil || b.GetAgeMs() < handOverAfter.Milliseconds() {
+		if b.GetError() == nil || b.GetAgeMs() < transferAfter.Milliseconds() {
 			continue
 		}
 		if reason := blockedReason(b.GetError()); reason == "conflict" || reason == "lost" {

@@ -14,8 +14,8 @@ import (
 // errSourceLost means that neither the cluster nor the origin has the bytes of a copy.
 var errSourceLost = errors.New("was changed or deleted outside kvd before the origin had copied it")
 
-// copyBorrowed fills the task's upload from the origin object that its change borrows.
-func (t *task) copyBorrowed(ctx context.Context) error {
+// copyFromStub fills the task's upload from the origin object that its change borrows.
+func (t *task) copyFromStub(ctx context.Context) error {
 	if t.parts != nil {
 		return nil
 	}
@@ -66,9 +66,9 @@ func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, err
 	return string(current.Version) != m.OriginVersion, nil
 }
 
-// checkCopies returns a status error if discarding c would lose the value of another key. A copy of c
+// checkDependentCopies returns a status error if discarding c would lose the value of another key. A copy of c
 // borrows the same object, and only c keeps the queued changes of its source from replacing that.
-func (u *uploader) checkCopies(ctx context.Context, c *kvdv1.Change) error {
+func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) error {
 	dependent, err := u.dependentCopy(c)
 	if dependent == nil {
 		return err
