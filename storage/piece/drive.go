@@ -17,9 +17,10 @@ import (
 )
 
 const (
-	// maxCalls limits a drive's concurrent calls, and so the buffers that it can hold if it hangs.
+	// maxCalls limits the concurrent file system calls on one drive. That also limits the buffers
+	// that a hung drive can keep in use.
 	maxCalls = 16
-	// stallAfter is how long a call may take before its drive counts as hung.
+	// stallAfter is how long a file system call may take before its drive counts as hung.
 	stallAfter = 15 * time.Second
 	// faultTime is how long a drive gets no new copies after it has failed to store one.
 	faultTime = 10 * time.Second
@@ -27,24 +28,26 @@ const (
 
 var errStalled = fmt.Errorf("a read or write has not returned for %v", stallAfter)
 
-// A drive is one directory of a Store.
+// A drive is one directory of a Store. All file system operations on it go through call, which
+// detects a hung drive.
 type drive struct {
-	fs      vfs.FS
-	dir     string
-	log     *slog.Logger
-	changed func() // see Store.Generation
+	fs  vfs.FS
+	dir string
+	log *slog.Logger
+	// changed advances Store.Generation.
+	changed func()
 
-	calls    chan struct{} // a semaphore
-	loaded   atomic.Bool   // its files are in the index
-	prepared atomic.Bool   // the directory exists and is durable
+	calls    chan struct{} // a semaphore with maxCalls slots
+	loaded   atomic.Bool   // whether the drive's files have been added to Store.copies
+	prepared atomic.Bool   // whether the directory exists and is durable
 	reserved atomic.Int64  // the bytes that open copies have yet to write
 	free     atomic.Int64  // the bytes that were available when last measured
 
-	leftovers atomic.Pointer[[]Leftovers] // as of the latest sweep
+	leftovers atomic.Pointer[[]Leftovers] // the other clusters' directories that the latest SweepLeftovers kept
 
 	mu       sync.Mutex
-	overdue  int           // calls that have been given up and have not returned
-	stalled  chan struct{} // closed while there are any
+	overdue  int           // the number of running calls that have exceeded stallAfter
+	stalled  chan struct{} // closed while overdue is positive
 	fault    error         // the latest failure
 	failedAt time.Time
 }
@@ -56,7 +59,8 @@ func (d *drive) hung() <-chan struct{} {
 	return d.stalled
 }
 
-// acquire takes a semaphore that is held during calls of the drive.
+// acquire takes a slot of a semaphore that is held across file system calls on this drive. It fails
+// as soon as the drive hangs, because the slot might then never be released.
 func (d *drive) acquire(ctx context.Context, semaphore chan<- struct{}) error {
 	hung := d.hung()
 	select {
@@ -74,11 +78,13 @@ func (d *drive) acquire(ctx context.Context, semaphore chan<- struct{}) error {
 	}
 }
 
-// call runs f, which uses the file system, on another goroutine. It stops waiting if ctx is done or f hangs.
-// No other call starts until a hung one has returned.
+// call runs f, which uses the drive's file system, on another goroutine. It stops waiting if ctx is
+// done or if f takes longer than stallAfter. While such a hung f runs, all other calls fail
+// immediately.
 func (d *drive) call(ctx context.Context, f func() error) error { return d.callWith(ctx, func() {}, f) }
 
-// callWith is like call for an f that uses a buffer. It calls release once f has returned or will never run.
+// callWith is like call for an f that uses a buffer. It calls release once f has returned or will
+// never run.
 func (d *drive) callWith(ctx context.Context, release func(), f func() error) error {
 	if err := d.acquire(ctx, d.calls); err != nil {
 		release()
@@ -108,6 +114,8 @@ func (d *drive) callWith(ctx context.Context, release func(), f func() error) er
 	}
 }
 
+// addOverdue adds n to the number of hung calls. When the drive starts or stops hanging, it logs
+// that and advances the Store's generation.
 func (d *drive) addOverdue(n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -125,7 +133,7 @@ func (d *drive) addOverdue(n int) {
 	d.changed()
 }
 
-// fail keeps new copies off the drive for a while.
+// fail records a failure of the drive, which then gets no new copies for faultTime.
 func (d *drive) fail(err error) {
 	d.log.Warn("failed to use a drive for written data", "err", err)
 	d.mu.Lock()
@@ -147,8 +155,8 @@ func (d *drive) problem() error {
 	return nil
 }
 
-// list returns the drive's files, once their names are durable. A process that was killed may have left
-// some that are not.
+// list returns the drive's copies. It syncs the directory before it returns, because a process that
+// was killed may have renamed a file without syncing the new name.
 func (d *drive) list(ctx context.Context) ([]File, error) {
 	var files []File
 	err := d.call(ctx, func() (err error) {
@@ -163,12 +171,13 @@ func (d *drive) list(ctx context.Context) ([]File, error) {
 	return files, nil
 }
 
-// prepare creates the directory and makes it durable. It must run within a call.
+// prepare creates the drive's directory and makes it durable. It must run inside drive.call.
 func (d *drive) prepare() error {
 	if d.prepared.Load() {
 		return nil
 	}
-	// The parent may be new too, even if it exists: a process may have died before it had synced it.
+	// The parent's own entry is synced even if the parent exists, because an earlier process may
+	// have created the parent and died before syncing it.
 	parent := d.fs.PathDir(d.dir)
 	existing := d.existingDir(d.fs.PathDir(parent))
 	if err := d.fs.MkdirAll(d.dir, 0o700); err != nil {
@@ -193,10 +202,11 @@ func (d *drive) existingDir(dir string) string {
 	return dir
 }
 
-// measure updates d.free. It must run within a call.
+// measure stores the drive's free space in d.free. It must run inside drive.call.
 func (d *drive) measure() error {
 	usage, err := d.fs.GetDiskUsage(d.existingDir(d.dir))
-	if errors.Is(err, vfs.ErrUnsupported) { // an in-memory file system
+	// An in-memory file system does not report its usage, and counts as unlimited.
+	if errors.Is(err, vfs.ErrUnsupported) {
 		usage.AvailBytes = math.MaxUint64
 	} else if err != nil {
 		return fmt.Errorf("check free space: %w", err)
@@ -205,7 +215,8 @@ func (d *drive) measure() error {
 	return nil
 }
 
-// maxDriveBytes keeps sums of sizes from overflowing.
+// maxDriveBytes caps the free space that is recorded for a drive, so that sums over many drives
+// cannot overflow.
 const maxDriveBytes = math.MaxInt64 >> 13
 
 func (d *drive) path(f File) string { return d.fs.PathJoin(d.dir, f.Name()) }

@@ -27,7 +27,7 @@ type ID struct {
 // Contents describes a sealed piece.
 type Contents struct {
 	ChunkSize int    // the length in bytes of every chunk but the last
-	Size      int64  // of all chunks, in bytes
+	Size      int64  // the total length in bytes of all chunks
 	Checksum  uint64 // see layout.PieceSum
 }
 
@@ -45,13 +45,13 @@ func (c Contents) valid() bool {
 
 func validChunkSize(size int) bool { return size > 0 && size <= layout.ChunkSize }
 
-// fileSize returns the length in bytes of the records of all chunks.
+// fileSize returns the length in bytes of a complete copy's file, including headers and padding.
 func (c Contents) fileSize() int64 {
 	last := c.Chunks() - 1
 	return int64(last*recordSize(c.ChunkSize) + recordSize(c.ChunkLen(last)))
 }
 
-// A File is a copy in a directory. Its name holds all of these fields.
+// A File describes the file of a copy. The file's name encodes all of these fields.
 type File struct {
 	ID
 	Contents // zero until the copy is sealed
@@ -77,18 +77,21 @@ func (f File) Name() string {
 // ParseName is the inverse of File.Name.
 func ParseName(name string) (f File, ok bool) {
 	var upload []byte
-	// The scan of an unsealed file's name ends early. Formatting the result again detects all real errors.
+	// Sscanf fails for the name of an unsealed file, which lacks the contents, so its error is
+	// ignored. Comparing the name with the formatted result detects every malformed name.
 	_, _ = fmt.Sscanf(name, idFormat+contentsFormat,
 		&f.Namespace, &upload, &f.First, &f.Copy, &f.ChunkSize, &f.Size, &f.Checksum)
 	copy(f.Upload[:], upload)
 	return f, f.Name() == name && f.First >= 0 && (!f.Sealed() || f.valid())
 }
 
-// Dir returns the directory of a cluster's copies within a data directory or a write directory. Each cluster
-// has its own, because another's leaders would release all of the files.
+// Dir returns the directory of a cluster's copies within a data directory or a write directory.
+// Each cluster has its own, because the leaders of a different cluster would find the files in none
+// of their records and have them deleted.
 func Dir(parent, clusterID string) string { return filepath.Join(parent, "pieces", clusterID) }
 
-// List returns the copies in a directory, in order of their names. A directory that does not exist has none.
+// List returns the copies in a directory, in order of their names. A directory that does not exist
+// has none.
 func List(fsys vfs.FS, dir string) ([]File, error) {
 	names, err := fsys.List(dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -104,8 +107,8 @@ func List(fsys vfs.FS, dir string) ([]File, error) {
 	return files, err
 }
 
-// A file has one record for each chunk, at multiples of the size of a full one. A record is a header, the
-// chunk and padding. The header has these fields, followed by zeros:
+// A file has one record for each chunk, at multiples of the size of a full one. A record is a
+// header, the chunk and padding. The header has these fields, followed by zeros:
 //
 //	hash of the rest of the header  8 bytes
 //	upload ID                       16
@@ -139,7 +142,8 @@ func (c Chunk) appendIdentity(b []byte) []byte {
 	return binary.LittleEndian.AppendUint32(b, uint32(c.Size))
 }
 
-// encode fills in the header and the padding of the chunk's record, and returns the chunk's checksum.
+// encode fills in the header and the padding of the chunk's record, and returns the chunk's
+// checksum.
 func (c Chunk) encode(record []byte) uint64 {
 	header := record[:headerSize]
 	clear(header)
@@ -151,17 +155,20 @@ func (c Chunk) encode(record []byte) uint64 {
 	return checksum
 }
 
-// Blocks are verified, whole blocks of a chunk, in a buffer; see layout.BlockRange.
+// Blocks describes the result of a read: a verified range of a chunk within a buffer. The range
+// consists of whole checksum blocks; see layout.BlockRange.
 type Blocks struct {
-	Offset int // in the buffer
-	Start  int // in the chunk
+	Offset int // the position of the range in the buffer
+	Start  int // the position of the range in the chunk
 	Length int
 
 	Checksum  uint64 // the chunk's layout.ValueSum
 	BlockSums []byte // all of the chunk's block checksums
 }
 
-// decode verifies a buffer with the chunk's header, followed by its bytes from start to end.
+// decode verifies buf, which holds the chunk's header followed by the chunk's bytes from start to
+// end. It returns an error that wraps ErrDamaged if a checksum is wrong or the header belongs to
+// another chunk.
 func (c Chunk) decode(buf []byte, start, end int) (Blocks, error) {
 	header := buf[:headerSize]
 	if binary.LittleEndian.Uint64(header) != xxh3.Hash(header[identityOffset:]) ||
@@ -188,12 +195,13 @@ func (c Chunk) decode(buf []byte, start, end int) (Blocks, error) {
 	return b, nil
 }
 
-// A Batch is consecutive chunks in memory, laid out as in a file.
+// A Batch is a run of consecutive chunks in memory. It has the same layout as a copy's file, so
+// that one write stores it.
 type Batch struct {
 	Upload    layout.ValueID
 	First     int64 // the index of the first chunk
 	ChunkSize int   // the length in bytes of every chunk but the last
-	Size      int   // of all chunks, in bytes
+	Size      int   // the total length in bytes of all chunks
 	// Buf has a length of BufferSize. For direct I/O, it must be aligned to fsutil.Alignment.
 	Buf []byte
 

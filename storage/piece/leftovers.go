@@ -12,23 +12,25 @@ import (
 )
 
 const (
-	// LeftoverLifetime is how long a node keeps the copies that it had in another cluster. That gives an
-	// operator time to recover them with that cluster's records.
+	// LeftoverLifetime is how long a node keeps the copies that it stored as a member of another
+	// cluster. That gives an operator time to recover them with that cluster's records.
 	LeftoverLifetime = 24 * time.Hour
 
-	// expiryFile has the time at which a directory of leftovers is deleted.
+	// expiryFile is the name of the file, in another cluster's directory, that records when the
+	// directory will be deleted.
 	expiryFile = "expires"
 )
 
 // Leftovers describes a directory with the copies of another cluster.
 type Leftovers struct {
 	Dir     string
-	Bytes   int64 // in sealed copies
+	Bytes   int64 // the total size of the sealed copies
 	Expires time.Time
 }
 
-// SweepLeftovers finds the directories of other clusters beside those of the Store, and deletes the ones
-// that it first found LeftoverLifetime ago. Drives reports the rest. Calls must not overlap.
+// SweepLeftovers finds the directories of other clusters next to the Store's directories. It
+// deletes each one LeftoverLifetime after first finding it, and Drives reports it until then. Calls
+// must not overlap.
 func (s *Store) SweepLeftovers(ctx context.Context, now time.Time) (err error) {
 	for _, d := range s.drives {
 		err = cmp.Or(err, d.sweepLeftovers(ctx, now))
@@ -57,7 +59,8 @@ func (d *drive) sweepLeftovers(ctx context.Context, now time.Time) error {
 	return err
 }
 
-// findLeftovers must run within a call.
+// findLeftovers returns the other clusters' directories on the drive, and gives each an expiry time
+// if it has none. It must run inside drive.call.
 func (d *drive) findLeftovers(now time.Time) (found []Leftovers, _ error) {
 	parent := d.fs.PathDir(d.dir)
 	names, err := d.fs.List(parent)
@@ -68,14 +71,16 @@ func (d *drive) findLeftovers(now time.Time) (found []Leftovers, _ error) {
 	for _, name := range names {
 		dir := d.fs.PathJoin(parent, name)
 		if name == d.fs.PathBase(d.dir) {
-			// The node may have returned to this cluster.
+			// This is the current cluster's directory. It has an expiry file if the node was in
+			// another cluster for a while, and that file no longer applies.
 			if err := ignoreMissing(d.fs.Remove(d.fs.PathJoin(dir, expiryFile))); err != nil {
 				return nil, err
 			}
 			continue
 		}
 		files, err := List(d.fs, dir)
-		if err != nil || len(files) == 0 { // whatever it is, it is not kvd's to delete
+		// A directory without copies may not belong to kvd, so it is left alone.
+		if err != nil || len(files) == 0 {
 			continue
 		}
 		l := Leftovers{Dir: dir}
@@ -104,7 +109,8 @@ func (d *drive) expiry(dir string, now time.Time) (time.Time, error) {
 	return expires, fsutil.WriteFile(d.fs, path, []byte(expires.Format(time.RFC3339)))
 }
 
-// removeLeftovers makes one call for each file, since all together could take longer than a call may.
+// removeLeftovers deletes another cluster's directory. It uses a separate drive.call for each file,
+// because deleting all files could take longer than stallAfter.
 func (d *drive) removeLeftovers(ctx context.Context, l Leftovers) error {
 	var files []File
 	err := d.call(ctx, func() (err error) {

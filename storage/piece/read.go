@@ -13,8 +13,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A Buffer is memory that a hung drive may still write to after a read has given up. It is retained for as
-// long as that is possible.
+// A Buffer is the reference-counted destination of a read. A hung drive may still write to the
+// memory after Read has returned an error, so the Store retains the Buffer until the system call
+// returns.
 type Buffer interface {
 	// Bytes returns the memory. For direct I/O, it must be aligned to fsutil.Alignment.
 	Bytes() []byte
@@ -22,7 +23,8 @@ type Buffer interface {
 	Release()
 }
 
-// A heapBuffer is a Buffer from protoalias.Buffers, whose large buffers the runtime aligns to its pages.
+// A heapBuffer is a Buffer from protoalias.Buffers, whose large buffers the runtime aligns to its
+// pages.
 type heapBuffer struct {
 	data *[]byte
 	refs atomic.Int32
@@ -50,7 +52,8 @@ func (c Chunk) BufferSize(off, n int) int {
 	return recordSize(end - start)
 }
 
-// holding returns the sealed copies that have a chunk, the suspect ones last.
+// holding returns the sealed copies that contain a chunk. Copies for which a read has failed come
+// last.
 func (s *Store) holding(c Chunk) (found []*entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -71,7 +74,7 @@ func (s *Store) holding(c Chunk) (found []*entry) {
 // Has reports whether a sealed copy has a chunk. It does no I/O.
 func (s *Store) Has(c Chunk) bool { return len(s.holding(c)) > 0 }
 
-// MarkRead sets a mark on a chunk, which lasts until the Store is closed.
+// MarkRead records that a chunk has been read, for WasRead. The record is kept only in memory.
 func (s *Store) MarkRead(c Chunk) {
 	for _, e := range s.holding(c) {
 		e.read.Or(1 << (c.Index - e.id.First))
@@ -84,15 +87,17 @@ func (s *Store) WasRead(c Chunk) bool {
 	return len(copies) > 0 && copies[0].read.Load()&(1<<(c.Index-copies[0].id.First)) != 0
 }
 
-// Read reads the blocks with the n bytes at off of a chunk into a buffer of c.BufferSize(off, n) bytes. See
-// Lacks for its errors.
+// Read reads and verifies the checksum blocks that contain the n bytes at off of a chunk. buf must
+// have at least c.BufferSize(off, n) bytes. Use Lacks to tell whether an error is permanent.
 func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Blocks, err error) {
 	err = s.notFoundError()
 	for _, e := range s.holding(c) {
 		f := s.fileOf(e)
 		position := (c.Index - f.First) * int64(recordSize(f.ChunkSize))
 		b, err = s.readFile(ctx, e, e.drive.path(f), position, c, off, n, buf)
-		if err == nil || ctx.Err() != nil || errors.Is(err, errStalled) { // the buffer may still be in use
+		// After a cancellation or a stall, the drive may still write to buf, so no other copy can
+		// be read into it.
+		if err == nil || ctx.Err() != nil || errors.Is(err, errStalled) {
 			break
 		}
 		s.suspect(e, err)
@@ -100,7 +105,8 @@ func (s *Store) Read(ctx context.Context, c Chunk, off, n int, buf Buffer) (b Bl
 	return b, err
 }
 
-// absence returns the error for a chunk that is not in the index.
+// notFoundError returns the error for a chunk that no known copy contains. That is ErrNotFound only
+// if all drives have been listed, since an unlisted drive may have the chunk.
 func (s *Store) notFoundError() error {
 	for _, d := range s.drives {
 		if !d.loaded.Load() {
@@ -110,8 +116,8 @@ func (s *Store) notFoundError() error {
 	return ErrNotFound
 }
 
-// Load is like Read, but returns exactly the n bytes at off in a buffer of its own. Unless it fails, the caller
-// must call free once it no longer needs them.
+// Load is like Read, but allocates the buffer and returns exactly the n bytes at off. Unless Load
+// fails, the caller must call free once it no longer needs the data.
 func (s *Store) Load(ctx context.Context, c Chunk, off, n int) (data []byte, free func(), err error) {
 	buf := newHeapBuffer(c.BufferSize(off, n))
 	b, err := s.Read(ctx, c, off, n, buf)
@@ -132,7 +138,8 @@ func (s *Store) ReadAt(ctx context.Context, c Chunk, dst []byte, off int) error 
 	return err
 }
 
-// readFile reads from the record at a position in a file.
+// readFile reads and verifies the n bytes at off of chunk c, whose record begins at position in the
+// file at path.
 func (s *Store) readFile(
 	ctx context.Context, e *entry, path string, position int64, c Chunk, off, n int, buf Buffer,
 ) (Blocks, error) {
@@ -175,7 +182,8 @@ func readFull(f io.ReaderAt, dst []byte, off int64) error {
 	return err
 }
 
-// suspect makes Confirm verify a copy for which a read has failed.
+// suspect records that a read of a copy has failed. It advances the Store's generation, so that the
+// piece's leader calls Confirm, which then verifies the whole file.
 func (s *Store) suspect(e *entry, cause error) {
 	s.mu.Lock()
 	removed := errors.Is(e.failure, ErrNotFound)
@@ -186,8 +194,8 @@ func (s *Store) suspect(e *entry, cause error) {
 	}
 }
 
-// verify reads a whole copy, and compares it with the given contents. pace, if not nil, is called with the
-// size in bytes of each read.
+// verify reads a whole copy, and compares it with the given contents. pace, if not nil, is called
+// with the size in bytes of each read.
 func (s *Store) verify(ctx context.Context, e *entry, contents Contents, pace func(bytes int64)) error {
 	path := e.drive.path(s.fileOf(e))
 	stride := recordSize(contents.ChunkSize)
@@ -211,8 +219,9 @@ func (s *Store) verify(ctx context.Context, e *entry, contents Contents, pace fu
 	return nil
 }
 
-// Scrub verifies all sealed copies, and counts those that are damaged. Confirm fails for them. pace, if not
-// nil, is called with the size in bytes of each read. Scrub returns an error only if ctx is done.
+// Scrub verifies all sealed copies, and returns the number of damaged ones, for which Confirm fails
+// from then on. pace, if not nil, is called with the size in bytes of each read. Scrub returns an
+// error only if ctx is done.
 func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int, err error) {
 	for _, f := range s.Files() {
 		e := s.entry(f.ID)
@@ -227,7 +236,9 @@ func (s *Store) Scrub(ctx context.Context, pace func(bytes int64)) (damaged int,
 			continue
 		}
 		s.suspect(e, err)
-		if e.suspect.Load() { // otherwise it has just been removed
+		// A copy that was removed during the scrub is not marked as suspect, and does not count as
+		// damaged.
+		if e.suspect.Load() {
 			damaged++
 		}
 	}

@@ -1,17 +1,3 @@
-// Package piece stores copies of pieces, which are the large values of writable cache namespaces, as files.
-//
-// A copy is created with its space reserved, receives chunks in any order (write.go), and is sealed: synced,
-// and renamed so that its name describes its contents (format.go). The directory is therefore the only index,
-// and deleting a copy is an unlink. Files use direct I/O where the file system allows it.
-//
-// # Invariants
-//
-//  1. Confirm succeeds only if the file has the given contents, and it and its name are durable.
-//  2. Only sealed copies are read, and every byte that a read returns has been verified.
-//  3. A copy for which a write or a sync has failed is never confirmed, because a second sync may succeed
-//     without having stored anything.
-//  4. Only Remove deletes a file. A damaged copy may still have the only intact instance of some chunks.
-//  5. No caller waits for a hung drive for longer than stallAfter (drive.go).
 package piece
 
 import (
@@ -41,7 +27,8 @@ var (
 	ErrDamaged = errors.New("the copy is damaged")
 	// ErrNoDrive means that all drives are full or have failed.
 	ErrNoDrive = errors.New("no drive can take more written data")
-	// ErrInvalid means that some chunks do not fit their copy.
+	// ErrInvalid means that a request has impossible sizes, or chunks that do not belong to the
+	// copy or differ from those already written.
 	ErrInvalid = errors.New("invalid chunks")
 	// ErrSealed means that a copy accepts no more chunks.
 	ErrSealed = errors.New("the copy accepts no more chunks")
@@ -49,14 +36,15 @@ var (
 	ErrClosed = errors.New("the store of pieces is closed")
 )
 
-// Lacks reports whether an error of Read means that trying again is of no use.
+// Lacks reports whether an error of Read means that the Store has no intact copy of the chunk, so
+// that a retry cannot succeed.
 func Lacks(err error) bool { return errors.Is(err, ErrNotFound) || errors.Is(err, ErrDamaged) }
 
 // Config configures a Store.
 type Config struct {
 	// Dirs has one directory for each drive. They are created when they are first needed.
 	Dirs []string
-	// OldDir, if set, may have copies too, but gets no new ones.
+	// OldDir, if set, is another directory whose existing copies are served. It gets no new copies.
 	OldDir string
 	FS     vfs.FS
 	// MinFree is the space in bytes that copies leave free on each drive.
@@ -66,12 +54,13 @@ type Config struct {
 
 // A Store holds a node's copies. It is safe for concurrent use.
 type Store struct {
-	cfg        Config
-	drives     []*drive
-	nextDrive  atomic.Uint64 // spreads copies over the drives
+	cfg    Config
+	drives []*drive
+	// nextDrive rotates new copies over drives that are equally busy.
+	nextDrive  atomic.Uint64
 	generation atomic.Uint64
 
-	ctx   context.Context // ends with Close
+	ctx   context.Context // canceled by Close
 	stop  context.CancelFunc
 	tasks syncutil.Group
 
@@ -80,7 +69,8 @@ type Store struct {
 	sealed map[span][]*entry
 }
 
-// A span is a run of layout.PieceChunks chunks, which no piece crosses.
+// A span is an aligned run of layout.PieceChunks chunks of one upload. Every piece lies within one
+// span.
 type span struct {
 	namespace uint32
 	upload    layout.ValueID
@@ -93,9 +83,10 @@ func (id ID) span() span { return span{id.Namespace, id.Upload, id.First / layou
 type entry struct {
 	id    ID
 	drive *drive
-	// busy is a semaphore that orders the changes of the file.
+	// busy is a semaphore that serializes the creation, writes, sealing and removal of the copy's
+	// file.
 	busy    chan struct{}
-	suspect atomic.Bool   // a read has failed since the file was last verified
+	suspect atomic.Bool   // whether a read has failed since the file was last verified
 	read    atomic.Uint64 // has a bit for each chunk that has been read; see Store.MarkRead
 
 	// These fields are guarded by Store.mu.
@@ -104,8 +95,8 @@ type entry struct {
 	failure  error    // why the copy can never be confirmed
 }
 
-// Open returns a Store with the copies in the directories. A drive that does not work is reported by
-// Drives, and Refresh tries it again.
+// Open returns a Store with the copies in the directories. A drive that does not work is reported
+// by Drives, and Refresh tries it again.
 func Open(cfg Config) *Store {
 	s := &Store{cfg: cfg, copies: map[ID]*entry{}, sealed: map[span][]*entry{}}
 	s.ctx, s.stop = context.WithCancel(context.Background())
@@ -130,8 +121,8 @@ func Open(cfg Config) *Store {
 	return s
 }
 
-// Refresh measures the drives' free space, and loads those that could not be loaded before. Calls must not
-// overlap.
+// Refresh measures the drives' free space, and lists the copies on any drive that could not be
+// listed before. Calls must not overlap.
 func (s *Store) Refresh(ctx context.Context) {
 	for _, d := range s.drives {
 		if err := cmp.Or(s.load(ctx, d), d.call(ctx, d.measure)); err != nil && ctx.Err() == nil {
@@ -140,6 +131,7 @@ func (s *Store) Refresh(ctx context.Context) {
 	}
 }
 
+// load adds a drive's files to the Store, unless that has been done already.
 func (s *Store) load(ctx context.Context, d *drive) error {
 	if d.loaded.Load() {
 		return nil
@@ -152,7 +144,9 @@ func (s *Store) load(ctx context.Context, d *drive) error {
 	defer s.mu.Unlock()
 	for _, f := range files {
 		if s.copies[f.ID] != nil {
-			continue // it is found again after the next start
+			// Another drive has a file of the same copy. This duplicate is ignored until the next
+			// start of the process.
+			continue
 		}
 		e := s.addLocked(f.ID, d)
 		if f.Sealed() {
@@ -188,7 +182,9 @@ func (s *Store) fileOf(e *entry) File {
 	return File{e.id, e.contents}
 }
 
-// Generation changes whenever Confirm may give another answer than before. It differs between Stores.
+// Generation returns a number that changes whenever Confirm may give a different answer than
+// before, for example because a read has failed. It starts at a random value, so it also changes
+// with a restart.
 func (s *Store) Generation() uint64 { return s.generation.Load() }
 
 func (s *Store) changed() { s.generation.Add(1) }
@@ -207,8 +203,9 @@ func (s *Store) Files() []File {
 	return files
 }
 
-// change runs f once the earlier changes of a copy have ended. It stops waiting when ctx is done, but f
-// still runs, so that no change is left half done. f must make its calls with context.Background.
+// change runs f, which modifies a copy's file, while no other change of that copy runs. It stops
+// waiting when ctx is done, but f still runs, so that no change is left half done. For the same
+// reason, f must pass context.Background to drive.call.
 func (s *Store) change(ctx context.Context, e *entry, f func() error) error {
 	result := make(chan error, 1)
 	run := func() { result <- s.exclusively(e, f) }
@@ -231,7 +228,7 @@ func (s *Store) exclusively(e *entry, f func() error) error {
 	return f()
 }
 
-// Remove deletes a copy, if it exists, and returns its reserved space.
+// Remove deletes a copy, if it exists, and releases its reserved space.
 func (s *Store) Remove(ctx context.Context, id ID) error {
 	e := s.entry(id)
 	if e == nil {
@@ -266,17 +263,18 @@ func (s *Store) forget(e *entry) {
 type Drive struct {
 	Dir    string
 	Copies int
-	Bytes  int64 // in sealed copies
+	Bytes  int64 // the total size of the sealed copies
 	// Available is the space in bytes for new copies, as of the latest Refresh or Create.
 	Available int64
 	// Fault is why the drive gets no new copies, or nil.
 	Fault error
-	// Leftovers are as of the latest SweepLeftovers.
+	// Leftovers lists the other clusters' directories that the latest SweepLeftovers kept on the
+	// drive.
 	Leftovers []Leftovers
 }
 
-// Drives returns the state of the drives, in the order of Config.Dirs, and then that of Config.OldDir
-// if it had copies. It does no I/O.
+// Drives returns the state of the drives, in the order of Config.Dirs, and then that of
+// Config.OldDir if it had copies. It does no I/O.
 func (s *Store) Drives() []Drive {
 	drives := make([]Drive, len(s.drives))
 	for i, d := range s.drives {
@@ -316,7 +314,8 @@ func (s *Store) Reserved() (total int64) {
 	return total
 }
 
-// Close abandons the open copies, and waits for the calls of the drives that do not hang.
+// Close abandons the open copies, and waits for the running file system calls, except on drives
+// that hang.
 func (s *Store) Close() {
 	s.stop()
 	s.mu.Lock()

@@ -20,25 +20,26 @@ import (
 // A writer is the state of an open copy.
 type writer struct {
 	chunkSize int
-	writes    sync.WaitGroup // those that have been accepted
+	writes    sync.WaitGroup // counts the batches that have been accepted and not yet written
 
 	// These fields are guarded by Store.mu.
-	lengths   []int // of each chunk; zero until it has been accepted
+	lengths   []int // the length of each chunk, or zero until the chunk has been accepted
 	checksums []uint64
 	reserved  int64
 	sealing   bool
 
-	inUse chan struct{} // a semaphore for file, so that a hung call delays closing it
+	// inUse is a semaphore that guards file, so that the file is not closed during a system call.
+	inUse chan struct{}
 	file  vfs.File
 }
 
-// lock waits for the file, and returns the function that releases it.
+// lock waits for exclusive use of w.file, and returns the function that ends that use.
 func (w *writer) lock() (unlock func()) {
 	w.inUse <- struct{}{}
 	return func() { <-w.inUse }
 }
 
-// use calls f with the file, unless that has been closed.
+// use calls f with exclusive use of w.file. It returns ErrClosed if the file has been closed.
 func (w *writer) use(f func(vfs.File) error) error {
 	defer w.lock()()
 	if w.file == nil {
@@ -47,8 +48,9 @@ func (w *writer) use(f func(vfs.File) error) error {
 	return f(w.file)
 }
 
-// Create starts a copy of up to the given number of chunks, and reserves its space. It succeeds if the copy
-// is open already. It returns ErrSealed if it exists otherwise, and ErrNoDrive if it cannot be stored.
+// Create starts a copy of up to the given number of chunks, and reserves its space. It succeeds if
+// the copy is already open. It returns ErrSealed if the copy exists but is not open, and ErrNoDrive
+// if no drive can store it.
 func (s *Store) Create(ctx context.Context, id ID, chunkSize, chunks int) error {
 	if !validChunkSize(chunkSize) || chunks <= 0 || id.First < 0 ||
 		id.First%layout.PieceChunks+int64(chunks) > layout.PieceChunks {
@@ -76,7 +78,8 @@ func (s *Store) Create(ctx context.Context, id ID, chunkSize, chunks int) error 
 	return fmt.Errorf("%w: %v", ErrNoDrive, refusals)
 }
 
-// candidates returns the drives, those with the least left to write first.
+// candidates returns the drives that may get a new copy, starting with the drive whose open copies
+// have the fewest bytes left to write.
 func (s *Store) candidates() []*drive {
 	current := s.drives[:len(s.cfg.Dirs)]
 	first := int(s.nextDrive.Add(1) % uint64(len(current)))
@@ -85,6 +88,7 @@ func (s *Store) candidates() []*drive {
 	return drives
 }
 
+// createOn reserves space for a new copy on d and creates its file.
 func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks int) error {
 	if err := d.call(ctx, d.measure); err != nil {
 		return err
@@ -100,7 +104,8 @@ func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks
 	if err != nil {
 		return err
 	}
-	// This cannot be left to change: the file must exist before any other change of the new entry.
+	// reserve has returned the entry with its busy semaphore taken, so that no write or removal can
+	// run before the file exists.
 	defer func() { <-e.busy }()
 	err = d.call(context.Background(), func() (err error) {
 		defer w.lock()()
@@ -110,17 +115,21 @@ func (s *Store) createOn(ctx context.Context, d *drive, id ID, chunkSize, chunks
 		return err
 	})
 	if err != nil {
-		d.prepared.Store(false) // the directory may have been deleted
+		// The directory may have been deleted, so the next copy creates it again.
+		d.prepared.Store(false)
 		d.fail(err)
 		s.abandon(e, err)
 	}
-	if err != nil && !errors.Is(err, errStalled) { // a hung call may yet create a file for Remove to delete
+	// After a stall the entry stays, because the hung call may still create a file that Remove must
+	// delete.
+	if err != nil && !errors.Is(err, errStalled) {
 		s.forget(e)
 	}
 	return err
 }
 
-// reserve adds the entry of a new copy. The caller must release its semaphore.
+// reserve reserves space on d and adds the entry of a new copy. It returns the entry with its busy
+// semaphore taken, which the caller must release.
 func (s *Store) reserve(d *drive, id ID, w *writer) (*entry, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -149,8 +158,9 @@ func (e *entry) closedLocked() error {
 	return nil
 }
 
-// Write adds a batch that has passed Verify to an open copy. It does not wait for the drive, so a failure
-// shows only in later calls. Even if it fails, it calls release once it no longer needs the batch's buffer.
+// Write adds a batch that has passed Verify to an open copy. It does not wait for the drive, so a
+// failure of the drive shows only in later calls of Write or Confirm. Write always calls release,
+// even after an error, once it no longer needs the batch's buffer.
 func (s *Store) Write(id ID, b *Batch, release func()) error {
 	e, w, err := s.accept(id, b)
 	if err != nil {
@@ -168,12 +178,15 @@ func (s *Store) Write(id ID, b *Batch, release func()) error {
 		}
 	}
 	if !s.tasks.Go(write) {
-		write() // which fails
+		// The Store is closed. The write runs here instead, so that it fails and releases the
+		// buffer.
+		write()
 	}
 	return nil
 }
 
-// accept records the checksums of a batch. A chunk can be sent again, but cannot change.
+// accept checks that a batch belongs to an open copy, and records the lengths and checksums of its
+// chunks. A chunk may be sent again, but only with the same contents.
 func (s *Store) accept(id ID, b *Batch) (*entry, *writer, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -206,6 +219,8 @@ func (s *Store) accept(id ID, b *Batch) (*entry, *writer, error) {
 	return e, w, nil
 }
 
+// write writes an accepted batch to the copy's file, and deducts its size from the copy's reserved
+// space.
 func (s *Store) write(e *entry, w *writer, b *Batch, release func()) error {
 	if err := e.drive.acquire(s.ctx, e.busy); err != nil {
 		release()
@@ -232,14 +247,15 @@ func aligned(b []byte) bool {
 	return uintptr(unsafe.Pointer(unsafe.SliceData(b)))%fsutil.Alignment == 0
 }
 
-// fail abandons a copy because of its drive.
+// fail abandons a copy after an I/O error, and keeps new copies off its drive for faultTime.
 func (s *Store) fail(e *entry, err error) {
 	if s.abandon(e, err) && s.ctx.Err() == nil {
 		e.drive.fail(err)
 	}
 }
 
-// abandon makes sure that a copy is never confirmed. It reports whether that is news.
+// abandon records why a copy can never be confirmed, and closes its file. It reports whether this
+// is the copy's first failure.
 func (s *Store) abandon(e *entry, cause error) (first bool) {
 	s.mu.Lock()
 	first = e.failure == nil
@@ -249,7 +265,7 @@ func (s *Store) abandon(e *entry, cause error) (first bool) {
 	return first
 }
 
-// closeWriter returns the reserved space of an open copy, and closes its file in the background.
+// closeWriter releases the reserved space of an open copy, and closes its file in the background.
 func (s *Store) closeWriter(e *entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -263,15 +279,17 @@ func (s *Store) closeWriter(e *entry) {
 	go func() {
 		defer w.lock()()
 		if w.file != nil {
-			_ = w.file.Close() // it has been synced, or does not matter
+			// An error is harmless, because the file has been synced or the copy has been
+			// abandoned.
+			_ = w.file.Close()
 			w.file = nil
 		}
 	}()
 }
 
-// Confirm returns nil if a copy has the given contents and is durable. It seals an open copy, which then
-// accepts no more chunks even if Confirm fails. It reads the whole file if an earlier process has left it
-// unsealed, or if a read has failed.
+// Confirm returns nil if a copy has the given contents and is durable. It seals an open copy, which
+// then accepts no more chunks even if Confirm fails. It reads the whole file if an earlier process
+// has left it unsealed, or if a read has failed.
 func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
 	if !c.valid() {
 		return fmt.Errorf("%w: a piece cannot have %d bytes in chunks of %d", ErrInvalid, c.Size, c.ChunkSize)
@@ -293,6 +311,7 @@ func (s *Store) Confirm(ctx context.Context, id ID, c Contents) error {
 	return e.wrap("confirm", s.change(ctx, e, func() error { return s.confirm(e, c) }))
 }
 
+// confirm does the work of Confirm. The caller holds the entry's busy semaphore.
 func (s *Store) confirm(e *entry, c Contents) error {
 	s.mu.Lock()
 	current := e.contents
@@ -323,7 +342,8 @@ func (s *Store) confirm(e *entry, c Contents) error {
 	return err
 }
 
-// holds reports whether the accepted chunks begin with the given contents. The writer must be sealing.
+// holds reports whether the accepted chunks begin with the given contents. w.sealing must be set,
+// so that no more chunks are accepted meanwhile.
 func (w *writer) holds(c Contents) bool {
 	if c.ChunkSize != w.chunkSize || c.Chunks() > len(w.lengths) {
 		return false
@@ -336,7 +356,8 @@ func (w *writer) holds(c Contents) bool {
 	return layout.PieceSum(w.checksums[:c.Chunks()]) == c.Checksum
 }
 
-// seal makes a complete file durable under its final name. It must run within a call. w may be nil.
+// seal syncs a complete copy's file, renames it to its final name, and syncs the directory. It must
+// run inside drive.call. w is nil if an earlier process wrote the file.
 func (s *Store) seal(e *entry, w *writer, c Contents) error {
 	d := e.drive
 	path := d.path(File{ID: e.id})
@@ -369,7 +390,8 @@ func (s *Store) syncFile(path string, w *writer) error {
 	return errors.Join(f.SyncData(), f.Close())
 }
 
-// check finds out whether a sealed copy is still there, and whether a suspect one is intact.
+// check returns an error if a sealed copy's file is missing or too short. If a read of the copy has
+// failed, check also verifies the whole file.
 func (s *Store) check(e *entry, c Contents) error {
 	if e.suspect.Load() {
 		if err := s.verify(s.ctx, e, c, nil); err != nil {

@@ -13,13 +13,14 @@ import (
 
 // A buffer holds consecutive chunks of an upload.
 type buffer struct {
-	data []byte // its capacity is a whole number of chunks
+	// data has the chunks. Its capacity is a whole number of chunks.
+	data []byte
 
-	// The memory is either on the heap or in a loan.
+	// The memory is either on the heap, if pooled is set, or in shared memory, if loan is set.
 	pooled *[]byte
 	shared mem.Buffer // set by share
 	loan   *loan
-	offset int // in the loan
+	offset int // the position of data in the loan's memory
 }
 
 func newHeapBuffer(size int) *buffer {
@@ -27,7 +28,7 @@ func newHeapBuffer(size int) *buffer {
 	return &buffer{data: (*pooled)[:0:size], pooled: pooled}
 }
 
-// append adds data that fits.
+// append adds data to the buffer, which must have the capacity for it.
 func (b *buffer) append(data []byte) {
 	if b.loan != nil {
 		b.loan.memory.Populate(uint64(b.offset+len(b.data)), uint64(len(data)))
@@ -35,7 +36,8 @@ func (b *buffer) append(data []byte) {
 	b.data = append(b.data, data...)
 }
 
-// share returns the data of a heap buffer for protoalias.Lend. The data must not change afterwards.
+// share returns a heap buffer's data in the reference-counted form that protoalias.Lend needs to
+// send it without copying. The data must not change afterwards.
 func (b *buffer) share() mem.Buffer {
 	if b.shared == nil {
 		*b.pooled = (*b.pooled)[:len(b.data)]
@@ -57,21 +59,26 @@ func (b *buffer) free() {
 
 const (
 	lentBufferSize = layout.MaxFetchBytes
-	// lentBuffers covers the window, and a buffer for each of many uploads. Only those that have been
-	// in use at once cost memory.
+	// lentBuffers is the number of buffers in a loan. It suffices for a full congestion window plus
+	// one partly filled buffer for each of many uploads. A buffer takes physical memory only once
+	// it has been used.
 	lentBuffers = 64
 )
 
-// A loan is the memory that a client lends to the nodes on its host. The zero value has none yet.
+// A loan is shared memory that a client lets the nodes on its host map, so that they can read
+// chunks without gRPC. The zero value is ready to use, and allocates the memory on first use.
 type loan struct {
 	mu     sync.Mutex
 	memory *rdma.Memory
-	failed bool  // the memory could not be allocated
-	free   []int // offsets, in ascending order, so that few pages are ever touched
+	failed bool // whether allocating the memory has failed
+	// free has the offsets of the unused buffers in ascending order. Reusing the lowest offset
+	// first keeps the number of touched pages small.
+	free   []int
 	closed bool
 }
 
-// get returns a buffer with a capacity of size bytes, at most lentBufferSize, or nil if there is none.
+// get returns a buffer with a capacity of size bytes, at most lentBufferSize, or nil if there is
+// none.
 func (l *loan) get(size int) *buffer {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -116,6 +123,6 @@ func (l *loan) close() {
 
 func (l *loan) freeIfUnusedLocked() {
 	if l.closed && len(l.free) == lentBuffers {
-		_ = l.memory.Free() // it fails only for a wrong address
+		_ = l.memory.Free() // Free fails only for an invalid address
 	}
 }

@@ -11,11 +11,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Hold keeps a value that was current just now readable until ctx is done, even if its key is
-// overwritten or deleted. grace is how long the cluster does that by itself; Hold sends nothing for
-// the first half of it.
+// Hold keeps a value readable until ctx is done, even if its key is overwritten or deleted. The
+// value must have been its key's current value a moment ago. grace is how long the cluster keeps a
+// replaced value without a hold, so Hold sends no request during the first half of that time.
 //
-// Hold does not block and reports no errors. If the hold lapses, reads find the chunks missing.
+// Hold does not block and reports no errors. If the hold expires, reads find the chunks missing.
 func (up *Uploader) Hold(ctx context.Context, key []byte, id layout.ValueID, grace time.Duration) {
 	if grace <= 0 {
 		return

@@ -14,17 +14,20 @@ import (
 	"github.com/kvd-io/kvd/internal/protoalias"
 )
 
-// writeTimeout limits a request to a holder that shows signs of life. It exceeds the time after which a
-// holder gives up on its drive or its partner, so that the right one gets the blame.
+// writeTimeout limits a write to a holder whose connection is alive. It is longer than the holder's
+// own timeouts for its drive and for the second holder, so that a failure of the second holder is
+// not attributed to the first.
 const writeTimeout = time.Minute
 
-// holders is how an upload reaches the holders of its pieces.
+// holders sends the chunks of uploads to the nodes that store their pieces. clusterHolders
+// implements it.
 type holders interface {
 	// local returns the IDs of the nodes on this host.
 	local(ctx context.Context) []uint64
 	// newBuffer returns an empty buffer with a capacity of size bytes.
 	newBuffer(ctx context.Context, size int) *buffer
-	// write passes the batch at an offset in a buffer to a first holder. Errors are classified.
+	// write sends a batch of chunks, whose data begins at offset in b, to a piece's first holder.
+	// Its errors are those of conn.FromRPC.
 	write(ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int) (
 		*kvdv1.WriteChunksResponse, error)
 	// permanent reports whether an error of write would recur on any node.
@@ -76,8 +79,9 @@ func (h *clusterHolders) write(
 	}
 }
 
-// sendBatch offers the node lent memory if it can. Otherwise, or if that does not work, it sends the data.
-// s may be nil.
+// sendBatch sends a batch of chunks to a node. If b is in shared memory that the node can map, it
+// sends only the offset. Otherwise, or if the node fails to read the memory, it sends the data over
+// gRPC. s may be nil.
 func sendBatch(
 	ctx context.Context, s *session.Session, r *conn.Remote, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (*kvdv1.WriteChunksResponse, error) {
@@ -90,7 +94,9 @@ func sendBatch(
 		}
 	}
 	req := &kvdv1.WriteChunksRequest{Batch: batch, Data: b.data[offset:][:batch.GetSize()]}
-	codec := protoalias.Codec // which copies the data, since gRPC may still be sending after the call
+	// The default codec copies the data, because gRPC may still be sending after the call has
+	// returned and the buffer has been reused.
+	codec := protoalias.Codec
 	if b.shared != nil && len(req.Data) == len(b.data) {
 		codec = protoalias.Lend(b.shared)
 	}

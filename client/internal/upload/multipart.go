@@ -148,7 +148,9 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 		}
 	}
 	m, err := compose(id, extents)
-	if m.Size == largest.Size { // digests cannot be combined, but this part is the whole value
+	// The digests of several parts cannot be combined. The value has a digest only if one part
+	// holds all of its bytes.
+	if m.Size == largest.Size {
 		m.Digest = largest.Digest
 	}
 	return m, err
@@ -156,7 +158,8 @@ func assemble(id layout.ValueID, parts []Part, selected []Selection) (layout.Man
 
 // Abort discards the upload and its parts.
 func (m *Multipart) Abort(ctx context.Context) error {
-	// Check first: an abort that is retried cannot tell its own effect from a missing upload.
+	// The upload's existence is checked first, because a retried Abort request cannot tell whether
+	// its earlier attempt removed the upload or the upload never existed.
 	list := &kvdv1.ListPartsRequest{NamespaceId: m.Uploader.Namespace, Key: m.Key, Id: m.ID[:], After: layout.MaxParts}
 	resp, err := call(ctx, m.Uploader, m.shard(), kvdv1.UploadsClient.ListParts, list)
 	if err != nil {

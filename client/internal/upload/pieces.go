@@ -17,81 +17,92 @@ import (
 )
 
 const (
-	// maxBatches limits the unconfirmed batches of one upload. More would only wait on the holder.
+	// maxBatches limits the number of one upload's batches that are sent and not yet confirmed.
+	// More batches would only queue at the holder.
 	maxBatches = 4
-	// idleTime is how long a piece stays open without chunks. An open piece keeps its holders from being
-	// drained, and does not survive the restart of both.
+	// idleTime is how long a piece stays open while no chunks are written. The piece is then
+	// sealed, because an open piece keeps its holders from being drained, and is lost if both
+	// restart.
 	idleTime = 10 * time.Second
-	// minSealTime leaves the leader time to give up on a holder, and to have another pull the piece.
+	// minSealTime is the shortest timeout for sealing a piece. It leaves the shard's leader time to
+	// give up on a holder and to have another node pull the piece.
 	minSealTime = time.Minute
-	// maxFailedNodes limits the failures that an upload remembers.
+	// maxFailedNodes limits the number of failed nodes that an upload remembers and asks the leader
+	// to avoid.
 	maxFailedNodes = 16
 )
 
-// A pieceSink stores chunks in pieces, with a go-back-N protocol. It sends batches to the first holder of
-// the current piece, and keeps each until it and all earlier ones are confirmed: in the memory of all
-// holders. If one fails, it seals the piece after the last confirmed chunk, which makes the leader repair it,
-// and sends the other batches to a new piece.
+// A pieceSink stores an upload's chunks in pieces. A piece is a run of consecutive chunks that two
+// nodes, its holders, store as files. The sink asks the leader of the upload's shard to open each
+// piece, and sends batches of chunks to the piece's first holder, which forwards them to the
+// second.
+//
+// The protocol is go-back-N. A batch is confirmed once it and all earlier batches are in the memory
+// of all holders, and the sink keeps the batch until then. If a request fails, the sink seals the
+// piece after its last confirmed chunk, which makes the leader replace any missing copy. It then
+// sends all unconfirmed chunks to a new piece.
 type pieceSink struct {
-	ctx       context.Context // that of the upload
+	ctx       context.Context // the upload's context
 	fail      func(error)
 	up        *Uploader
 	target    *kvdv1.UploadRequest
 	chunkSize int
-	patience  time.Duration // how long to keep trying without progress
+	patience  time.Duration // how long to keep retrying without progress
 
 	batches chan *batch
 	drains  chan struct{}
-	seals   sync.WaitGroup  // those that the commit needs
-	tasks   *sync.WaitGroup // all goroutines
+	seals   sync.WaitGroup  // counts the running Seal requests that must succeed before the commit
+	tasks   *sync.WaitGroup // counts all goroutines of the sink
 	attempt atomic.Uint64
 
 	failedMu sync.Mutex
-	failed   []uint64 // node IDs
+	failed   []uint64 // the IDs of the nodes to which a write has failed
 
-	// These fields belong to run.
+	// Only the goroutine that executes pieceSink.run uses the fields below.
 	unconfirmed  []*batch
-	flights      []*flight  // cover the unconfirmed chunks, in order
-	current      *openPiece // has room for the next chunk; may be nil
-	ahead        *opening   // follows the last piece that has chunks; may be nil
-	failingSince time.Time  // zero after progress
+	flights      []*flight  // the requests for the unconfirmed chunks, in order
+	current      *openPiece // the open piece that has room for the next chunk, or nil
+	ahead        *opening   // the request that opens the next piece in advance, or nil
+	failingSince time.Time  // when writes began to fail, or zero after a success
 	delays       backoff.Backoff
 }
 
-// A batch is the contents of one buffer.
+// A batch is a buffer of consecutive chunks that the sink must store.
 type batch struct {
 	buf       *buffer
-	first     int64 // the index of its first chunk
-	last      bool  // no chunks are expected to follow
+	first     int64 // the index of the batch's first chunk in the upload
+	last      bool  // whether no more chunks are expected to follow
 	release   func(error)
-	confirmed int // bytes
+	confirmed int // the number of bytes that all holders have received
 }
 
 // An openPiece is a piece that has not been sealed.
 type openPiece struct {
 	*kvdv1.Piece
-	sent      int      // chunks
-	checksums []uint64 // of the confirmed chunks
-	size      int64    // of those, in bytes
+	sent      int      // the number of chunks sent to the piece
+	checksums []uint64 // the checksums of the confirmed chunks
+	size      int64    // the total size in bytes of the confirmed chunks
 }
 
-// A flight is a request with those chunks of a batch that are in one piece.
+// A flight is one write request to a piece's first holder. It carries the chunks of a batch that
+// belong to that piece.
 type flight struct {
 	piece  *openPiece
 	batch  *batch
 	chunks *kvdv1.ChunkBatch
 	cancel context.CancelFunc
 
-	done    chan struct{} // closed once these fields are set
+	done    chan struct{} // closed once err and culprit are final
 	err     error
 	culprit uint64 // the node that has caused err
 }
 
-// An opening is a request for a piece that is not needed yet.
+// An opening is a request that opens the next piece before the current one is full, so that the
+// writer does not wait for the leader between pieces.
 type opening struct {
 	cancel context.CancelFunc
 
-	done  chan struct{} // closed once these fields are set
+	done  chan struct{} // closed once piece and err are set
 	piece *openPiece
 	err   error
 }
@@ -135,7 +146,8 @@ func (b *batch) free(err error) {
 }
 
 func (s *pieceSink) drain() {
-	// The first value has run end the pieces, and it takes the second once it has.
+	// The first send makes the run goroutine start sealing all open pieces. That goroutine can
+	// receive the second send only afterwards, so s.seals then counts every Seal request.
 	for range 2 {
 		select {
 		case s.drains <- struct{}{}:
@@ -146,7 +158,8 @@ func (s *pieceSink) drain() {
 	s.seals.Wait()
 }
 
-// run handles events until the upload ends.
+// run is the sink's event loop. When the upload ends, it cancels the running requests and frees the
+// unconfirmed batches.
 func (s *pieceSink) run() {
 	for s.ctx.Err() == nil {
 		if err := s.step(); err != nil {
@@ -159,6 +172,8 @@ func (s *pieceSink) run() {
 	}
 }
 
+// step waits for one event and handles it: a new batch, the answer to the oldest write request, a
+// call of drain, or the idle timeout.
 func (s *pieceSink) step() error {
 	batches, drains := s.batches, s.drains
 	var answered <-chan struct{}
@@ -169,7 +184,8 @@ func (s *pieceSink) step() error {
 	if len(s.flights) > 0 {
 		answered = s.flights[0].done
 		drains = nil
-		// An answer goes first, because sending a batch can wait for a new piece.
+		// An answer that has already arrived is handled before any new batch, because sending a
+		// batch can block while a piece is opened.
 		select {
 		case <-answered:
 			batches = nil
@@ -198,7 +214,8 @@ func (s *pieceSink) step() error {
 
 func (s *pieceSink) chunksIn(bytes int) int { return (bytes + s.chunkSize - 1) / s.chunkSize }
 
-// send starts the flights for the unconfirmed chunks of a batch.
+// send starts the write requests for the unconfirmed chunks of a batch, one for each piece that the
+// chunks fall into. It opens pieces as needed.
 func (s *pieceSink) send(b *batch) error {
 	for offset := b.confirmed; offset < len(b.buf.data); {
 		first := b.first + int64(offset/s.chunkSize)
@@ -227,7 +244,8 @@ func (s *pieceSink) send(b *batch) error {
 	return nil
 }
 
-// pieceFor returns the piece for the next chunk. expected is how many are left, or zero if that is unknown.
+// pieceFor returns the open piece for the chunk with index first, opening one if necessary.
+// expected is the number of chunks that remain to be written, or zero if that is unknown.
 func (s *pieceSink) pieceFor(first int64, expected int) (*openPiece, error) {
 	if s.current != nil {
 		return s.current, nil
@@ -251,6 +269,8 @@ func (s *pieceSink) openAhead(first int64) {
 	})
 }
 
+// open asks the shard's leader to open a piece that begins at chunk first. A maxChunks of zero lets
+// the leader choose the piece's capacity.
 func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*openPiece, error) {
 	ctx, cancel := context.WithTimeout(ctx, s.patience)
 	defer cancel()
@@ -296,6 +316,8 @@ func pieceError(resp *kvdv1.PieceResponse, first int64) error {
 	return fmt.Errorf("%w: the piece at chunk %d has the outcome %v", conn.ErrIncompatible, first, resp.GetOutcome())
 }
 
+// startFlight sends the size bytes at offset of a batch to the first holder of p, in the
+// background.
 func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, size int) {
 	holder := p.GetCopies()[0]
 	ctx, cancel := context.WithCancel(s.ctx)
@@ -322,7 +344,8 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 	})
 }
 
-// confirmFirst retires the first flight, which has succeeded.
+// confirmFirst handles the success of the oldest write request. It seals the request's piece if
+// that is now full, and frees the batch if all of its chunks are confirmed.
 func (s *pieceSink) confirmFirst() {
 	f := s.flights[0]
 	s.flights = s.flights[1:]
@@ -342,7 +365,9 @@ func (s *pieceSink) confirmFirst() {
 	}
 }
 
-// goBack sends all unconfirmed chunks to new pieces, after a flight has failed.
+// goBack handles a failed write request: it seals the open pieces after their confirmed chunks, and
+// sends all unconfirmed chunks to new pieces. It returns an error if a retry cannot help or has
+// been tried for too long.
 func (s *pieceSink) goBack(failed *flight) error {
 	if s.failingSince.IsZero() {
 		s.failingSince = time.Now()
@@ -379,7 +404,7 @@ func (s *pieceSink) cancelFlights() {
 	}
 }
 
-// endPieces seals all open pieces. No flight may be running.
+// endPieces seals all open pieces. No write request may be running.
 func (s *pieceSink) endPieces() {
 	var pieces []*openPiece
 	for _, f := range s.flights {
@@ -387,7 +412,8 @@ func (s *pieceSink) endPieces() {
 	}
 	pieces = append(pieces, s.current)
 	if s.ahead != nil {
-		// Another attempt of this request could replace the next piece that begins at the same chunk.
+		// The request that opens the next piece must end first. Otherwise a retry of it could
+		// replace the piece that the sink opens next at the same chunk.
 		s.ahead.cancel()
 		<-s.ahead.done
 		pieces = append(pieces, s.ahead.piece)
@@ -402,7 +428,8 @@ func (s *pieceSink) endPieces() {
 	}
 }
 
-// seal ends a piece after its confirmed chunks, in the background. That discards a piece without any.
+// seal asks the leader, in the background, to end a piece after its confirmed chunks and make it
+// durable. The leader discards a piece that has no confirmed chunks.
 func (s *pieceSink) seal(p *openPiece) {
 	req := &kvdv1.SealPieceRequest{
 		NamespaceId: s.target.GetNamespaceId(),
@@ -428,7 +455,8 @@ func (s *pieceSink) seal(p *openPiece) {
 		return pieceError(resp, p.GetFirstChunk())
 	}
 	if p.size == 0 {
-		s.tasks.Go(func() { _ = seal() }) // the end of the upload discards it too
+		// An error is ignored, because an empty piece is also discarded when its upload ends.
+		s.tasks.Go(func() { _ = seal() })
 		return
 	}
 	s.seals.Add(1)

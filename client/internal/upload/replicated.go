@@ -17,7 +17,7 @@ import (
 
 // A replicatedSink stores each chunk as a key, through the Raft log of its shard.
 type replicatedSink struct {
-	ctx       context.Context // that of the upload
+	ctx       context.Context // the upload's context
 	fail      func(error)
 	up        *Uploader
 	target    *kvdv1.UploadRequest

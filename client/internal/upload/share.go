@@ -20,7 +20,8 @@ const (
 )
 
 // Share appends the n bytes at off of the value that m describes, without moving them. That value
-// must be in the upload's namespace. Share returns conn.ErrChanged if its chunks are no longer kept.
+// must be in the upload's namespace. Share returns conn.ErrChanged if its chunks are no longer
+// kept.
 func (u *Upload) Share(m layout.Manifest, off, n int64) error {
 	extents := m.Slice(off, n)
 	if err := u.reference(extents); err != nil {
@@ -36,8 +37,9 @@ func (u *Upload) Share(m layout.Manifest, off, n int64) error {
 	return u.err()
 }
 
-// reference makes sure that the chunks of extents are kept for as long as this upload's value. It
-// names the uploads that own the chunks, so a copy never depends on the value it was copied from.
+// reference keeps the chunks of extents from being deleted for as long as this upload's value
+// exists. It registers with the uploads that own the chunks, so the new value does not depend on
+// the value that it was copied from.
 func (u *Upload) reference(extents []layout.Extent) error {
 	byShard := map[uint32][][]byte{}
 	for _, e := range extents {
@@ -47,7 +49,8 @@ func (u *Upload) reference(extents []layout.Extent) error {
 		}
 	}
 	referrer := u.target.Id
-	if u.partOf != nil { // a part never becomes a value
+	// A part never becomes a value itself, so the references belong to its multipart upload.
+	if u.partOf != nil {
 		referrer = u.partOf
 	}
 	g, ctx := errgroup.WithContext(u.ctx)
@@ -65,7 +68,8 @@ func (u *Upload) reference(extents []layout.Extent) error {
 	return g.Wait()
 }
 
-// coverWritten adds an extent for the bytes written since the last one. Finish sets its UploadSize.
+// coverWritten appends an extent for the bytes that were written since the previous call. drain
+// sets the extent's UploadSize later, once the upload's size is known.
 func (u *Upload) coverWritten() {
 	written := u.written()
 	u.extents = append(u.extents, layout.Extent{

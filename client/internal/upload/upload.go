@@ -1,9 +1,10 @@
-// Package upload builds the manifests of large values. It stores new bytes as chunks, concurrently
-// and in bounded memory, and takes references to the chunks of existing values. The caller commits
-// the resulting manifest.
+// Package upload builds the manifests of large values. A manifest lists the chunks that hold a
+// value's bytes. An upload stores new bytes as chunks, concurrently and in bounded memory, and
+// takes references to the chunks of existing values. The caller commits the resulting manifest.
 //
-// The chunks go to a sink: pieces on two nodes in a writable cache namespace (pieces.go), and otherwise
-// replicated keys (replicated.go).
+// In a writable cache namespace, chunks are stored in pieces, which are files on two nodes
+// (pieces.go). In other namespaces, each chunk is a key that Raft replicates (replicated.go). The
+// server's package checkpoint traces a write from here to the bucket.
 package upload
 
 import (
@@ -28,11 +29,13 @@ import (
 )
 
 const (
-	// minChunkCost is the least that a chunk takes of the window, which limits their number too.
+	// minChunkCost is the least number of bytes that a chunk counts for in the congestion window,
+	// so that the window also limits the number of small chunks in flight.
 	minChunkCost = 32 << 10
 	// fanOut is the number of shards that one operation contacts at a time.
 	fanOut = 16
-	// abortTimeout is short because the server discards the upload anyway once its TTL expires.
+	// abortTimeout limits the request that aborts an upload. It is short, because the server
+	// discards the upload anyway once its TTL expires.
 	abortTimeout = time.Second
 )
 
@@ -50,14 +53,16 @@ var (
 		conn.ErrInvalid, layout.MaxExtents)
 )
 
-// RPC makes one attempt at a request and returns a classified error.
+// An RPC makes one attempt at a request. Its error must come from conn.FromRPC, so that the caller
+// can tell whether to retry.
 type RPC = func(context.Context, *conn.Remote) error
 
 // An Uploader starts uploads in one namespace. It is safe for concurrent use.
 type Uploader struct {
 	Namespace uint32
-	MaxInline int // the cluster's limit on a record, which also limits a chunk
-	// Window limits the chunks in flight. Uploads hold no other memory than that, and one buffer each.
+	MaxInline int // the cluster's limit in bytes on an inline value, and so on a chunk
+	// Window limits the bytes of chunks in flight. Beyond those, each upload holds only the one
+	// buffer that it is filling.
 	Window  *write.Window
 	ShardOf func(key []byte) uint32
 	// CallLeader delivers a request to a shard's leader, within CallTimeout if ctx has no deadline.
@@ -67,15 +72,16 @@ type Uploader struct {
 	holders holders // nil if the Uploader cannot write to cache namespaces
 }
 
-// Close frees the memory that the Uploader has lent to nodes, once its uploads have ended.
+// Close frees the memory that the Uploader shares with the nodes on its host, as soon as all
+// uploads have ended.
 func (up *Uploader) Close() { up.holders.close() }
 
 // A sink stores the chunks of one upload. It reports a failure by ending the upload.
 type sink interface {
 	// newBuffer returns an empty buffer for one or more chunks from the given index on.
 	newBuffer(first int64) *buffer
-	// store takes over a buffer, and stores its chunks in the background. last is a hint that no more
-	// will follow. It passes the outcome to release once it has freed the buffer.
+	// store takes over a buffer, and stores its chunks in the background. last is a hint that no
+	// more will follow. It passes the outcome to release once it has freed the buffer.
 	store(first int64, b *buffer, last bool, release func(error))
 	// drain waits until the chunks are durable, or the upload has ended.
 	drain()
@@ -94,7 +100,8 @@ func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 			return shard.ID
 		},
 		CallLeader: func(ctx context.Context, shard uint32, rpc RPC) error {
-			// Even a small request may have to wait behind chunks.
+			// The call is marked as bulk, because even a small request may have to wait behind
+			// chunks on the connection.
 			call := session.LeaderCall{Cluster: cluster, Shard: cluster.Namespace().Shard(shard), Op: "upload", Bulk: true}
 			return call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error { return rpc(ctx, r) })
 		},
@@ -106,33 +113,33 @@ func NewUploader(cluster *session.Cluster, window *write.Window) *Uploader {
 type Upload struct {
 	up     *Uploader
 	target *kvdv1.UploadRequest
-	partOf []byte // nil unless this is a part
+	partOf []byte // the ID of the multipart upload that this is a part of, or nil
 	ttl    time.Duration
 
 	ctx   context.Context // canceled when the upload ends; its cause is the first error
 	fail  context.CancelCauseFunc
-	tasks sync.WaitGroup // of the sink
+	tasks sync.WaitGroup // counts the sink's goroutines
 	sink  sink
 
-	own     layout.Manifest // covers the chunks sent so far
-	hash    *xxh3.Hasher    // of those chunks
+	own     layout.Manifest // describes the chunks sent so far
+	hash    *xxh3.Hasher    // the running hash of the bytes written so far
 	pending *buffer         // the chunks being filled, or nil
 
 	reserved int64 // how many bytes of chunks the upload may store
-	refusal  error // why it got no more
+	refusal  error // the error with which the cluster refused to reserve more room
 
-	// The value is extents, followed by the written bytes that they do not cover yet.
+	// The value consists of extents, followed by the written bytes that no extent covers yet.
 	extents    []layout.Extent
-	covered    int64 // written bytes in extents
-	sharedSize int64 // other bytes in extents
-	rewound    int64 // written bytes that precede the last Rewind
+	covered    int64 // the number of written bytes that extents cover
+	sharedSize int64 // the number of bytes in extents that Share has added
+	rewound    int64 // the number of bytes that were written before the last Rewind
 	referenced map[layout.ValueID]bool
 	whole      layout.Manifest // the last value that was shared in full
 }
 
-// Begin opens an upload for a stored key, and renews the upload's TTL in the background. It returns a
-// *write.ConflictError if the condition, which may be nil, has already failed. The caller must call
-// Close or Abort.
+// Begin opens an upload for a stored key, and renews the upload's TTL in the background. It returns
+// a *write.ConflictError if the condition, which may be nil, has already failed. The caller must
+// call Close or Abort.
 func (up *Uploader) Begin(ctx context.Context, key []byte, condition *kvdv1.Precondition) (*Upload, error) {
 	return up.open(ctx, &kvdv1.BeginUploadRequest{NamespaceId: up.Namespace, Key: key, Precondition: condition})
 }
@@ -195,10 +202,12 @@ func call[Req, Resp any](
 	return resp, err
 }
 
-// patience returns how long to retry a request. The whole upload fails if one does, so that is its full
-// TTL. A short TTL is no reason to give up sooner than other calls, because the upload is renewed meanwhile.
+// patience returns how long to retry one request of the upload. A failed request fails the whole
+// upload, so the limit is the upload's full TTL. It is never below CallTimeout, because a short TTL
+// is renewed in the background and so is no reason to give up early.
 func (u *Upload) patience() time.Duration { return max(u.ttl, u.up.CallTimeout) }
 
+// renew extends the upload's TTL periodically until the upload ends.
 func (u *Upload) renew() {
 	for syncutil.Sleep(u.ctx, u.ttl/4) {
 		resp, err := call(u.ctx, u.up, u.own.ID.Shard(), kvdv1.UploadsClient.Renew, u.target)
@@ -236,10 +245,11 @@ func (u *Upload) Write(p []byte) (n int, err error) {
 			u.pending = u.sink.newBuffer(u.own.Chunks())
 		}
 		b := u.pending
-		// Hashing follows the copy chunk by chunk, while the data is in the CPU's cache.
+		// At most one chunk is copied and then hashed at a time, so that the data is still in the
+		// CPU's cache for the hash.
 		part := p[n:][:min(len(p)-n, cap(b.data)-len(b.data), u.own.ChunkSize)]
 		b.append(part)
-		_, _ = u.hash.Write(part) // never fails
+		_, _ = u.hash.Write(part) // a hash's Write never fails
 		n += len(part)
 		if len(b.data) == cap(b.data) {
 			u.flush(false)
@@ -250,7 +260,8 @@ func (u *Upload) Write(p []byte) (n int, err error) {
 
 // err returns the reason why the upload has ended, or nil.
 func (u *Upload) err() error {
-	if u.refusal != nil { // it says more than the deadline that ended the wait
+	// A refusal to reserve room explains more than the deadline that ended the wait for room.
+	if u.refusal != nil {
 		return u.refusal
 	}
 	err := context.Cause(u.ctx)
@@ -274,7 +285,8 @@ func (u *Upload) flush(last bool) {
 	release, ok := u.up.Window.Acquire(u.ctx, max(len(b.data), minChunkCost))
 	if !ok {
 		b.free()
-		return // the caller finds the cause in u.err
+		// Acquire fails only once the upload has ended, and u.err reports why.
+		return
 	}
 	u.sink.store(first, b, last, release)
 }
@@ -303,12 +315,13 @@ func (u *Upload) Finish() (layout.Manifest, error) {
 	return m, err
 }
 
-// Rewind empties the value, and returns a manifest of what it held. The manifest can be read, and
-// passed to Share, for as long as the upload is open.
+// Rewind empties the value, and returns a manifest of its previous contents. The manifest can be
+// read, and passed to Share, for as long as the upload is open.
 func (u *Upload) Rewind() (layout.Manifest, error) {
 	u.coverWritten()
 	if b := u.pending; b != nil {
-		// Only the last chunk of an upload may be short, and more may follow.
+		// The partial chunk is padded with zeros, because more chunks may follow and only the last
+		// chunk of an upload may be short.
 		end := (len(b.data) + u.own.ChunkSize - 1) / u.own.ChunkSize * u.own.ChunkSize
 		clear(b.data[len(b.data):end])
 		b.data = b.data[:end]
@@ -319,7 +332,8 @@ func (u *Upload) Rewind() (layout.Manifest, error) {
 	u.rewound = u.own.Size
 	u.sharedSize = 0
 	u.whole = layout.Manifest{}
-	u.referenced[u.own.ID] = true // an upload keeps its own chunks
+	// An upload needs no reference to share its own chunks.
+	u.referenced[u.own.ID] = true
 	return m, err
 }
 

@@ -1,9 +1,3 @@
-// Package checkpoint keeps the writes to a writable namespace safe until its origin has them, and uploads
-// them. No other group touches the files of pieces while a node runs.
-//
-//   - Package pieces decides which nodes store each large value, and replaces the copies that are lost.
-//   - Package holder stores this node's copies, and reads them for others.
-//   - Package writeback uploads the queued changes to the origin, in order.
 package checkpoint
 
 import (
@@ -27,7 +21,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store"
 )
 
-// leftoverInterval is how often a node looks for the copies that it had in an earlier cluster.
+// leftoverInterval is how often a node looks for the copies of pieces that it stored while it was a
+// member of another cluster.
 const leftoverInterval = time.Minute
 
 // Config configures a Checkpoint. All fields except WriteThrough and WriteBufferBytes are required.
@@ -40,14 +35,17 @@ type Config struct {
 	// Drives must be open. The caller closes them after the Checkpoint.
 	Drives *holder.Drives
 
-	// Copies is how many synced copies a piece needs, and PieceChunks how many chunks it may have.
+	// Copies is the number of synced copies that a piece needs. PieceChunks limits the number of
+	// chunks in a piece.
 	Copies      int
 	PieceChunks int
-	// WriteBufferBytes limits the chunks that this node has received and not yet written to a drive.
+	// WriteBufferBytes limits the chunks that this node has received and not yet written to a
+	// drive.
 	WriteBufferBytes uint64
-	// UploadBytes limits the data on its way to origins.
+	// UploadBytes limits the memory for data that this node is uploading to origins.
 	UploadBytes uint64
-	// RequestLifetime, FollowsOrigins and WriteThrough are those of [writeback.Config].
+	// RequestLifetime, FollowsOrigins and WriteThrough set the fields of the same names in
+	// [writeback.Config].
 	RequestLifetime time.Duration
 	FollowsOrigins  bool
 	WriteThrough    string
@@ -61,7 +59,8 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// A Checkpoint holds the components of this group. Each uses only those that are listed before it.
+// A Checkpoint holds the components that store and upload a node's writes to writable namespaces.
+// Each component uses only the components that are listed before it.
 type Checkpoint struct {
 	cfg Config
 
@@ -178,7 +177,7 @@ func (c *Checkpoint) Start() {
 // Tick performs the periodic tasks that never wait for another node. Call it every second.
 func (c *Checkpoint) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
 
-// sweepCopies periodically deletes the copies that no piece's record names.
+// sweepCopies periodically deletes this node's copies that no longer belong to a piece.
 func (c *Checkpoint) sweepCopies(ctx context.Context) {
 	clock.Every(ctx, c.cfg.Clock, c.cfg.Store.SweepInterval(), func() {
 		if err := c.Holder.Sweep(ctx); err != nil && ctx.Err() == nil {
@@ -187,8 +186,8 @@ func (c *Checkpoint) sweepCopies(ctx context.Context) {
 	})
 }
 
-// sweepLeftovers finds the copies that the node had in an earlier cluster, and deletes them once they
-// have been kept for long enough.
+// sweepLeftovers periodically finds the copies that the node stored as a member of another cluster,
+// and deletes them after piece.LeftoverLifetime.
 func (c *Checkpoint) sweepLeftovers(ctx context.Context) {
 	sweep := func() {
 		now := c.cfg.Cluster.Members.Clock().Now()
@@ -200,9 +199,9 @@ func (c *Checkpoint) sweepLeftovers(ctx context.Context) {
 	clock.Every(ctx, c.cfg.Clock, leftoverInterval, sweep)
 }
 
-// Flush waits until this node can stop without taking an acknowledged write with it; see
-// [writeback.Service.Flush]. A cache node first asks for its copies to be moved, because unlike a server
-// it is not expected back.
+// Flush waits until stopping this node cannot lose an acknowledged write, and returns the backlogs
+// for which that is not yet true; see [writeback.Service.Flush]. A cache node first asks for its
+// copies to be moved to other nodes, because unlike a server it is not expected to restart.
 func (c *Checkpoint) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	if c.cfg.Cluster.IsCacheNode() {
 		c.Holder.Depart()

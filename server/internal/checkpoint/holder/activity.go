@@ -9,7 +9,8 @@ import (
 type activity struct {
 	mu      sync.Mutex
 	running int
-	idle    chan struct{} // closed when running next falls to zero; nil while it is zero
+	// idle is closed when running next falls to zero. It is nil while running is zero.
+	idle chan struct{}
 }
 
 func (a *activity) begin() {
@@ -31,8 +32,8 @@ func (a *activity) end() {
 	}
 }
 
-// awaitIdle returns once there has been a moment without operations, or ctx is done. It reports whether
-// there were any.
+// awaitIdle waits until no operation is in progress, if only for a moment, or until ctx is done. It
+// reports whether any operation was in progress when it was called.
 func (a *activity) awaitIdle(ctx context.Context) (waited bool) {
 	a.mu.Lock()
 	idle := a.idle

@@ -14,23 +14,27 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// The writeBuffer holds chunks until they are on a drive. It is a share of the arena's staging memory, which
-// is registered already, and whose first-fit allocation keeps reusing the pages that have been faulted in.
-// It need only cover the latency of the drive and the partner: a commit waits for the drive anyway.
+// The writeBuffer holds received chunks until they have been written to a drive. It takes its
+// memory from the arena's staging memory, which is already registered for RDMA, and whose first-fit
+// allocator keeps reusing pages that have been faulted in. The buffer can be small, because it only
+// has to cover the latency of the drive and of the second holder.
 //
-// Each source of chunks has its own share. If those that await the partner could take all, two partners
-// would wait for each other.
+// Chunks from writers, chunks from other holders and pulled chunks each have their own share. A
+// writer's chunks stay in the buffer until the second holder has taken them. If they could fill the
+// whole buffer, two nodes that forward chunks to each other would deadlock.
 type writeBuffer struct {
 	fromWriters share
 	fromHolders share
 	pulled      share
 }
 
-// maxPrefault limits the part of the write buffer that takes memory before it is used.
+// maxPrefault limits the bytes of the write buffer that Prefault backs with physical memory before
+// their first use.
 const maxPrefault = 64 << 20
 
-// Prefault faults in and registers the write buffer of the newest writable namespace, which would otherwise
-// take longer than a first checkpoint's transfer. Call it periodically. It is cheap once that is done.
+// Prefault faults in and registers the write buffer's memory for the newest writable namespace.
+// Doing that on demand would take longer than the transfer of the first checkpoint. Call Prefault
+// periodically; it is cheap once the memory is ready.
 func (s *Service) Prefault(namespaces []*kvdv1.NamespaceInfo) {
 	var newest *kvdv1.NamespaceInfo
 	for _, ns := range namespaces {
@@ -45,6 +49,7 @@ func (s *Service) Prefault(namespaces []*kvdv1.NamespaceInfo) {
 	}
 }
 
+// A share is a part of the write buffer, with its own limit in bytes.
 type share struct {
 	arena *arena.Arena
 	limit int64
@@ -54,13 +59,14 @@ type share struct {
 func newWriteBuffer(a *arena.Arena, size uint64) *writeBuffer {
 	size = cmp.Or(size, a.StagingBytes()/2)
 	newShare := func(limit uint64) share {
-		limit = max(limit, 1) // a share always admits one batch
+		// A limit of at least one byte lets acquire admit one batch at a time, however large.
+		limit = max(limit, 1)
 		return share{arena: a, limit: int64(limit), room: semaphore.NewWeighted(int64(limit))}
 	}
 	return &writeBuffer{fromWriters: newShare(size / 2), fromHolders: newShare(size / 2), pulled: newShare(size / 4)}
 }
 
-// A buffer is a batch with memory, which is freed with its last reference.
+// A buffer is a batch of chunks together with its reference-counted memory.
 type buffer struct {
 	piece.Batch
 	slot *arena.Slot // nil if the memory is on the heap
@@ -68,7 +74,9 @@ type buffer struct {
 	free func()
 }
 
-// acquire waits for room for a batch. If the namespace has no free slot, the memory comes from the heap.
+// acquire waits until the share has room for a batch, and returns a buffer that the caller must
+// release. The memory comes from the arena, or from the heap if the namespace has no free slot
+// there.
 func (s share) acquire(ctx context.Context, namespace uint32, batch piece.Batch) (*buffer, error) {
 	size := batch.BufferSize()
 	weight := min(int64(size), s.limit)
@@ -101,7 +109,8 @@ func (b *buffer) release() {
 	}
 }
 
-// unpack fills the buffer from the concatenation of its chunks.
+// unpack copies data, which is the concatenation of the batch's chunks, to the chunks' places in
+// the buffer.
 func (b *buffer) unpack(data []byte) {
 	for i := range b.Chunks() {
 		data = data[copy(b.Data(i), data):]

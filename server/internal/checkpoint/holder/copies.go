@@ -14,7 +14,8 @@ func (r *Reader) Copy(namespace uint32, c *chunks.Chunk) readthrough.Copy {
 	return ownCopy{store: r.cfg.Store, chunk: pieceChunk(namespace, c)}
 }
 
-// ownCopy implements readthrough.Copy.
+// ownCopy gives the cache access to one chunk in this node's copies. It implements
+// readthrough.Copy.
 type ownCopy struct {
 	store *piece.Store
 	chunk piece.Chunk

@@ -16,14 +16,15 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// lowDataDisk is the free space in bytes below which the data directory limits the written values that
-// a node keeps, even if the large ones are on other drives.
+// lowDataDisk is the free space in bytes below which Available reports the data directory's space,
+// even if the node has write directories. Small values and all records are stored in the data
+// directory, so evicting values helps there too.
 const lowDataDisk = 1 << 30
 
 // DrivesConfig configures Drives.
 type DrivesConfig struct {
 	FS vfs.FS
-	// WriteDirs has one directory for each drive. If it is empty, copies go to DataDir.
+	// WriteDirs has one directory for each drive. If it is empty, copies are stored in DataDir.
 	WriteDirs []string
 	DataDir   string
 	// DataDisk measures the free space of DataDir.
@@ -33,9 +34,9 @@ type DrivesConfig struct {
 	Logger       *slog.Logger
 }
 
-// Drives are the directories in which a node stores its copies of pieces. The node calls Lock before
-// it joins a cluster, Open once it knows which one, and Close in any case. The other methods require
-// Open, and are safe for concurrent use.
+// Drives are the directories in which a node stores its copies of pieces. The node calls Lock
+// before it joins a cluster, Open once it knows which one, and Close in any case. The other methods
+// require Open, and are safe for concurrent use.
 type Drives struct {
 	cfg   DrivesConfig
 	locks []io.Closer
@@ -45,8 +46,9 @@ type Drives struct {
 // NewDrives returns Drives that are neither locked nor open.
 func NewDrives(cfg DrivesConfig) *Drives { return &Drives{cfg: cfg} }
 
-// Lock makes sure that no other node uses the write directories, because a node treats all copies that
-// it finds there as its own. A drive that does not work is left to the health check.
+// Lock makes sure that no other node uses the write directories, because a node treats all copies
+// that it finds there as its own. Lock skips a directory that cannot be opened; the health check
+// reports that drive later.
 func (d *Drives) Lock() error {
 	for _, dir := range d.cfg.WriteDirs {
 		if d.cfg.FS.MkdirAll(dir, 0o700) != nil {
@@ -73,7 +75,8 @@ func (d *Drives) Open(clusterID string) {
 	for i, dir := range dirs {
 		dirs[i] = piece.Dir(dir, clusterID)
 	}
-	// A recovery puts copies into the data directory, and so did the node before it had write directories.
+	// The data directory may have copies even if it is not a write directory: kvd recover puts them
+	// there, and so did the node before it was given write directories.
 	old := piece.Dir(d.cfg.DataDir, clusterID)
 	if slices.Contains(dirs, old) {
 		old = ""
@@ -82,16 +85,17 @@ func (d *Drives) Open(clusterID string) {
 		Dirs:   dirs,
 		OldDir: old,
 		FS:     d.cfg.FS,
-		// Copies leave as much space free as a node that has run out of it needs to accept writes again.
+		// Copies leave 1.5 times MinFreeBytes free, which is what a node that has run out of space
+		// needs before it accepts writes again.
 		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2),
 		Logger:  d.cfg.Logger,
 	})
 }
 
-// Store returns the copies.
+// Store returns the store of the node's copies.
 func (d *Drives) Store() *piece.Store { return d.store }
 
-// Bytes returns the total size of the complete copies.
+// Bytes returns the total size of the sealed copies.
 func (d *Drives) Bytes() uint64 { return uint64(d.store.Bytes()) }
 
 // Reserved returns the space in bytes that open copies have reserved and not yet used.
@@ -104,7 +108,8 @@ func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.
 func (d *Drives) Available() uint64 {
 	available := d.cfg.DataDisk.Available()
 	working := slices.DeleteFunc(d.store.Drives(), func(drive piece.Drive) bool { return drive.Fault != nil })
-	// Failed drives do not count as full, because evicting values would not repair them.
+	// If all drives have failed, the data directory's space is reported instead of zero. Zero would
+	// cause evictions, which cannot repair a drive.
 	if len(d.cfg.WriteDirs) == 0 || len(working) == 0 || available < lowDataDisk {
 		return available
 	}

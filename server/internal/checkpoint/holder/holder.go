@@ -1,18 +1,3 @@
-// Package holder stores a node's copies of pieces, which are the large values of writable cache namespaces.
-// It does what the leaders of their shards ask (see package pieces), and takes chunks from writers.
-//
-// A writer passes chunks to a piece's first holder, through lent memory if they share a host. That node
-// copies them into its write buffer (buffer.go), and has the other holder read them from there with one-sided
-// READs (write.go). Both write the buffer to a file. A node can also pull a sealed piece from its holders
-// (pull.go), and deletes the files that no piece names (sweep.go). Package cache serves readers.
-//
-// # Invariants
-//
-//  1. Nobody else writes to a node's memory, and chunks are verified after they have been copied into it.
-//  2. Only the token that has opened a piece can add chunks, and only through its first holder.
-//  3. A buffer is reused only after its chunks have been written and the other holder has answered.
-//  4. Chunks that another node has sent wait for no other node, so partners cannot deadlock.
-//  5. A file is deleted only when its shard's leader releases it, in answer to a report that came later.
 package holder
 
 import (
@@ -52,7 +37,8 @@ type Cache interface {
 	Open(*kvdv1.NamespaceInfo)
 }
 
-// Sessions reads the memory that clients on this host have lent. session.Manager implements it.
+// Sessions reads the shared memory that clients on this host have lent to the node, which means
+// that they let the node map it. session.Manager implements it.
 type Sessions interface {
 	// ReadLent fills dst from the memory that one of the caller's sessions has lent.
 	ReadLent(ctx context.Context, session, dst []byte, offset uint64) error
@@ -78,14 +64,17 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Service implements kvdv1.CopiesServer and kvdv1.HolderServer. It is safe for concurrent use.
+// A Service stores this node's copies of pieces. It implements kvdv1.HolderServer, which receives
+// chunks from writers and other holders, and kvdv1.CopiesServer, which serves the leaders of
+// shards. It is safe for concurrent use.
 type Service struct {
 	kvdv1.UnimplementedCopiesServer
 	kvdv1.UnimplementedHolderServer
 	cfg      Config
 	buffer   *writeBuffer
 	received *prometheus.CounterVec
-	writes   activity // the requests with chunks, from writers or first holders
+	// writes counts the requests with chunks that are in progress, from writers or first holders.
+	writes activity
 
 	departing atomic.Bool
 
@@ -93,16 +82,19 @@ type Service struct {
 	open map[uint64]*openCopy // by copy ID
 }
 
-// Depart asks the leaders that poll this node to move its copies to other nodes.
+// Depart announces that this node is about to stop. The shards' leaders learn of that when they
+// next poll the node, and then move its copies to other nodes.
 func (s *Service) Depart() { s.departing.Store(true) }
 
 // An openCopy is a copy that accepts chunks.
 type openCopy struct {
 	id    piece.ID
 	piece *kvdv1.Piece
-	owner string // the writer's token
+	owner string // the ID of the only token that may write to the copy
 }
 
+// isFirst reports whether this node is the piece's first holder, which receives the chunks from the
+// writer.
 func (c *openCopy) isFirst() bool { return c.piece.GetCopies()[0].GetId() == c.id.Copy }
 
 // New returns a Service.
@@ -137,17 +129,20 @@ func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 	return drives
 }
 
-// commitTime is about how long writers need the network after their last chunks, to seal and commit them.
+// commitTime is about how long a writer takes to seal its pieces and commit its value after its
+// last chunk has arrived.
 const commitTime = 200 * time.Millisecond
 
-// AwaitWriters returns once no writer is waiting for this node, or ctx is done.
+// AwaitWriters waits until this node is not receiving any chunks, or until ctx is done. If it had
+// to wait, it also waits for commitTime, so that the writers can finish.
 func (s *Service) AwaitWriters(ctx context.Context) {
 	if s.writes.awaitIdle(ctx) {
 		syncutil.Sleep(ctx, commitTime)
 	}
 }
 
-// parse returns the name of an assigned copy.
+// parse validates a leader's assignment of a copy to this node, and returns the copy's ID in the
+// store.
 func parse(a *kvdv1.Assignment) (piece.ID, error) {
 	p := a.GetPiece()
 	isAssigned := func(c *kvdv1.PieceCopy) bool { return c.GetId() == a.GetCopyId() }
@@ -166,7 +161,7 @@ func contentsOf(p *kvdv1.Piece) piece.Contents {
 	return piece.Contents{ChunkSize: int(p.GetChunkSize()), Size: p.GetSize(), Checksum: p.GetChecksum()}
 }
 
-// toStatus converts an error of the store.
+// toStatus converts an error of piece.Store to a status error.
 func toStatus(ctx context.Context, err error) error {
 	switch {
 	case err == nil:
@@ -176,11 +171,13 @@ func toStatus(ctx context.Context, err error) error {
 	case errors.Is(err, piece.ErrInvalid):
 		return rpcerr.Invalid("%v", err)
 	}
-	// Unlike REASON_NOT_READY, this does not keep others from reading what the node has.
+	// A drive's failure is reported as REASON_READ_ONLY, because REASON_NOT_READY would also make
+	// other nodes stop reading from this one.
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_READ_ONLY, "%v", err)
 }
 
-// Prepare implements kvdv1.CopiesServer.
+// Prepare implements kvdv1.CopiesServer. It creates the file of a new copy, reserves its space, and
+// starts accepting its chunks.
 func (s *Service) Prepare(ctx context.Context, req *kvdv1.PrepareCopyRequest) (*kvdv1.PrepareCopyResponse, error) {
 	id, err := parse(req.GetAssignment())
 	if err != nil {
@@ -212,7 +209,8 @@ func (s *Service) close(id piece.ID) {
 	delete(s.open, id.Copy)
 }
 
-// Confirm implements kvdv1.CopiesServer.
+// Confirm implements kvdv1.CopiesServer. It seals the given copies if they are still open, and
+// reports for each whether it is complete and durable. A request without copies is a poll.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
 	for _, a := range req.GetAssignments() {
@@ -225,7 +223,8 @@ func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) 
 		switch {
 		case ctx.Err() != nil:
 			return nil, toStatus(ctx, ctx.Err())
-		case errors.Is(err, piece.ErrClosed): // which says nothing about the copy
+		case errors.Is(err, piece.ErrClosed):
+			// The node is stopping. The copy may be intact, so it must not be reported as missing.
 			return nil, rpcerr.ErrShuttingDown
 		case err != nil && !errors.Is(err, piece.ErrNotFound):
 			s.cfg.Logger.Warn("cannot confirm a copy of written data; another node will replace it", "err", err)

@@ -12,15 +12,17 @@ import (
 // parallelReads is the number of a value's chunks that LoadWritten reads at a time.
 const parallelReads = 4
 
-// A segment is some bytes of a value.
+// A segment is a run of consecutive bytes of a value.
 type segment struct {
 	data []byte
-	free func() // nil unless they are in a pooled buffer
+	// free returns data's buffer to its pool. It is nil if data is not in a pooled buffer.
+	free func()
 }
 
-// LoadWritten reads a value that is in pieces, from this node's copies where it has them. It returns consecutive
-// segments, most of which are the buffers into which they were read. They take at most twice the value's size.
-// Unless it fails, the caller must call free once it no longer needs them.
+// LoadWritten reads a value that is stored in pieces, preferring this node's copies to those of
+// other holders. It returns the value as consecutive segments, which occupy at most twice the
+// value's size in memory. Unless LoadWritten fails, the caller must call free once it no longer
+// needs the segments.
 func (r *Reader) LoadWritten(
 	ctx context.Context, namespace uint32, m layout.Manifest,
 ) (data [][]byte, free func(), err error) {
@@ -52,7 +54,8 @@ func (r *Reader) LoadWritten(
 	return data, free, nil
 }
 
-// compact copies a short segment, which may be in a buffer for a whole chunk.
+// compact moves a short segment to a buffer of its own size, because its pooled buffer may be as
+// large as a whole chunk.
 func (s segment) compact() segment {
 	if s.free == nil || len(s.data) > layout.ChunkSize/2 {
 		return s

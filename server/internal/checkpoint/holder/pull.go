@@ -17,7 +17,8 @@ import (
 // parallelPulls is the number of a piece's batches that are read at a time.
 const parallelPulls = 2
 
-// Pull implements kvdv1.CopiesServer.
+// Pull implements kvdv1.CopiesServer. It creates a copy of a sealed piece by reading the chunks
+// from the piece's other holders, and returns once the copy is durable.
 func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCopyResponse, error) {
 	id, err := parse(a)
 	if err != nil {
@@ -31,9 +32,10 @@ func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCop
 	if err != nil {
 		return nil, err
 	}
-	// After a failure, the file and its reservation last until the leader releases the copy.
+	// If the pull fails, the file and its reserved space remain until Sweep deletes the copy.
 	switch err := s.cfg.Store.Create(ctx, id, contents.ChunkSize, contents.Chunks()); {
-	case errors.Is(err, piece.ErrSealed): // the leader has retried
+	case errors.Is(err, piece.ErrSealed):
+		// An earlier attempt of this request has already filled the copy.
 	case err != nil:
 		return nil, toStatus(ctx, err)
 	default:
@@ -47,8 +49,8 @@ func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCop
 	return &kvdv1.PullCopyResponse{}, nil
 }
 
-// fill adds all chunks to an open copy. They may come from different holders, so two damaged copies can yield
-// an intact one.
+// fill reads all chunks of a piece from its holders and writes them to an open copy. Each chunk may
+// come from a different holder, so two damaged copies can yield an intact one.
 func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, contents piece.Contents) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallelPulls)
@@ -65,6 +67,8 @@ func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID
 	return group.Wait()
 }
 
+// pullBatch reads one batch of chunks from the piece's holders, verifies it, and starts writing it
+// to the open copy.
 func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, batch piece.Batch) error {
 	b, err := s.buffer.pulled.acquire(ctx, id.Namespace, batch)
 	if err != nil {

@@ -23,9 +23,10 @@ import (
 )
 
 const (
-	// maxRounds limits how often a piece's holders are asked, if they are busy or keep changing.
+	// maxRounds limits how often one read asks a piece's holders, if they are busy or the piece
+	// keeps moving.
 	maxRounds = 10
-	// maxCachedSpans limits the records of pieces that a node remembers.
+	// maxCachedSpans limits the number of entries in a locationCache.
 	maxCachedSpans = 4096
 )
 
@@ -57,14 +58,16 @@ func pieceChunk(namespace uint32, c *chunks.Chunk) piece.Chunk {
 	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.Size()}
 }
 
-// A span is a run of layout.PieceChunks chunks, which no piece crosses.
+// A span is an aligned run of layout.PieceChunks chunks of one upload. Every piece lies within one
+// span.
 type span struct {
 	namespace uint32
 	upload    layout.ValueID
 	first     int64
 }
 
-// locationCache remembers where pieces were. Sealed pieces never change, so an outdated entry costs only time.
+// A locationCache holds the piece records that this node has looked up. The contents of a sealed
+// piece never change, so an outdated record only sends a reader to the wrong holder first.
 type locationCache struct {
 	mu    sync.Mutex
 	spans map[span][]*kvdv1.Piece
@@ -85,6 +88,8 @@ func (c *locationCache) put(s span, pieces []*kvdv1.Piece) {
 	c.spans[s] = pieces
 }
 
+// locate looks up and caches the records of a span's pieces. lost has the first chunk of each piece
+// that a reader should not wait for. If stale is set, any replica may answer, and lost is empty.
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
 	resp, err := r.cfg.Directory.Locate(ctx, &kvdv1.LocatePiecesRequest{
 		NamespaceId: s.namespace,
@@ -99,9 +104,10 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 	return resp.GetPieces(), resp.GetLost(), err
 }
 
-// FromHolders reads written chunks from the holders of their pieces. Afterwards, a chunk has been used or has
-// a status error: REASON_ORIGIN_CHANGED if its piece no longer exists, REASON_VALUE_LOST if no member has it,
-// or one that may be temporary. This node's own copies are tried last, since callers have tried them first.
+// FromHolders reads chunks from the holders of their pieces. Afterwards, each chunk has either been
+// passed to read.Use or has a status error: REASON_ORIGIN_CHANGED if its piece no longer exists,
+// REASON_VALUE_LOST if no member has the chunk, or another error if a retry may succeed. This
+// node's own copies are tried last, because callers have usually tried them already.
 func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	spanOf := func(c *chunks.Chunk) span {
 		return span{read.Namespace.GetId(), c.Upload, c.Index - c.Index%layout.PieceChunks}
@@ -117,15 +123,20 @@ func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	}
 }
 
+// fromSpan is FromHolders for the chunks of one span. It first tries the holders in the cached
+// records. While chunks are missing, it gets the current records from the leader and tries again,
+// until the records no longer change.
 func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
 	pieces := r.locations.get(s)
 	if pieces == nil {
-		pieces, _, _ = r.locate(ctx, s, true) // after an error, the leader is asked below
+		// An error is ignored here, because the loop below then asks the shard's leader.
+		pieces, _, _ = r.locate(ctx, s, true)
 	}
 	delays := backoff.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	var err error
 	var lost []int64
-	upToDate := false // the holders that were asked are the current ones
+	// upToDate is set once the leader has confirmed that the records just tried are current.
+	upToDate := false
 	for range maxRounds {
 		for _, p := range pieces {
 			r.fromPiece(ctx, read, p, pending)
@@ -169,8 +180,8 @@ func covers(p *kvdv1.Piece, c *chunks.Chunk) bool {
 	return i >= 0 && i < int64(contents.Chunks()) && contents.ChunkLen(int(i)) == c.Size()
 }
 
-// fromPiece asks one holder after another for those chunks that are in a piece. A chunk is left with neither
-// data nor an error if all deny having it.
+// fromPiece reads the chunks of batch that belong to p, asking one holder after another. If every
+// holder answers that it lacks a chunk, the chunk is left with neither data nor an error.
 func (r *Reader) fromPiece(ctx context.Context, read chunks.Read, p *kvdv1.Piece, batch []*chunks.Chunk) {
 	wanted := slices.DeleteFunc(slices.Clone(batch), func(c *chunks.Chunk) bool { return !covers(p, c) })
 	if len(wanted) == 0 {
@@ -209,6 +220,7 @@ func (r *Reader) holders(p *kvdv1.Piece, c *chunks.Chunk) []uint64 {
 	return append(others, r.cfg.NodeID)
 }
 
+// fromOwnCopy reads those chunks of batch that are in this node's copies.
 func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chunks.Chunk) {
 	for _, c := range batch {
 		wanted := pieceChunk(read.Namespace.GetId(), c)
@@ -229,7 +241,8 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chu
 	}
 }
 
-// loadSpan reads a span from this node's copy if it can, and otherwise from the other holders.
+// loadSpan reads a range of one chunk from this node's copy if it can, and otherwise from the other
+// holders.
 func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
 	c := chunks.WrittenChunk(s.ID, s.Index, s.ChunkLen)
 	own, cancel := context.WithTimeout(ctx, chunks.OwnCopyTimeout)

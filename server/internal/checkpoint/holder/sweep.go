@@ -13,16 +13,18 @@ import (
 )
 
 const (
-	// reportPage limits the copies in one report.
+	// reportPage limits the number of copies in one report to a shard's leader.
 	reportPage = 1024
 
-	// scrubRate, in bytes per second, covers 5 TiB per day.
+	// scrubRate limits the scrubber's reads, in bytes per second. It allows 5 TiB per day.
 	scrubRate     = 64 << 20
 	scrubInterval = 24 * time.Hour
 )
 
-// Sweep reports the node's copies to the leaders of their shards, and deletes those that they release. That
-// covers deleted values, abandoned uploads, replaced copies and requests that came late. Calls must not overlap.
+// Sweep reports all of the node's copies to the leaders of their shards, and deletes the copies
+// that the leaders release. This is the only way in which a copy is deleted, whether its value was
+// deleted, its upload was abandoned, repair has replaced it, or a delayed request has created it.
+// Calls must not overlap.
 func (s *Service) Sweep(ctx context.Context) (err error) {
 	s.cfg.Store.Refresh(ctx)
 	byShard := map[uint32][]piece.ID{}
@@ -53,13 +55,16 @@ func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) erro
 	return err
 }
 
-// RunScrubber verifies all copies at a limited rate, once per day until ctx is done. The first pass begins
-// at once, because a node confirms the copies that it has sealed before a restart without reading them.
+// RunScrubber verifies all copies at a limited rate, once per day until ctx is done. The first pass
+// begins immediately, because after a restart the node confirms its sealed copies without reading
+// them.
 func (s *Service) RunScrubber(ctx context.Context) {
 	pace := func(bytes int64) { syncutil.Sleep(ctx, time.Duration(bytes)*time.Second/scrubRate) }
 	for {
 		start := time.Now()
-		_, err := s.cfg.Store.Scrub(ctx, pace) // the store logs damage, and repair replaces it
+		// The number of damaged copies is ignored, because the store logs each one and repair
+		// replaces it.
+		_, err := s.cfg.Store.Scrub(ctx, pace)
 		if err != nil || !syncutil.Sleep(ctx, scrubInterval-time.Since(start)) {
 			return
 		}

@@ -16,21 +16,23 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// A source is where the data of a batch comes from.
+// A batchInput says how to get the data of a batch of chunks. Only one of its fields is set.
 type batchInput struct {
-	data []byte // if it is in the request
-	// read fills a buffer otherwise, and returns the name of the transport.
+	// data has the concatenated chunks, if the request carries them.
+	data []byte
+	// read copies the chunks from the sender's memory into a buffer, and returns the name of the
+	// transport that it used.
 	read func(*incomingBatch, *buffer) (transport string, err error)
 }
 
-// A delivery is a validated batch on its way to a copy.
+// An incomingBatch is a validated request to add a batch of chunks to an open copy.
 type incomingBatch struct {
 	*openCopy
 	namespace *kvdv1.NamespaceInfo
 	batch     *kvdv1.ChunkBatch
 }
 
-// Write implements kvdv1.HolderServer.
+// Write implements kvdv1.HolderServer. It receives a batch whose data is in the writer's request.
 func (s *Service) Write(ctx context.Context, req *kvdv1.WriteChunksRequest) (*kvdv1.WriteChunksResponse, error) {
 	release, err := s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(len(req.GetData())))
 	if err != nil {
@@ -40,7 +42,8 @@ func (s *Service) Write(ctx context.Context, req *kvdv1.WriteChunksRequest) (*kv
 	return s.fromWriter(ctx, req.GetBatch(), batchInput{data: req.GetData()})
 }
 
-// WriteLent implements kvdv1.HolderServer.
+// WriteLent implements kvdv1.HolderServer. It receives a batch from the shared memory of a writer
+// on this host.
 func (s *Service) WriteLent(
 	ctx context.Context, req *kvdv1.WriteLentChunksRequest,
 ) (*kvdv1.WriteChunksResponse, error) {
@@ -57,6 +60,9 @@ func (s *Service) WriteLent(
 	return s.fromWriter(ctx, req.GetBatch(), batchInput{read: read})
 }
 
+// fromWriter stores a writer's batch and forwards it to the piece's other holders. It returns once
+// all holders have the chunks in memory. If another holder fails, the response names that node, so
+// that the writer avoids it for its next pieces.
 func (s *Service) fromWriter(
 	ctx context.Context, batch *kvdv1.ChunkBatch, from batchInput,
 ) (*kvdv1.WriteChunksResponse, error) {
@@ -91,7 +97,9 @@ func (s *Service) fromWriter(
 	return &kvdv1.WriteChunksResponse{}, nil
 }
 
-// forward offers another holder the address of a batch. If that does not work, it sends the data.
+// forward passes a batch to another holder. It first sends only the batch's address, for a
+// one-sided READ. If that is impossible or the holder fails to read the memory, it sends the data
+// over gRPC.
 func forward(ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *buffer, copyID uint64) error {
 	batch := proto.CloneOf(d.batch)
 	batch.CopyId = copyID
@@ -106,7 +114,7 @@ func forward(ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *bu
 	return err
 }
 
-// Forward implements kvdv1.HolderServer.
+// Forward implements kvdv1.HolderServer. It receives a batch from the piece's first holder.
 func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) (*kvdv1.WriteChunksResponse, error) {
 	d, err := s.newIncomingBatch(ctx, req.GetBatch())
 	if err != nil {
@@ -135,7 +143,8 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	return &kvdv1.WriteChunksResponse{Unread: b == nil}, nil
 }
 
-// newIncomingBatch authorizes the caller to write to a batch's namespace, and finds its copy.
+// newIncomingBatch checks that the caller may write to a batch's namespace, finds the open copy
+// that the batch is for, and validates the batch's size.
 func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch) (*incomingBatch, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, batch.GetNamespaceId())
 	if err != nil {
@@ -156,8 +165,9 @@ func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch)
 	return &incomingBatch{openCopy: c, namespace: ns, batch: batch}, nil
 }
 
-// receive copies a batch into a buffer, verifies it and starts writing it. The caller must release the buffer.
-// It is nil if the sender's memory could not be read.
+// receive copies a batch into a buffer, verifies its checksums and starts writing it to the drive.
+// The caller must release the buffer. receive returns neither a buffer nor an error if it could not
+// read intact data from the sender's memory; the sender then repeats the request with the data.
 func (s *Service) receive(ctx context.Context, d *incomingBatch, share share, from batchInput) (*buffer, error) {
 	size := int(d.batch.GetSize())
 	if from.read == nil && len(from.data) != size {

@@ -34,7 +34,8 @@ type Replicas interface {
 
 // Shards orders reads after writes. kv.Shards implements it.
 type Shards interface {
-	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
+	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged
+	// write.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
 }
 
@@ -59,8 +60,8 @@ type DirectoryConfig struct {
 	Logger *slog.Logger
 }
 
-// A Directory knows the state of the pieces in the shards that a node leads: whether each is open,
-// dirty or uploaded, and which of its copies can be read or will stay. No other component judges a
+// A Directory answers questions about the pieces in the shards that a node leads: where a piece's
+// copies are, whether they can be read, and whether a copy that a node reports still belongs to a
 // piece. It is safe for concurrent use.
 type Directory struct {
 	cfg     DirectoryConfig
@@ -135,12 +136,13 @@ func notServing(r *replica.Replica) error {
 	return rpcerr.NotLeader(r.Number, r.Raft)
 }
 
-// Unavailable reports whether no node that answers has a synced copy of a piece whose shard this node
-// leads. It does not block, and notices a node's failure within seconds.
+// Unavailable reports whether no reachable node has a synced copy of p. This node must lead the
+// piece's shard, because only the leader polls the holders. Unavailable does not block, and
+// reflects a node's failure within seconds.
 func (d *Directory) Unavailable(p *kvdv1.Piece) bool { return d.view().condition(p) >= Unreachable }
 
-// Monitor returns a Monitor for the pieces of a namespace, which lasts for one term of r, the leader
-// of the namespace's shard. The caller must call its Run method.
+// Monitor returns a Monitor for the pieces of a namespace, which lasts for one term of r, the
+// leader of the namespace's shard. The caller must call its Run method.
 func (d *Directory) Monitor(r *replica.Replica, term uint64, ns *kvdv1.NamespaceInfo) *Monitor {
 	m := NewMonitor(MonitorConfig{
 		Namespace: ns.GetId(),
@@ -171,10 +173,10 @@ func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_
 	return s.replica.CommitWriteBack(ctx, cfg.Life, cfg.Clock.Now(), op)
 }
 
-// abandon reports whether readers should stop waiting for a piece whose holders do not answer, because
-// the origin has all values that use it. Before it returns true, it replaces those values by stubs, which
-// send readers to the origin. Evicting them only when a reader asks keeps them cached through a restart
-// of the whole cluster.
+// evictForReader is called when a reader needs p and no holder of p is reachable. If the origin has
+// all values that use p, evictForReader replaces those values by stubs, which send readers to the
+// origin, and returns true. Evicting that early only when a reader asks keeps the values cached
+// through a restart of the whole cluster.
 func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *kvdv1.Piece) bool {
 	d.mu.Lock()
 	m := d.monitors[p.GetNamespaceId()]
@@ -185,7 +187,9 @@ func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *k
 	return m.EvictForReader(ctx) == nil
 }
 
-// locate serves Pieces.Locate.
+// locate serves Pieces.Locate: it returns the records of the pieces in a range of an upload's
+// chunks. Unless the request allows a stale read, the response also names the pieces that a reader
+// should not wait for.
 func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
 	id, err := parsePieceID(req)
 	if err != nil {
@@ -208,7 +212,8 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return p.GetNamespaceId() != req.GetNamespaceId() })
 	resp := &kvdv1.LocatePiecesResponse{Pieces: pieces[:min(len(pieces), maxLocated)]}
 	if req.GetStale() {
-		return resp, nil // only a leader polls the holders
+		// Only the leader polls the holders, so a stale read cannot tell which pieces are lost.
+		return resp, nil
 	}
 	v := d.view()
 	mayReturn := func(m *member) bool { return v.health[m.GetNodeId()] != health.Dead }
@@ -221,10 +226,12 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	return resp, nil
 }
 
-// checkRead returns a status error unless a read of a replica, which returned err, is valid.
+// checkRead takes the error of a read from r, and returns a status error unless the result of the
+// read can be used.
 func checkRead(r *replica.Replica, err error) error {
 	switch {
-	case r.Retired(): // the read may have seen a partially deleted replica
+	case r.Retired():
+		// The replica is being deleted, so the read may have seen only a part of its state.
 		return rpcerr.NoReplica(r.Number)
 	case err != nil:
 		return rpcerr.FromEngine(err)
@@ -232,13 +239,15 @@ func checkRead(r *replica.Replica, err error) error {
 	return nil
 }
 
-// report serves Pieces.Report.
+// report serves Pieces.Report: it returns the reported copies that belong to no piece, which the
+// reporting node then deletes.
 func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
 	l, err := d.leaderOf(req.GetShard())
 	if err != nil {
 		return nil, err
 	}
-	// A barrier would wake an idle shard, and a stale read that finds a copy only delays its collection.
+	// The first comparison reads the replica without a barrier, because a barrier would wake an
+	// idle shard. A stale read that wrongly finds a copy in use only delays the copy's deletion.
 	released, err := d.compareReport(l, req)
 	if err != nil {
 		return nil, err
@@ -254,8 +263,10 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 	return &kvdv1.ReportCopiesResponse{Released: released}, nil
 }
 
-// review returns the reported copies that are in no piece. It also notes those that their piece cannot
-// find elsewhere, as happens when a node returns under a new ID.
+// compareReport compares a node's report with the records of pieces, and returns the IDs of the
+// reported copies that are in no record. If a record expects a reported copy on another node, which
+// has left the cluster or has not synced it, compareReport notes the new location for repair. That
+// happens when a node rejoins under a new ID.
 func (d *Directory) compareReport(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
 	v := d.view()
 	for _, reported := range req.GetCopies() {

@@ -10,27 +10,34 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
-// maxPulls is how many new holders one call of ensure tries in vain.
+// maxPulls is the number of failed pulls after which one call of ensure stops trying new holders.
 const maxPulls = 3
 
-// A goal says what ensure must achieve.
+// A goal says how many copies ensure must give a piece, and which copies count.
 type goal struct {
-	// forWriter means that a writer is waiting. Any member may then get a copy, and any synced copy will do.
-	// Otherwise only those count that can stay where they are.
+	// forWriter means that a writer is waiting for the piece to be sealed. Any member may then get
+	// a copy, and every synced copy counts. During repair, a copy does not count if its holder is
+	// leaving, departing or dead.
 	forWriter bool
-	failed    []uint64 // the nodes that have failed the writer
+	// failed has the IDs of the nodes to which the writer has failed to write.
+	failed []uint64
 
-	// salvage means that the piece has just lost its last synced copy. If the copies are damaged in different
-	// chunks, a pull still succeeds.
+	// allDamaged means that the piece's last synced copies have just failed their confirmation. A
+	// pull is tried anyway, because it succeeds if the copies are damaged in different chunks.
 	allDamaged bool
 
-	extraCopy  bool              // the piece should have maxCopies
-	reportedAt map[uint64]uint64 // see leader.sightings
+	// extraCopy means that the piece should have maxCopies copies, because its upload is overdue.
+	extraCopy bool
+	// reportedAt maps the ID of a copy to the node that has reported it, if the piece's record
+	// expects the copy on another node.
+	reportedAt map[uint64]uint64
 }
 
-// maxCopies is the number of copies of a piece that its origin has lacked for long.
+// maxCopies is the number of copies that a piece gets once it has waited for its upload for
+// extraCopyAfter. The longer the wait, the more likely two holders are to fail during it.
 const maxCopies = 3
 
+// copies returns the number of synced copies that the piece should have.
 func (g goal) copies(v view) int {
 	if g.extraCopy {
 		return max(v.required, maxCopies)
@@ -46,7 +53,9 @@ func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 	return v.retained(p, g.copies(v))
 }
 
-// target returns the member that should get another copy of a piece, or nil.
+// target returns the member that should get another copy of a piece. It returns nil if no holder
+// can serve a pull, if no member is eligible, or if the piece has enough copies. Repair also adds a
+// copy if two of those share a host and a node on another host can take one.
 func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	holders := v.syncedMembers(p)
 	hasSource := v.countReachable(holders) > 0 || (g.forWriter && len(holders) > 0)
@@ -74,7 +83,8 @@ func anyShareHost(ms []*member) bool {
 	return false
 }
 
-// surplus returns the IDs of the copies that a piece can do without.
+// surplus returns the IDs of the copies of a piece that can be dropped. It returns none unless the
+// required number of copies are retained on reachable nodes.
 func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 	kept := v.retained(p, g.copies(v))
 	if v.countReachable(kept) < v.required {
@@ -84,8 +94,11 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 		i := slices.Index(kept, v.byID[c.GetNodeId()])
 		switch {
 		case c.GetSynced() && i >= 0:
-			kept = slices.Delete(kept, i, i+1) // a node needs only one
-		case c.GetSynced() && g.forWriter: // it may be a spare, which only repair can tell
+			// A second copy on the same node is surplus, so each retained holder matches only once.
+			kept = slices.Delete(kept, i, i+1)
+		case c.GetSynced() && g.forWriter:
+			// This may be the extra copy of an overdue piece. Only repair knows that, so a writer's
+			// request keeps the copy.
 		default:
 			ids = append(ids, c.GetId())
 		}
@@ -93,17 +106,20 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 	return ids
 }
 
-// met reports whether ensure would have nothing to do, if all holders confirmed their synced copies.
+// met reports whether ensure would have nothing to do, if all holders confirmed their synced
+// copies.
 func (g goal) met(v view, p *kvdv1.Piece) bool {
 	unconfirmed := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
 	return !slices.ContainsFunc(p.GetCopies(), unconfirmed) && int(p.GetRequiredCopies()) == v.required &&
 		g.target(v, p, nil) == nil && len(g.surplus(v, p)) == 0
 }
 
-// ensure gives a sealed piece the copies that it should have. It asks the holders about the existing ones,
-// adds what is missing, and only then drops what is not needed.
+// ensure gives a sealed piece the copies that it should have. It asks the holders about the
+// existing copies, adds the missing ones, and only then drops the surplus.
 //
-// The outcome is that of Pieces.Seal. A status error means that the piece lacks copies, but may yet get them.
+// The outcome is the answer to a writer's Seal request: UPLOAD_CLOSED if the piece no longer
+// exists, and INCOMPLETE if every holder has lost it. A status error means that the piece has too
+// few copies, but that a retry may succeed.
 func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
 	unlock, err := l.lock(ctx, id)
 	if err != nil {
@@ -134,7 +150,7 @@ func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 	return applied, nil
 }
 
-// A task is one call of ensure.
+// A task holds the state of one call of ensure.
 type task struct {
 	view    func() view
 	holders *holders
@@ -142,11 +158,13 @@ type task struct {
 	id      pieceID
 	goal    goal
 
-	piece   *kvdv1.Piece // nil once its upload has ended
+	// piece is the latest record of the piece. It is nil if the record has been deleted.
+	piece   *kvdv1.Piece
 	refused refusals
 }
 
-// update commits a change to the piece's record, unless it changes nothing.
+// update commits a change to the piece's record and reloads t.piece. It commits nothing if the
+// record would stay the same.
 func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	u.UploadId = t.id.upload[:]
 	u.FirstChunk = t.id.first
@@ -161,14 +179,17 @@ func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	return err
 }
 
-// confirmCopies records what the holders say about their copies.
+// confirmCopies asks the piece's holders whether their copies are synced, and commits the answers.
+// It skips holders that are unreachable or have failed the writer, unless a writer is waiting and
+// no other holder has the piece.
 func (t *task) confirmCopies(ctx context.Context) error {
 	v := t.view()
 	var likely, unlikely []*kvdv1.PieceCopy
 	for _, c := range t.piece.GetCopies() {
 		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
 		switch {
-		case c.GetSynced() && t.goal.forWriter: // the writer has retried
+		case c.GetSynced() && t.goal.forWriter:
+			// An earlier attempt of the writer's request has already confirmed this copy.
 		case v.isMember(node) && (!v.reachable(node) || slices.Contains(t.goal.failed, node)):
 			unlikely = append(unlikely, c)
 		default:
@@ -183,11 +204,12 @@ func (t *task) confirmCopies(ctx context.Context) error {
 		t.goal.allDamaged = readable && len(likely) > 1
 		return nil
 	}
-	// A writer waits for nodes that may hang only if no other has the piece.
+	// No responsive holder has the piece, so the writer must wait for the holders that may hang.
 	return t.confirmAll(ctx, v, unlikely)
 }
 
-// ask has the holders of some copies confirm them, and commits the answers that are news.
+// confirmAll asks the holders of the given copies concurrently whether the copies are synced, and
+// commits the answers that differ from the piece's record.
 func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error {
 	if t.piece == nil {
 		return nil
@@ -214,10 +236,13 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 		switch {
 		case errs[i] != nil:
 			t.refused[answer.NodeId] = errs[i]
-		case moved && !answer.Synced: // the sighting was wrong
+		case moved && !answer.Synced:
+			// The node that reported the copy does not have it intact, so the record keeps the old
+			// location.
 		case !answer.Synced && !dirty && v.isMember(answer.NodeId) && v.byID[answer.NodeId].leaving():
-			// Keeping it in case its drive comes back would keep the node from leaving. That is worth it
-			// only for a write that has been acknowledged and not uploaded.
+			// A leaving node has lost its copy. Keeping the copy in the record, in case the node's
+			// drive recovers, would block the node's removal. That is worthwhile only if the piece
+			// has data that the origin lacks, so this copy is dropped.
 			u.Set = append(u.Set, answer)
 			u.Drop = append(u.Drop, c.GetId())
 		case moved, answer.Synced != c.GetSynced():
@@ -227,7 +252,8 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 	return t.update(ctx, u)
 }
 
-// addCopies has nodes pull the piece until the goal is met, or no more can.
+// addCopies has new holders pull the piece, one at a time, until the goal is met, no member is
+// eligible, or maxPulls pulls have failed.
 func (t *task) addCopies(ctx context.Context) error {
 	for failures := 0; failures < maxPulls && t.piece != nil && ctx.Err() == nil; {
 		m := t.goal.target(t.view(), t.piece, t.refused)
@@ -235,7 +261,8 @@ func (t *task) addCopies(ctx context.Context) error {
 			return nil
 		}
 		node := m.GetNodeId()
-		// A node that hangs would otherwise take all of pullTimeout.
+		// The node is polled first, because a pull by a node that hangs would take all of
+		// pullTimeout.
 		if err := t.holders.poll(ctx, node); err != nil {
 			t.refused[node] = err
 			continue
@@ -261,9 +288,12 @@ func (t *task) addCopies(ctx context.Context) error {
 	return nil
 }
 
+// dropCopies removes the piece's surplus copies from its record. Their holders delete the files
+// after their next reports.
 func (t *task) dropCopies(ctx context.Context) error {
 	v := t.view()
-	// The holders that stay must have just confirmed their copies.
+	// Nothing is dropped if a holder whose copy is retained has just failed a request, because that
+	// copy may be gone.
 	for _, m := range v.retained(t.piece, t.goal.copies(v)) {
 		if !t.refused.allows(m) {
 			return nil

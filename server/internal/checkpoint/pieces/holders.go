@@ -20,14 +20,15 @@ const (
 	pullTimeout    = 2 * time.Minute
 )
 
-// holders sends requests to holders, and records the outcomes in the node's health table. It polls the
-// holders itself, because what matters is whether this node can reach one, and whether it has restarted.
+// holders sends the Manager's requests to holders, and records the outcomes in the node's health
+// table. It polls the holders instead of relying on gossip, because repair must know whether this
+// node can reach a holder, and whether the holder has restarted.
 type holders struct {
 	cfg *ManagerConfig
 
 	mu sync.Mutex
-	// generations has each holder's latest answer to a poll. A new generation means that the holder may
-	// have lost copies; see kvdv1.ConfirmCopiesResponse.
+	// generations has the generation from each holder's latest answer to a poll, by node ID. A
+	// holder changes its generation when it restarts or finds damage, and so may have lost copies.
 	generations map[uint64]uint64
 }
 
@@ -49,7 +50,8 @@ func (h *holders) forgetUnless(isMember func(node uint64) bool) {
 	maps.DeleteFunc(h.generations, func(node, _ uint64) bool { return !isMember(node) })
 }
 
-// call sends a request of the Copies service to a node, given its full method name and local handler.
+// call sends a request of the Copies service to a node. It invokes method over gRPC, or calls
+// handler directly if the node is this one.
 func call[Req, Resp any](
 	ctx context.Context, cfg *ManagerConfig, node uint64, timeout time.Duration,
 	method string, req *Req, handler func(kvdv1.CopiesServer, context.Context, *Req) (*Resp, error),
@@ -67,7 +69,8 @@ func call[Req, Resp any](
 	return resp, conn.Invoke(ctx, method, req, resp)
 }
 
-// poll finds out whether a node answers, and its generation.
+// poll sends an empty Confirm request to a node. It records whether the node answered, whether the
+// node is about to stop, and the node's generation.
 func (h *holders) poll(ctx context.Context, node uint64) error {
 	resp, err := call(ctx, h.cfg, node, pollTimeout,
 		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{}, kvdv1.CopiesServer.Confirm)
@@ -85,13 +88,15 @@ func (h *holders) poll(ctx context.Context, node uint64) error {
 	return nil
 }
 
-// penalize records the failure of a request, unless there was none or its caller gave up.
+// penalize records in the health table that a request to a node has failed with err. It does
+// nothing if err is nil or if the caller has canceled the request.
 func (h *holders) penalize(ctx context.Context, node uint64, err error) {
 	if err != nil && ctx.Err() == nil {
 		h.cfg.Health.Penalize(node, h.cfg.Clock.Now())
 	}
 }
 
+// prepare has the holder of c create an empty file, to which only the token named owner may write.
 func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy, owner string) error {
 	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, Owner: owner}
 	_, err := call(ctx, h.cfg, c.GetNodeId(), prepareTimeout,
@@ -100,7 +105,8 @@ func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCop
 	return err
 }
 
-// confirm returns whether each of a node's copies is synced.
+// confirm asks a node to sync some copies, and returns for each whether the node has it complete
+// and durable.
 func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Assignment) ([]bool, error) {
 	resp, err := call(ctx, h.cfg, node, confirmTimeout,
 		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{Assignments: copies}, kvdv1.CopiesServer.Confirm)
@@ -114,7 +120,8 @@ func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Ass
 	return resp.GetSynced(), nil
 }
 
-// pull has a node fetch its copy. A failure does not count against it, since the source may be at fault.
+// pull has the holder of c read the piece from the other holders and sync it. A failure does not
+// penalize the node, because the holders that it reads from may be at fault.
 func (h *holders) pull(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy) error {
 	_, err := call(ctx, h.cfg, c.GetNodeId(), pullTimeout,
 		kvdv1.Copies_Pull_FullMethodName, &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, kvdv1.CopiesServer.Pull)

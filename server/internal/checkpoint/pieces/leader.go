@@ -16,8 +16,9 @@ import (
 )
 
 const (
-	// A namespace has one Raft group, however many hosts write to it. Steps that arrive while maxEntries
-	// log entries are in flight therefore share the next one.
+	// All of a namespace's pieces are recorded by one Raft group, however many hosts write to it. A
+	// leader therefore batches changes of records, called steps: at most maxEntries log entries are
+	// in flight, and the steps that arrive meanwhile share the next entry, up to maxSteps.
 	maxEntries = 4
 	maxSteps   = 256
 
@@ -34,21 +35,28 @@ func idOf(p *kvdv1.Piece) pieceID {
 	return pieceID{layout.ValueID(p.GetUploadId()), p.GetFirstChunk()}
 }
 
-// A leader holds what a Directory knows about one shard for one term.
+// A leader is a Directory's state for one shard during one Raft term in which this node leads the
+// shard.
 type leader struct {
 	cfg     *DirectoryConfig
 	replica *replica.Replica
 	term    uint64
-	last    lastPass // only Manager.repairShard uses it
+	// last is used only by Manager.repairShard, so it needs no lock.
+	last lastPass
 
 	mu       sync.Mutex
 	queue    []*queuedStep
-	inFlight int                       // log entries
-	locked   map[pieceID]chan struct{} // closed when the piece is unlocked
-	// sightings has the nodes that have reported a copy which its piece expects elsewhere, by copy ID.
+	inFlight int // the number of goroutines that are proposing log entries
+	// locked has the pieces for which ensure is running. A channel is closed when its piece is
+	// unlocked.
+	locked map[pieceID]chan struct{}
+	// reportedAt maps the ID of a copy to the node that has reported it, if the piece's record
+	// expects the copy on another node.
 	reportedAt map[uint64]uint64
 }
 
+// A queuedStep is a change of a piece's record that waits to be committed. done is closed once
+// outcome and err are set.
 type queuedStep struct {
 	step    *kvdv1.PieceOp_Step
 	done    chan struct{}
@@ -79,7 +87,8 @@ func (l *leader) piece(id pieceID) (*kvdv1.Piece, error) {
 	return p, nil
 }
 
-// commit applies a step to the shard. After an error, which is a status error, it may still take effect.
+// commit proposes a change of a piece's record, and waits until the shard has applied it. An error
+// is a status error, and does not rule out that the change takes effect later.
 func (l *leader) commit(ctx context.Context, step *kvdv1.PieceOp_Step) (kvdv1.WriteOutcome, error) {
 	q := &queuedStep{step: step, done: make(chan struct{})}
 	l.mu.Lock()
@@ -97,7 +106,8 @@ func (l *leader) commit(ctx context.Context, step *kvdv1.PieceOp_Step) (kvdv1.Wr
 	}
 }
 
-// commitQueued proposes one entry after another until the queue is empty.
+// commitQueued proposes the queued steps in batches, one log entry after another, until the queue
+// is empty.
 func (l *leader) commitQueued(ctx context.Context) {
 	for {
 		l.mu.Lock()
@@ -138,13 +148,14 @@ func (l *leader) propose(ctx context.Context, batch []*queuedStep) ([]kvdv1.Writ
 		return nil, err
 	}
 	outcomes, _ := result.([]kvdv1.WriteOutcome)
-	if len(outcomes) != len(batch) { // the term has ended
+	// The state machine returns no outcomes for an entry that it applies in a later term.
+	if len(outcomes) != len(batch) {
 		return nil, notServing(l.replica)
 	}
 	return outcomes, nil
 }
 
-// lock waits until nobody else works on the copies of a piece.
+// lock waits for the exclusive right to change the copies of a piece.
 func (l *leader) lock(ctx context.Context, id pieceID) (unlock func(), err error) {
 	for {
 		l.mu.Lock()
@@ -171,14 +182,16 @@ func (l *leader) unlock(id pieceID) {
 	delete(l.locked, id)
 }
 
-// addReportedCopy records that a node claims to have a copy.
+// addReportedCopy records that a node has reported a copy which the piece's record expects on
+// another node.
 func (l *leader) addReportedCopy(copyID, node uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.reportedAt[copyID] = node
 }
 
-// takeReportedCopies returns and forgets the sightings. Nodes repeat their reports.
+// takeReportedCopies returns and clears what addReportedCopy has recorded. If the caller fails to
+// act on an entry, the node's next report adds it again.
 func (l *leader) takeReportedCopies() map[uint64]uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()

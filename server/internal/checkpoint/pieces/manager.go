@@ -15,7 +15,7 @@ import (
 // ManagerConfig configures a Manager. All fields are required.
 type ManagerConfig struct {
 	NodeID uint64
-	// PieceChunks limits the chunks in a piece. It is at most layout.PieceChunks.
+	// PieceChunks limits the number of chunks in a piece. It is at most layout.PieceChunks.
 	PieceChunks int
 
 	Directory  *Directory
@@ -38,8 +38,8 @@ type Quotas interface {
 }
 
 // Manager is the replication manager of the pieces in the shards that a node leads. It gives them
-// their copies, and replaces the copies that are lost. It implements kvdv1.PiecesServer, and is safe
-// for concurrent use.
+// their copies, and replaces the copies that are lost. It implements kvdv1.PiecesServer, and is
+// safe for concurrent use.
 type Manager struct {
 	kvdv1.UnimplementedPiecesServer
 	cfg       ManagerConfig

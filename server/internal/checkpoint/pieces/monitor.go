@@ -17,12 +17,13 @@ import (
 )
 
 const (
-	// Scans are at least scanInterval apart. After a scan, the Monitor also rests for scanRestFactor
-	// times as long as the scan took, which bounds the CPU time that a large namespace costs.
+	// Scans are at least scanInterval apart. After a scan, the Monitor also rests for
+	// scanRestFactor times as long as the scan took, which bounds the CPU time that a large
+	// namespace costs.
 	scanInterval   = time.Second
 	scanRestFactor = 50
 
-	// maxReaders is the number of readers that can share one scan.
+	// maxReaders is the number of EvictForReader calls that can be queued for the next scan.
 	maxReaders = 256
 	// maxEvictions limits the size of a log entry that evicts values.
 	maxEvictions = 256
@@ -34,10 +35,12 @@ type Committer interface {
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
 }
 
-// Cluster is what a Monitor needs beyond its own replica.
+// Cluster gives a Monitor access to the Raft log and to the health of holders. monitoredShard
+// implements it.
 type Cluster interface {
 	Committer
-	// Condition judges the copies of a piece by what is known about their holders now.
+	// Condition says how many copies of a piece can be read, given the current health of its
+	// holders.
 	Condition(*kvdv1.Piece) Condition
 }
 
@@ -49,34 +52,38 @@ type MonitorConfig struct {
 	Logger    *slog.Logger
 }
 
-// A Monitor periodically scans the pieces of one namespace, and works out which values are affected
-// by holders that do not answer. It evicts such a value if the origin has it. It reports the others
-// in a [Report], so that the uploader can hold back later changes and the health check can name them.
-// It is safe for concurrent use.
+// A Monitor periodically scans the pieces of one namespace, and finds the values that cannot be
+// read because their holders are unreachable. It evicts such a value if the origin has it. It lists
+// the remaining ones in a [Report], so that the uploader can hold back later changes and the health
+// check can name the affected files. It is safe for concurrent use.
 type Monitor struct {
 	cfg   MonitorConfig
 	queue fsm.Queue
 
-	scanning sync.Mutex             // keeps an older scan from replacing the report of a newer one
+	// scanning serializes scans, so that an older scan cannot replace the report of a newer one.
+	scanning sync.Mutex
 	report   atomic.Pointer[Report] // nil until a scan has succeeded
-	readers  chan chan<- error      // see EvictForReader
-	stopped  chan struct{}          // closed when Run returns
+	// readers has a result channel for each waiting call of EvictForReader.
+	readers chan chan<- error
+	stopped chan struct{} // closed when Run returns
 }
 
 // A Report is the result of one scan of a namespace's pieces. It is immutable.
 type Report struct {
-	// Dirty says which nodes hold the pieces that the origin lacks. Its field Through is the log index
-	// up to which the scan has seen all changes.
+	// Dirty says which nodes hold the pieces that the origin lacks. Its field Through is the log
+	// index up to which the scan has seen all changes.
 	Dirty *kvdv1.DirtyPieces
 	// Queued lists the queued changes that need an unavailable piece, by ascending index.
 	Queued []UnavailableValue
 	// clean lists the uploaded values that need an unavailable piece.
 	clean []UnavailableValue
 
-	// samples has one piece for each set of holders. It is nil unless all pieces are Safe.
+	// samples has one piece for each distinct set of holders. Pieces with the same holders have the
+	// same Condition, so checking the samples replaces a scan. It is nil unless all pieces are
+	// Safe.
 	samples map[string]*kvdv1.Piece
-	// unavailableSince has the pieces that no node can serve, with the time at which a scan first found
-	// each in that state.
+	// unavailableSince has the pieces that no node can serve, with the time at which a scan first
+	// found each in that state.
 	unavailableSince map[pieceID]time.Time
 }
 
@@ -84,11 +91,11 @@ type Report struct {
 type UnavailableValue struct {
 	// Index is the index of the value's change.
 	Index uint64
-	// Lost means that no member has the piece, or that its holders have not answered for
-	// health.DeadAfter. Otherwise they may only be restarting.
+	// Lost means that no member has the piece, or that its holders have been unreachable for
+	// health.DeadAfter. If Lost is false, the holders may only be restarting.
 	Lost bool
-	// Copyable means that the value is a copy of an object that the origin has, so a server-side copy
-	// would upload it without reading any piece.
+	// Copyable means that the origin already has the value's bytes under another key, so a
+	// server-side copy can upload the value without reading any piece.
 	Copyable bool
 }
 
@@ -105,8 +112,8 @@ func NewMonitor(cfg MonitorConfig) *Monitor {
 // Report returns the result of the latest scan, or nil if none has succeeded.
 func (m *Monitor) Report() *Report { return m.report.Load() }
 
-// Run scans the pieces, and evicts the uploaded values that have lost one, until ctx is done. It must be
-// called at most once.
+// Run scans the pieces, and evicts the uploaded values that have lost one, until ctx is done. It
+// must be called at most once.
 func (m *Monitor) Run(ctx context.Context) {
 	defer close(m.stopped)
 	timer := time.NewTimer(scanInterval)
@@ -147,7 +154,8 @@ func (m *Monitor) hasStopped() bool {
 
 var errMonitorStopped = errors.New("this node no longer leads the namespace's shard")
 
-// EvictForReader returns nil once a new scan has evicted all uploaded values that no node can serve.
+// EvictForReader returns nil once a new scan has evicted all uploaded values that no node can
+// serve.
 func (m *Monitor) EvictForReader(ctx context.Context) error {
 	result := make(chan error, 1)
 	select {
@@ -167,8 +175,8 @@ func (m *Monitor) EvictForReader(ctx context.Context) error {
 	}
 }
 
-// evictUnavailable evicts the uploaded values that are lost. If a reader is waiting, it also evicts
-// those whose holders may yet return.
+// evictUnavailable evicts the uploaded values that have lost a piece. If a reader is waiting, it
+// also evicts the uploaded values whose holders are unreachable but may still return.
 func (m *Monitor) evictUnavailable(ctx context.Context, readerWaits bool) error {
 	r := m.Report()
 	if r == nil {
@@ -197,7 +205,7 @@ func Evict(ctx context.Context, c Committer, versions []uint64) error {
 	return nil
 }
 
-// Scan brings the Report up to date. If the replica cannot be read, the previous one stays.
+// Scan brings the Report up to date. If the replica cannot be read, the previous Report remains.
 func (m *Monitor) Scan() {
 	m.scanning.Lock()
 	defer m.scanning.Unlock()
@@ -216,8 +224,9 @@ func (m *Monitor) Scan() {
 	m.report.Store(r)
 }
 
-// isCurrent reports whether r, which may be nil, is known to be still true without reading any record.
-// That is so if no record has changed and all pieces are still Safe.
+// isCurrent reports whether r, which may be nil, is still accurate, without reading any record. A
+// report is accurate if the shard has applied no entry since the scan and all pieces are still
+// Safe.
 func (m *Monitor) isCurrent(r *Report) bool {
 	if r == nil || r.samples == nil || r.Dirty.GetThrough() != m.cfg.Shard.AppliedIndex() {
 		return false
@@ -276,7 +285,8 @@ func (m *Monitor) scanPieces(previous *Report) (*Report, error) {
 	return r, err
 }
 
-// firstUnavailable returns when a piece that is unavailable now was first found so. r may be nil.
+// firstUnavailable returns the time at which a scan first found a piece unavailable, or the current
+// time if r does not list the piece. r may be nil.
 func (r *Report) firstUnavailable(id pieceID) time.Time {
 	if r != nil {
 		if since, ok := r.unavailableSince[id]; ok {
@@ -286,11 +296,11 @@ func (r *Report) firstUnavailable(id pieceID) time.Time {
 	return time.Now()
 }
 
-// judge describes the value with the given index that needs some pieces. It returns false if all of
-// them are available.
+// classify reports whether a value is unavailable or lost, given the index of its change and the
+// pieces that it needs.
 //
-// It asks for their conditions again instead of trusting scanPieces, which may have read a piece's record
-// before its copies were confirmed and its value was committed.
+// It evaluates the pieces' conditions again instead of using the result of scanPieces, which may
+// have read a piece's record before the copies were confirmed and the value was committed.
 func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v UnavailableValue, unavailable bool) {
 	v.Index = index
 	for _, p := range needed {
@@ -306,7 +316,7 @@ func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v Un
 	return v, unavailable
 }
 
-// scanQueued sets r.Queued.
+// scanQueued adds to r.Queued each queued change that needs an unavailable piece.
 func (m *Monitor) scanQueued(r *Report) error {
 	var failure error
 	err := m.queue.Scan(0, func(c *kvdv1.Change) bool {
@@ -322,7 +332,7 @@ func (m *Monitor) scanQueued(r *Report) error {
 	return errors.Join(err, failure)
 }
 
-// scanClean sets r.clean.
+// scanClean adds to r.clean each uploaded value that needs an unavailable piece.
 func (m *Monitor) scanClean(r *Report) error {
 	var failure error
 	err := m.queue.ScanClean(func(c *kvdv1.Change) bool {

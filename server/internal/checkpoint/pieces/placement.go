@@ -10,16 +10,26 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Everything in this file is a pure function of the registry and the nodes' health.
+// This file chooses the holders of pieces. Everything in it is a pure function of the node registry
+// and the nodes' health.
+//
+// The first copy goes to a node on the writer's host, so that the writer can use shared memory and
+// the data crosses the network only once. The second goes to that node's partner, a fixed node in
+// another zone, rack or host; see pair for the reason. If one of those nodes is unsuitable, choose
+// ranks all members by the fields of rank. Rendezvous hashing of the piece's ID breaks ties, which
+// spreads the load of a failed partner over the cluster.
 
 // A member is a node that can hold copies.
 type member struct {
 	*kvdv1.NodeRecord
-	share   meta.CacheShare
-	partner *member // gets the second copy of the pieces that begin here; may be nil
+	share meta.CacheShare
+	// partner is the preferred holder of the second copy of a piece whose first copy is on this
+	// member. It may be nil.
+	partner *member
 }
 
-// leaving reports whether the member must give up its copies.
+// leaving reports whether the member is being decommissioned or drained, so that its copies must
+// move to other nodes.
 func (m *member) leaving() bool {
 	return m.GetState() == meta.Decommissioning || (m.GetState() == meta.Draining && !m.GetLeadersOnly())
 }
@@ -42,12 +52,12 @@ func sameHost(a, b *member) bool {
 		(a.GetHost() != "" && a.GetHost() == b.GetHost() && a.GetRack() == b.GetRack() && a.GetZone() == b.GetZone())
 }
 
-// members is an immutable digest of one version of the registry.
+// members is an immutable summary of the nodes in one version of the node registry.
 type members struct {
 	version uint64
-	all     []*member // by node ID
+	all     []*member // sorted by node ID
 	byID    map[uint64]*member
-	staying int // those that have joined and are not leaving
+	staying int // the number of members that have joined and are not leaving
 }
 
 func newMembers(records []*kvdv1.NodeRecord, version uint64) *members {
@@ -70,13 +80,13 @@ func newMembers(records []*kvdv1.NodeRecord, version uint64) *members {
 	return ms
 }
 
-// pair assigns the partners. A checkpoint has pieces on all hosts, so with second copies at random, almost
-// any two failures would lose one. With pairs, only the failure of a pair does (Cidon et al., "Copysets",
-// USENIX ATC 2013).
+// pair assigns the partners. A checkpoint has pieces on all hosts, so with second copies at random,
+// almost any two failures would lose one. With pairs, only the failure of a pair does (Cidon et
+// al., "Copysets", USENIX ATC 2013).
 //
-// Members that are half of the sorted list apart are in different zones, racks or hosts, unless one of
-// those has more than half of all members. An odd number leaves one ring of three, so that every member
-// still receives from only one other.
+// Members that are half of the sorted list apart are in different zones, racks or hosts, unless one
+// of those has more than half of all members. An odd number leaves one ring of three, so that every
+// member still receives from only one other.
 func pair(ms []*member) {
 	slices.SortFunc(ms, func(a, b *member) int {
 		return cmp.Or(cmp.Compare(a.GetZone(), b.GetZone()), cmp.Compare(a.GetRack(), b.GetRack()),
@@ -98,15 +108,15 @@ func pair(ms []*member) {
 type view struct {
 	*members
 	health   map[uint64]health.HolderState
-	required int // synced copies of each piece
+	required int // the number of synced copies that each piece needs
 }
 
 func (v view) isMember(node uint64) bool { return v.byID[node] != nil }
 
-// answers reports whether a node is a member that is not known to be down.
+// reachable reports whether a node is a member that has not failed its latest poll.
 func (v view) reachable(node uint64) bool { return v.isMember(node) && v.health[node] < health.Down }
 
-// ready reports whether nothing speaks against giving a member a copy.
+// ready reports whether a member is active and healthy, and so a good holder for a new copy.
 func (v view) ready(m *member) bool {
 	return m.GetState() == meta.Active && v.health[m.GetNodeId()] == health.Healthy
 }
@@ -119,14 +129,15 @@ func sharesHost(m *member, others []*member) bool {
 type choice struct {
 	piece   pieceID
 	holders []*member // the piece's other holders
-	local   []uint64  // the nodes on the writer's host
-	failed  []uint64  // those that have failed the writer
-	// eligible excludes members from the search.
+	local   []uint64  // the IDs of the nodes on the writer's host
+	failed  []uint64  // the IDs of the nodes to which the writer has failed to write
+	// eligible reports whether a member may be chosen at all.
 	eligible func(*member) bool
 }
 
-// choose returns the best new holder, or nil. Any member may be chosen for want of another, even one that
-// is thought to be down.
+// choose returns the eligible member with the best rank, or nil if none is eligible. If there is no
+// better one, it returns even a member that is believed to be down, since that belief may be
+// outdated.
 func (v view) choose(c choice) (best *member) {
 	hash := layout.PiecePlacement(c.piece.upload, c.piece.first)
 	var bestRank rank
@@ -144,14 +155,18 @@ func (v view) choose(c choice) (best *member) {
 	return best
 }
 
-// A rank has the objections to a holder, from the gravest to the slightest.
+// A rank is the placement score of a candidate holder. The fields are compared in order, and a
+// candidate is better if a flag is false, if domains is lower, or if score is higher.
 type rank struct {
-	failing      bool
-	sharesHost   bool
-	unready      bool
-	notPreferred bool // it is neither on the writer's host, for the first copy, nor a partner
-	domains      int  // that it shares with the other holders
-	score        float64
+	failing    bool
+	sharesHost bool
+	unready    bool
+	// notPreferred is false only for a node on the writer's host, when choosing the first holder,
+	// and for the partner of an existing holder, when choosing another.
+	notPreferred bool
+	// domains counts the zones, racks and hosts that the candidate shares with the other holders.
+	domains int
+	score   float64
 }
 
 func (v view) rank(c choice, m *member) rank {

@@ -19,13 +19,17 @@ import (
 
 const (
 	pollInterval = time.Second
-	// auditInterval is how often holders are asked about all their copies, which finds deleted files.
+	// auditInterval is how often a leader asks each holder to confirm all of its copies. Such an
+	// audit finds files that were deleted outside kvd.
 	auditInterval = time.Minute
-	// auditPage is small because a holder that has restarted reads a file before it confirms it.
+	// auditPage is the number of copies in one request of an audit. It is small, because a holder
+	// may have to read a whole file before it can confirm the copy.
 	auditPage = 16
-	// retryInterval is how long a piece that could not be repaired waits, unless the nodes change.
+	// retryInterval is the delay before repair retries a piece, unless the membership or a node's
+	// health changes first.
 	retryInterval = 5 * time.Second
-	// extraCopyAfter is how long a change stays in its upload queue before its pieces get a third copy.
+	// extraCopyAfter is how long a change stays in its upload queue before its pieces get a third
+	// copy.
 	extraCopyAfter = 5 * time.Minute
 
 	// repairsPerNode scales the number of pieces that are repaired at a time with the cluster.
@@ -33,15 +37,16 @@ const (
 	maxRepairs     = 64
 )
 
-// lastPass is what the previous pass over a shard's pieces saw. While it holds, there is nothing to do.
+// lastPass is what the previous repair pass over a shard's pieces saw. Repair skips the shard until
+// the membership or a node's health differs from this, or until next.
 type lastPass struct {
 	members *members
 	health  map[uint64]health.HolderState
 	audited map[uint64]audit // by node
-	next    time.Time        // when another pass is due anyway
+	next    time.Time        // the time at which another pass is due even if nothing has changed
 }
 
-// An audit is the last time that a node answered for all of its synced copies.
+// An audit records when, and in which generation, a node last confirmed all of its synced copies.
 type audit struct {
 	generation uint64
 	at         time.Time
@@ -49,7 +54,8 @@ type audit struct {
 
 // Run polls holders and repairs pieces until ctx is done.
 func (m *Manager) Run(ctx context.Context) {
-	// Polls have their own goroutine, so that the pieces' conditions stay current during a long repair.
+	// Polls have their own goroutine, so that the pieces' conditions stay current during a long
+	// repair.
 	var polling sync.WaitGroup
 	defer polling.Wait()
 	polling.Go(func() { clock.Every(ctx, m.cfg.Clock, pollInterval, func() { m.poll(ctx) }) })
@@ -60,13 +66,15 @@ func (m *Manager) Run(ctx context.Context) {
 	})
 }
 
-// Repair does one round of Run's work. Calls must not overlap with each other, or with Run.
+// Repair polls the holders and repairs the pieces once, for callers that do not use Run. Calls must
+// not overlap with each other, or with Run.
 func (m *Manager) Repair(ctx context.Context) error {
 	m.poll(ctx)
 	return m.repair(ctx)
 }
 
-// poll asks the nodes that have copies whether they are still there, and the others whether they are back.
+// poll updates the health table by polling two kinds of nodes: the holders of the pieces in the
+// shards that this node leads, and the nodes that were unhealthy, which may have recovered.
 func (m *Manager) poll(ctx context.Context) {
 	v := m.directory.view()
 	m.holders.forgetUnless(v.isMember)
@@ -76,9 +84,11 @@ func (m *Manager) poll(ctx context.Context) {
 	}
 	slices.Sort(nodes)
 	nodes = slices.DeleteFunc(slices.Compact(nodes), func(node uint64) bool { return !v.isMember(node) })
-	concurrently(nodes, func(_ int, node uint64) { _ = m.holders.poll(ctx, node) }) // it records the result
+	// Errors are ignored here, because holders.poll records them in the health table.
+	concurrently(nodes, func(_ int, node uint64) { _ = m.holders.poll(ctx, node) })
 }
 
+// repair runs repairShard concurrently for each shard with pieces that this node leads.
 func (m *Manager) repair(ctx context.Context) error {
 	leaders := m.directory.leaders()
 	errs := make([]error, len(leaders))
@@ -86,14 +96,17 @@ func (m *Manager) repair(ctx context.Context) error {
 	return cmp.Or(errs...)
 }
 
-// repairShard calls ensure for each of a shard's pieces that needs it.
+// repairShard audits the holders that are due, and calls ensure for each of a shard's sealed pieces
+// that has too few, too many or misplaced copies.
 func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	now := m.cfg.Clock.Now()
 	v := m.directory.view()
 	reportedAt := l.takeReportedCopies()
 	audits := m.dueAudits(l, v, now)
 	unchanged := v.members == l.last.members && maps.Equal(v.health, l.last.health)
-	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval // unless the clock has jumped
+	// A pass that is due more than auditInterval from now means that the clock has jumped back, so
+	// that time is ignored.
+	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval
 	if unchanged && waiting && len(audits)+len(reportedAt) == 0 {
 		return nil
 	}
@@ -125,7 +138,8 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 		l.last.next = now.Add(auditInterval)
 	}
 
-	// Those with the fewest copies go first.
+	// The pieces with the fewest reachable copies are closest to being lost, so they are repaired
+	// first.
 	slices.SortStableFunc(pieces, func(a, b *kvdv1.Piece) int {
 		return cmp.Compare(v.countReachable(v.syncedMembers(a)), v.countReachable(v.syncedMembers(b)))
 	})
@@ -140,7 +154,8 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	return repairs.Wait()
 }
 
-// dueAudits returns the nodes that should answer for all their copies, with what to record if they do.
+// dueAudits returns the reachable holders whose generation has changed or whose last audit is older
+// than auditInterval. It maps each node ID to the audit to record on success.
 func (m *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 	due := map[uint64]audit{}
 	copies := l.replica.CopiesByNode()
@@ -155,7 +170,8 @@ func (m *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 	return due
 }
 
-// audit asks some nodes about their synced copies, and returns the pieces for which one denies having it.
+// audit asks each node in due to confirm its synced copies, and returns the pieces of which a node
+// no longer has its copy.
 func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, due map[uint64]audit) map[pieceID]bool {
 	byNode := map[uint64][]*kvdv1.Assignment{}
 	for _, p := range pieces {
@@ -183,7 +199,8 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 			}
 			mu.Unlock()
 		}
-		// Otherwise the audit is repeated, in case ensure fails to record what it has found.
+		// An audit that found a missing copy is not recorded, so that it is repeated in case ensure
+		// fails to update the piece's record.
 		if clean {
 			mu.Lock()
 			l.last.audited[node] = due[node]
@@ -193,8 +210,8 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 	return missing
 }
 
-// overdueUploads returns the uploads whose chunks are used by a change that was queued before a time. It
-// examines the namespaces of the given pieces.
+// overdueUploads returns the uploads whose chunks are used by a change that was queued before the
+// given time and is still queued. It examines the namespaces of the given pieces.
 func overdueUploads(shard *fsm.Shard, pieces []*kvdv1.Piece, before time.Time) (map[layout.ValueID]bool, error) {
 	overdue := map[layout.ValueID]bool{}
 	examined := map[uint32]bool{}

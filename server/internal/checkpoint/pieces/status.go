@@ -11,31 +11,33 @@ import (
 // This file has the only definitions of a piece's state. Repair, the health check, drains, shutdown
 // and the uploader all act on these, so they cannot disagree about whether a piece is safe.
 
-// isOpen reports whether a piece is still being written. Its writer, not repair, is responsible for it.
+// isOpen reports whether a piece is still being written. Its writer, not repair, is responsible for
+// it.
 func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
 
 // isDirty reports whether a change in the upload queue uses a piece. The cluster then has the only
-// copies of an acknowledged write. A piece that is neither open nor dirty has been uploaded, or belongs
-// to a value that is not committed yet.
+// copies of an acknowledged write. A piece that is neither open nor dirty has been uploaded, or
+// belongs to a value that is not committed yet.
 func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
 	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
 }
 
-// Condition says how many copies of a piece can be read. Higher is worse.
+// Condition says how many copies of a piece can be read. A higher value is worse.
 type Condition int
 
 const (
 	// Safe means that the required number of copies are synced on nodes that answer.
 	Safe Condition = iota
-	// Degraded means that fewer are, but at least one.
+	// Degraded means that reachable nodes have at least one synced copy, but fewer than required.
 	Degraded
-	// Unreachable means that only nodes that do not answer have a synced copy.
+	// Unreachable means that all synced copies are on members that do not answer.
 	Unreachable
-	// Lost means that no member has one. That changes only if a node turns up with a file.
+	// Lost means that no member has a synced copy. The piece recovers only if a node later reports
+	// a copy's file.
 	Lost
 )
 
-// holding returns the members that have a synced copy of a piece, each once.
+// syncedMembers returns the distinct members that have a synced copy of a piece.
 func (v view) syncedMembers(p *kvdv1.Piece) (holders []*member) {
 	for _, c := range p.GetCopies() {
 		if m := v.byID[c.GetNodeId()]; m != nil && c.GetSynced() && !slices.Contains(holders, m) {
@@ -67,7 +69,8 @@ func (v view) condition(p *kvdv1.Piece) Condition {
 	return Lost
 }
 
-// keepers returns up to n holders of a piece whose copies can stay, on as many hosts as possible.
+// retained returns up to n holders that should keep their synced copies of a piece. It omits
+// holders that are leaving, departing or dead, and prefers holders on distinct hosts.
 func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 	var colocated []*member
 	for _, m := range v.syncedMembers(p) {
@@ -83,8 +86,8 @@ func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 	return kept[:min(n, len(kept))]
 }
 
-// syncedHolders returns the distinct nodes that have a synced copy of a piece, in order.
-// SyncedHolders returns the sorted IDs of the nodes that have a synced copy of a piece, according to its record.
+// SyncedHolders returns the sorted IDs of the nodes that have a synced copy of a piece, according
+// to its record.
 func SyncedHolders(p *kvdv1.Piece) (nodes []uint64) {
 	for _, c := range p.GetCopies() {
 		if c.GetSynced() {

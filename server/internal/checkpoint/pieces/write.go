@@ -20,12 +20,13 @@ import (
 )
 
 const (
-	// writtenCopies is the number of copies that get the chunks while they are written. Any further ones are
-	// pulled once the piece is sealed.
+	// writtenCopies is the number of copies that receive a piece's chunks while the client writes
+	// them. Any further copies are pulled after the piece is sealed.
 	writtenCopies = 2
-	// maxHints limits the lists of nodes in a writer's request.
+	// maxHints limits the number of local nodes and of failed nodes that a writer's request may
+	// list.
 	maxHints = 256
-	// maxCauses limits the nodes that an error names.
+	// maxCauses limits the number of nodes whose failures one error message lists.
 	maxCauses = 3
 
 	applied = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
@@ -56,7 +57,8 @@ type writerRequest interface {
 	GetFailedNodes() []uint64
 }
 
-// checkWriter authorizes and validates a writer's request. The log entry checks that the upload is its own.
+// checkWriter authorizes and validates a request to open or seal a piece. It does not check that
+// the upload belongs to the caller, because the state machine does so when it applies the request.
 func (m *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, m.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
@@ -70,7 +72,9 @@ func (m *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.Na
 	return ns, id, err
 }
 
-// Open implements kvdv1.PiecesServer.
+// Open implements kvdv1.PiecesServer. It chooses the holders of a new piece, commits the piece's
+// record, and then has the holders create their files. If a holder fails to, Open starts over
+// without that node.
 func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
 	ns, id, err := m.checkWriter(ctx, req)
 	if err != nil {
@@ -120,7 +124,8 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	}
 }
 
-// place returns the record of a new piece, or nil if too many nodes have refused it.
+// place chooses the holders of a new piece and returns the piece's record. It returns nil if too
+// few nodes remain that have not refused the piece.
 func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
 	v := m.directory.view()
 	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
@@ -152,13 +157,15 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 	return p
 }
 
+// newCopy returns an unsynced copy with a random, nonzero ID.
 func newCopy(holder *member) *kvdv1.PieceCopy {
 	var random [8]byte
-	_, _ = rand.Read(random[:]) // never fails
+	_, _ = rand.Read(random[:]) // rand.Read never fails
 	return &kvdv1.PieceCopy{Id: binary.LittleEndian.Uint64(random[:]) | 1, NodeId: holder.GetNodeId()}
 }
 
-// Seal implements kvdv1.PiecesServer.
+// Seal implements kvdv1.PiecesServer. It commits a piece's final size and checksum, and returns
+// once the required number of holders have synced their copies. A size of zero deletes the piece.
 func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
 	_, id, err := m.checkWriter(ctx, req)
 	if err != nil {
@@ -189,7 +196,8 @@ func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 		return &kvdv1.PieceResponse{Outcome: outcome}, nil
 	}
 
-	// The work outlives the request, or a pull that takes longer than the writer's timeout would never end.
+	// ensure runs under the node's context instead of the request's. Otherwise a pull that takes
+	// longer than the writer's timeout would be canceled on every retry.
 	type result struct {
 		outcome kvdv1.WriteOutcome
 		err     error
@@ -213,7 +221,7 @@ func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 // refusals has the errors of the nodes that could not store a piece, by node ID.
 type refusals map[uint64]error
 
-// spares reports whether a member has yet to refuse.
+// allows reports whether m has not refused the piece.
 func (r refusals) allows(m *member) bool { return r[m.GetNodeId()] == nil }
 
 // err returns the status error for a piece that did not get the required copies.

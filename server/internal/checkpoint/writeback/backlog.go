@@ -19,26 +19,34 @@ const (
 	maxWait = 200 * time.Millisecond
 	// leaderTimeout is how long a node looks for the leader of a queue.
 	leaderTimeout = 3 * time.Second
-	// blockedAge is the age from which a backlog counts as blocked by an error that may pass.
+	// blockedAge is how old a backlog must be before a temporary error makes it count as blocked.
 	blockedAge = 10 * time.Second
 )
 
-// GetBacklog implements kvdv1.WriteBackServer.
+// GetBacklog implements kvdv1.WriteBackServer. It describes a namespace's backlog, which is the
+// part of its upload queue that the request selects.
 func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 	ns, err := s.authorize(ctx, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
 	}
 	if ns.GetPossibleLoss() != "" {
-		ns = s.cfg.Meta.Latest(ctx, ns) // so that a flush that follows the acknowledgment succeeds
+		// The cached record may be outdated. Reading the latest one lets a flush succeed right
+		// after an operator has acknowledged the loss.
+		ns = s.cfg.Meta.Latest(ctx, ns)
 	}
 	return s.backlog(ctx, ns, req)
 }
 
+// backlog describes the queued changes up to the log index req.Through. If that is zero, it uses
+// the index of the last change under req.Prefix, or the whole queue if there is no prefix either.
+// With req.Wait, it first waits briefly for those changes to be uploaded.
 func (s *Service) backlog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
-	if s.queueErrors.Load() == nil { // a recovered node may not have applied the record of a loss yet
+	// Until Run has started, a recovered node may not have applied the record of a possible loss,
+	// and could wrongly report that everything is uploaded.
+	if s.queueErrors.Load() == nil {
 		return nil, rpcerr.ErrStarting
 	}
 	r, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
@@ -93,7 +101,7 @@ func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, inde
 		if watermark, err := queue.Watermark(); err != nil || watermark >= index {
 			return err
 		}
-		_ = shard.WaitApplied(ctx, applied+1) // fails only if ctx is done
+		_ = shard.WaitApplied(ctx, applied+1) // WaitApplied fails only if ctx is done
 	}
 	return nil
 }
@@ -113,16 +121,20 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 	return s.addUploadStatus(ns, r, b)
 }
 
-// complete adds what the uploader knows to a backlog that was read from r.
+// addUploadStatus completes a backlog that was read from r. It adds the namespace's reservations
+// and possible loss, and the progress and first error of its uploads.
 func (s *Service) addUploadStatus(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog) (*kvdv1.Backlog, error) {
 	var err error
 	b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	switch {
 	case err != nil:
 		return nil, rpcerr.FromEngine(err)
-	case r.Retired(): // a partly deleted replica would seem to have uploaded everything
+	case r.Retired():
+		// A partly deleted replica has an empty queue, which would look as if everything had been
+		// uploaded.
 		return nil, rpcerr.NoReplica(r.Number)
-	case s.cfg.Namespaces.Dropped(ns.GetId()): // and so would a dropped namespace
+	case s.cfg.Namespaces.Dropped(ns.GetId()):
+		// Dropping a namespace empties its queue without uploading the changes.
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_UNKNOWN_NAMESPACE, "namespace %s was dropped", ns.GetName())
 	}
 	b.OpenBytes = r.Usage(ns.GetId()).OpenBytes
@@ -140,7 +152,8 @@ func (s *Service) addUploadStatus(ns *kvdv1.NamespaceInfo, r *replica.Replica, b
 	return b, nil
 }
 
-// lossOf describes a namespace's possible loss, or returns nil.
+// lossOf returns an error that describes a namespace's unacknowledged possible loss of writes, or
+// nil if it has none.
 func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 	if ns.GetPossibleLoss() == "" {
 		return nil
@@ -151,8 +164,9 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
 }
 
-// BlockedReason says why the uploads of a namespace whose queue this node leads were blocked a moment ago. It
-// returns "" if they were not. It is cheap enough for every write.
+// BlockedReason returns why a namespace's uploads were blocked when this node, as the leader of
+// their queue, last checked. It returns "" if they were not blocked. It is cheap enough to call for
+// every write.
 func (s *Service) BlockedReason(namespace uint32) string {
 	if queueErrors := s.queueErrors.Load(); queueErrors != nil {
 		return (*queueErrors)[namespace].message
@@ -160,14 +174,15 @@ func (s *Service) BlockedReason(namespace uint32) string {
 	return ""
 }
 
-// An obstacle is what keeps a namespace's changes from its origin.
+// A queueError says why a namespace's queued changes cannot be uploaded.
 type queueError struct {
 	message string
-	lost    bool // a change has lost its data
+	lost    bool // whether a queued change has lost its data
 }
 
-// CheckLoss returns a status error while a queue that this node leads has a lost change. A write would
-// never reach the origin then, and a rollback would discard it. It is cheap enough for every write.
+// CheckLoss returns a status error while a queue that this node leads has a change that has lost
+// its data. New writes must be refused then, because they could not reach the origin and a rollback
+// would discard them. CheckLoss is cheap enough to call for every write.
 func (s *Service) CheckLoss(namespace uint32) error {
 	queueErrors := s.queueErrors.Load()
 	if queueErrors == nil || !(*queueErrors)[namespace].lost {
@@ -177,9 +192,14 @@ func (s *Service) CheckLoss(namespace uint32) error {
 	if l == nil {
 		return nil
 	}
-	return l.uploader.lossError(l.uploader.lostChanges()) // the loss may have been resolved since
+	// The lost changes are looked up again, because the loss may have been resolved since it was
+	// recorded.
+	return l.uploader.lossError(l.uploader.lostChanges())
 }
 
+// recordQueueErrors stores why each queue that this node leads is blocked, so that BlockedReason
+// and CheckLoss need not read the queues. It omits errors of the write-through namespace whose
+// changes the client is about to discard.
 func (s *Service) recordQueueErrors() {
 	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {
@@ -198,14 +218,15 @@ func (s *Service) recordQueueErrors() {
 
 func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }
 
-// LedBacklog returns a namespace's backlog if this node leads its queue, and nil otherwise. It does not
-// wake an idle shard.
+// LedBacklog returns a namespace's backlog if this node leads its queue, and nil otherwise. It does
+// not wake an idle shard.
 func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	r := s.localReplica(ns)
 	if r == nil || r.ServedTerm() == 0 {
 		return nil
 	}
-	b, _ := s.wholeBacklog(ns, r) // a replica that cannot be read reports that itself
+	// An error is ignored, because a replica that cannot be read reports its own failure.
+	b, _ := s.wholeBacklog(ns, r)
 	return b
 }
 
@@ -238,4 +259,5 @@ func blockedReason(e *kvdv1.ItemError) string {
 	return "unavailable"
 }
 
+// needsOperator reports whether e is an upload error that retrying alone will not end.
 func needsOperator(e *kvdv1.ItemError) bool { return e != nil && blockedReason(e) != "unavailable" }

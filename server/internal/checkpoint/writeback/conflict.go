@@ -11,26 +11,64 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// staleAfter is how long a change can wait and still replace any object. After that, its job may have
-// continued elsewhere and written newer ones.
+// # Conflicts
+//
+// Other programs can change the origin while a change is queued. Like a direct writer, a change
+// normally replaces whatever object it finds. That would be wrong in three cases, which are
+// conflicts:
+//
+//   - The writer relied on the earlier version, through a condition or an append, and the origin
+//     now has another.
+//   - The change is stale, which means older than staleAfter, and the origin has an object that the
+//     cluster does not know.
+//   - The object comes from a later change of this cluster, which a recovery from quorum loss has
+//     forgotten.
+//
+// For example, a cluster loses its connection to the bucket with "latest" still queued. The job is
+// requeued on another cluster, and writes a newer "latest". When the first cluster reconnects an
+// hour later, its change is stale and finds an unknown object, so it stops instead of undoing the
+// job's progress.
+//
+// The steps are:
+//
+//  1. While a change is not yet stale, uploader.learn records in the background which object the
+//     origin has under its key. No upload waits for that, and the origin's clock is never
+//     consulted.
+//  2. Before each request, task.attempt passes the origin's current object to
+//     observedObject.conflict. The request is conditional on that object. A store that ignores
+//     conditions can lose a write that another program makes between the two.
+//  3. After a conflict, the task keeps retrying, and later changes wait. A conflict is not stored,
+//     so a new leader finds it by itself, and it ends if the other program's change is undone.
+//  4. An operator calls Service.Resolve. Overwriting removes the change's condition. Discarding
+//     drops the key's changes and lets later ones proceed, even though they may mark a checkpoint
+//     as complete that now lacks a file.
+//
+// Treating every outside change as a conflict would be simpler, but a bucket's lifecycle rules
+// would then stop the uploads while saves kept succeeding.
+
+// staleAfter is how long a change can stay queued and still replace an object that the cluster does
+// not know. After that, the job that wrote the change may have continued on another cluster and
+// written newer objects.
 const staleAfter = 10 * time.Minute
 
-// isStale reports whether a change has waited too long. A time far in the future counts as well, since
-// one of the two clocks is wrong.
+// isStale reports whether a change has been queued for longer than staleAfter. A change dated that
+// far in the future is stale as well, since one of the two clocks is wrong.
 func isStale(c *kvdv1.Change, now time.Time) bool {
 	return now.Sub(time.UnixMilli(c.UnixMs)).Abs() > staleAfter
 }
 
-// A finding is what the origin has under a key whose change is about to be sent.
+// An observedObject is what a task has just found in the origin under the key of the change that it
+// is about to send, together with what the cluster expected there.
 type observedObject struct {
 	scope   layout.CacheScope
 	change  *kvdv1.Change
-	known   *kvdv1.OriginState // nil if the cluster knows of no object
-	current origin.Object      // its Version is empty if there is none
-	writeID string             // of current
+	known   *kvdv1.OriginState // what the cluster last knew about the key in the origin, or nil
+	current origin.Object      // the object in the origin; its Version is empty if there is none
+	writeID string             // the write ID that is stored with current
 }
 
-// conflict returns an error that wraps origin.ErrConflict unless the change may replace what was found.
+// conflict returns nil if the change may replace the observed object. Otherwise it returns an error
+// that wraps origin.ErrConflict.
 func (o observedObject) conflict(now time.Time) error {
 	var because string
 	switch condition := o.change.Condition; {
@@ -65,46 +103,56 @@ func (o observedObject) isKnown() bool {
 		return true
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
-	case own && version == seen: // the key's record was pruned after the writer had read it
+	case own && version == seen:
+		// The writer read this cluster's own upload, and the key's record was pruned afterwards.
 		return true
 	}
 	m := o.scope.Manifest(layout.WrittenName(o.change.Key), o.current.Version, o.current.Size)
 	return o.current.Version != "" && m.ID.ObjectVersion() == seen
 }
 
-// isOutside reports whether the origin has another program's object that the writer has not looked up.
+// isOutside reports whether the object was written by another program and is not the version that
+// the change's writer looked up. Replacing such an object is logged and counted.
 func (o observedObject) isOutside() bool {
 	if _, _, own := o.ownWrite(); own || o.current.Version == "" {
 		return false
 	}
-	// A file system may have no place for a write's ID. A touch or a discard gives the object an index too.
+	// An object without a write ID may still be the cluster's own, because a file system may have
+	// no place for the ID. The known state has a nonzero index if the cluster has uploaded the
+	// object, or has adopted it in a touch or a discard.
 	writtenOrSeen := o.known.GetIndex() != 0 || o.known.GetSeen() != 0
 	return !writtenOrSeen || !o.isKnown()
 }
 
-// isFromLaterChange reports whether this cluster has already uploaded a newer value, which it can only
-// have forgotten in a recovery. Log indexes repeat after one, and clocks differ, so both must agree.
+// isFromLaterChange reports whether the object comes from a later change of this cluster. That is
+// possible only if a recovery from quorum loss has restored an older queue. Log indexes repeat
+// after a recovery and clocks differ between nodes, so the object's version and its time must both
+// be later.
 func (o observedObject) isFromLaterChange() bool {
 	version, unixMs, own := o.ownWrite()
 	return own && version > o.change.Version && unixMs > o.change.UnixMs
 }
 
-// writeIDFormat joins a key's tag and a change's version and time. The time tells apart changes that get
-// the same version before and after a recovery from quorum loss.
+// writeIDFormat is the format of a write ID, which is stored with each uploaded object and names
+// the change that wrote it. It joins the result of keyTag with the change's version and time. The
+// time distinguishes changes that get the same version before and after a recovery from quorum
+// loss.
 const writeIDFormat = "%x-%d-%d"
 
 func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
 	return fmt.Sprintf(writeIDFormat, keyTag(scope, c.Key), c.Version, c.UnixMs)
 }
 
-// ownWrite reports whether the object comes from a change of this key in this namespace, and from which.
+// ownWrite reports whether this cluster uploaded the object, for this key and namespace. If so, it
+// also returns the version and time of the change that did.
 func (o observedObject) ownWrite() (version uint64, unixMs int64, own bool) {
 	var tag []byte
 	_, err := fmt.Sscanf(o.writeID, writeIDFormat, &tag, &version, &unixMs)
 	return version, unixMs, err == nil && bytes.Equal(tag, keyTag(o.scope, o.change.Key))
 }
 
-// keyTag identifies a written key, its namespace and the cluster. Hashing keeps the seed secret.
+// keyTag returns a tag that is unique to a key, its namespace and the cluster. It is a hash, so
+// that the origin does not learn the cluster's secret seed.
 func keyTag(scope layout.CacheScope, key []byte) []byte {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", scope.Seed, scope.Namespace, layout.WrittenName(key)))
 	return sum[:16]

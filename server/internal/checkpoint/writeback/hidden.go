@@ -14,27 +14,29 @@ import (
 // statConcurrency is the number of records that are looked up at a time.
 const statConcurrency = 64
 
-// An obsoleteRecord is one that a listing has made unnecessary or wrong. An empty origin version means
-// that there is no object.
+// An obsoleteRecord is the record of an uploaded key that a listing of the origin contradicts or
+// makes unnecessary. The fields uploaded and listed are the versions of the origin's object
+// according to the cluster and to the listing. Either is empty if there is no object.
 type obsoleteRecord struct {
 	name     string
-	version  uint64 // of the record
-	uploaded string // the version that the cluster has left in the origin
+	version  uint64 // the version of the record
+	uploaded string
 	listed   string
 }
 
 // A statFunc looks up an object, like origin.Origin.Stat.
 type statFunc func(ctx context.Context, key string) (origin.Object, error)
 
-// findHidden reports which of the records the origin still has, although the listing omits them. MinIO,
-// for example, does not list the keys below a name that is an object. Such a record must stay, or an
-// acknowledged write would vanish.
+// findHidden reports for each record whether the origin still has its object although the listing
+// omits it. MinIO, for example, does not list the keys below a name that is also an object. Such a
+// record must stay, or an acknowledged write would vanish.
 func findHidden(ctx context.Context, stat statFunc, log *slog.Logger, records []obsoleteRecord) ([]bool, error) {
 	hidden := make([]bool, len(records))
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(statConcurrency)
 	for i, r := range records {
-		isMarker := strings.HasSuffix(r.name, "/") // revisions omit these on purpose
+		// Revisions never list directory markers, so a marker's absence from a listing is expected.
+		isMarker := strings.HasSuffix(r.name, "/")
 		if r.listed != "" || r.uploaded == "" || isMarker {
 			continue
 		}

@@ -17,29 +17,29 @@ import (
 // indexCacheBytes is the memory in which a leader keeps blocks of the current revision's indexes.
 const indexCacheBytes = 1 << 20
 
-// nodeWork is the work that a leader leaves to its node. Service implements it.
+// nodeWork sends parts on behalf of a leader, from this node or another. Service implements it.
 type nodeWork interface {
 	sendPartFrom(ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64) (tag string, err error)
 }
 
-// A leader is this node's work for one namespace during one term of the namespace's shard. It
-// implements Cluster for its uploader.
+// A leader holds this node's state for one namespace during one Raft term in which the node leads
+// the namespace's shard. It implements Cluster for the namespace's uploader.
 type leader struct {
 	cfg      *Config
 	node     nodeWork
-	ns       *kvdv1.NamespaceInfo // its limits may be outdated
+	ns       *kvdv1.NamespaceInfo // the record from the start of the term, so its limits may be outdated
 	replica  *replica.Replica
 	term     uint64
 	stat     statFunc
 	senders  *senders
 	uploader *uploader
 
-	ctx  context.Context // done once the term is over
+	ctx  context.Context // canceled when the term ends
 	stop context.CancelFunc
 
 	mu       sync.Mutex
-	revision string     // the ID of the revision that was read last
-	view     index.View // its entries
+	revision string     // identifies the revision that viewOf opened last
+	view     index.View // the index of that revision
 }
 
 // Commit implements Cluster.
@@ -68,9 +68,11 @@ func (l *leader) Describe(ctx context.Context, key string) (layout.Description, 
 	return layout.Description{Size: entries[0].Size, ModTime: entries[0].ModTime, Version: entries[0].Version}, nil
 }
 
-// viewOf returns the entries of a catalog's current revision.
+// viewOf returns a reader for the index of a catalog's current revision. It reuses the previous
+// reader if the revision is the same.
 func (l *leader) viewOf(c catalog.Catalog) index.View {
-	// The parts identify the indexes. A revision keeps its ID when a damaged one is replaced.
+	// The cached view is keyed by the revision's list of index files instead of its ID, because a
+	// revision keeps its ID when a damaged index file is replaced.
 	revision := (&kvdv1.Head{Parts: c.Head.Parts}).String()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -124,7 +126,7 @@ func (l *leader) SendPart(
 // Alone implements Cluster.
 func (l *leader) Alone() bool { return l.cfg.Members.Alone() }
 
-// bind returns a context for a request that also ends with the term.
+// bind returns a context that is canceled when ctx is done or the leader's term ends.
 func (l *leader) bind(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	stop := context.AfterFunc(l.ctx, cancel)

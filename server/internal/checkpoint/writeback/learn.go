@@ -20,11 +20,12 @@ const (
 	learnConcurrency = 16
 )
 
-// learn logs what the origin has under the keys that were written without being looked up, until ctx is
-// done. A change that becomes stale may replace only that version. No task waits for this, and it covers
-// the whole queue, however far the tasks are behind.
+// learn records in the Raft log which object the origin has under each key that was written without
+// being looked up first, until ctx is done. If the key's change later becomes stale, it may replace
+// only that object. No task waits for learn, and learn covers the whole queue, however far the
+// tasks are behind.
 func (u *uploader) learn(ctx context.Context) {
-	var from uint64 // no earlier change needs to be looked at again
+	var from uint64 // the index of the first change that may still need a lookup
 	for delay := learnInterval; syncutil.Sleep(ctx, delay); {
 		var complete bool
 		from, complete = u.learnFrom(ctx, from)
@@ -35,7 +36,8 @@ func (u *uploader) learn(ctx context.Context) {
 	}
 }
 
-// learnFrom makes one pass over the changes from an index on, and returns where the next must begin.
+// learnFrom calls learnKeys for all queued changes from an index on. It returns the index at which
+// the next pass must begin, and whether all lookups succeeded.
 func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, complete bool) {
 	resume = from
 	complete = true
@@ -48,7 +50,8 @@ func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, c
 			break
 		}
 		from = changes[len(changes)-1].Index + 1
-		// Go on after a failure: the cluster may know other keys without asking the origin.
+		// The pass continues after a failure, because other keys may be answered from the cache
+		// without asking the origin.
 		if err := u.learnKeys(ctx, changes); err != nil {
 			complete = false
 		}
@@ -59,7 +62,8 @@ func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, c
 	return resume, complete
 }
 
-// learnKeys logs the states that it can find, and returns an error if that is not all of them.
+// learnKeys looks up the origin's objects for the keys of some changes, and commits the results. If
+// some lookups fail, it commits the others and returns an error.
 func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error {
 	steps := make([]*kvdv1.WriteBackOp_Step, len(changes))
 	var g errgroup.Group
@@ -80,10 +84,12 @@ func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error
 	return lookupErr
 }
 
-// learnKey returns the step that logs the state of a change's key, or nil if there is nothing to log.
+// learnKey returns the step that records the origin's object for a change's key, or nil if there is
+// nothing to record.
 func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
 	name := string(layout.WrittenName(c.Key))
-	// What the origin has by the time that a change is stale may be the very object that must not be lost.
+	// Nothing is learned for a stale change, because by now the origin may have a newer object,
+	// which the change must not replace.
 	if isStale(c, u.clock.Now()) || origin.CheckKey(name) != nil {
 		return nil, nil
 	}

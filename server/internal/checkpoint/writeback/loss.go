@@ -16,13 +16,44 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// # Loss and rollback
+//
+// If all holders of a piece fail before its upload, an acknowledged write is lost. The origin must
+// then stay usable: uploading the later changes would mark a checkpoint as complete that lacks a
+// file, and delete the previous, intact one.
+//
+//  1. pieces.Monitor reports the queued changes that need a piece which no reachable node has. From
+//     then on, checkEarlier stops every later change before its visible request. Earlier changes
+//     continue.
+//  2. After health.DeadAfter, which outlasts a restart, the change counts as lost (lostIndexes).
+//     Service.CheckLoss then refuses new writes, and flushes fail with the names of the files.
+//  3. If a holder returns, uploads resume by themselves, because the loss is derived and not
+//     stored.
+//  4. Otherwise an operator calls Service.Rollback, first to see the plan and then to confirm it.
+//     Once the earlier changes have been uploaded, uploader.rollBack stops all tasks, aborts their
+//     multipart uploads, and discards the lost change and all later ones.
+//
+// For example, the queue has step-2/a, step-2/b, the marker of step 2, and the deletes of step 1,
+// and both holders of step-2/b fail. The origin gets step-2/a and nothing else. After the rollback,
+// the namespace shows what the origin has, and the job resumes from step 1.
+//
+// The rollback is one log entry, because a crash between several could leave a marker queued
+// without its files. A change that was concurrent with the lost one, or that follows a lost log,
+// may have reached the origin before the loss was known.
+//
+// A possible loss is a different case: the queue itself may have been lost, as in a recovery from
+// quorum loss, so nobody knows which writes are missing. It is recorded in the namespace's record
+// (lossOf), and fails flushes until an operator acknowledges it. It does not fail writes, so that
+// jobs can continue.
+
 const (
-	// namedKeys is the number of lost keys that an error names, and listedChanges the number of changes
-	// that the plan of a rollback lists.
+	// namedKeys is the number of lost keys that an error names, and listedChanges the number of
+	// changes that the plan of a rollback lists.
 	namedKeys     = 5
 	listedChanges = 1000
 
-	// A rollback cleans up this many keys in the origin at a time, for at most cleanUpTimeout.
+	// A rollback aborts uploads and inspects objects for cleanUpConcurrency keys at a time, and
+	// spends at most cleanUpTimeout on that.
 	cleanUpConcurrency = 32
 	cleanUpTimeout     = 4 * time.Second
 )
@@ -42,8 +73,9 @@ func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	return slices.DeleteFunc(slices.Clone(report.Queued), needsNoPieces)
 }
 
-// lostIndexes returns the changes that have lost their data, in order. Some may have left the queue since.
-// The monitor finds those that lack pieces, and a task those whose records a recovery has lost.
+// lostIndexes returns the sorted indexes of the changes that have lost their data. Some may have
+// left the queue since. The monitor finds the changes that have lost a piece, and a task finds out
+// if a recovery has lost the records of its change's data.
 func (u *uploader) lostIndexes() (indexes []uint64) {
 	for _, v := range u.unavailableChanges() {
 		if v.Lost {
@@ -62,14 +94,16 @@ func (u *uploader) lostIndexes() (indexes []uint64) {
 // lostChanges returns the queued changes that have lost their data, in order.
 func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 	for _, index := range u.lostIndexes() {
-		if c, _ := u.queue.Change(index); c != nil { // a replica that cannot be read reports that itself
+		// An error is ignored, because a replica that cannot be read reports its own failure.
+		if c, _ := u.queue.Change(index); c != nil {
 			lost = append(lost, c)
 		}
 	}
 	return lost
 }
 
-// checkEarlier fails while a change before an index has lost its data, or waits for a holder.
+// checkEarlier returns a status error while a queued change before the given index has lost its
+// data or needs a piece whose holders are unreachable.
 func (u *uploader) checkEarlier(index uint64) error {
 	lacking := u.lostIndexes()
 	for _, v := range u.unavailableChanges() {
@@ -91,7 +125,8 @@ func (u *uploader) checkEarlier(index uint64) error {
 	return nil
 }
 
-// progressesBefore reports whether there are changes before an index, and none of them is failing.
+// progressesBefore reports whether changes before an index are still being uploaded, and none of
+// them is failing.
 func (u *uploader) progressesBefore(index uint64) bool {
 	earlier := slices.DeleteFunc(u.currentTasks(), func(t *task) bool { return t.index >= index })
 	return len(earlier) > 0 && !slices.ContainsFunc(earlier, func(t *task) bool { return t.failure.Load() != nil })
@@ -110,7 +145,9 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	if len(lost) > namedKeys {
 		keys += fmt.Sprintf(" and %d more", len(lost)-namedKeys)
 	}
-	if u.writeThrough { // the changes will be gone before anyone can act
+	// The client of a write-through namespace discards lost changes itself, so the error names no
+	// remedy.
+	if u.writeThrough {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST, "the data of %s was lost before its upload", keys)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST,
@@ -119,8 +156,10 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 			"kvctl -n %[1]s resolve --rollback to return to what the origin has", u.name, keys)
 }
 
-// rollBack returns the plan of a rollback, and carries it out if it is the one that req names. Earlier changes
-// must have reached the origin by then, so that each key can simply become what the origin has.
+// rollBack returns the plan of a rollback: the first lost change and all later ones. It carries out
+// the plan only if req names the same range of changes, which shows that the operator has seen it,
+// and if all earlier changes have been uploaded. Each affected key then reverts to the object that
+// the origin has.
 func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	isDue := func(plan *kvdv1.RollbackPlan) bool {
 		agreed := plan.From == req.GetFrom() && plan.Through == req.GetThrough()
@@ -148,7 +187,8 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 	return plan, err
 }
 
-// planRollback also returns those of the plan's changes for which the origin has had requests.
+// planRollback returns the plan for discarding the first lost change and all later ones. begun has
+// those of the changes for which requests were sent to the origin.
 func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Change, err error) {
 	plan = &kvdv1.RollbackPlan{}
 	lostIndexes := u.lostIndexes()
@@ -188,11 +228,14 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 	return plan, begun, nil
 }
 
-// hasBegun reports whether the origin has had requests for a change.
+// hasBegun reports whether a multipart upload or a request that makes the change visible may exist
+// in the origin.
 func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
 
-// cleanUp aborts the multipart uploads of changes, and returns steps that discard them with what the origin
-// has now, because a request may have taken effect without an answer. It does not depend on the origin.
+// cleanUp aborts the multipart uploads of changes, and returns the steps that discard the changes.
+// If a request for a change was sent, it may have taken effect without an answer, so the step
+// records the object that the origin has now. cleanUp ignores failures, so that a rollback works
+// while the origin is down.
 func (u *uploader) cleanUp(ctx context.Context, begun []*kvdv1.Change) []*kvdv1.WriteBackOp_Step {
 	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
 	defer cancel()
@@ -209,6 +252,6 @@ func (u *uploader) cleanUp(ctx context.Context, begun []*kvdv1.Change) []*kvdv1.
 			return nil
 		})
 	}
-	_ = g.Wait() // failures have been logged
+	_ = g.Wait() // the goroutines log their failures and return nil
 	return steps
 }

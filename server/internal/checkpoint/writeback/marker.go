@@ -7,10 +7,12 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// publishMarker is like publish for a directory marker. A marker holds no data, so it never conflicts, and
-// a late request does too little harm to make later changes wait for it.
+// publishMarker is like publish for a directory marker, which is an empty object whose key ends in
+// a slash. A marker holds no data, so it never conflicts, and a late request for it does too little
+// harm to make later changes wait.
 func (t *task) publishMarker(ctx context.Context) error {
-	// A mount deletes the marker of a new directory as soon as that has a file.
+	// A marker whose key has a later queued change is not uploaded. That is common, because a mount
+	// deletes the marker of a new directory as soon as the directory has a file.
 	if !t.change.Delete && t.change.Next != 0 {
 		return t.finish(ctx, "")
 	}
@@ -23,7 +25,8 @@ func (t *task) publishMarker(ctx context.Context) error {
 	} else {
 		obj, err = t.origin.Put(ctx, w, nil)
 	}
-	// A marker that the store cannot hold stays in the cluster.
+	// If the origin rejects the marker's name, the change still finishes, and the marker exists
+	// only in the cluster.
 	if err != nil && !errors.Is(err, origin.ErrInvalidKey) {
 		return err
 	}

@@ -16,12 +16,20 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Only a node that has seen a mark recreates it, and any node may come to lead a queue. So all nodes look
-// for a mark when it is made, when they start, and from time to time. If a leader has still missed it, the
-// probe of a handover makes another voter recreate it.
+// A mark is an object with a unique name that is written to a namespace's origin when the namespace
+// is created. Each node defines its own stores, so the same URL can lead to different buckets on
+// different nodes, or to an empty mount point. A node therefore writes to an origin only if it has
+// just seen the mark there.
+//
+// A bucket's lifecycle rule may delete the mark. A node recreates it only in a bucket where that
+// node has seen it, and records those buckets on its own disk, because a record in the meta group
+// would not say where a URL leads on this node. Any node may come to lead a queue, so all nodes
+// look for a mark when it is created, when they start, and periodically. If a leader has missed the
+// mark anyway, transferBlockedQueues probes the other voters, and one of them recreates it.
 
 const (
-	// A node looks for marks every markCheckInterval, and every markRetryInterval for those that it has missed.
+	// A node checks each mark every markCheckInterval, or every markRetryInterval while the check
+	// fails.
 	markCheckInterval = 10 * time.Minute
 	markRetryInterval = 30 * time.Second
 	// announceTimeout is how long the creation of a namespace waits for the nodes to see its mark.
@@ -30,8 +38,8 @@ const (
 	seenMarksFile = "marks.json"
 )
 
-// AnnounceMark has the connected nodes look for the mark of a new namespace. Those that fail try again
-// by themselves.
+// AnnounceMark has all connected nodes look for the mark of a new namespace. A node that fails to
+// see the mark retries in watchMarks.
 func (s *Service) AnnounceMark(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 	defer cancel()
@@ -55,7 +63,9 @@ func (s *Service) watchMarks(ctx context.Context) {
 	for {
 		for _, ns := range s.cfg.Namespaces.List() {
 			due := ns.GetWritable() && time.Since(seen[ns.GetId()]) >= markCheckInterval
-			if due && s.checkMark(ctx, ns) == nil { // backlogs report a failure once it matters
+			// An error is ignored here, because the namespace's backlog reports it once an upload
+			// needs the mark.
+			if due && s.checkMark(ctx, ns) == nil {
 				seen[ns.GetId()] = time.Now()
 			}
 		}
@@ -75,7 +85,7 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	return o.CheckMark(ctx)
 }
 
-// sightings implements origin.Sightings with a file.
+// seenMarks implements origin.SeenMarks with a file in the data directory.
 type seenMarks struct {
 	fs   vfs.FS
 	path string
@@ -85,8 +95,9 @@ type seenMarks struct {
 	set map[string]bool
 }
 
-// OpenSeenMarks returns the marks that the node with the given data directory has seen. Failures are
-// only logged: a node that forgets a mark sees it again, or leaves it to others.
+// OpenSeenMarks returns the set of marks that the node with the given data directory has seen.
+// Failures to read or write the set are only logged, because a node that forgets a mark either sees
+// it again or leaves recreating it to another node.
 func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) origin.SeenMarks {
 	s := &seenMarks{fs: fs, path: fs.PathJoin(dataDir, seenMarksFile), log: log, set: map[string]bool{}}
 	var stored []string

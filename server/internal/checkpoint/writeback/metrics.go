@@ -38,7 +38,8 @@ func (s *Service) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (s *Service) Collect(ch chan<- prometheus.Metric) {
-	// Count as a request, so that shutdown does not close the engine during the scrape.
+	// The scrape counts as a request, so that shutdown does not close the storage engine while the
+	// scrape reads it.
 	if !s.cfg.Life.Ready() || !s.cfg.Life.Requests.Enter() {
 		return
 	}

@@ -13,29 +13,64 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// logInterval is how long a log collects appends before it is uploaded, unless something waits for it.
+// # The order of uploads
+//
+// Uploading one change at a time would be correct but slow, since a checkpoint has a file for each
+// rank. Uploading all at once could make a completion marker visible before the files, or delete
+// the old checkpoint before the new one is complete. So a change waits for exactly those changes
+// that its writer could have seen acknowledged. When a write arrives, the leader notes its commit
+// index, which becomes Change.After. Each change has a turn in an order, and waits for:
+//
+//   - the earlier changes of its own key and of the key that it was copied from, and any pending
+//     server-side copy of the object that it replaces (awaitKeys);
+//   - all changes up to Change.After (awaitEarlier).
+//
+// For example, two ranks write the files a and b concurrently, and rank 0 then writes the marker.
+// The files do not wait for each other, and the marker waits for both. If the upload of b keeps
+// failing, the origin has a but no marker, as it would if a direct writer had stalled.
+//
+// # Logs
+//
+// A log, in this sense, is a value that grows by appends, such as a job's metrics file. Uploading
+// every version would put minutes of uploads ahead of a checkpoint. A log's change is therefore
+// deferred for logInterval (awaitDue), during which later appends are merged into it, and puts of
+// other keys do not wait for it. A completion marker thus does not imply that the origin has the
+// latest logs.
+//
+// A delete does wait for logs, because it may remove data that has been moved into a log, or a file
+// that the log's previous version names. A put destroys nothing under another key. The deferral
+// ends early (expedite) if a change or a flush waits for the log, or if writers wait for room. A
+// flush waits for all earlier logs, so that the watermark can be a single number.
+
+// logInterval is how long the upload of a log is deferred, unless a flush or another change waits
+// for it.
 const logInterval = 30 * time.Second
 
-// An order holds the turns of the oldest queued changes, and decides which wait for which. A turn waits
-// only for earlier ones, so there is no cycle. The zero value is empty.
+// An order tracks the queued changes that have a task, and decides which must wait for which. A
+// change waits only for changes with lower indexes, so there can be no deadlock. The zero value is
+// empty.
 type order struct {
 	mu    sync.Mutex
-	turns []*turn // by index
+	turns []*turn // sorted by index
 }
 
-// A turn is a change's place in an order.
+// A turn is one queued change's entry in an order. The change's task uses it to wait for earlier
+// changes.
 type turn struct {
-	order      *order
-	index      uint64
-	storedKey  []byte
-	isLog      bool
-	stubSource []byte // the key whose object the change borrows, if any
+	order     *order
+	index     uint64
+	storedKey []byte
+	isLog     bool
+	// stubSource is the key of the origin object from which the change is copied, if the change is
+	// a stub.
+	stubSource []byte
 
-	expedited syncutil.Signal // ends the deferral of a log
+	expedited syncutil.Signal // notified to upload a deferred log immediately
 	done      chan struct{}   // closed when the change has left the queue
 }
 
-// add returns the turn of a change. Every earlier change that is still queued must have one.
+// add appends a change to the order and returns its turn. Every earlier change that is still queued
+// must have been added already.
 func (o *order) add(c *kvdv1.Change) *turn {
 	t := &turn{
 		order:     o,
@@ -54,7 +89,7 @@ func (o *order) add(c *kvdv1.Change) *turn {
 	return t
 }
 
-// end lets the turns that wait for t go on.
+// end removes t from its order, which unblocks the changes that wait for it.
 func (t *turn) end() {
 	t.order.mu.Lock()
 	defer t.order.mu.Unlock()
@@ -64,7 +99,7 @@ func (t *turn) end() {
 
 func (t *turn) key() string { return string(layout.WrittenName(t.storedKey)) }
 
-// earlier returns the turns before t that match.
+// earlier returns the turns before t for which match returns true.
 func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
 	t.order.mu.Lock()
 	defer t.order.mu.Unlock()
@@ -79,9 +114,8 @@ func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
 	return turns
 }
 
-// awaitKeys waits for the earlier changes of t's key, and of the key that it was copied from, if any. It also
-// waits for those that borrow the object which t replaces. Like the other methods that wait, it returns
-// false if ctx is done first.
+// awaitKeys waits for the earlier changes that involve t's key or source, the key that t was copied
+// from; see dependsOnKey. Like the other methods that wait, it returns false if ctx is done first.
 func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 	turns := t.earlier(func(other *turn) bool {
 		if other.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
@@ -98,8 +132,9 @@ func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 	return await(ctx, turns)
 }
 
-// awaitDue defers a log. The time starts when the key's previous upload has ended, which bounds the
-// bandwidth that one log can take.
+// awaitDue waits until a log is due for upload, which is after logInterval or once it is expedited.
+// The interval starts when the key's previous upload has ended, which bounds the bandwidth that one
+// log can take.
 func (t *turn) awaitDue(ctx context.Context) bool {
 	timer := time.NewTimer(logInterval)
 	defer timer.Stop()
@@ -112,10 +147,8 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 	return true
 }
 
-// awaitEarlier waits for the changes of other keys that were committed before c arrived.
-//
-// Only a delete waits for logs among them, because it may remove what a log has absorbed, or what the
-// log's previous version names. Removing a directory marker does neither.
+// awaitEarlier waits for the changes that were committed before c arrived at the leader. Unless c
+// is a delete, it does not wait for the logs among them.
 func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	ordered := t.earlier(func(other *turn) bool { return other.index <= c.After && !other.isLog })
 	if (t.isLog && chaos.Broken(chaos.LogUnordered)) || (!t.isLog && chaos.Broken(chaos.UploadUnordered)) {
@@ -127,12 +160,14 @@ func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	if !c.Delete || bytes.HasSuffix(c.Key, []byte("/")) || chaos.Broken(chaos.DeleteBeforeLog) {
 		return true
 	}
-	// The logs are asked for only now, so that each is uploaded once, in its newest version.
+	// The logs are expedited only after the other changes have finished, so that each log is
+	// uploaded once, in its newest version.
 	logs := t.earlier(func(other *turn) bool { return other.index <= c.After })
 	expedite(logs)
 	return await(ctx, logs)
 }
 
+// expedite ends the deferral of the logs among turns.
 func expedite(turns []*turn) {
 	for _, t := range turns {
 		t.expedited.Notify()

@@ -17,17 +17,20 @@ import (
 )
 
 const (
-	// A node that neither fails nor has an idle partner gets partTimeout, and timePerMiB for each MiB,
-	// to upload a part. That is long, because all nodes may be sharing a slow link to the origin.
+	// A remote node gets partTimeout, plus timePerMiB for each MiB, to upload a part. That is long,
+	// because all nodes may be sharing a slow link to the origin. A slow node is usually replaced
+	// much sooner; see senders.isStraggler.
 	partTimeout = 30 * time.Second
 	timePerMiB  = 4 * time.Second
-	// maxYield is how long a part waits for a save. It is below minStragglerTimeout, so that the node does not seem slow.
+	// maxYield is how long the upload of a part waits while its node is receiving chunks from
+	// writers. It is below minStragglerTimeout, so that the wait does not make the node look slow.
 	maxYield = time.Second
 )
 
-// holdersOf returns the nodes that can send a range of a value with the least help from others.
+// holdersOf returns the nodes that should upload the bytes of m: those that hold more than half as
+// many of its chunks as the node that holds the most.
 func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
-	held := map[uint64]int64{} // in chunks
+	held := map[uint64]int64{} // the number of m's chunks that each node holds
 	var most int64
 	for _, e := range m.Slice(0, m.Size) {
 		first, end := fsm.ChunkRange(e)
@@ -63,7 +66,8 @@ func (s *Service) sendPartFrom(
 	return resp.GetTag(), err
 }
 
-// SendPart implements kvdv1.WriteBackServer.
+// SendPart implements kvdv1.WriteBackServer. It uploads one part of a multipart upload for the
+// leader of a queue.
 func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kvdv1.SendPartResponse, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -72,6 +76,8 @@ func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kv
 	return &kvdv1.SendPartResponse{Tag: tag}, readthrough.ToStatus(err)
 }
 
+// sendPart reads a part from the pieces that contain it, uploads it to the origin, and returns the
+// part's tag.
 func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag string, err error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
@@ -102,10 +108,13 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	return part.Tag, err
 }
 
-// yieldToWriters lets a save use this node's link and drives first, because a job is waiting for it. The first
-// files of a checkpoint would otherwise be uploaded at the expense of the last.
+// yieldToWriters waits for up to maxYield while this node is receiving chunks, because a job waits
+// for its writes but not for their upload. The upload of a checkpoint's first files would otherwise
+// take the node's link and drives from the writes of its last files.
 func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
-	if ns.GetName() == s.cfg.WriteThrough { // its writers wait for the upload too
+	// The writers of a write-through namespace wait for the upload too, so delaying it would not
+	// help them.
+	if ns.GetName() == s.cfg.WriteThrough {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxYield)

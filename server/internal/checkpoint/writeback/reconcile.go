@@ -10,8 +10,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Reconcile implements kvdv1.WriteBackServer. Clients that read revisions must not use it, because they
-// would find something older than the removed records.
+// Reconcile implements kvdv1.WriteBackServer. It removes the records of uploaded keys that a client
+// has found changed in the origin. It is refused unless clients read the origin directly, because a
+// client that reads revisions would then find an object older than the removed record.
 func (s *Service) Reconcile(ctx context.Context, req *kvdv1.ReconcileRequest) (*kvdv1.ReconcileResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
@@ -27,8 +28,9 @@ func (s *Service) Reconcile(ctx context.Context, req *kvdv1.ReconcileRequest) (*
 	})
 }
 
-// reconcile removes the records that the origin contradicts, and reports which those are. A key that
-// has been written again since the client saw it keeps its new record.
+// reconcile removes the records of the keys for which the client saw another object in the origin
+// than the cluster uploaded, and reports for each key whether it did. A key that has been written
+// again since the client saw it keeps its new record.
 func (l *leader) reconcile(ctx context.Context, keys []*kvdv1.ReconcileRequest_Key) (removed []bool, err error) {
 	var outdated []obsoleteRecord
 	for _, k := range keys {
@@ -36,7 +38,7 @@ func (l *leader) reconcile(ctx context.Context, keys []*kvdv1.ReconcileRequest_K
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
-		// The cluster must remember a key until its stray requests have expired.
+		// A key's record must stay while an unanswered request for the key may still take effect.
 		settled := state.GetUnsettledUntilUnixMs() <= l.cfg.Clock.Now().UnixMilli()
 		if settled && (state == nil || !bytes.Equal(state.GetVersion(), k.GetOriginVersion())) {
 			outdated = append(outdated, obsoleteRecord{

@@ -14,20 +14,44 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
 
-// The leader of a writable namespace's queue decides whether a write has room. An upload's chunks go to
-// other nodes, so its client reserves room in the upload's record before it sends them.
+// # Limits on dirty data
 //
-// Writers cannot deadlock: one that holds a reservation waits only for the queue, which empties without
-// the help of any writer.
+// A job can write faster than the origin accepts data, so the cluster must slow it down before the
+// disks fill up. A writable namespace has two limits. At the dirty limit, new writes wait for the
+// queue to shrink. The hard limit is higher, so that writes which have begun can finish, and bounds
+// the queue and the open uploads together.
+//
+// An upload's chunks go directly to their holders, so the leader cannot count them as they arrive.
+// Instead:
+//
+//  1. The client reserves room before it sends chunks, when it begins or renews its upload.
+//  2. Package kv passes that claim to Service.ClaimRoom on the queue's leader, where room.decide
+//     grants it, tells the client to retry, or refuses it.
+//  3. The grant is committed to the upload's record, and counts as pending until then. The record
+//     is in the queue's shard, so one leader knows all sizes, and a reservation ends with its
+//     upload.
+//  4. When the value is committed, its size counts as dirty instead, until the origin has it.
+//
+// Small values reserve nothing, so those in flight can exceed the hard limit by what admission
+// control allows.
+//
+// A writer waits only for the queue, which empties without any writer's help, and never for another
+// writer. For example, a process writes two large files in turn, and their reservations reach the
+// dirty limit. If its next write waited for room, it would wait for itself. So reservations count
+// for at most half of the dirty limit, and an upload that does not fit under the hard limit beside
+// the other open uploads fails instead of waiting. Letting only the oldest upload exceed the limit
+// would need less space, but would deadlock that process.
 
 const (
 	// dirtyRetryDelay is how long a client waits before it asks for room again.
 	dirtyRetryDelay = 100 * time.Millisecond
-	// waitingFor is how long after it was told to wait a writer still counts as waiting.
+	// waitingFor is how long a writer still counts as waiting after it was last told to wait for
+	// room.
 	waitingFor = 5 * time.Second
 
-	// An upload is granted more than it needs, so that it rarely has to ask: an eighth of its size, up to
-	// maxSpareBytes, and headStartBytes while a sixteenth of the hard limit has room for that.
+	// A growing upload is granted more room than it asks for, so that it rarely has to ask again.
+	// The extra is an eighth of its size, up to maxSpareBytes, plus up to headStartBytes as long as
+	// all reservations together take less than a sixteenth of the hard limit.
 	maxSpareBytes  = 256 << 20
 	headStartBytes = 16 << 20
 )
@@ -36,27 +60,30 @@ const (
 type room struct {
 	dirtyLimit, hardLimit int64
 
-	dirty   int64 // in the queue
-	open    int64 // reserved by open uploads
-	pending int64 // granted by log entries that are in flight; open may already include them
-	blocked bool  // the queue is not moving
+	dirty int64 // the size of the queued changes
+	open  int64 // the room that open uploads have reserved
+	// pending is the room granted to writes whose log entries are in flight. open may already
+	// include some of it.
+	pending int64
+	blocked bool // whether the namespace's uploads are blocked
 }
 
-// A verdict is the answer to a claim.
+// A decision is the answer to a write's request for room.
 type decision int
 
 const (
 	granted decision = iota
 	mustWait
-	refused // waiting could last forever
+	refused // even an empty queue would not make room for the write
 )
 
 // free returns the bytes that are left below the hard limit.
 func (r room) free() int64 { return r.hardLimit - r.dirty - r.open - r.pending }
 
-// decide answers a claim, and returns the bytes that it grants.
+// decide returns whether a write gets the room that it claims, and how many bytes it is granted.
 func (r room) decide(c kv.Claim) (decision, int64) {
-	// Open uploads fill at most half of the dirty limit, since they may be waiting for this write.
+	// Reservations count for at most half of the dirty limit. An open upload's writer may be
+	// waiting for this write, so reservations alone must never block it.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
 	free := r.free()
 	switch {
@@ -65,7 +92,8 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 	case c.Bytes > free:
 		return mustWait, 0
 	case atDirtyLimit && (!c.Begun || r.blocked):
-		// While the queue moves, stopping halfway would only risk a timeout.
+		// At the dirty limit, new writes wait. A write that has begun continues unless the uploads
+		// are blocked, because stopping it halfway would only risk a timeout.
 		return mustWait, 0
 	}
 	if !c.Grows {
@@ -76,8 +104,8 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 	return granted, min(c.Bytes+spare, free)
 }
 
-// claimTable holds what a leader knows about claims beyond its replica's state, by namespace ID.
-// It is safe for concurrent use.
+// A claimTable holds a leader's unreplicated state about claims for room, by namespace ID. It is
+// safe for concurrent use.
 type claimTable struct {
 	mu      sync.Mutex
 	pending map[uint32]int64     // bytes that were granted to writes which are still in flight
@@ -150,7 +178,8 @@ func errHardLimit(ns *kvdv1.NamespaceInfo, needed int64) error {
 		ns.GetName(), formatBytes(needed), formatBytes(limit), meta.RaiseCommand(ns, limit))
 }
 
-// errNoRoom tells a claim that must wait which limit it has reached, and what takes the room.
+// errNoRoom returns the retryable error for a write that must wait for room. The message says which
+// limit was reached, what occupies the room, and how to get more.
 func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string) error {
 	limit := r.dirtyLimit
 	limitName := "dirty limit"
@@ -165,7 +194,9 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 		formatBytes(r.dirty), ns.GetOrigin(), formatBytes(r.open))
 	advice := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", ns.GetName())
 	switch {
-	case c.Bytes > r.hardLimit-r.open: // an empty queue would not help
+	case c.Bytes > r.hardLimit-r.open:
+		// The reservations alone leave too little room, so waiting for uploads to the origin would
+		// not help.
 		usage = formatBytes(r.open) + " of unfinished writes and multipart uploads"
 		advice = "finish or abort them (an S3 client can list the multipart uploads)"
 	case blockedReason != "":

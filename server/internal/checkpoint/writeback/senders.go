@@ -13,43 +13,62 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/health"
 )
 
+// # Sending parts
+//
+// The bytes of a large value are on the holders of its pieces, usually not on the leader. Such a
+// value is a multipart upload even if it has only one part, unless the cluster has one node. Parts
+// are invisible in the origin, so any node may send them at any time, while the leader alone
+// completes uploads and so keeps their order.
+//
+// leader.SendPart finds a part's holders (holdersOf). senders.do picks the least busy one, which
+// uploads the part in Service.sendPart. If that node fails, or is much slower than an idle holder
+// (isStraggler), the part moves to another holder, and finally to the leader. Holders could send
+// whole objects and save two requests, but a file's first byte would then have to wait for all
+// earlier changes.
+
 const (
-	// partsPerNode is the number of a namespace's parts that one node has in flight, if its memory allows.
+	// partsPerNode is the number of a namespace's parts that one node has in flight, if its memory
+	// allows.
 	partsPerNode = 16
 
-	// An idle holder takes over a part that has been running for slowFactor times as long as its own
-	// latest part did, and at least for minStragglerTimeout. If it has sent none yet, it waits for firstStragglerTimeout.
+	// A node is a straggler if it has been sending a part for slowFactor times as long as an idle
+	// holder of the part took for its own latest part, and for at least minStragglerTimeout. If the
+	// idle holder has not sent a part yet, the limit is firstStragglerTimeout.
 	slowFactor            = 4
 	minStragglerTimeout   = 2 * time.Second
 	firstStragglerTimeout = 10 * time.Second
-	// stragglerCheckInterval is how often that is checked.
+	// stragglerCheckInterval is how often each running part is checked for a straggler.
 	stragglerCheckInterval = 500 * time.Millisecond
 )
 
 var errStraggler = errors.New("the node is much slower than another holder")
 
-// A partJob is a part that some node must send.
+// A partJob is a part of a multipart upload that some node must send to the origin.
 type partJob struct {
-	change  uint64   // the index of its change
+	change  uint64   // the index of the change that the part belongs to
 	size    int64    // in bytes
-	holders []uint64 // they can send it from their own drives
+	holders []uint64 // the nodes that can read the part from their own drives
 
-	tried []uint64 // the nodes that have failed to
+	tried []uint64 // the nodes that have been asked to send the part
 }
 
-// senders decides which node sends each part of a namespace: a holder if one can, so that the bytes cross
-// no link but the one to the origin. Older changes go first, because later ones cannot complete before.
+// senders decides which node sends each part of a namespace's uploads. It prefers a holder of the
+// part, so that the bytes cross the network only on their way to the origin. The parts of older
+// changes go first, because later changes cannot complete before them.
 type senders struct {
 	self   uint64
-	nodes  func() []uint64 // those that are connected, and this one
-	health *health.Table   // shared with the node's readers
-	// failures is not shared, because a node that cannot write to this origin may still serve reads.
+	nodes  func() []uint64 // returns the IDs of this node and the nodes connected to it
+	health *health.Table   // the node's health table, which reads also update
+	// failures records the nodes that have failed to send a part. It is separate from health,
+	// because a node that cannot write to this origin may still serve reads.
 	failures nodehealth.Table
 
-	mu      sync.Mutex
-	busy    map[uint64]int
-	latest  map[uint64]sentPart
-	waiting []*waiter // by change; all of their candidates are busy
+	mu     sync.Mutex
+	busy   map[uint64]int
+	latest map[uint64]sentPart
+	// waiting has the parts whose candidate nodes are all busy, sorted by the index of their
+	// change.
+	waiting []*waiter
 }
 
 type sentPart struct {
@@ -57,6 +76,7 @@ type sentPart struct {
 	took time.Duration
 }
 
+// A waiter is a part that waits for one of its candidate nodes to have a free slot.
 type waiter struct {
 	job        partJob
 	candidates []uint64
@@ -67,8 +87,8 @@ func newSenders(self uint64, nodes func() []uint64, health *health.Table) *sende
 	return &senders{self: self, nodes: nodes, health: health, busy: map[uint64]int{}, latest: map[uint64]sentPart{}}
 }
 
-// do calls send for one node after another until it succeeds. This node is always among them, so that an
-// error is never that of a single peer.
+// do calls send for one node after another until a call succeeds. It tries this node before it
+// gives up, so that it never fails only because of one remote node.
 func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Context, node uint64) error) error {
 	var failure error
 	for {
@@ -77,7 +97,9 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 			return err
 		}
 		if node == 0 {
-			return failure // the origin or the value is at fault
+			// Every candidate has failed, so the fault lies with the origin or the value, and no
+			// node is marked as failed.
+			return failure
 		}
 		job.tried = append(job.tried, node)
 		err = s.try(ctx, job, node, send)
@@ -96,8 +118,9 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 	}
 }
 
-// try calls send, and cancels it if another holder should take over. Sending a part twice at once would be
-// faster, but the later request could replace the part whose tag is kept.
+// try calls send for one node, and cancels the call with errStraggler if another holder should take
+// over. Letting both nodes send the part would be faster, but the slower request could then replace
+// the part whose tag has been kept.
 func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(context.Context, uint64) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -121,8 +144,9 @@ func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(c
 	return err
 }
 
-// isStraggler reports whether another holder would finish a part sooner than the node that is sending it.
-// Holders are compared with each other, because a fixed time limit cannot tell a slow node from a slow origin.
+// isStraggler reports whether another holder would finish a part sooner than the node that has been
+// sending it for elapsed. Holders are compared with each other, because a fixed timeout cannot tell
+// a slow node from a slow origin.
 func (s *senders) isStraggler(job partJob, node uint64, elapsed time.Duration) bool {
 	if elapsed < minStragglerTimeout {
 		return false
@@ -142,14 +166,17 @@ func (s *senders) hasFailed(node uint64) bool {
 	return max(s.health.Of(node).State(), s.failures.Of(node).State()) == nodehealth.Failed
 }
 
-// untried returns those of the nodes that may be able to send a part.
+// untried returns the given nodes, except those that have already been asked to send the part or
+// have failed recently.
 func (s *senders) untried(job partJob, nodes []uint64) []uint64 {
 	return slices.DeleteFunc(slices.Clone(nodes), func(node uint64) bool {
 		return slices.Contains(job.tried, node) || s.hasFailed(node)
 	})
 }
 
-// candidates returns the nodes that may send a part next. Those that are not holders read it from one.
+// candidates returns the nodes that may send a part next. It prefers the part's untried holders.
+// Without any, the first attempt may use any healthy node and the last attempt uses this node; such
+// a node reads the part from a holder.
 func (s *senders) candidates(job partJob) []uint64 {
 	if holders := s.untried(job, job.holders); len(holders) > 0 {
 		return holders
@@ -165,7 +192,8 @@ func (s *senders) candidates(job partJob) []uint64 {
 	return []uint64{s.self}
 }
 
-// acquire waits until a candidate has room, and returns it. It returns zero if there is none.
+// acquire waits until one of a part's candidate nodes is sending fewer than partsPerNode parts,
+// takes a slot on that node, and returns its ID. It returns zero if no candidate is left.
 func (s *senders) acquire(ctx context.Context, job partJob) (node uint64, err error) {
 	w := &waiter{job: job, granted: make(chan uint64, 1)}
 	s.mu.Lock()
@@ -191,7 +219,8 @@ func (s *senders) acquire(ctx context.Context, job partJob) (node uint64, err er
 	return 0, ctx.Err()
 }
 
-// grantLocked gives w its least busy candidate, or zero if it has none. It returns false if w must wait.
+// grantLocked sends the least busy of w's candidate nodes on w.granted, or zero if w has no
+// candidate. It returns false, and sends nothing, if all candidates are busy.
 func (s *senders) grantLocked(w *waiter) bool {
 	w.candidates = s.candidates(w.job)
 	if len(w.candidates) == 0 {
@@ -207,7 +236,8 @@ func (s *senders) grantLocked(w *waiter) bool {
 	return true
 }
 
-// release undoes acquire.
+// release frees the slot that acquire took on a node, and gives it to the oldest waiting part that
+// can use it.
 func (s *senders) release(node uint64) {
 	if node == 0 {
 		return

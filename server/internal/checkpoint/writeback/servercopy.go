@@ -11,10 +11,13 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// errSourceLost means that neither the cluster nor the origin has the bytes of a copy.
+// errSourceLost means that a server-side copy is impossible, because its source object has changed
+// and the cluster does not have the bytes either.
 var errSourceLost = errors.New("was changed or deleted outside kvd before the origin had copied it")
 
-// copyFromStub fills the task's upload from the origin object that its change borrows.
+// copyFromStub fills the task's multipart upload by a server-side copy of the object that the
+// change's stub names. Such a change comes from copying or renaming a value whose bytes only the
+// origin has.
 func (t *task) copyFromStub(ctx context.Context) error {
 	if t.parts != nil {
 		return nil
@@ -36,8 +39,9 @@ func (t *task) copyFromStub(ctx context.Context) error {
 	return nil
 }
 
-// relay downloads and uploads a source that the store has failed to copy. Stores that cannot copy give all
-// kinds of reasons, even that the source has changed, so only an inspection decides that.
+// relay downloads an object and uploads it again as the task's parts, after a server-side copy has
+// failed with copyErr. A store that cannot copy may give any reason, even that the source has
+// changed, so relay inspects the source to find out whether it really has.
 func (t *task) relay(ctx context.Context, source origin.Object, copyErr error) ([]origin.Part, error) {
 	current, _, err := inspect(ctx, t.origin, source.Key)
 	if err != nil {
@@ -47,13 +51,15 @@ func (t *task) relay(ctx context.Context, source origin.Object, copyErr error) (
 		return nil, fmt.Errorf("%q is a copy of %q, which %w", t.key(), source.Key, errSourceLost)
 	}
 	t.log.Info("the origin failed to copy an object; will download and upload it", "key", t.key(), "err", copyErr)
-	if err := t.createUpload(ctx); err != nil { // a part of the failed copy may still arrive
+	// The parts go to a new multipart upload, because a part of the failed server-side copy may
+	// still arrive in the old one.
+	if err := t.createUpload(ctx); err != nil {
 		return nil, err
 	}
 	return t.origin.RelayParts(ctx, t.upload, source)
 }
 
-// isSourceLost reports whether the origin no longer has the object that c borrows.
+// isSourceLost reports whether the origin no longer has the object that c's stub names.
 func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 	m, err := layout.DecodeManifest(c.Stub)
 	if err != nil {
@@ -66,8 +72,9 @@ func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, err
 	return string(current.Version) != m.OriginVersion, nil
 }
 
-// checkDependentCopies returns a status error if discarding c would lose the value of another key. A copy of c
-// borrows the same object, and only c keeps the queued changes of its source from replacing that.
+// checkDependentCopies returns a status error if discarding c would lose the value of another key.
+// That happens if the other key was copied from c, so that both stubs name the same origin object,
+// and only c keeps the queued changes of that object's key from replacing the object.
 func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) error {
 	dependent, err := u.dependentCopy(c)
 	if dependent == nil {
@@ -77,7 +84,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 	if len(sourceChanges) == 0 {
 		return err
 	}
-	if lost, _ := u.isSourceLost(ctx, c); lost { // in doubt, it is not
+	// If the source object is gone already, discarding c loses nothing more. After an error, the
+	// object is assumed to exist.
+	if lost, _ := u.isSourceLost(ctx, c); lost {
 		return nil
 	}
 	return rpcerr.Invalid("discarding %q would also lose %q, a copy of it that the origin has yet to make; "+
@@ -85,8 +94,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 		layout.WrittenName(c.Key), layout.WrittenName(dependent.Key), u.name)
 }
 
-// dependentCopy returns a queued copy of c, or nil. It ignores the keys that have a change before c, so
-// that two keys never wait for each other to be discarded.
+// dependentCopy returns a queued change whose stub was copied from c, or nil. It ignores keys that
+// also have a change before c, so that discarding one key and discarding another never each require
+// the other first.
 func (u *uploader) dependentCopy(c *kvdv1.Change) (*kvdv1.Change, error) {
 	for _, index := range c.Copies {
 		other, err := u.queue.Change(index)

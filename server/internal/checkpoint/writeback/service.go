@@ -1,31 +1,3 @@
-// Package writeback repeats the writes and deletes of writable namespaces in their origins.
-//
-// Package fsm queues a change in the log entry that commits it. The leader of that shard runs an
-// uploader (uploader.go), with a task for each of the oldest changes (task.go). A task waits for its turn
-// (order.go), and replaces what the origin has unless that is a conflict (conflict.go, learn.go). The
-// holders of a large value's pieces send its parts (parts.go, senders.go). The leader watches those
-// pieces (survey.go), and stops at a change that has lost one (loss.go). It also evicts clean values, and
-// removes the records that a revision has made obsolete (space.go, hidden.go). If it cannot write to the
-// origin but another node can, it steps down (handover.go).
-//
-// # Invariants
-//
-//  1. A task sends a request with a visible effect only after the earlier changes of its key, and every
-//     change that was committed before its own arrived, have left the queue. Only deletes wait for the
-//     logs of other keys.
-//  2. A change leaves the queue only once the origin has it, when an earlier one takes its value, or when
-//     an operator discards it.
-//  3. Such a request is conditional on the version that the task has just found in the origin, and is
-//     logged before it is sent. Only the leader of the current term can log anything.
-//  4. If a request may still be on its way when its change leaves the queue, the key's next change waits
-//     for Config.RequestLifetime. Conditions alone would not stop it, because versions repeat.
-//  5. A multipart upload is logged before it gets parts, and has ended before its change leaves the queue.
-//  6. A record is removed only if reads that do not find it see the same state of the origin or a newer one.
-//  7. A node inspects and changes an origin only if it has just seen the namespace's mark there, or has
-//     recreated it in a bucket where it saw it before (marks.go).
-//  8. While a change is known to lack data, no change with a higher index sends such a request, even if
-//     the two were concurrent. That knowledge is not stored, so it ends when a holder returns.
-//  9. A node sends a request that changes an origin only under the lease of the cluster's state, if it has one.
 package writeback
 
 import (
@@ -62,7 +34,8 @@ import (
 const (
 	// leaderCheckInterval is how often a node checks which queues it leads.
 	leaderCheckInterval = 200 * time.Millisecond
-	// diskInterval is how often it checks that its disk has room for the clean values.
+	// diskInterval is how often a node checks whether uploaded values take too much of its disk
+	// space.
 	diskInterval = 5 * time.Second
 	// abortTimeout limits the time for aborting the uploads of a dropped namespace.
 	abortTimeout = 10 * time.Second
@@ -73,7 +46,8 @@ const (
 // Shards gives access to this node's replicas. kv.Shards implements it.
 type Shards interface {
 	ShardOf(key []byte) uint32
-	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged write.
+	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged
+	// write.
 	Barrier(ctx context.Context, shard uint32) (*replica.Replica, error)
 }
 
@@ -95,7 +69,8 @@ type Replicas interface {
 // Meta looks up namespaces in the meta group. meta.Client implements it.
 type Meta interface {
 	auth.Namespaces
-	// Latest returns the current record of a namespace, or the given one if the meta group is unavailable.
+	// Latest returns the current record of a namespace, or the given one if the meta group is
+	// unavailable.
 	Latest(context.Context, *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo
 }
 
@@ -109,7 +84,8 @@ type Members interface {
 
 // A Reader reads values that are in pieces. holder.Reader implements it.
 type Reader interface {
-	// LoadWritten returns the bytes of a value as consecutive segments, which are valid until free is called.
+	// LoadWritten returns the bytes of a value as consecutive segments, which are valid until free
+	// is called.
 	LoadWritten(ctx context.Context, namespace uint32, m layout.Manifest) (segments [][]byte, free func(), err error)
 }
 
@@ -121,15 +97,17 @@ type Drives interface {
 	Bytes() uint64
 }
 
-// Holder receives the chunks of writers. holder.Service implements it.
+// Holder is the part of this node that receives chunks from writers. holder.Service implements it.
 type Holder interface {
-	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is done.
+	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is
+	// done.
 	AwaitWriters(context.Context)
 }
 
 // Permits keeps two clusters from uploading at once. state.Service implements it.
 type Permits interface {
-	// AwaitUploadable returns nil once this node may send a request that changes a namespace's origin.
+	// AwaitUploadable returns nil once this node may send a request that changes a namespace's
+	// origin.
 	AwaitUploadable(ctx context.Context, namespace uint32) error
 }
 
@@ -137,17 +115,21 @@ type Permits interface {
 type Config struct {
 	NodeID   uint64
 	HashSeed uint64
-	// RequestLifetime is how long after its sender has given up an origin may still apply a request.
+	// RequestLifetime is how long after its sender has given up an origin may still apply a
+	// request.
 	RequestLifetime time.Duration
 	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
 	MemoryBytes uint64
-	// FollowsOrigins means that clients read what the origin has now instead of the current revision.
+	// FollowsOrigins means that clients read what the origin has now instead of the current
+	// revision.
 	FollowsOrigins bool
-	// WriteThrough names a namespace whose client deals with the changes that the origin refuses, if any.
-	// Its uploads wait for BeginWriteThrough.
+	// WriteThrough names the write-through namespace, if there is one. Its client waits for each
+	// upload, and itself discards a change that the origin refuses. The namespace uploads nothing
+	// before BeginWriteThrough has been called.
 	WriteThrough string
 
-	// MovesCopies means that other nodes take this node's copies of pieces during Flush.
+	// MovesCopies means that repair moves this node's copies of pieces to other nodes during Flush,
+	// as it does for a cache node. Flush then need not wait for the uploads.
 	MovesCopies bool
 
 	Namespaces *meta.Namespaces
@@ -175,7 +157,8 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Service implements kvdv1.WriteBackServer.
+// A Service uploads the queued changes of the namespaces whose shards this node leads, and sends
+// parts for the leaders of other namespaces. It implements kvdv1.WriteBackServer.
 type Service struct {
 	kvdv1.UnimplementedWriteBackServer
 	cfg    Config
@@ -186,8 +169,8 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		// Both are by namespace ID. The origins are not those of the cache, so that uploads do not take
-		// the share of memory that reads have.
+		// Both maps are keyed by namespace ID. The origins are opened separately from the cache's,
+		// so that uploads do not use the memory that is set aside for reads.
 		leaders map[uint32]*leader
 		origins map[uint32]*origin.Origin
 	}
@@ -197,7 +180,7 @@ type Service struct {
 	throughBegun chan struct{} // closed by BeginWriteThrough
 
 	running sync.WaitGroup
-	// accepting is done once this node takes no more parts from others.
+	// accepting is canceled once this node no longer sends parts for other nodes.
 	accepting     context.Context
 	stopAccepting context.CancelFunc
 }
@@ -222,7 +205,7 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Run works off the queues that this node leads until ctx is done.
+// Run uploads the changes in the queues that this node leads, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	defer s.running.Wait()
 	s.recordQueueErrors()
@@ -242,8 +225,9 @@ func (s *Service) Run(ctx context.Context) {
 	}
 }
 
-// Elect starts the work on the queues that this node has come to lead, which lasts at most until ctx is
-// done, and stops that of past terms. Run calls it periodically.
+// UpdateLeaders starts an uploader for each queue that this node has come to lead, and stops the
+// uploaders of past terms. The new uploaders run at most until ctx is done. Run calls UpdateLeaders
+// periodically.
 func (s *Service) UpdateLeaders(ctx context.Context) {
 	s.retireLeaders()
 	s.recordQueueErrors()
@@ -255,11 +239,12 @@ func (s *Service) UpdateLeaders(ctx context.Context) {
 	}
 }
 
-// Drain fails the parts that this node sends for others, so that its shutdown does not wait for an origin.
-// Their leaders send them instead.
+// Drain fails the parts that this node is sending for other nodes, so that its shutdown does not
+// wait for an origin. The queues' leaders have other nodes send those parts.
 func (s *Service) Drain() { s.stopAccepting() }
 
-// Close closes the origins. Call it when the context of Run or Elect is done and no request is running.
+// Close closes the origins. Call it when the context of Run or Elect is done and no request is
+// running.
 func (s *Service) Close() {
 	s.running.Wait()
 	s.mu.Lock()
@@ -269,7 +254,8 @@ func (s *Service) Close() {
 	}
 }
 
-// retireLeaders stops the work of past terms and of dropped namespaces.
+// retireLeaders stops the uploaders of past terms and of dropped namespaces, and closes the origins
+// of dropped namespaces.
 func (s *Service) retireLeaders() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -295,7 +281,7 @@ func (s *Service) expediteForWriters() {
 	}
 }
 
-// lead starts the work on a namespace's queue, if r leads its shard.
+// lead starts a namespace's uploader and the reclaiming of its space, if r leads its shard.
 func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.Replica) {
 	term := r.ServedTerm()
 	if term == 0 || r.Retired() {
@@ -303,7 +289,8 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	}
 	o, err := s.origin(ns)
 	if err != nil {
-		return // backlogs report it
+		// The error is not logged, because the namespace's backlog reports it.
+		return
 	}
 	l := &leader{
 		cfg:     &s.cfg,
@@ -356,7 +343,9 @@ func (s *Service) leaderOf(namespace uint32) *leader {
 	return s.mu.leaders[namespace]
 }
 
-// origin returns a namespace's origin, or a status error.
+// origin returns a namespace's origin, which it opens on first use, or a status error. Every
+// request that changes the origin first checks the namespace's mark and the cluster's permit to
+// upload.
 func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -385,13 +374,16 @@ func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
 	return s.cfg.Replicas.Get(s.shardOf(ns))
 }
 
-// makeRoom keeps each namespace's clean values from taking more of this node's disks than it has left.
+// makeRoom asks the leader of each writable namespace to evict uploaded values, until those that
+// are stored on this node take no more space than the node has free.
 func (s *Service) makeRoom(ctx context.Context) {
 	writable := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool { return !ns.GetWritable() })
 	for _, ns := range writable {
 		available := s.cfg.Drives.Available()
 		hasReplica := s.localReplica(ns) != nil
-		most := uint64(meta.DirtyLimit(ns)) // that the clean values can take here
+		// most is an upper bound on the space that the namespace's uploaded values take on this
+		// node.
+		most := uint64(meta.DirtyLimit(ns))
 		if !hasReplica {
 			most = min(most, s.cfg.Drives.Bytes())
 		}
@@ -420,7 +412,8 @@ func (s *Service) authorize(ctx context.Context, want meta.Right, namespace uint
 	return ns, err
 }
 
-// asLeader calls f if this node works on a namespace's queue, and otherwise redirects the caller.
+// asLeader calls f if this node leads a namespace's queue, with a context that ends with the term.
+// Otherwise it returns a status error that redirects the caller to the leader.
 func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *leader) error) error {
 	r := s.localReplica(ns)
 	if r == nil {
@@ -439,7 +432,8 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 	return readthrough.ToStatus(err)
 }
 
-// Resolve implements kvdv1.WriteBackServer.
+// Resolve implements kvdv1.WriteBackServer. It ends a key's conflict, by either overwriting the
+// origin's object or discarding the key's queued changes.
 func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
 	if err != nil {
@@ -464,7 +458,8 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 	})
 }
 
-// Rollback implements kvdv1.WriteBackServer.
+// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of a lost
+// change and all later ones.
 func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
 	if err != nil {
@@ -481,7 +476,8 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 	return plan, err
 }
 
-// Prune implements kvdv1.WriteBackServer.
+// Prune implements kvdv1.WriteBackServer. It removes the obsolete records of uploaded keys under a
+// prefix.
 func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
@@ -492,7 +488,8 @@ func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.Pr
 	})
 }
 
-// Evict implements kvdv1.WriteBackServer.
+// Evict implements kvdv1.WriteBackServer. It evicts uploaded values to free disk space on the
+// requesting node.
 func (s *Service) Evict(ctx context.Context, req *kvdv1.EvictRequest) (*kvdv1.EvictResponse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {

@@ -19,20 +19,50 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// # Eviction and pruning
+//
+// After its upload, a value stays in the cluster so that a restarted job can read it quickly. Its
+// key also keeps a record, because reads of other keys use the namespace's current revision, which
+// is a listing of the origin that may predate the upload. Both must be bounded, and
+// leader.reclaimSpace does that in two stages.
+//
+// Eviction frees the data. It replaces a clean value by a stub, which is a manifest that points to
+// the origin's object and keeps the value's version, attributes and ETag. The oldest values go
+// first. Clean values may use what dirty values and reservations leave of the dirty limit (evict),
+// and no more of a node's disk than that node has free (Service.makeRoom, evictFromNode).
+//
+// Pruning removes records: clean values, stubs, and tombstones, which are the records of deleted
+// keys. Without its record, a key reads as the current revision has it, so a record can go only if
+// that is not older (invariant 6):
+//
+//  1. A listing job records the namespace's watermark before it lists the origin.
+//  2. Once the listing is published, it is at least as recent as every record up to that watermark.
+//     prune removes those that are tombstones, that the listing contradicts, or that are old stubs
+//     (record.obsolete).
+//  3. If the listing merely omits an uploaded object, findHidden first looks the object up.
+//  4. A tombstone that hides no listed object is removed without a new listing, because a job that
+//     rotates checkpoints may never list.
+//
+// For example, the current revision has the key a, and a job deletes it. Removing the tombstone
+// right after the upload would make a reappear. The tombstone therefore stays until a listing that
+// began after the delete reached the origin has been published.
+
 const (
 	evictInterval = time.Second
 	pruneInterval = time.Minute
-	// maxSteps limits the size of the log entries that evict or forget keys.
+	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
-	// minUnlistedTombstones is the number of tombstones whose removal is worth invalidating what the
-	// nodes have cached about unlisted keys.
+	// minUnlistedTombstones is the least number of tombstones outside listed prefixes that prune
+	// removes at once. Removing any of them requires invalidating what all nodes have cached about
+	// unlisted keys, which is not worthwhile for a few.
 	minUnlistedTombstones = 1000
-	// keptStubs is the number of a namespace's newest stubs that stay although a listing has their
-	// objects. Without its stub, a value gets the version, ETag and time of the origin's object.
+	// keptStubs is the number of a namespace's newest stubs that prune keeps even though a listing
+	// has their objects. Removing a stub is visible to clients, because the value then gets the
+	// version, ETag and time of the origin's object.
 	keptStubs = 100_000
 )
 
-// tidy evicts values and prunes records until ctx is done.
+// reclaimSpace periodically evicts uploaded values and prunes obsolete records, until ctx is done.
 func (l *leader) reclaimSpace(ctx context.Context) {
 	pruned := time.Now()
 	var last pruneInputs
@@ -53,7 +83,8 @@ func (l *leader) reclaimSpace(ctx context.Context) {
 	}
 }
 
-// evict replaces the oldest clean values by stubs until the others take at most keep bytes.
+// evict replaces the oldest uploaded values by stubs until the remaining uploaded values take at
+// most keep bytes.
 func (l *leader) evict(ctx context.Context, keep int64) error {
 	for {
 		excess := l.replica.Usage(l.ns.GetId()).CleanBytes - max(keep, 0)
@@ -82,7 +113,7 @@ func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) err
 	}
 	type value struct {
 		version uint64
-		bytes   int64 // on the node
+		bytes   int64 // the space that the value takes on the node
 	}
 	var values []value
 	var total int64
@@ -124,13 +155,15 @@ func bytesOn(node uint64, all []*kvdv1.Piece) (total int64) {
 	return total
 }
 
-// pruneInputs changes whenever pruning may have new work.
+// pruneInputs summarizes the state that pruning depends on: the namespace's watermark, and its
+// catalog's sequence number and running jobs. Pruning has new work only if this has changed.
 type pruneInputs struct {
 	watermark, sequence uint64
 	running             int
 }
 
-// pruneIfChanged prunes all keys unless nothing has changed since last, which keeps idle shards asleep.
+// pruneIfChanged prunes all keys unless the inputs equal last, and returns the inputs of the latest
+// successful pruning. Skipping the work lets idle shards stay quiesced.
 func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInputs, error) {
 	watermark, err := l.uploader.queue.Watermark()
 	if err != nil {
@@ -150,33 +183,38 @@ func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInp
 	return inputs, nil
 }
 
-// A record is a written key that is clean.
+// A record describes what the cluster stores for a written key whose changes have all been
+// uploaded.
 type record struct {
 	name    []byte
 	version uint64
-	// placeholder is set for a stub or tombstone.
+	// placeholder is set if the record is a stub or a tombstone, and so holds no data.
 	placeholder, tombstone bool
-	originVersion          string // as the cluster knows it
+	originVersion          string // the version of the origin's object, as the cluster last knew it
 }
 
-// obsolete reports whether a record must or may be removed. listed is the version that the catalog's
-// current revision has for it, and stubs from the version oldestKept on are wanted. Without a listing,
-// the caller must have invalidated the descriptions.
+// obsolete reports whether a record should be removed. listed is the version of the key's object in
+// the catalog's current revision, or empty if it has none. Stubs with a version of oldestKept or
+// higher stay unless the listing contradicts them. If no listing covers the key, the caller must
+// have invalidated the nodes' cached lookups.
 func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
 	listing := catalog.Longest(c.Listings, r.name)
 	if listing.GetWatermark() >= r.version {
-		// The listing is the newer word. A value that it confirms stays, so that it keeps its identity.
+		// The listing began after the key's upload, so it is at least as recent as the record. A
+		// value that the listing confirms stays, so that it keeps its version and ETag.
 		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
 	}
-	// Jobs that rotate checkpoints leave many tombstones and may never list. One can go if nothing is
-	// below it, and no running job can have seen the deleted object.
+	// Jobs that rotate checkpoints leave many tombstones, and the origin may never be listed again.
+	// A tombstone can be removed without a new listing if the current revision has no object for it
+	// to hide, and no running listing can have seen the deleted object.
 	outdated := func(j *kvdv1.Job) bool { return j.Watermark < r.version && bytes.HasPrefix(r.name, j.Prefix) }
 	return r.tombstone && listed == "" && !slices.ContainsFunc(c.Running(), outdated)
 }
 
 // prune removes the obsolete records under a prefix.
 func (l *leader) prune(ctx context.Context, prefix []byte) error {
-	// The watermark is read first, so a job that the catalog does not have begins after those changes.
+	// The watermark is read before the catalog. A listing job that is missing from the catalog
+	// therefore begins after all changes up to the watermark have reached the origin.
 	watermark, err := l.uploader.queue.Watermark()
 	if err != nil {
 		return err
@@ -221,7 +259,8 @@ func (l *leader) prune(ctx context.Context, prefix []byte) error {
 	})
 }
 
-// oldestOfNewest returns the lowest of the n highest versions, or zero if there are fewer. It sorts them.
+// oldestOfNewest returns the lowest of the n highest versions, or zero if there are fewer than n.
+// It may sort versions in place.
 func oldestOfNewest(versions []uint64, n int) uint64 {
 	if len(versions) < n {
 		return 0
@@ -230,6 +269,8 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	return versions[len(versions)-n]
 }
 
+// forgetObsolete looks up a page of records in the catalog's current revision, and removes those
+// that are obsolete.
 func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []record, oldestKept uint64) error {
 	names := make([]string, len(page))
 	for i, r := range page {
@@ -254,7 +295,8 @@ func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []r
 	return err
 }
 
-// forget removes the records that are not merely hidden from the listing, and returns their names.
+// forget removes obsolete records and returns the names of their keys. It keeps a record whose
+// object the origin still has and merely omits from listings.
 func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed map[string]bool, err error) {
 	hidden, err := findHidden(ctx, l.stat, l.uploader.log, records)
 	if err != nil {
@@ -281,8 +323,9 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 	return removed, nil
 }
 
-// scanClean passes pages of the records under a prefix that are at or below a watermark to f. It omits
-// keys with stray requests, which the cluster must remember until they have expired.
+// scanClean calls f with pages of the records under a prefix whose versions are at or below a
+// watermark. It omits keys for which an unanswered request may still take effect, because their
+// records must stay until then.
 func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) error) error {
 	id := l.ns.GetId()
 	options := engine.ListOptions{

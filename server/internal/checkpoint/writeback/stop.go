@@ -12,15 +12,39 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 )
 
-// linger is how long a node stays after its flush. Nodes that were told to stop at about the same
-// time need a quorum to learn that they are done, too.
+// # Stopping a node
+//
+// A scheduler may stop all nodes of a cluster at once and erase their disks, and a node cannot tell
+// that from its own restart. It therefore waits for the uploads before it stops, and reports those
+// that it could not wait for.
+//
+//  1. While the node still serves, Flush asks each queue's leader for its backlog, and waits until
+//     the changes that were queued at that moment have been uploaded. Later writes do not extend
+//     the wait. Flush gives up early on an error that needs an operator, unless repair may still
+//     want this node's copies.
+//  2. A cache node need not wait for the origin. It announces that it is departing, repair moves
+//     its copies to other nodes, and Flush returns once it has none that the origin lacks.
+//  3. The node lingers briefly, so that other stopping nodes still have a quorum.
+//  4. The node stops serving, and Service.Drain fails the parts that it is sending for others.
+//  5. RemainingBacklogs returns the queued changes in the node's own replicas for which no leader
+//     answers.
+//
+// For example, three nodes stop together while a job is still writing. A write that is acknowledged
+// after their flushes began is not covered by any of them. The first node to reach step 5 may still
+// find a leader, and reports nothing. The last one finds none, and reports the write. Waiting for
+// an empty queue instead would never end while a job keeps writing.
+
+// linger is how long a stopping node keeps running after its flush. Other nodes that were told to
+// stop at about the same time need a quorum to learn that their flushes are complete too.
 const linger = time.Second
 
-// Flush waits until the origins have all writes that were acknowledged before the call, and passes
-// what it still waits for to progress, one call at a time. It returns the backlogs that are left
-// because ctx is done or because they need an operator. A backlog of unknown size has only an error.
-// On a cache node, it is enough that other nodes have taken the copies that an origin lacks.
-// It also returns an empty backlog for each other namespace with a possible loss.
+// Flush waits until the origins have all writes that were acknowledged before the call. On a cache
+// node, it is enough that other nodes have taken over this node's copies of the pieces that an
+// origin lacks. Flush passes the backlogs that it still waits for to progress, one call at a time.
+//
+// It returns the backlogs that remain because ctx is done or because they need an operator. A
+// backlog of unknown size has only an error. Flush also returns an empty backlog for each other
+// namespace that has a possible loss.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	var reporting sync.Mutex
 	report := func(b *kvdv1.Backlog) {
@@ -40,7 +64,8 @@ func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (lef
 	})
 }
 
-// flush returns what is left of a namespace's backlog, or nil.
+// flush waits for one namespace as described for Flush. It returns the backlog that remains, or nil
+// if none does.
 func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress func(*kvdv1.Backlog)) *kvdv1.Backlog {
 	req := &kvdv1.BacklogRequest{NamespaceId: ns.GetId()}
 	left := &kvdv1.Backlog{Namespace: ns.GetName()}
@@ -54,8 +79,9 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 			req.Through = b.GetThrough()
 			req.Wait = true
 		} else {
-			// The others may have stopped because they were done. If this replica merely lags, the node
-			// that acknowledged the missing changes has them, and reports them when it stops.
+			// No leader answers, perhaps because the other nodes have flushed and stopped, so the
+			// local replica decides. If that replica lags, the node that acknowledged the missing
+			// changes has them, and reports them when it stops.
 			local := s.localBacklog(ns)
 			if local != nil && local.GetThrough() >= req.GetThrough() {
 				if local.GetChanges() == 0 {
@@ -64,7 +90,9 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 				left.Changes = local.GetChanges()
 				left.Bytes = local.GetBytes()
 			}
-			if ctx.Err() == nil || !req.GetWait() { // otherwise the leader's last answer says more
+			// If the flush has timed out after the leader has answered once, the leader's last
+			// answer explains more than this error.
+			if ctx.Err() == nil || !req.GetWait() {
 				left.Error = rpcerr.Item(err)
 			}
 			syncutil.Sleep(ctx, maxWait)
@@ -77,13 +105,15 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	return nil
 }
 
-// hasMovedCopies reports whether a backlog no longer needs this node.
+// hasMovedCopies reports whether this node can stop before a backlog is uploaded, because repair
+// has moved all of its copies of the backlog's pieces to other nodes.
 func (s *Service) hasMovedCopies(b *kvdv1.Backlog) bool {
 	return s.cfg.MovesCopies && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
 }
 
-// awaitsRepair reports whether repair may be about to copy a dirty piece from this node, because the node
-// is handing its copies over or may have the last one.
+// awaitsRepair reports whether repair may be about to copy a piece that the origin lacks from this
+// node. That is the case if the node's copies are being moved, or if it may have a piece's last
+// copy.
 func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
 	return s.cfg.MovesCopies || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
 }
@@ -95,9 +125,10 @@ func (s *Service) holdsDirty(b *kvdv1.Backlog) bool {
 	})
 }
 
-// Stranded returns the backlogs that this node's replicas have and that no other node works on. Call
-// it once this node answers no more requests. Of several nodes that stop, the last then gets no
-// answer, so that writes that were acknowledged during their flushes do not go unreported.
+// RemainingBacklogs returns the backlogs in this node's replicas for which no leader answers, so
+// that nobody is uploading them. Call it once this node answers no more requests. Of several nodes
+// that stop together, the last one then gets no answer, and reports the writes that were
+// acknowledged during the nodes' flushes.
 func (s *Service) RemainingBacklogs(ctx context.Context) []*kvdv1.Backlog {
 	stopped := func(context.Context, *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 		return nil, rpcerr.ErrShuttingDown
@@ -129,8 +160,8 @@ func (s *Service) localBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	return b
 }
 
-// collectBacklogs calls f for all writable namespaces concurrently, so that none uses up the time of
-// the others. It returns the results that are not nil.
+// collectBacklogs calls f for all writable namespaces, and returns the results that are not nil.
+// The calls are concurrent, so that one slow namespace does not use up the time of the others.
 func (s *Service) collectBacklogs(f func(*kvdv1.NamespaceInfo) *kvdv1.Backlog) []*kvdv1.Backlog {
 	namespaces := s.cfg.Namespaces.List()
 	backlogs := make([]*kvdv1.Backlog, len(namespaces))

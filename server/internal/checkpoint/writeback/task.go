@@ -21,7 +21,35 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A task repeats one change in the origin.
+// # Late requests
+//
+// A request that times out may still take effect later, and so may the request of a leader that has
+// been deposed. Conditions do not prevent that, because a key can return to the state that the
+// request expects. For example, a "create if absent" of a completion marker stalls, its retry
+// succeeds, and the next change deletes the marker. If the stalled request arrives now, its
+// condition holds, and the marker returns without its checkpoint.
+//
+// kvd assumes that an origin applies a request within Config.RequestLifetime after its sender has
+// given up, or never. A node that is suspended for longer than that between recording a request and
+// sending it breaks the assumption. The protocol is:
+//
+//  1. attempt commits an ATTEMPT step before each visible request, so that all later leaders know
+//     of the request.
+//  2. If the origin answers with an error, attempt commits an ANSWERED step, because that request
+//     cannot take effect later. A timeout, a broken connection or a gateway's error
+//     (origin.ErrUncertain) is not an answer.
+//  3. If the change leaves the queue with an unanswered attempt, the state machine records the time
+//     until which the request may still arrive, in the key's OriginState.
+//  4. checkLateRequests makes the key's next change wait until that time. Pruning keeps the key's
+//     record for as long.
+//
+// A multipart upload needs no wait, because a late request cannot complete an upload that has been
+// completed or aborted.
+//
+// Checking the origin afterwards and undoing a late request would avoid the wait, but readers could
+// have seen the wrong object in the meantime.
+
+// A task uploads one queued change: it applies the write or delete to the origin.
 type task struct {
 	*uploaderConfig
 	*turn
@@ -30,22 +58,23 @@ type task struct {
 	// checkEarlier fails while a change before the given index lacks data.
 	checkEarlier func(index uint64) error
 
-	// Only run uses these.
-	change *kvdv1.Change // its value is final once it is sealed
-	upload origin.Upload // has no ID until this task has logged one
-	parts  []origin.Part // those without a tag are missing
-	alone  bool          // as the cluster was when the task began
+	// Only the goroutine that executes task.run uses these four fields.
+	change *kvdv1.Change // the queued change; merges can replace its value until it is frozen
+	upload origin.Upload // the multipart upload; it has no ID until this task has recorded one
+	parts  []origin.Part // the upload's parts; a part without a tag has not been sent yet
+	alone  bool          // whether the cluster had only one node when the task began
 
-	sent       atomic.Int64 // bytes
+	sent       atomic.Int64 // the number of bytes that the origin has received as parts
 	failure    atomic.Pointer[failure]
-	cannotCopy atomic.Bool // the origin has failed to copy the value from its source
+	cannotCopy atomic.Bool // whether a server-side copy of the value has failed
 }
 
-// A failure is the outcome of a task's latest try.
+// A failure describes a task's latest unsuccessful attempt.
 type failure struct {
 	err   *kvdv1.ItemError
 	began time.Time
-	// impossible means that the change cannot be made, whatever version of its key the origin has.
+	// permanent means that the change cannot be applied whichever object the origin has under its
+	// key, so overwriting would not help.
 	permanent bool
 }
 
@@ -53,19 +82,21 @@ func (f *failure) isLoss() bool {
 	return f.err.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_VALUE_LOST
 }
 
-// run reports whether the change has left the queue. It returns false only if ctx is done.
+// run takes a change through all steps of its upload, retrying each until it succeeds. It returns
+// true once the change has left the queue, and false if ctx is done first.
 func (t *task) run(ctx context.Context) bool {
 	if !t.awaitKeys(ctx, t.change.SourceKey) || !t.retry(ctx, t.reload) {
 		return false
 	}
 	if t.change == nil {
-		return true // it was merged into an earlier change
+		return true // the change was merged into an earlier change of its key
 	}
 	if t.isLog && !t.awaitDue(ctx) {
 		return false
 	}
-	// The parts of a large value have no visible effect, so they go ahead. Any other change stays open to
-	// merges for as long as it waits.
+	// The parts of a multipart upload are invisible in the origin, so they are sent without waiting
+	// for earlier changes. Any other change waits first, so that later writes of its key can still
+	// be merged into it meanwhile.
 	ahead := t.multipart() && !t.isLog
 	if !ahead && !t.awaitEarlier(ctx, t.change) {
 		return false
@@ -74,16 +105,18 @@ func (t *task) run(ctx context.Context) bool {
 		return false
 	}
 	if t.change == nil {
-		return true // its namespace was dropped
+		return true // the change's namespace was dropped
 	}
 	if t.multipart() && !t.retry(ctx, t.prepare) {
 		return false
 	}
-	// A merge can have added changes to wait for.
+	// Earlier changes are awaited even if that was done above, because a merged write can depend on
+	// more of them.
 	return t.awaitEarlier(ctx, t.change) && t.retry(ctx, t.publish)
 }
 
-// reload reads the change again. It sets it to nil if it has left the queue.
+// reload reads t.change from the replica again. It sets t.change to nil if the change has left the
+// queue.
 func (t *task) reload(context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if err == nil {
@@ -92,7 +125,8 @@ func (t *task) reload(context.Context) error {
 	return err
 }
 
-// seal makes the change's value final.
+// freeze commits a step after which no later write is merged into the change, so that the value
+// cannot change during its upload.
 func (t *task) freeze(ctx context.Context) error {
 	if t.change.Sealed || t.change.Delete {
 		return nil
@@ -103,7 +137,8 @@ func (t *task) freeze(ctx context.Context) error {
 	return t.reload(ctx)
 }
 
-// retry calls try until it succeeds. It returns false if ctx is done first.
+// retry calls try with backoff until it succeeds, and publishes each error in t.failure for
+// backlogs to report. It returns false if ctx is done first.
 func (t *task) retry(ctx context.Context, try func(context.Context) error) bool {
 	delay := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
 	for {
@@ -137,12 +172,15 @@ func isInvalidKey(err error) bool {
 	return errors.Is(err, origin.ErrInvalidKey) || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_INVALID_KEY
 }
 
-// explain adds a remedy to the errors that retrying will not end. The others get one of two reasons,
-// by which clients and health checks know to wait.
+// explain converts an upload's error to the form that backlogs report. It adds a remedy to errors
+// that retrying will not end. Every other error gets the reason ORIGIN_UNAVAILABLE or NOT_READY,
+// which tell clients and health checks to wait.
 func (t *task) explain(err error) *kvdv1.ItemError {
 	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
 	refuse := func(reason kvdv1.ErrorDetail_Reason, cause, remedy string) error {
-		if t.writeThrough { // the change will be gone before anyone can act
+		// The client of a write-through namespace discards the change itself, so the error names no
+		// remedy.
+		if t.writeThrough {
 			return rpcerr.New(reason, "%s", cause)
 		}
 		return rpcerr.New(reason, "%s; %s", cause, remedy)
@@ -158,7 +196,8 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	case errors.Is(err, errSourceLost):
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, err.Error(),
 			"restore that object, or run "+resolve+" --discard, which gives up the copy and keeps later writes of the key")
-	case errors.Is(err, origin.ErrArchived): // the source of a copy
+	case errors.Is(err, origin.ErrArchived):
+		// The source of a server-side copy is in an archive storage class.
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED, err.Error(), "or run "+resolve+" --discard")
 	case errors.Is(err, origin.ErrFull) && t.writeThrough:
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v", err)
@@ -174,7 +213,8 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 	return item
 }
 
-// prepare uploads a value's parts, unless only the record of its completion is missing.
+// prepare uploads a value's parts, unless an earlier attempt has already completed the multipart
+// upload.
 func (t *task) prepare(ctx context.Context) error {
 	if version, err := t.completedVersion(ctx); version != "" || err != nil {
 		return err
@@ -182,7 +222,8 @@ func (t *task) prepare(ctx context.Context) error {
 	return t.uploadParts(ctx)
 }
 
-// landed returns the version that an earlier leader's multipart upload has made in the origin, or "".
+// completedVersion returns the version of the origin's object if the change's multipart upload has
+// already been completed, for example by an earlier leader. Otherwise it returns "".
 func (t *task) completedVersion(ctx context.Context) (version string, err error) {
 	if t.change.UploadId == "" {
 		return "", nil
@@ -194,7 +235,8 @@ func (t *task) completedVersion(ctx context.Context) (version string, err error)
 	return string(current.Version), nil
 }
 
-// inspect returns a key's state in the origin and the ID of the write that made it.
+// inspect returns the state of a key in the origin, and the write ID that is stored with its
+// object. The state has an empty version if there is no object.
 func inspect(ctx context.Context, o Origin, key string) (*kvdv1.OriginState, string, error) {
 	obj, writeID, err := o.Inspect(ctx, key)
 	switch {
@@ -210,10 +252,12 @@ func stateOf(obj origin.Object) *kvdv1.OriginState {
 	return &kvdv1.OriginState{Version: []byte(obj.Version), Size: obj.Size, ModifiedUnixMs: readthrough.ModTime(obj)}
 }
 
-// write describes the change to the origin, without a condition.
+// write returns the description of the change for a request to the origin. The caller adds the
+// condition.
 func (t *task) write() origin.Write {
 	id := formatWriteID(t.scope, t.change)
-	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
+	// Decoding cannot fail, because the attributes were validated before they were stored.
+	attributes, _ := layout.DecodeAttributes(t.change.Attributes)
 	return origin.Write{
 		Key:         t.key(),
 		ID:          id,
@@ -231,8 +275,9 @@ func (t *task) write() origin.Write {
 	}
 }
 
-// multipart reports whether the change needs a multipart upload. Even a single part is worth one if
-// another node may hold it: the holder sends it, and need not wait for the change's turn.
+// multipart reports whether the change is uploaded as a multipart upload. Even a value of one part
+// is, if another node may hold its pieces, because that node can then send the part without waiting
+// for earlier changes.
 func (t *task) multipart() bool {
 	c := t.change
 	isCopy := c.SourceIndex != 0 && c.Size > 0
@@ -240,17 +285,21 @@ func (t *task) multipart() bool {
 	case isCopy, c.Size > origin.PartSize(c.Size), c.UploadId != "":
 		return true
 	case c.Attempts > 0:
-		return false // an upload ID would hide that a put may still be on its way
+		// A plain put may still be in flight. Switching to a multipart upload would hide that from
+		// the state machine, which expects no late request for a change with an upload ID.
+		return false
 	}
 	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone
 }
 
-// uploadParts gives the origin all parts of a value that needs a multipart upload.
+// uploadParts gives the origin all parts of a value that needs a multipart upload. It uses a
+// server-side copy if the origin already has the bytes under another key.
 func (t *task) uploadParts(ctx context.Context) error {
 	if !t.multipart() {
 		return nil
 	}
-	if t.change.SourceIndex != 0 { // the nodes limit the parts that they send themselves
+	// Only server-side copies are limited here, because senders limits the parts that nodes send.
+	if t.change.SourceIndex != 0 {
 		if err := t.serverSideCopies.Acquire(ctx, 1); err != nil {
 			return err
 		}
@@ -275,7 +324,8 @@ func (t *task) uploadParts(ctx context.Context) error {
 	return t.checkUpload(t.sendParts(ctx))
 }
 
-// checkUpload returns err, and makes the next try start a new upload if the origin has lost this one.
+// checkUpload returns err unchanged. If err says that the origin no longer has the multipart
+// upload, checkUpload makes the next attempt start a new one.
 func (t *task) checkUpload(err error) error {
 	if errors.Is(err, origin.ErrNoUpload) {
 		t.upload = origin.Upload{}
@@ -283,8 +333,9 @@ func (t *task) checkUpload(err error) error {
 	return err
 }
 
-// createUpload replaces the logged upload, if any. Aborting that also keeps an earlier leader from
-// completing it.
+// createUpload starts a multipart upload and records its ID in the Raft log. It first aborts the
+// upload that was recorded before, if any, which also keeps an earlier leader from completing that
+// one.
 func (t *task) createUpload(ctx context.Context) error {
 	if err := t.abortLogged(ctx); err != nil {
 		return err
@@ -304,6 +355,8 @@ func (t *task) createUpload(ctx context.Context) error {
 	return nil
 }
 
+// abortLogged aborts the multipart upload that the Raft log records for the change, if there is
+// one.
 func (t *task) abortLogged(ctx context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if c.GetUploadId() == "" {
@@ -312,6 +365,8 @@ func (t *task) abortLogged(ctx context.Context) error {
 	return t.origin.Abort(ctx, origin.Upload{Key: t.key(), ID: c.UploadId})
 }
 
+// copyParts fills the multipart upload by a server-side copy of source. If that fails, it sends the
+// parts from the cluster instead.
 func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
 	name := string(layout.WrittenName(t.change.SourceKey))
 	parts, err := t.origin.CopyParts(ctx, t.upload,
@@ -324,7 +379,8 @@ func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
 	case ctx.Err() != nil:
 		return err
 	}
-	// The source may have changed, or the store may be unable to copy. The cluster has the bytes.
+	// The server-side copy has failed, because the source has changed or the store cannot copy. The
+	// cluster has the bytes too, so they are sent to a new multipart upload.
 	t.cannotCopy.Store(true)
 	if err := t.createUpload(ctx); err != nil {
 		return err
@@ -332,7 +388,7 @@ func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
 	return t.checkUpload(t.sendParts(ctx))
 }
 
-// sendParts uploads the parts that are missing.
+// sendParts uploads those parts of the value that the origin does not have yet.
 func (t *task) sendParts(ctx context.Context) error {
 	m, err := t.manifest()
 	if err != nil {
@@ -344,7 +400,8 @@ func (t *task) sendParts(ctx context.Context) error {
 			t.parts = append(t.parts, origin.Part{Number: len(t.parts) + 1, Offset: offset})
 		}
 	}
-	// A failure lets the parts in flight finish, so that an origin that fails now and then still gets all.
+	// After a failure, no new part starts, but the parts in flight finish. Each attempt thus makes
+	// progress even if the origin fails often.
 	var failed atomic.Bool
 	var g errgroup.Group
 	g.SetLimit(maxParts)
@@ -374,7 +431,9 @@ func (t *task) manifest() (layout.Manifest, error) {
 	}
 	m, err := layout.DecodeManifest(data)
 	if err == nil {
-		_, err = t.shard.PiecesOf(m) // no survey finds a piece whose record is missing
+		// The Monitor scans only existing records, so a piece whose record is missing must be
+		// detected here.
+		_, err = t.shard.PiecesOf(m)
 	}
 	return m, err
 }
@@ -383,9 +442,12 @@ func (t *task) manifest() (layout.Manifest, error) {
 func (t *task) publish(ctx context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if c == nil {
-		return err // an earlier try has finished without learning so
+		// The change is gone, so an earlier attempt has finished it even though its commit reported
+		// an error.
+		return err
 	}
-	t.change = c // an operator may have removed its condition
+	// The change is reloaded, because an operator may have removed its condition.
+	t.change = c
 	if origin.IsMarker(t.key()) {
 		return t.publishMarker(ctx)
 	}
@@ -407,7 +469,8 @@ func (t *task) publish(ctx context.Context) error {
 	return t.finish(ctx, obj.Version)
 }
 
-// checkLateRequests fails while a request for an earlier change of the key may still arrive.
+// checkLateRequests returns an error while an unanswered request for an earlier change of the key
+// may still take effect in the origin.
 func (t *task) checkLateRequests() error {
 	state, err := t.queue.OriginState(t.storedKey)
 	if err != nil {
@@ -422,6 +485,8 @@ func (t *task) checkLateRequests() error {
 		t.key(), wait.Round(time.Second))
 }
 
+// complete completes the change's multipart upload, after sending any missing parts. It sends
+// nothing if an earlier attempt has completed the upload already.
 func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	if t.upload.ID == "" || t.sent.Load() < t.change.Size {
 		obj.Version, err = t.completedVersion(ctx)
@@ -429,7 +494,9 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 			return obj, err
 		}
 		if obj.Version != "" {
-			return obj, t.abortLogged(ctx) // the object may have come from an upload before the logged one
+			// The object may come from an earlier multipart upload than the recorded one, so the
+			// recorded one is aborted in case it is still open.
+			return obj, t.abortLogged(ctx)
 		}
 		if err := t.uploadParts(ctx); err != nil {
 			return obj, err
@@ -442,6 +509,7 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 	return obj, t.checkUpload(err)
 }
 
+// put uploads the change's value in a single request.
 func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 	release, err := t.origin.Reserve(ctx, int(t.change.Size))
 	if err != nil {
@@ -460,7 +528,9 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {
-	if t.change.Size == 0 { // the only size with which a stub is not copied
+	// An empty value needs no read. It may also be a stub, which has no data to read; larger stubs
+	// never get here, because the origin copies them.
+	if t.change.Size == 0 {
 		return nil, nil
 	}
 	if len(t.change.ValueId) == 0 {
@@ -474,8 +544,10 @@ func (t *task) readValue(ctx context.Context) ([]byte, error) {
 	return t.cluster.Read(ctx, m)
 }
 
-// attempt makes a write that has a visible effect, and logs each of its requests first. The entry proves
-// that this node still leads, and tells its successor that the request may be on its way.
+// attempt calls send for a write that has a visible effect in the origin. Before each request, it
+// checks for lost earlier changes and for a conflict, and commits a step that announces the
+// request. That step proves that this node is still the leader, and tells a later leader that the
+// request may be in flight.
 func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error {
 	answered := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ANSWERED}
 	logged := false
@@ -493,7 +565,9 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 			return err
 		}
 		var steps []*kvdv1.WriteBackOp_Step
-		if logged { // an origin repeats only the requests that were answered
+		// origin.Origin repeats a request only after it got an answer, so the previous request can
+		// no longer take effect.
+		if logged {
 			steps = append(steps, answered)
 		}
 		steps = append(steps, &kvdv1.WriteBackOp_Step{
@@ -510,12 +584,15 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	}
 	err := send(w)
 	if logged && err != nil && !errors.Is(err, origin.ErrUncertain) {
-		// If this entry is lost, the key's next change only waits longer than it needs to.
+		// The request has definitely failed. If recording that fails too, the key's next change
+		// only waits longer than it needs to.
 		_ = t.commit(ctx, answered)
 	}
 	return err
 }
 
+// finish commits the step that removes the change from the queue, and records the version of the
+// object that the origin now has.
 func (t *task) finish(ctx context.Context, version string) error {
 	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {

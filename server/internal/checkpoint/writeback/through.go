@@ -9,9 +9,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// BeginWriteThrough discards the changes that an earlier process has left in the write-through namespace, and
-// returns their number. They were never acknowledged, and the origin may have newer objects by now. The
-// namespace uploads nothing before this call has succeeded, and no client may write to it until then.
+// BeginWriteThrough discards the changes that an earlier process has left in the write-through
+// namespace, and returns their number. Those writes were never acknowledged to the application, and
+// the origin may have newer objects by now. The namespace uploads nothing before this call has
+// succeeded, and no client may write to it until then.
 func (s *Service) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
 	ns, err := s.cfg.Meta.NamespaceByName(ctx, s.cfg.WriteThrough)
 	switch {
@@ -26,7 +27,7 @@ func (s *Service) BeginWriteThrough(ctx context.Context) (discarded int, err err
 	return discarded, err
 }
 
-// discardQueue waits until this node leads a namespace's queue, and empties it.
+// discardQueue waits until this node leads a namespace's queue, and discards all changes in it.
 func (s *Service) discardQueue(ctx context.Context, ns *kvdv1.NamespaceInfo) (discarded int, err error) {
 	for {
 		_, err = s.cfg.Shards.Barrier(ctx, s.shardOf(ns))
@@ -59,8 +60,8 @@ func (u *uploader) discardAll(ctx context.Context) (discarded int, err error) {
 	return discarded, u.cluster.Commit(ctx, steps...)
 }
 
-// isWithdrawn reports whether a change that is being discarded is one whose client has stopped waiting for the
-// origin, as opposed to one that the origin has refused.
+// isWithdrawn reports whether the client of a write-through namespace is discarding c because it
+// has stopped waiting for the upload, rather than because the origin has refused c.
 func (u *uploader) isWithdrawn(c *kvdv1.Change) bool {
 	refused := func(t *task) bool {
 		f := t.failure.Load()

@@ -21,18 +21,57 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+// # The upload queue
+//
+// A write is acknowledged before the origin has it, so the duty to upload it must survive any
+// leader's failure. The queue is therefore part of the shard's replicated state (fsm.Queue). The
+// log entry that commits a write or delete also queues it, and the queue keeps the data even if the
+// key is overwritten. A change is identified by the index of that entry. The namespace's watermark
+// is the index up to which all changes have left the queue, so a value is dirty if its version is
+// above the watermark.
+//
+// Service.UpdateLeaders starts an uploader for each term in which this node leads the shard.
+// uploader.dispatch starts a task for each of the oldest changes, and task.run takes these steps:
+//
+//  1. awaitKeys waits for the earlier changes of the same key.
+//  2. freeze makes the value final. Until then, the state machine merges a later put of the key
+//     into the change, if no change of another key, logs aside, lies between them. A file that is
+//     rewritten during an outage thus does not make the queue grow.
+//  3. For a large value, prepare creates a multipart upload, records its ID, and has the parts sent
+//     (senders.go). If the origin has the bytes under another key, it makes a server-side copy.
+//  4. awaitEarlier waits for the changes that were committed before this one arrived (order.go). A
+//     change without parts does that before step 2 as well.
+//  5. publish inspects the key in the origin, checks for a conflict (conflict.go), records the
+//     attempt, and sends the conditional request that makes the change visible.
+//  6. finish removes the change from the queue, which advances the watermark.
+//
+// A step that fails is retried indefinitely, and the namespace's backlog reports the error
+// (backlog.go). A blocked change blocks the later ones of its namespace, so unrelated jobs should
+// use different namespaces. If only the leader cannot write to the origin, it transfers its
+// leadership (transfer.go).
+//
+// For example, suppose that the leader crashes between steps 5 and 6. The next leader finds the
+// change still queued. Each object is stored with a write ID that names its change, so the new task
+// recognizes the object as its own, and finishes the change without uploading it again.
+//
+// A queue in every shard would spread small writes over more Raft groups, but every completion
+// marker would then have to ask all shards what precedes it. Merging in the uploader instead of the
+// state machine would let the dirty bytes grow throughout an outage.
+
 const (
-	// maxTasks is how far an uploader looks ahead in its queue. Logs do not count, because they wait.
+	// maxTasks limits the number of queued changes that have a task at a time. Logs do not count,
+	// because they are deferred and would keep other changes from starting.
 	maxTasks = 256
-	// maxServerSideCopies is the number of values that the origin is copying at the same time.
+	// maxServerSideCopies limits the number of values that the origin is copying at a time.
 	maxServerSideCopies = 16
-	// maxParts is the number of one value's parts that are in flight or waiting for a node.
+	// maxParts limits the number of one value's parts that are in flight or waiting for a node.
 	maxParts = 256
 
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
 
-	// discardTimeout is how long a discard waits for the origin, which it can do without.
+	// discardTimeout limits a discard's requests to the origin. The discard proceeds even if they
+	// fail.
 	discardTimeout = 2 * time.Second
 )
 
@@ -49,12 +88,13 @@ type Origin interface {
 	Abort(ctx context.Context, u origin.Upload) error
 }
 
-// Cluster is what an uploader needs from the nodes.
+// Cluster gives an uploader access to the Raft log, to the data of values and to other nodes.
+// leader implements it.
 type Cluster interface {
 	// Commit returns nil once the steps have been applied in the uploader's term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
-	// Describe returns the object that reads of a key without a written record see. Its version is
-	// empty if there is none.
+	// Describe returns the origin's object for a key, as a read would see it if the key had never
+	// been written. The version is empty if there is no object.
 	Describe(ctx context.Context, key string) (layout.Description, error)
 	// Read returns the bytes of a large value.
 	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
@@ -68,14 +108,15 @@ type Cluster interface {
 // uploaderConfig configures an uploader. All fields are required.
 type uploaderConfig struct {
 	scope   layout.CacheScope
-	name    string // of the namespace
+	name    string // the namespace's name
 	shard   *fsm.Shard
 	origin  Origin
 	cluster Cluster
 	monitor *pieces.Monitor
 	clock   clock.Clock
 	log     *slog.Logger
-	// writeThrough means that the client discards and reports a refused change, so no operator is needed.
+	// writeThrough means that the namespace's client discards and reports a change that the origin
+	// refuses, so no operator is needed.
 	writeThrough bool
 	// throughBegun is closed once a write-through queue has no changes of an earlier process.
 	throughBegun <-chan struct{}
@@ -83,8 +124,9 @@ type uploaderConfig struct {
 	uploadedBytes prometheus.Counter
 }
 
-// An uploader works off one namespace's queue during one term of its shard's leader. It runs a task for
-// each of the oldest changes, and keeps nothing that its successor cannot rebuild from the log.
+// An uploader uploads the changes in one namespace's queue during one term of its shard's leader.
+// It runs a task for each of the oldest changes. It keeps no state that the next leader cannot
+// rebuild from its replica.
 type uploader struct {
 	uploaderConfig
 	queue            fsm.Queue
@@ -95,7 +137,7 @@ type uploader struct {
 	tasks []*task // in order of their changes
 }
 
-// A pause is work that needs all tasks to be stopped.
+// A pause is a request to stop all tasks, call work, and start the tasks again.
 type pause struct {
 	work   func() error
 	result chan<- error
@@ -116,7 +158,9 @@ func (u *uploader) run(ctx context.Context) {
 	defer monitoring.Wait()
 	monitoring.Go(func() { u.monitor.Run(ctx) })
 	for ctx.Err() == nil {
-		u.monitor.Scan() // A lost change must be known before any task can overtake it.
+		// The pieces are scanned before any task starts, so that no task can pass a change that has
+		// lost its data.
+		u.monitor.Scan()
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
 		wg.Go(func() { u.dispatch(working, &wg) })
@@ -128,17 +172,19 @@ func (u *uploader) run(ctx context.Context) {
 		}
 		stop()
 		wg.Wait()
-		// No task may be sending a change while it is discarded. The others start over, as they would
-		// under a new leader.
+		// All tasks have stopped, so the work can discard changes without a task sending them. The
+		// remaining changes then start over, as they would under a new leader.
 		if p.work != nil {
 			err := p.work()
-			u.forgetTasks() // their failures may be about changes that are gone
+			// The stopped tasks are dropped, because their failures may concern discarded changes.
+			u.forgetTasks()
 			p.result <- err
 		}
 	}
 }
 
-// whilePaused calls work while no task runs. ctx must be done once run has returned.
+// whilePaused stops all tasks, calls work, and restarts the tasks. ctx must be done once run has
+// returned, or the call could block forever.
 func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
 	result := make(chan error, 1)
 	select {
@@ -149,7 +195,8 @@ func (u *uploader) whilePaused(ctx context.Context, work func() error) error {
 	}
 }
 
-// dispatch starts the tasks of the queued changes, and of those that follow, until ctx is done.
+// dispatch starts a task for each queued change in order, and waits for new changes, until ctx is
+// done.
 func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 	if u.writeThrough {
 		select {
@@ -168,7 +215,7 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 			continue
 		}
 		if len(changes) == 0 {
-			_ = u.shard.WaitApplied(ctx, applied+1) // fails only if ctx is done
+			_ = u.shard.WaitApplied(ctx, applied+1) // WaitApplied fails only if ctx is done
 		}
 		for _, c := range changes {
 			weight := int64(1)
@@ -190,9 +237,12 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 	}
 }
 
+// read returns up to maxTasks queued changes, starting at an index.
 func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
-		return nil, nil // most of the shard's entries are about other keys
+		// The scan is skipped for an empty queue. That is the common case, because dispatch wakes
+		// for every entry of the shard.
+		return nil, nil
 	}
 	err = u.queue.Scan(from, func(c *kvdv1.Change) bool {
 		changes = append(changes, c)
@@ -237,14 +287,16 @@ func (u *uploader) currentTasks() []*task {
 	return slices.Clone(u.tasks)
 }
 
-// describe adds to a backlog the state of its pieces, and the progress and first failure of its tasks.
+// describe adds to a backlog the state of its pieces, and the progress and first failure of its
+// tasks.
 func (u *uploader) describe(b *kvdv1.Backlog) {
 	if report := u.monitor.Report(); report != nil {
 		b.Pieces = report.Dirty
 	}
 	lost := u.lostChanges()
 	b.LostChanges = int64(len(lost))
-	// A flush ends at this error, so it must not come while earlier changes are being saved.
+	// A flush gives up when it sees this error, so the error is withheld while earlier changes are
+	// still being uploaded.
 	if len(lost) > 0 && lost[0].Index <= b.Through && !u.progressesBefore(lost[0].Index) {
 		b.BlockedKey = layout.WrittenName(lost[0].Key)
 		b.Error = rpcerr.Item(u.lossError(lost))
@@ -262,8 +314,8 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 	}
 }
 
-// hurry ends the deferral of the logs up to an index. It affects only those that have a task, so a caller
-// that waits for them must repeat it.
+// expedite ends the deferral of the logs up to an index. It affects only logs that already have a
+// task, so a caller that waits for the logs must call it repeatedly.
 func (u *uploader) expedite(through uint64) {
 	for _, t := range u.currentTasks() {
 		if t.index <= through {
@@ -292,18 +344,20 @@ func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	return err
 }
 
-// discard drops the queued changes of a written key: the first ones if they have lost their data, and
-// otherwise all.
+// discard drops queued changes of a key. If the key's first changes have lost their data, it drops
+// only those. Otherwise it drops all of them.
 func (u *uploader) discard(ctx context.Context, key []byte) error {
 	return u.whilePaused(ctx, func() error { return u.discardStopped(ctx, key) })
 }
 
+// discardStopped does the work of discard. No task may be running.
 func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	queued, err := u.queue.ChangesOf(key)
 	if err != nil || len(queued) == 0 {
 		return err
 	}
-	// An origin that is down, or that rejects the key, must not keep the queue blocked.
+	// The requests to the origin get a short timeout, because a discard must work even if the
+	// origin is down or rejects the key.
 	asking, cancel := context.WithTimeout(ctx, discardTimeout)
 	defer cancel()
 	changes := u.discardable(asking, queued)
@@ -313,8 +367,10 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 		}
 	}
 	u.abortDiscarded(asking, changes[0])
-	// The changes that remain must not take what the origin has now for the version that their writers saw.
-	// A client that has withdrawn a change must not wait for the origin again, and revalidates what it reads.
+	// The key reverts to the origin's current object, which is looked up here, with two exceptions.
+	// If later changes of the key remain, recording that object would let them replace it as if
+	// their writers had seen it. If a write-through client has stopped waiting for the origin, it
+	// must not wait again, and it revalidates what it reads anyway.
 	var current *kvdv1.OriginState
 	if len(changes) == len(queued) && !u.isWithdrawn(changes[0]) {
 		current = u.inspectDiscarded(asking, key)
@@ -328,7 +384,8 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 	return u.cluster.Commit(ctx, steps...)
 }
 
-// abortDiscarded ends the multipart upload of a change that is about to be discarded, if it has one.
+// abortDiscarded ends the multipart upload of a change that is about to be discarded, if it has
+// one.
 func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 	if c.UploadId == "" {
 		return
@@ -339,7 +396,8 @@ func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 	}
 }
 
-// inspectDiscarded returns what the origin has under a written key, or nil if it does not say.
+// inspectDiscarded returns the state of a discarded change's key in the origin, or nil if the
+// lookup fails.
 func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.OriginState {
 	current, _, err := inspect(ctx, u.origin, string(layout.WrittenName(key)))
 	if err != nil {
@@ -348,9 +406,10 @@ func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.Orig
 	return current
 }
 
-// discardable returns those of a key's changes that a discard drops. Giving up a change without data is no
-// decision for the origin's version, so the later ones stay. Each has its whole value, and only the first
-// ones can leave the queue.
+// discardable takes all queued changes of one key, and returns those that a discard drops. If the
+// first changes have lost their data, it returns only those: giving them up does not mean that the
+// operator prefers the origin's object, and each later change has its own complete value. Otherwise
+// it returns all changes.
 func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*kvdv1.Change {
 	for i, c := range changes {
 		lost, err := u.isLost(ctx, c)
@@ -358,7 +417,9 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*
 		case lost:
 		case i > 0:
 			return changes[:i]
-		case err != nil: // in doubt, drop less: the operator can discard again
+		case err != nil:
+			// It is unknown whether the first change is lost, so only that one is dropped. The
+			// operator can discard again.
 			return changes[:1]
 		default:
 			return changes
@@ -385,7 +446,8 @@ func (u *uploader) isLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 	return false, err
 }
 
-// abandon aborts the uploads that the tasks had open when run returned. Call it if no successor will.
+// abortUploads aborts the multipart uploads that the tasks had open when run returned. It is for a
+// dropped namespace, whose uploads no later leader will finish or abort.
 func (u *uploader) abortUploads(ctx context.Context) {
 	for _, t := range u.currentTasks() {
 		if t.upload.ID == "" {

@@ -24,21 +24,21 @@ import (
 )
 
 const (
-	// DeadAfter is how long a holder may be unreachable before its copies are replaced. It outlasts
-	// a restart.
+	// DeadAfter is how long a holder may be unreachable before its copies are replaced. It is
+	// longer than a restart takes, so that a restart moves no data.
 	DeadAfter = 30 * time.Second
-	// penalty is how long a node that has failed a request about a copy gets new copies only if no
-	// other node can take them.
+	// penalty is how long a node stays Penalized after it has failed to create or confirm a copy.
 	penalty = 10 * time.Second
 )
 
-// HolderState says how fit a node is to hold copies of pieces. Higher is worse.
+// HolderState says how fit a node is to hold copies of pieces. A higher value is worse.
 type HolderState int
 
 const (
-	// Healthy means that nothing is known against the node.
+	// Healthy means that the node has had no recent failure.
 	Healthy HolderState = iota
-	// Penalized means that the node has recently failed a request about a copy.
+	// Penalized means that the node has recently failed to create or confirm a copy. It gets new
+	// copies only if no healthy node can take them.
 	Penalized
 	// Departing means that the node answers, but is about to stop.
 	Departing
@@ -59,7 +59,7 @@ type Table struct {
 
 type holder struct {
 	departing bool
-	failedAt  time.Time // when a request about a copy last failed
+	failedAt  time.Time // when the node last failed to create or confirm a copy
 	downSince time.Time // zero if the node answered the latest poll
 }
 
@@ -86,7 +86,8 @@ func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 	return states
 }
 
-// PollAnswered records that a node has answered a poll, and whether it said that it is about to stop.
+// PollAnswered records that a node has answered a poll, and whether it said that it is about to
+// stop.
 func (t *Table) PollAnswered(node uint64, departing bool) {
 	t.update(node, func(h *holder) {
 		if !h.downSince.IsZero() {
@@ -105,7 +106,7 @@ func (t *Table) PollFailed(node uint64, now time.Time) {
 	})
 }
 
-// Penalize records that a node has failed a request about a copy.
+// Penalize records that a node has failed to create or confirm a copy.
 func (t *Table) Penalize(node uint64, now time.Time) {
 	t.update(node, func(h *holder) { h.failedAt = now })
 }

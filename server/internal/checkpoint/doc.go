@@ -1,0 +1,83 @@
+// Package checkpoint keeps the writes to a writable namespace safe until its origin has them, and
+// uploads them. A writable namespace is a write-back cache of a bucket or directory, its origin. A
+// training job stalls while it saves a checkpoint, so kvd acknowledges a write as soon as it is
+// durable in the cluster, and uploads it afterwards.
+//
+//   - Package pieces decides which nodes store each large value, and replaces lost copies.
+//   - Package holder stores this node's copies, and reads them for other nodes.
+//   - Package writeback uploads the queued changes to the origin, in order.
+//   - Package fsm, in the store group, is the Raft state machine that holds the records of all
+//     three.
+//
+// No other group touches the files of pieces while a node runs.
+//
+// # Terms
+//
+// A value of more than about 1 MiB is split into chunks of that size. An upload is a client's
+// unfinished write of such a value, and a manifest is the small record that names a value's chunks.
+// A piece is up to 64 consecutive chunks of one upload. A copy is a file with one piece, and the
+// node that stores it is a holder. A change is a committed write or delete that the origin does not
+// have yet. All written keys of a namespace are in one shard, so one Raft log orders its changes.
+// Below, "the leader" is the leader of that shard.
+//
+// # From a job's write to the bucket
+//
+// The job waits for these steps:
+//
+//  1. The job writes a file through the mount, the S3 gateway or an SDK. Each of them ends up in
+//     the Go client's object.Writer. Once the value outgrows one chunk, Writer.Write calls
+//     upload.Uploader.Begin.
+//  2. The leader serves that in kv.Service.BeginUpload. writeback.Service.ClaimRoom checks the
+//     namespace's limits, and fsm's beginUpload creates the upload's record.
+//  3. upload.Upload.Write fills buffers with chunks and passes them to a pieceSink, whose open
+//     method asks the leader for a piece. pieces.Manager.Open chooses two holders, preferably a
+//     node on the writer's host and that node's fixed partner. It commits the piece's record (fsm's
+//     openPiece), and has each holder create a file (holder.Service.Prepare).
+//  4. pieceSink.send passes the chunks to the first holder: through shared memory on the same host
+//     (holder.Service.WriteLent), and otherwise over gRPC (holder.Service.Write). The second holder
+//     fetches them from the first with a one-sided RDMA READ (holder.Service.Forward). Both start
+//     writing them to their files (piece.Store.Write). The chunks never enter the Raft log.
+//  5. When a piece is full or the value ends, pieceSink.seal calls pieces.Manager.Seal. That
+//     commits the piece's size and checksum (fsm's sealPiece), has the holders sync their files
+//     (holder.Service.Confirm), and commits their answers (fsm's updatePiece).
+//  6. The job closes the file. object.Writer.Close waits for all pieces in upload.Upload.Finish,
+//     and sends the manifest to kv.Service.Put. In one log entry, fsm's commitUpload checks that
+//     synced pieces cover the value and stores the manifest, and enqueuePut appends a change to the
+//     namespace's upload queue. The write is now acknowledged, and visible to all readers.
+//
+// A small value skips steps 2 to 5, and is stored in the log entry of step 6. The rest happens in
+// the background, mostly in package writeback:
+//
+//  1. On the leader, uploader.dispatch finds the change and starts task.run for it.
+//  2. task.uploadParts creates a multipart upload in the origin. For each part, leader.SendPart
+//     chooses a holder, whose Service.sendPart reads the bytes from its own drive
+//     (holder.Reader.LoadWritten) and uploads them (origin.Origin.PutPart).
+//  3. turn.awaitEarlier waits until the origin has the changes that were committed before this one
+//     arrived. A checkpoint's completion marker therefore never appears before its files.
+//  4. task.publish checks for a conflict, announces its request in the Raft log (task.attempt), and
+//     completes the multipart upload (origin.Origin.Complete). The object is now in the bucket.
+//  5. task.finish commits a step with which fsm's applyWriteBack removes the change from the queue.
+//     A flush, which polls Service.GetBacklog, waits for this.
+//  6. The value stays cached until leader.evict replaces it by a stub, which is a manifest that
+//     points to the origin's object. Once the records of its pieces are gone, holder.Service.Sweep
+//     deletes the files.
+//
+// # Failures
+//
+// If a holder fails while it receives chunks, the client seals the piece after the chunks that both
+// holders have received, and continues in a new piece on other nodes. If a holder fails after the
+// piece is sealed, repair has another node pull the piece from the surviving holder. If the leader
+// fails, the next leader finds the pieces and the queue in its replica, and continues. If both
+// holders of a piece are lost before its upload, the write is lost. No later change is uploaded
+// then, so the origin keeps its last complete checkpoint.
+//
+// Every request that changes the origin first waits for [writeback.Permits]. Package state grants
+// that permit only under the cluster's lease, and explains why that keeps a cluster and its
+// successor from uploading at once.
+//
+// # Rejected alternative
+//
+// The writing client could upload to the bucket itself. Every job would then need the origin's
+// credentials, and the upload would stop when the job is preempted, which is exactly when the
+// checkpoint matters.
+package checkpoint
