@@ -225,11 +225,7 @@ func (b *Batch) Data(i int) []byte { return b.Buf[b.Offset(i):][:b.contents().Ch
 // Verify adds the headers to the chunks in Buf, and reports whether they have the given checksums.
 func (b *Batch) Verify(checksums []uint64) bool {
 	b.checksums = nil
-	found := make([]uint64, b.Chunks())
-	for i := range found {
-		c := Chunk{Upload: b.Upload, Index: b.First + int64(i), Size: len(b.Data(i))}
-		found[i] = c.encode(b.Buf[b.Offset(i)-headerSize:][:recordSize(c.Size)])
-	}
+	found := b.encode()
 	if chaos.Broken(chaos.PeerUnverified) {
 		found = checksums
 	}
@@ -238,4 +234,14 @@ func (b *Batch) Verify(checksums []uint64) bool {
 	}
 	b.checksums = found
 	return true
+}
+
+// encode fills in the headers and padding of the chunks in Buf, and returns the chunks' checksums.
+func (b *Batch) encode() []uint64 {
+	checksums := make([]uint64, b.Chunks())
+	for i := range checksums {
+		c := Chunk{Upload: b.Upload, Index: b.First + int64(i), Size: len(b.Data(i))}
+		checksums[i] = c.encode(b.Buf[b.Offset(i)-headerSize:][:recordSize(c.Size)])
+	}
+	return checksums
 }

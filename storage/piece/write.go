@@ -167,10 +167,7 @@ func (s *Store) Write(id ID, b *Batch, release func()) error {
 		release()
 		return err
 	}
-	if chaos.Broken(chaos.BusySlotReused) {
-		release()
-		release = func() {}
-	}
+	release = retainUntilWritten(release)
 	write := func() {
 		defer w.writes.Done()
 		if err := s.write(e, w, b, release); err != nil {
@@ -183,6 +180,16 @@ func (s *Store) Write(id ID, b *Batch, release func()) error {
 		write()
 	}
 	return nil
+}
+
+// retainUntilWritten returns the function to call once a batch has been written. The batch's buffer
+// must not be released sooner, because the drive reads from it after Write has returned.
+func retainUntilWritten(release func()) func() {
+	if chaos.Broken(chaos.BusySlotReused) {
+		release()
+		return func() {}
+	}
+	return release
 }
 
 // accept checks that a batch belongs to an open copy, and records the lengths and checksums of its
@@ -370,12 +377,18 @@ func (s *Store) seal(e *entry, w *writer, c Contents) error {
 	s.mu.Lock()
 	s.publishLocked(e, c)
 	s.mu.Unlock()
+	return s.syncDir(d)
+}
+
+// syncDir makes the name of a sealed file durable (invariant 1).
+func (s *Store) syncDir(d *drive) error {
 	if chaos.Broken(chaos.DirectoryUnsynced) {
 		return nil
 	}
 	return fsutil.SyncDir(s.cfg.FS, d.dir)
 }
 
+// syncFile makes the contents of a copy durable (invariant 1). w is nil if the file is not open.
 func (s *Store) syncFile(path string, w *writer) error {
 	if chaos.Broken(chaos.ConfirmBeforeSync) {
 		return nil

@@ -252,7 +252,7 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 	if err != nil {
 		return nil, err
 	}
-	if len(released) > 0 && !chaos.Broken(chaos.SweepStale) {
+	if needsLinearizableRead(released) {
 		if _, err := d.cfg.Shards.Barrier(ctx, req.GetShard()); err != nil {
 			return nil, err
 		}
@@ -261,6 +261,13 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 		}
 	}
 	return &kvdv1.ReportCopiesResponse{Released: released}, nil
+}
+
+// needsLinearizableRead reports whether the result of comparing a report with a possibly stale
+// replica must be checked again. A copy may be released only after a linearizable read, because a
+// stale replica may lack the record of a new copy (invariant 5).
+func needsLinearizableRead(released []uint64) bool {
+	return len(released) > 0 && !chaos.Broken(chaos.SweepStale)
 }
 
 // compareReport compares a node's report with the records of pieces, and returns the IDs of the

@@ -217,16 +217,9 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 	answers := make([]*kvdv1.PieceCopy, len(copies))
 	errs := make([]error, len(copies))
 	concurrently(copies, func(i int, c *kvdv1.PieceCopy) {
-		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())}
-		if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
-			answers[i].Synced = true
-			return
-		}
-		if node := answers[i].NodeId; v.isMember(node) {
-			var synced []bool
-			synced, errs[i] = t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: c.GetId()})
-			answers[i].Synced = slices.Contains(synced, true)
-		}
+		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
+		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: node}
+		answers[i].Synced, errs[i] = t.isSynced(ctx, v, node, c.GetId())
 	})
 	dirty := isDirty(t.leader.replica.Shard, t.piece)
 	u := &kvdv1.PieceOp_Update{}
@@ -252,6 +245,19 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 	return t.update(ctx, u)
 }
 
+// isSynced asks a node whether it has a synced copy with the given ID. It asks even while a writer
+// is waiting, because only the holder's own answer counts (invariant 2).
+func (t *task) isSynced(ctx context.Context, v view, node, copyID uint64) (bool, error) {
+	if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
+		return true, nil
+	}
+	if !v.isMember(node) {
+		return false, nil
+	}
+	synced, err := t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: copyID})
+	return slices.Contains(synced, true), err
+}
+
 // addCopies has new holders pull the piece, one at a time, until the goal is met, no member is
 // eligible, or maxPulls pulls have failed.
 func (t *task) addCopies(ctx context.Context) error {
@@ -268,11 +274,7 @@ func (t *task) addCopies(ctx context.Context) error {
 			continue
 		}
 		c := newCopy(m)
-		begin := &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}
-		if chaos.Broken(chaos.DropBeforeConfirm) && !t.goal.forWriter {
-			begin.Drop = []uint64{t.piece.GetCopies()[0].GetId()}
-		}
-		if err := t.update(ctx, begin); err != nil || t.piece == nil {
+		if err := t.recordNewCopy(ctx, c); err != nil || t.piece == nil {
 			return err
 		}
 		result := &kvdv1.PieceOp_Update{Set: []*kvdv1.PieceCopy{{Id: c.Id, NodeId: node, Synced: true}}}
@@ -286,6 +288,16 @@ func (t *task) addCopies(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// recordNewCopy adds an unsynced copy to the piece's record. The copy that it will replace stays in
+// the record until the new one is synced (invariant 4).
+func (t *task) recordNewCopy(ctx context.Context, c *kvdv1.PieceCopy) error {
+	u := &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}
+	if chaos.Broken(chaos.DropBeforeConfirm) && !t.goal.forWriter {
+		u.Drop = []uint64{t.piece.GetCopies()[0].GetId()}
+	}
+	return t.update(ctx, u)
 }
 
 // dropCopies removes the piece's surplus copies from its record. Their holders delete the files

@@ -97,11 +97,7 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 		if p == nil {
 			return nil, refused.err(m.directory.view().required)
 		}
-		if chaos.Broken(chaos.FileBeforeRow) {
-			_ = m.holders.prepare(ctx, p, p.Copies[0], owner)
-		}
-		step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
-		outcome, err := l.commit(ctx, step)
+		outcome, err := m.commitOpen(ctx, l, p, req.GetKey(), owner)
 		if err != nil {
 			return nil, err
 		}
@@ -122,6 +118,18 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 			}
 		}
 	}
+}
+
+// commitOpen commits the record of a new piece. No holder may have been told of the piece yet,
+// because a file without a record would be deleted as garbage (invariant 1).
+func (m *Manager) commitOpen(
+	ctx context.Context, l *leader, p *kvdv1.Piece, key []byte, owner string,
+) (kvdv1.WriteOutcome, error) {
+	if chaos.Broken(chaos.FileBeforeRow) {
+		_ = m.holders.prepare(ctx, p, p.Copies[0], owner)
+	}
+	step := &kvdv1.PieceOp_Step{Key: key, Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
+	return l.commit(ctx, step)
 }
 
 // place chooses the holders of a new piece and returns the piece's record. It returns nil if too

@@ -117,19 +117,24 @@ func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
 // awaitKeys waits for the earlier changes that involve t's key or source, the key that t was copied
 // from; see dependsOnKey. Like the other methods that wait, it returns false if ctx is done first.
 func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
-	turns := t.earlier(func(other *turn) bool {
-		if other.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
-			return false
-		}
-		if bytes.Equal(other.stubSource, t.storedKey) {
-			return true
-		}
-		return bytes.Equal(other.storedKey, t.storedKey) || bytes.Equal(other.storedKey, source)
-	})
+	turns := t.earlier(func(other *turn) bool { return t.dependsOnKey(other, source) })
 	if !t.isLog {
 		expedite(turns)
 	}
 	return await(ctx, turns)
+}
+
+// dependsOnKey reports whether t must wait for an earlier change because of the keys that the two
+// involve. That is so if the earlier change has t's key, has the key source from which t was copied,
+// or is a server-side copy of the object that t replaces. It holds for logs too.
+func (t *turn) dependsOnKey(earlier *turn, source []byte) bool {
+	if earlier.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
+		return false
+	}
+	if bytes.Equal(earlier.stubSource, t.storedKey) {
+		return true
+	}
+	return bytes.Equal(earlier.storedKey, t.storedKey) || bytes.Equal(earlier.storedKey, source)
 }
 
 // awaitDue waits until a log is due for upload, which is after logInterval or once it is expedited.
@@ -150,14 +155,11 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 // awaitEarlier waits for the changes that were committed before c arrived at the leader. Unless c
 // is a delete, it does not wait for the logs among them.
 func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
-	ordered := t.earlier(func(other *turn) bool { return other.index <= c.After && !other.isLog })
-	if (t.isLog && chaos.Broken(chaos.LogUnordered)) || (!t.isLog && chaos.Broken(chaos.UploadUnordered)) {
-		ordered = nil
-	}
+	ordered := t.earlier(func(other *turn) bool { return t.mustFollow(other, c.After) })
 	if !await(ctx, ordered) {
 		return false
 	}
-	if !c.Delete || bytes.HasSuffix(c.Key, []byte("/")) || chaos.Broken(chaos.DeleteBeforeLog) {
+	if !waitsForLogs(c) {
 		return true
 	}
 	// The logs are expedited only after the other changes have finished, so that each log is
@@ -165,6 +167,24 @@ func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	logs := t.earlier(func(other *turn) bool { return other.index <= c.After })
 	expedite(logs)
 	return await(ctx, logs)
+}
+
+// mustFollow reports whether t must reach the origin after an earlier change of any key. That is so
+// if the earlier change is not a log and its index is at most after, the leader's commit index when
+// t's change arrived (invariant 1).
+func (t *turn) mustFollow(earlier *turn, after uint64) bool {
+	if (t.isLog && chaos.Broken(chaos.LogUnordered)) || (!t.isLog && chaos.Broken(chaos.UploadUnordered)) {
+		return false
+	}
+	return earlier.index <= after && !earlier.isLog
+}
+
+// waitsForLogs reports whether c must also wait for the earlier logs of other keys. Only a delete
+// does, because it may remove data that was moved into a log, or a file that the log's previous
+// version names. Deleting a directory marker does neither.
+func waitsForLogs(c *kvdv1.Change) bool {
+	isMarker := bytes.HasSuffix(c.Key, []byte("/"))
+	return c.Delete && !isMarker && !chaos.Broken(chaos.DeleteBeforeLog)
 }
 
 // expedite ends the deferral of the logs among turns.

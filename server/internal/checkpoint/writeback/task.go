@@ -151,7 +151,7 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if ctx.Err() != nil {
 			return false
 		}
-		if chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.index+1) != nil {
+		if t.mayGiveUp() {
 			return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD}) == nil
 		}
 		permanent := errors.Is(err, errSourceLost) || isInvalidKey(err)
@@ -166,6 +166,13 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 			return false
 		}
 	}
+}
+
+// mayGiveUp reports whether a failing task may discard its own change. It never may, even if the
+// data is lost, because later changes would then reach the origin without it (invariants 2 and 8).
+// Only a deliberately broken variant for tests returns true.
+func (t *task) mayGiveUp() bool {
+	return chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.index+1) != nil
 }
 
 func isInvalidKey(err error) bool {
@@ -560,8 +567,8 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 		if err != nil {
 			return err
 		}
-		f := observedObject{scope: t.scope, change: t.change, known: known, current: current, writeID: writeID}
-		if err := f.conflict(t.clock.Now()); err != nil {
+		observed := observedObject{scope: t.scope, change: t.change, known: known, current: current, writeID: writeID}
+		if err := observed.conflict(t.clock.Now()); err != nil {
 			return err
 		}
 		var steps []*kvdv1.WriteBackOp_Step
@@ -573,11 +580,11 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 		steps = append(steps, &kvdv1.WriteBackOp_Step{
 			Action:          kvdv1.WriteBackOp_ACTION_ATTEMPT,
 			Origin:          stateOf(current),
-			ReplacesOutside: f.isOutside(),
+			ReplacesOutside: observed.isOutside(),
 		})
 		err = t.commit(ctx, steps...)
 		logged = err == nil
-		if logged && f.isOutside() {
+		if logged && observed.isOutside() {
 			t.log.Info("replacing another program's object in the origin", "key", t.key(), "delete", t.change.Delete)
 		}
 		return err
