@@ -123,7 +123,9 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 
 // addUploadStatus completes a backlog that was read from r. It adds the namespace's reservations
 // and possible loss, and the progress and first error of its uploads.
-func (s *Service) addUploadStatus(ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog) (*kvdv1.Backlog, error) {
+func (s *Service) addUploadStatus(
+	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog,
+) (*kvdv1.Backlog, error) {
 	var err error
 	b.Replacements, err = r.Queue(ns.GetId()).Replacements()
 	switch {

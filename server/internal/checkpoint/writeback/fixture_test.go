@@ -54,7 +54,7 @@ type world struct {
 	objects map[string]object
 	uploads map[string]bool // the open ones
 	created int
-	// strays are the requests of crashed leaders that have not arrived. Each is tried after every change.
+	// lateRequests are crashed leaders' requests that have not arrived. Each is tried after every change.
 	lateRequests []lateRequest
 	// onChange is called, with mu, when the origin has a write. replaced is what the key had before.
 	onChange  func(write origin.Write, replaced object)

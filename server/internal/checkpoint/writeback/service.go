@@ -174,7 +174,7 @@ type Service struct {
 		leaders map[uint32]*leader
 		origins map[uint32]*origin.Origin
 	}
-	// obstacles describes the blocked namespaces by ID. It is nil until Run is called.
+	// queueErrors has the errors of the blocked namespaces, by ID. It is nil until Run is called.
 	queueErrors atomic.Pointer[map[uint32]queueError]
 
 	throughBegun chan struct{} // closed by BeginWriteThrough

@@ -109,7 +109,7 @@ func TestOnlyCompletionWaits(t *testing.T) {
 		require.Equal(w.t, kvdv1.ErrorDetail_REASON_ORIGIN_FULL, b.Error.Detail.Reason)
 
 		w.setFault(nil)
-		time.Sleep(2 * maxRetryDelay) // refusals leave no stray requests to wait for
+		time.Sleep(2 * maxRetryDelay) // refusals leave no late requests to wait for
 		require.Equal(w.t, map[string]string{"first": "3", "concurrent": "2", "later": "4"}, w.contents())
 	})
 }
