@@ -71,9 +71,9 @@
 // holders of a piece are lost before its upload, the write is lost. No later change is uploaded
 // then, so the origin keeps its last complete checkpoint.
 //
-// Every request that changes the origin first waits for [writeback.Permits]. Package state grants
-// that permit only under the cluster's lease, and explains why that keeps a cluster and its
-// successor from uploading at once.
+// Every request that changes the origin first waits for [writeback.Permits]. If the cluster saves
+// its state for a successor, package state grants that permit only under the cluster's lease, and
+// explains why that keeps the two clusters from uploading at once.
 //
 // # Rejected alternative
 //
