@@ -10,29 +10,36 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
-// maxPulls is how many new holders one call of ensure tries in vain.
+// maxPulls is the number of failed pulls after which one call of ensure stops trying new holders.
 const maxPulls = 3
 
-// A goal says what ensure must achieve.
+// A goal says how many copies ensure must give a piece, and which copies count.
 type goal struct {
-	// forWriter means that a writer is waiting. Any member may then get a copy, and any synced copy will do.
-	// Otherwise only those count that can stay where they are.
+	// forWriter means that a writer is waiting for the piece to be sealed. Any member may then get
+	// a copy, and every synced copy counts. During repair, a copy does not count if its holder is
+	// leaving, departing or dead.
 	forWriter bool
-	failed    []uint64 // the nodes that have failed the writer
+	// failed has the IDs of the nodes to which the writer has failed to write.
+	failed []uint64
 
-	// salvage means that the piece has just lost its last synced copy. If the copies are damaged in different
-	// chunks, a pull still succeeds.
-	salvage bool
+	// allDamaged means that the piece's last synced copies have just failed their confirmation. A
+	// pull is tried anyway, because it succeeds if the copies are damaged in different chunks.
+	allDamaged bool
 
-	spare     bool              // the piece should have maxCopies
-	sightings map[uint64]uint64 // see leader.sightings
+	// extraCopy means that the piece should have maxCopies copies, because its upload is overdue.
+	extraCopy bool
+	// reportedAt maps the ID of a copy to the node that has reported it, if the piece's record
+	// expects the copy on another node.
+	reportedAt map[uint64]uint64
 }
 
-// maxCopies is the number of copies of a piece that its origin has lacked for long.
+// maxCopies is the number of copies that a piece gets once it has waited for its upload for
+// extraCopyAfter. The longer the wait, the more likely two holders are to fail during it.
 const maxCopies = 3
 
+// copies returns the number of synced copies that the piece should have.
 func (g goal) copies(v view) int {
-	if g.spare {
+	if g.extraCopy {
 		return max(v.required, maxCopies)
 	}
 	return v.required
@@ -41,16 +48,18 @@ func (g goal) copies(v view) int {
 // counted returns the holders that count toward the goal.
 func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 	if g.forWriter {
-		return v.holding(p)
+		return v.syncedMembers(p)
 	}
-	return v.keepers(p, g.copies(v))
+	return v.retained(p, g.copies(v))
 }
 
-// target returns the member that should get another copy of a piece, or nil.
+// target returns the member that should get another copy of a piece. It returns nil if no holder
+// can serve a pull, if no member is eligible, or if the piece has enough copies. Repair also adds a
+// copy if two of those share a host and a node on another host can take one.
 func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
-	holders := v.holding(p)
-	hasSource := v.answering(holders) > 0 || (g.forWriter && len(holders) > 0)
-	if !hasSource && !g.salvage {
+	holders := v.syncedMembers(p)
+	hasSource := v.countReachable(holders) > 0 || (g.forWriter && len(holders) > 0)
+	if !hasSource && !g.allDamaged {
 		return nil
 	}
 	counted := g.counted(v, p)
@@ -60,9 +69,9 @@ func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	}
 	eligible := func(m *member) bool {
 		improves := !enough || !sharesHost(m, counted)
-		return improves && refused.spares(m) && !slices.Contains(holders, m) && (g.forWriter || v.ready(m))
+		return improves && refused.allows(m) && !slices.Contains(holders, m) && (g.forWriter || v.ready(m))
 	}
-	return v.choose(choice{piece: idOf(p), beside: counted, failed: g.failed, eligible: eligible})
+	return v.choose(choice{piece: idOf(p), holders: counted, failed: g.failed, eligible: eligible})
 }
 
 func anyShareHost(ms []*member) bool {
@@ -74,18 +83,22 @@ func anyShareHost(ms []*member) bool {
 	return false
 }
 
-// surplus returns the IDs of the copies that a piece can do without.
+// surplus returns the IDs of the copies of a piece that can be dropped. It returns none unless the
+// required number of copies are retained on reachable nodes.
 func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
-	kept := v.keepers(p, g.copies(v))
-	if v.answering(kept) < v.required {
+	kept := v.retained(p, g.copies(v))
+	if v.countReachable(kept) < v.required {
 		return nil
 	}
 	for _, c := range p.GetCopies() {
 		i := slices.Index(kept, v.byID[c.GetNodeId()])
 		switch {
 		case c.GetSynced() && i >= 0:
-			kept = slices.Delete(kept, i, i+1) // a node needs only one
-		case c.GetSynced() && g.forWriter: // it may be a spare, which only repair can tell
+			// A second copy on the same node is surplus, so each retained holder matches only once.
+			kept = slices.Delete(kept, i, i+1)
+		case c.GetSynced() && g.forWriter:
+			// This may be the extra copy of an overdue piece. Only repair knows that, so a writer's
+			// request keeps the copy.
 		default:
 			ids = append(ids, c.GetId())
 		}
@@ -93,24 +106,27 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 	return ids
 }
 
-// met reports whether ensure would have nothing to do, if all holders confirmed their synced copies.
+// met reports whether ensure would have nothing to do, if all holders confirmed their synced
+// copies.
 func (g goal) met(v view, p *kvdv1.Piece) bool {
-	doubtful := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
-	return !slices.ContainsFunc(p.GetCopies(), doubtful) && int(p.GetRequiredCopies()) == v.required &&
+	unconfirmed := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
+	return !slices.ContainsFunc(p.GetCopies(), unconfirmed) && int(p.GetRequiredCopies()) == v.required &&
 		g.target(v, p, nil) == nil && len(g.surplus(v, p)) == 0
 }
 
-// ensure gives a sealed piece the copies that it should have. It asks the holders about the existing ones,
-// adds what is missing, and only then drops what is not needed.
+// ensure gives a sealed piece the copies that it should have. It asks the holders about the
+// existing copies, adds the missing ones, and only then drops the surplus.
 //
-// The outcome is that of Pieces.Seal. A status error means that the piece lacks copies, but may yet get them.
-func (k *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
+// The outcome is the answer to a writer's Seal request: UPLOAD_CLOSED if the piece no longer
+// exists, and INCOMPLETE if every holder has lost it. A status error means that the piece has too
+// few copies, but that a retry may succeed.
+func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kvdv1.WriteOutcome, error) {
 	unlock, err := l.lock(ctx, id)
 	if err != nil {
 		return 0, err
 	}
 	defer unlock()
-	t := &task{view: k.directory.view, holders: k.holders, leader: l, id: id, goal: g, refused: refusals{}}
+	t := &task{view: m.directory.view, holders: m.holders, leader: l, id: id, goal: g, refused: refusals{}}
 	if t.piece, err = l.piece(id); err != nil {
 		return 0, err
 	}
@@ -122,8 +138,8 @@ func (k *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 			return 0, err
 		}
 	}
-	v := k.directory.view()
-	switch holders := len(v.holding(t.piece)); {
+	v := m.directory.view()
+	switch holders := len(v.syncedMembers(t.piece)); {
 	case !fsm.Sealed(t.piece):
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil
 	case holders == 0 && len(t.refused) == 0:
@@ -134,7 +150,7 @@ func (k *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 	return applied, nil
 }
 
-// A task is one call of ensure.
+// A task holds the state of one call of ensure.
 type task struct {
 	view    func() view
 	holders *holders
@@ -142,11 +158,13 @@ type task struct {
 	id      pieceID
 	goal    goal
 
-	piece   *kvdv1.Piece // nil once its upload has ended
+	// piece is the latest record of the piece. It is nil if the record has been deleted.
+	piece   *kvdv1.Piece
 	refused refusals
 }
 
-// update commits a change to the piece's record, unless it changes nothing.
+// update commits a change to the piece's record and reloads t.piece. It commits nothing if the
+// record would stay the same.
 func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	u.UploadId = t.id.upload[:]
 	u.FirstChunk = t.id.first
@@ -161,50 +179,47 @@ func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	return err
 }
 
-// confirmCopies records what the holders say about their copies.
+// confirmCopies asks the piece's holders whether their copies are synced, and commits the answers.
+// It skips holders that are unreachable or have failed the writer, unless a writer is waiting and
+// no other holder has the piece.
 func (t *task) confirmCopies(ctx context.Context) error {
 	v := t.view()
 	var likely, unlikely []*kvdv1.PieceCopy
 	for _, c := range t.piece.GetCopies() {
-		node := cmp.Or(t.goal.sightings[c.GetId()], c.GetNodeId())
+		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
 		switch {
-		case c.GetSynced() && t.goal.forWriter: // the writer has retried
-		case v.isMember(node) && (!v.answers(node) || slices.Contains(t.goal.failed, node)):
+		case c.GetSynced() && t.goal.forWriter:
+			// An earlier attempt of the writer's request has already confirmed this copy.
+		case v.isMember(node) && (!v.reachable(node) || slices.Contains(t.goal.failed, node)):
 			unlikely = append(unlikely, c)
 		default:
 			likely = append(likely, c)
 		}
 	}
-	readable := v.answering(v.holding(t.piece)) > 0
-	if err := t.ask(ctx, v, likely); err != nil || fsm.SyncedCopies(t.piece) > 0 {
+	readable := v.countReachable(v.syncedMembers(t.piece)) > 0
+	if err := t.confirmAll(ctx, v, likely); err != nil || fsm.SyncedCopies(t.piece) > 0 {
 		return err
 	}
 	if !t.goal.forWriter {
-		t.goal.salvage = readable && len(likely) > 1
+		t.goal.allDamaged = readable && len(likely) > 1
 		return nil
 	}
-	// A writer waits for nodes that may hang only if no other has the piece.
-	return t.ask(ctx, v, unlikely)
+	// No responsive holder has the piece, so the writer must wait for the holders that may hang.
+	return t.confirmAll(ctx, v, unlikely)
 }
 
-// ask has the holders of some copies confirm them, and commits the answers that are news.
-func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error {
+// confirmAll asks the holders of the given copies concurrently whether the copies are synced, and
+// commits the answers that differ from the piece's record.
+func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error {
 	if t.piece == nil {
 		return nil
 	}
 	answers := make([]*kvdv1.PieceCopy, len(copies))
 	errs := make([]error, len(copies))
 	concurrently(copies, func(i int, c *kvdv1.PieceCopy) {
-		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: cmp.Or(t.goal.sightings[c.GetId()], c.GetNodeId())}
-		if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
-			answers[i].Synced = true
-			return
-		}
-		if node := answers[i].NodeId; v.isMember(node) {
-			var synced []bool
-			synced, errs[i] = t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: c.GetId()})
-			answers[i].Synced = slices.Contains(synced, true)
-		}
+		node := cmp.Or(t.goal.reportedAt[c.GetId()], c.GetNodeId())
+		answers[i] = &kvdv1.PieceCopy{Id: c.GetId(), NodeId: node}
+		answers[i].Synced, errs[i] = t.isSynced(ctx, v, node, c.GetId())
 	})
 	dirty := isDirty(t.leader.replica.Shard, t.piece)
 	u := &kvdv1.PieceOp_Update{}
@@ -214,10 +229,13 @@ func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error
 		switch {
 		case errs[i] != nil:
 			t.refused[answer.NodeId] = errs[i]
-		case moved && !answer.Synced: // the sighting was wrong
+		case moved && !answer.Synced:
+			// The node that reported the copy does not have it intact, so the record keeps the old
+			// location.
 		case !answer.Synced && !dirty && v.isMember(answer.NodeId) && v.byID[answer.NodeId].leaving():
-			// Keeping it in case its drive comes back would keep the node from leaving. That is worth it
-			// only for a write that has been acknowledged and not uploaded.
+			// A leaving node has lost its copy. Keeping the copy in the record, in case the node's
+			// drive recovers, would block the node's removal. That is worthwhile only if the piece
+			// has data that the origin lacks, so this copy is dropped.
 			u.Set = append(u.Set, answer)
 			u.Drop = append(u.Drop, c.GetId())
 		case moved, answer.Synced != c.GetSynced():
@@ -227,7 +245,21 @@ func (t *task) ask(ctx context.Context, v view, copies []*kvdv1.PieceCopy) error
 	return t.update(ctx, u)
 }
 
-// addCopies has nodes pull the piece until the goal is met, or no more can.
+// isSynced asks a node whether it has a synced copy with the given ID. It asks even while a writer
+// is waiting, because only the holder's own answer counts (invariant 2).
+func (t *task) isSynced(ctx context.Context, v view, node, copyID uint64) (bool, error) {
+	if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
+		return true, nil
+	}
+	if !v.isMember(node) {
+		return false, nil
+	}
+	synced, err := t.holders.confirm(ctx, node, &kvdv1.Assignment{Piece: t.piece, CopyId: copyID})
+	return slices.Contains(synced, true), err
+}
+
+// addCopies has new holders pull the piece, one at a time, until the goal is met, no member is
+// eligible, or maxPulls pulls have failed.
 func (t *task) addCopies(ctx context.Context) error {
 	for failures := 0; failures < maxPulls && t.piece != nil && ctx.Err() == nil; {
 		m := t.goal.target(t.view(), t.piece, t.refused)
@@ -235,17 +267,14 @@ func (t *task) addCopies(ctx context.Context) error {
 			return nil
 		}
 		node := m.GetNodeId()
-		// A node that hangs would otherwise take all of pullTimeout.
+		// The node is polled first, because a pull by a node that hangs would take all of
+		// pullTimeout.
 		if err := t.holders.poll(ctx, node); err != nil {
 			t.refused[node] = err
 			continue
 		}
 		c := newCopy(m)
-		begin := &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}
-		if chaos.Broken(chaos.DropBeforeConfirm) && !t.goal.forWriter {
-			begin.Drop = []uint64{t.piece.GetCopies()[0].GetId()}
-		}
-		if err := t.update(ctx, begin); err != nil || t.piece == nil {
+		if err := t.recordNewCopy(ctx, c); err != nil || t.piece == nil {
 			return err
 		}
 		result := &kvdv1.PieceOp_Update{Set: []*kvdv1.PieceCopy{{Id: c.Id, NodeId: node, Synced: true}}}
@@ -261,11 +290,24 @@ func (t *task) addCopies(ctx context.Context) error {
 	return nil
 }
 
+// recordNewCopy adds an unsynced copy to the piece's record. The copy that it will replace stays in
+// the record until the new one is synced (invariant 4).
+func (t *task) recordNewCopy(ctx context.Context, c *kvdv1.PieceCopy) error {
+	u := &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}
+	if chaos.Broken(chaos.DropBeforeConfirm) && !t.goal.forWriter {
+		u.Drop = []uint64{t.piece.GetCopies()[0].GetId()}
+	}
+	return t.update(ctx, u)
+}
+
+// dropCopies removes the piece's surplus copies from its record. Their holders delete the files
+// after their next reports.
 func (t *task) dropCopies(ctx context.Context) error {
 	v := t.view()
-	// The holders that stay must have just confirmed their copies.
-	for _, m := range v.keepers(t.piece, t.goal.copies(v)) {
-		if !t.refused.spares(m) {
+	// Nothing is dropped if a holder whose copy is retained has just failed a request, because that
+	// copy may be gone.
+	for _, m := range v.retained(t.piece, t.goal.copies(v)) {
+		if !t.refused.allows(m) {
 			return nil
 		}
 	}

@@ -11,32 +11,34 @@ import (
 // This file has the only definitions of a piece's state. Repair, the health check, drains, shutdown
 // and the uploader all act on these, so they cannot disagree about whether a piece is safe.
 
-// isOpen reports whether a piece is still being written. Its writer, not repair, is responsible for it.
+// isOpen reports whether a piece is still being written. Its writer, not repair, is responsible for
+// it.
 func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
 
 // isDirty reports whether a change in the upload queue uses a piece. The cluster then has the only
-// copies of an acknowledged write. A piece that is neither open nor dirty has been uploaded, or belongs
-// to a value that is not committed yet.
+// copies of an acknowledged write. A piece that is neither open nor dirty has been uploaded, or
+// belongs to a value that is not committed yet.
 func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
 	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
 }
 
-// Condition says how many copies of a piece can be read. Higher is worse.
+// Condition says how many copies of a piece can be read. A higher value is worse.
 type Condition int
 
 const (
 	// Safe means that the required number of copies are synced on nodes that answer.
 	Safe Condition = iota
-	// Degraded means that fewer are, but at least one.
+	// Degraded means that reachable nodes have at least one synced copy, but fewer than required.
 	Degraded
-	// Unreachable means that only nodes that do not answer have a synced copy.
+	// Unreachable means that all synced copies are on members that do not answer.
 	Unreachable
-	// Lost means that no member has one. That changes only if a node turns up with a file.
+	// Lost means that no member has a synced copy. The piece recovers only if a node later reports
+	// a copy's file.
 	Lost
 )
 
-// holding returns the members that have a synced copy of a piece, each once.
-func (v view) holding(p *kvdv1.Piece) (holders []*member) {
+// syncedMembers returns the distinct members that have a synced copy of a piece.
+func (v view) syncedMembers(p *kvdv1.Piece) (holders []*member) {
 	for _, c := range p.GetCopies() {
 		if m := v.byID[c.GetNodeId()]; m != nil && c.GetSynced() && !slices.Contains(holders, m) {
 			holders = append(holders, m)
@@ -45,9 +47,9 @@ func (v view) holding(p *kvdv1.Piece) (holders []*member) {
 	return holders
 }
 
-func (v view) answering(ms []*member) (n int) {
+func (v view) countReachable(ms []*member) (n int) {
 	for _, m := range ms {
-		if v.answers(m.GetNodeId()) {
+		if v.reachable(m.GetNodeId()) {
 			n++
 		}
 	}
@@ -55,11 +57,11 @@ func (v view) answering(ms []*member) (n int) {
 }
 
 func (v view) condition(p *kvdv1.Piece) Condition {
-	holders := v.holding(p)
-	switch answering := v.answering(holders); {
-	case answering >= v.required:
+	holders := v.syncedMembers(p)
+	switch countReachable := v.countReachable(holders); {
+	case countReachable >= v.required:
 		return Safe
-	case answering > 0:
+	case countReachable > 0:
 		return Degraded
 	case len(holders) > 0:
 		return Unreachable
@@ -67,24 +69,25 @@ func (v view) condition(p *kvdv1.Piece) Condition {
 	return Lost
 }
 
-// keepers returns up to n holders of a piece whose copies can stay, on as many hosts as possible.
-func (v view) keepers(p *kvdv1.Piece, n int) (kept []*member) {
-	var doubled []*member
-	for _, m := range v.holding(p) {
+// retained returns up to n holders that should keep their synced copies of a piece. It omits
+// holders that are leaving, departing or dead, and prefers holders on distinct hosts.
+func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
+	var colocated []*member
+	for _, m := range v.syncedMembers(p) {
 		switch {
 		case m.leaving(), v.health[m.GetNodeId()] == health.Departing, v.health[m.GetNodeId()] == health.Dead:
 		case sharesHost(m, kept):
-			doubled = append(doubled, m)
+			colocated = append(colocated, m)
 		default:
 			kept = append(kept, m)
 		}
 	}
-	kept = append(kept, doubled...)
+	kept = append(kept, colocated...)
 	return kept[:min(n, len(kept))]
 }
 
-// syncedHolders returns the distinct nodes that have a synced copy of a piece, in order.
-// SyncedHolders returns the sorted IDs of the nodes that have a synced copy of a piece, according to its record.
+// SyncedHolders returns the sorted IDs of the nodes that have a synced copy of a piece, according
+// to its record.
 func SyncedHolders(p *kvdv1.Piece) (nodes []uint64) {
 	for _, c := range p.GetCopies() {
 		if c.GetSynced() {

@@ -20,12 +20,13 @@ import (
 )
 
 const (
-	// writtenCopies is the number of copies that get the chunks while they are written. Any further ones are
-	// pulled once the piece is sealed.
+	// writtenCopies is the number of copies that receive a piece's chunks while the client writes
+	// them. Any further copies are pulled after the piece is sealed.
 	writtenCopies = 2
-	// maxHints limits the lists of nodes in a writer's request.
+	// maxHints limits the number of local nodes and of failed nodes that a writer's request may
+	// list.
 	maxHints = 256
-	// maxCauses limits the nodes that an error names.
+	// maxCauses limits the number of nodes whose failures one error message lists.
 	maxCauses = 3
 
 	applied = kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED
@@ -56,9 +57,10 @@ type writerRequest interface {
 	GetFailedNodes() []uint64
 }
 
-// checkWriter authorizes and validates a writer's request. The log entry checks that the upload is its own.
-func (k *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
-	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, k.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
+// checkWriter authorizes and validates a request to open or seal a piece. It does not check that
+// the upload belongs to the caller, because the state machine does so when it applies the request.
+func (m *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.NamespaceInfo, pieceID, error) {
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, m.cfg.Namespaces, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, pieceID{}, err
 	}
@@ -70,34 +72,32 @@ func (k *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.Na
 	return ns, id, err
 }
 
-// Open implements kvdv1.PiecesServer.
-func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
-	ns, id, err := k.checkWriter(ctx, req)
+// Open implements kvdv1.PiecesServer. It chooses the holders of a new piece, commits the piece's
+// record, and then has the holders create their files. If a holder fails to, Open starts over
+// without that node.
+func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
+	ns, id, err := m.checkWriter(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	if size := req.GetChunkSize(); size == 0 || size > layout.ChunkSize {
 		return nil, rpcerr.Invalid("chunk size is %d bytes; it must be 1 to %d", size, layout.ChunkSize)
 	}
-	l, err := k.directory.leaderOf(id.upload.Shard())
+	l, err := m.directory.leaderOf(id.upload.Shard())
 	if err != nil {
 		return nil, err
 	}
-	if err := k.cfg.Quotas.CheckChunk(ns, 0); err != nil {
+	if err := m.cfg.Quotas.CheckChunk(ns, 0); err != nil {
 		return nil, err
 	}
 	owner := auth.FromContext(ctx).ID()
 	refused := refusals{}
 	for {
-		p := k.place(req, id, refused)
+		p := m.place(req, id, refused)
 		if p == nil {
-			return nil, refused.err(k.directory.view().required)
+			return nil, refused.err(m.directory.view().required)
 		}
-		if chaos.Broken(chaos.FileBeforeRow) {
-			_ = k.holders.prepare(ctx, p, p.Copies[0], owner)
-		}
-		step := &kvdv1.PieceOp_Step{Key: req.GetKey(), Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
-		outcome, err := l.commit(ctx, step)
+		outcome, err := m.commitOpen(ctx, l, p, req.GetKey(), owner)
 		if err != nil {
 			return nil, err
 		}
@@ -105,7 +105,7 @@ func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 			return &kvdv1.PieceResponse{Outcome: outcome}, nil
 		}
 		errs := make([]error, len(p.Copies))
-		concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = k.holders.prepare(ctx, p, c, owner) })
+		concurrently(p.Copies, func(i int, c *kvdv1.PieceCopy) { errs[i] = m.holders.prepare(ctx, p, c, owner) })
 		if cmp.Or(errs...) == nil {
 			return &kvdv1.PieceResponse{Outcome: applied, Piece: p}, nil
 		}
@@ -120,54 +120,69 @@ func (k *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	}
 }
 
-// place returns the record of a new piece, or nil if too many nodes have refused it.
-func (k *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
-	v := k.directory.view()
+// commitOpen commits the record of a new piece. No holder may have been told of the piece yet,
+// because a file without a record would be deleted as garbage (invariant 1).
+func (m *Manager) commitOpen(
+	ctx context.Context, l *leader, p *kvdv1.Piece, key []byte, owner string,
+) (kvdv1.WriteOutcome, error) {
+	if chaos.Broken(chaos.FileBeforeRow) {
+		_ = m.holders.prepare(ctx, p, p.Copies[0], owner)
+	}
+	step := &kvdv1.PieceOp_Step{Key: key, Owner: owner, Change: &kvdv1.PieceOp_Step_Open{Open: p}}
+	return l.commit(ctx, step)
+}
+
+// place chooses the holders of a new piece and returns the piece's record. It returns nil if too
+// few nodes remain that have not refused the piece.
+func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
+	v := m.directory.view()
 	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
 	p := &kvdv1.Piece{
 		NamespaceId:    req.GetNamespaceId(),
 		UploadId:       id.upload[:],
 		FirstChunk:     id.first,
 		ChunkSize:      req.GetChunkSize(),
-		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(k.cfg.PieceChunks)),
+		MaxChunks:      min(cmp.Or(req.GetMaxChunks(), toBoundary), toBoundary, uint32(m.cfg.PieceChunks)),
 		Attempt:        req.GetAttempt(),
 		RequiredCopies: uint32(v.required),
-		OpenedUnixMs:   k.cfg.Clock.Now().UnixMilli(),
+		OpenedUnixMs:   m.cfg.Clock.Now().UnixMilli(),
 	}
 	local := req.GetLocalNodes()
 	c := choice{
 		piece:    id,
 		local:    local[:min(len(local), maxHints)],
 		failed:   req.GetFailedNodes(),
-		eligible: refused.spares,
+		eligible: refused.allows,
 	}
 	for range min(v.required, writtenCopies) {
-		m := v.choose(c)
-		if m == nil {
+		holder := v.choose(c)
+		if holder == nil {
 			return nil
 		}
-		c.beside = append(c.beside, m)
-		p.Copies = append(p.Copies, newCopy(m))
+		c.holders = append(c.holders, holder)
+		p.Copies = append(p.Copies, newCopy(holder))
 	}
 	return p
 }
 
+// newCopy returns an unsynced copy with a random, nonzero ID.
 func newCopy(holder *member) *kvdv1.PieceCopy {
 	var random [8]byte
-	_, _ = rand.Read(random[:]) // never fails
+	_, _ = rand.Read(random[:]) // rand.Read never fails
 	return &kvdv1.PieceCopy{Id: binary.LittleEndian.Uint64(random[:]) | 1, NodeId: holder.GetNodeId()}
 }
 
-// Seal implements kvdv1.PiecesServer.
-func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
-	_, id, err := k.checkWriter(ctx, req)
+// Seal implements kvdv1.PiecesServer. It commits a piece's final size and checksum, and returns
+// once the required number of holders have synced their copies. A size of zero deletes the piece.
+func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1.PieceResponse, error) {
+	_, id, err := m.checkWriter(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	if req.GetSize() < 0 {
 		return nil, rpcerr.Invalid("a piece cannot have %d bytes", req.GetSize())
 	}
-	l, err := k.directory.leaderOf(id.upload.Shard())
+	l, err := m.directory.leaderOf(id.upload.Shard())
 	if err != nil {
 		return nil, err
 	}
@@ -189,14 +204,15 @@ func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 		return &kvdv1.PieceResponse{Outcome: outcome}, nil
 	}
 
-	// The work outlives the request, or a pull that takes longer than the writer's timeout would never end.
+	// ensure runs under the node's context instead of the request's. Otherwise a pull that takes
+	// longer than the writer's timeout would be canceled on every retry.
 	type result struct {
 		outcome kvdv1.WriteOutcome
 		err     error
 	}
 	done := make(chan result, 1)
-	k.cfg.Life.Go(func(ctx context.Context) {
-		outcome, err := k.ensure(ctx, l, id, goal{forWriter: true, failed: req.GetFailedNodes()})
+	m.cfg.Life.Go(func(ctx context.Context) {
+		outcome, err := m.ensure(ctx, l, id, goal{forWriter: true, failed: req.GetFailedNodes()})
 		done <- result{outcome, err}
 	})
 	select {
@@ -213,8 +229,8 @@ func (k *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 // refusals has the errors of the nodes that could not store a piece, by node ID.
 type refusals map[uint64]error
 
-// spares reports whether a member has yet to refuse.
-func (r refusals) spares(m *member) bool { return r[m.GetNodeId()] == nil }
+// allows reports whether m has not refused the piece.
+func (r refusals) allows(m *member) bool { return r[m.GetNodeId()] == nil }
 
 // err returns the status error for a piece that did not get the required copies.
 func (r refusals) err(required int) error {
