@@ -61,7 +61,7 @@ func (s *Store) Tick() {
 		}
 	}
 	s.Replicas.SweepPending()
-	s.Replicas.SettleDoubt()
+	s.Replicas.ClearTornLog()
 	s.Snapshots.Sweep()
 }
 

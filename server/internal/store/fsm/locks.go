@@ -50,7 +50,7 @@ func lockPrefix(namespace uint32, key []byte) []byte {
 }
 
 // holderOf returns the lease ID in the key of an auxLock record.
-func holderOf(lockKey []byte) uint64 { return binary.BigEndian.Uint64(lockKey[len(lockKey)-8:]) }
+func leaseIDOf(lockKey []byte) uint64 { return binary.BigEndian.Uint64(lockKey[len(lockKey)-8:]) }
 
 // checkLockItem validates a snapshot item of one of the kinds above.
 func checkLockItem(it engine.Item) error {
@@ -117,7 +117,7 @@ func unlessFenced(b *engine.Batch, op lockedWrite, write func() (WriteResult, er
 }
 
 // A claim is what stands between a lease and a lock that it asks for.
-type claim struct {
+type lockConflicts struct {
 	held    kvdv1.LockMode // by the lease itself
 	blocker kvdv1.LockMode // the mode of a conflicting lease that has not expired, if there is one
 	expired []uint64       // conflicting leases; complete only if there is no blocker
@@ -129,7 +129,7 @@ type lockReader interface {
 	auxScanner
 }
 
-func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_Lock) (c claim, err error) {
+func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_Lock) (c lockConflicts, err error) {
 	prefix := lockPrefix(req.GetNamespaceId(), want.GetKey())
 	own, ok, err := r.GetAux(auxLock, binary.BigEndian.AppendUint64(prefix, req.GetLease()))
 	if ok {
@@ -139,15 +139,15 @@ func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_L
 		return c, err
 	}
 	err = r.ScanAux(auxLock, prefix, nil, func(key, value []byte) (bool, error) {
-		holder := holderOf(key)
+		id := leaseIDOf(key)
 		mode := kvdv1.LockMode(value[0])
 		if mode != exclusive && want.GetMode() != exclusive {
 			return false, nil // all other holders share the key too
 		}
-		if holder == req.GetLease() {
+		if id == req.GetLease() {
 			return true, nil
 		}
-		lease, err := loadLease(r, holder)
+		lease, err := loadLease(r, id)
 		if err != nil {
 			return false, err
 		}
@@ -155,7 +155,7 @@ func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_L
 			c.blocker = mode
 			return false, nil
 		}
-		c.expired = append(c.expired, holder)
+		c.expired = append(c.expired, id)
 		return true, nil
 	})
 	return c, err
@@ -289,7 +289,7 @@ func (e *lockEditor) setMode(lease *kvdv1.LeaseRecord, key []byte, from, to kvdv
 func (e *lockEditor) revoke(id uint64) error {
 	e.state.Fence = e.index
 	err := e.b.ScanAux(auxLock, lockStateKey(e.namespace), nil, func(key, value []byte) (bool, error) {
-		if holderOf(key) != id {
+		if leaseIDOf(key) != id {
 			return true, nil
 		}
 		if kvdv1.LockMode(value[0]) == exclusive {
@@ -303,12 +303,12 @@ func (e *lockEditor) revoke(id uint64) error {
 // expireLeases deletes the silent leases that have no locks. It expires the others, or revokes them if
 // they have already expired.
 func expireLeases(b *engine.Batch, index uint64, op *kvdv1.ExpireLeasesOp) error {
-	for _, silent := range op.GetLeases() {
-		id := silent.GetId()
+	for _, idle := range op.GetLeases() {
+		id := idle.GetId()
 		lease, err := loadLease(b, id)
 		switch {
 		case err != nil:
-		case lease == nil || lease.Changed != silent.GetChanged():
+		case lease == nil || lease.Changed != idle.GetChanged():
 		case lease.Locks == 0:
 			err = b.DeleteAux(auxLease, leaseKey(id))
 		case lease.Expired:

@@ -49,8 +49,8 @@ func (l *locker) set(key string, mode kvdv1.LockMode) kvdv1.LockResponse_Outcome
 	return l.update(&kvdv1.LockRequest_Lock{Key: []byte(key), Mode: mode})
 }
 
-// silent returns the entry with which a leader would report the lease's silence.
-func (l *locker) silent() *kvdv1.Command {
+// expiry returns the entry with which a leader reports that the lease has not been renewed.
+func (l *locker) expiry() *kvdv1.Command {
 	lease, err := loadLease(l.shard.Store, l.op.Request.Lease)
 	require.NoError(l.t, err)
 	op := &kvdv1.ExpireLeasesOp{Leases: []*kvdv1.ExpireLeasesOp_Lease{{Id: l.op.Request.Lease, Changed: lease.Changed}}}
@@ -115,17 +115,17 @@ func TestExpiredLeaseLastsUntilItsLockIsWanted(t *testing.T) {
 	require.Equal(t, granted, a.set("k2", shared))
 	require.Equal(t, granted, bystander.set("other", exclusive))
 
-	overtaken := a.silent()
+	overtaken := a.expiry()
 	require.Equal(t, granted, a.update())
 	r.applyOne(overtaken)
 	require.Equal(t, refused, b.set("k", shared))
 
-	r.applyOne(a.silent())
+	r.applyOne(a.expiry())
 	require.True(t, a.writes(r))
 	require.Equal(t, granted, a.update())
 	require.Equal(t, refused, b.set("k", shared))
 
-	r.applyOne(a.silent())
+	r.applyOne(a.expiry())
 	require.Equal(t, granted, b.set("k", shared))
 	require.EqualValues(t, 1, b.last.Handovers)
 	require.True(t, b.writes(r))
@@ -148,7 +148,7 @@ func TestLockWaitsForTheFencesOfOtherShards(t *testing.T) {
 	c.op.OneShard = false
 	require.Equal(t, granted, a.set("k", exclusive))
 	require.Equal(t, granted, c.set("own", exclusive))
-	r.applyOne(a.silent())
+	r.applyOne(a.expiry())
 
 	require.Equal(t, unfenced, b.set("k", exclusive))
 	require.Equal(t, unfenced, c.set("k", exclusive), "although the revoked lease is gone")
@@ -167,15 +167,15 @@ func TestLockWaitsForTheFencesOfOtherShards(t *testing.T) {
 func TestAbandonedLeasesAreDeleted(t *testing.T) {
 	r := newLockFixture(t)
 	idle := r.newLocker()
-	holder := r.newLocker()
+	lockHolder := r.newLocker()
 	require.Equal(t, granted, idle.set("k", exclusive))
 	require.Equal(t, granted, idle.set("k", unlocked))
-	require.Equal(t, granted, holder.set("k", exclusive))
-	r.applyOne(idle.silent())
-	require.True(t, holder.writes(r), "a lease without locks needs no fence")
-	r.applyOne(holder.silent())
-	r.applyOne(holder.silent())
-	require.False(t, holder.writes(r))
+	require.Equal(t, granted, lockHolder.set("k", exclusive))
+	r.applyOne(idle.expiry())
+	require.True(t, lockHolder.writes(r), "a lease without locks needs no fence")
+	r.applyOne(lockHolder.expiry())
+	r.applyOne(lockHolder.expiry())
+	require.False(t, lockHolder.writes(r))
 	for _, kind := range []byte{auxLease, auxLock} {
 		require.NoError(t, r.shard.Store.ScanAux(kind, nil, nil, func(key, _ []byte) (bool, error) {
 			t.Errorf("record %q of kind %q remains", key, kind)

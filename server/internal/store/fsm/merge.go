@@ -14,7 +14,7 @@ import (
 // that meets what the origin has. The origin then skips a state, but sees none out of order.
 
 // follow queues c, whose key is about to store data, after last, that key's last queued change.
-func (s *Shard) follow(b *engine.Batch, namespace uint32, last, c *kvdv1.Change, data []byte) error {
+func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.Change, data []byte) error {
 	old, _, err := b.Get(namespace, c.Key)
 	if err != nil {
 		return err
@@ -47,7 +47,7 @@ func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 &&
 
 // seal fixes the value of a key's first change. Before that, it merges the changes that were kept apart
 // from it only by others that have left the queue since.
-func (s *Shard) seal(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
+func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	for c.Next != 0 {
 		next, err := loadChange(b, auxChange, namespace, c.Next)
 		if err != nil {

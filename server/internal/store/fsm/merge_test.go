@@ -64,7 +64,7 @@ func TestVersionsOfALogShareTheirBytes(t *testing.T) {
 	require.Equal(t, want, r.queuedData())
 	require.EqualValues(t, 6, r.shard.Usage(1).DirtyBytes)
 
-	// Sealing takes the newest version whose preceding changes have left.
+	// Freezing takes the newest version whose preceding changes have left.
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, steps[0], "v")
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, steps[1], "v")
 	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.queued()[0].Index, "")

@@ -242,7 +242,7 @@ func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOu
 }
 
 // writtenUpload returns the record of the open upload to which a step's writer may add pieces, or nil.
-func writtenUpload(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
+func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
 	rec, err := openUpload(r, id, &kvdv1.UploadOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})
 	if rec == nil || rec.Multipart != nil || !layout.ValueID(id).InPieces() {
 		return nil, err
@@ -251,7 +251,7 @@ func writtenUpload(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id
 }
 
 func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Piece) (kvdv1.WriteOutcome, error) {
-	if rec, err := writtenUpload(b, step, p.NamespaceId, p.UploadId); rec == nil {
+	if rec, err := uploadOfStep(b, step, p.NamespaceId, p.UploadId); rec == nil {
 		return outcomeClosed, err
 	}
 	// The leader repeats an attempt with other holders if some refuse it.
@@ -265,7 +265,7 @@ func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Pi
 func (s *Shard) sealPiece(
 	b *engine.Batch, step *kvdv1.PieceOp_Step, req *kvdv1.SealPieceRequest,
 ) (kvdv1.WriteOutcome, error) {
-	rec, err := writtenUpload(b, step, req.NamespaceId, req.UploadId)
+	rec, err := uploadOfStep(b, step, req.NamespaceId, req.UploadId)
 	if rec == nil {
 		return outcomeClosed, err
 	}

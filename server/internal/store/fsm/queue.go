@@ -172,7 +172,7 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	if !ok || m.Cached() || v.Version != c.Index {
 		return nil, err
 	}
-	return withoutLoss(q.shard.PiecesOf(m))
+	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
 // PiecesToSend returns the pieces that hold the value of a queued change. It returns none for a small
@@ -183,13 +183,13 @@ func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	}
 	data, err := q.Data(c)
 	if err != nil {
-		return withoutLoss(nil, err)
+		return ignoreValueLost(nil, err)
 	}
 	m, err := decodeManifest(data)
 	if err != nil {
 		return nil, err
 	}
-	return withoutLoss(q.shard.PiecesOf(m))
+	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
 // OriginCanCopy reports whether a queued change copies another key whose value the origin already has.
@@ -205,7 +205,7 @@ func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
 }
 
 // withoutLoss ignores missing records, because a scan of the queue races with their deletion.
-func withoutLoss(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
+func ignoreValueLost(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
 	if errors.Is(err, ErrValueLost) {
 		return nil, nil
 	}
@@ -268,10 +268,10 @@ var ErrValueLost = errors.New("the value was lost")
 
 // Data returns the inline value or the manifest of a write. Unless that is sealed, a merge can replace it.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
-	for carrier := c; ; {
-		index := carrier.Next
-		if !carrier.IsPrefix {
-			data, ok, err := q.storedData(carrier)
+	for container := c; ; {
+		index := container.Next
+		if !container.IsPrefix {
+			data, ok, err := q.storedData(container)
 			switch {
 			case err != nil:
 				return nil, err
@@ -282,16 +282,16 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			case ok:
 				return data, nil
 			}
-			index = carrier.Index // the key has been appended to since the carrier was read
+			index = container.Index // the key has been appended to since the container was read
 		}
 		current, err := q.Change(index)
 		if err != nil {
 			return nil, err
 		}
-		if current == nil || proto.Equal(current, carrier) {
+		if current == nil || proto.Equal(current, container) {
 			return nil, ErrValueLost
 		}
-		carrier = current
+		container = current
 	}
 }
 

@@ -72,7 +72,7 @@ func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
 // holdsLocalReferences reports whether m's upload has a reference to each upload in this shard that
 // it shares. Only the reference to a part can end while its referrer is open, and parts are always in
 // the referrer's shard.
-func (s *Shard) holdsLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
+func (s *Shard) hasLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
 	for _, id := range m.Shared() {
 		if id.Shard() != s.Number {
 			continue

@@ -226,12 +226,12 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		if err := s.checkKey(op.Put.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.once(b, now, op.Put, func() (WriteResult, error) { return s.applyPut(b, index, now, op.Put) })
+		return s.deduplicate(b, now, op.Put, func() (WriteResult, error) { return s.applyPut(b, index, now, op.Put) })
 	case *kvdv1.Command_Delete:
 		if err := s.checkKey(op.Delete.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.once(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
+		return s.deduplicate(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
 	case *kvdv1.Command_Catalog:
 		return s.replaceCatalog(b, index, now, op.Catalog)
 	case *kvdv1.Command_Upload:
@@ -264,7 +264,7 @@ type sequencedWrite interface {
 
 // once deduplicates a write. If op is a retry, it returns the original result. Otherwise it calls
 // the write function, unless op is fenced.
-func (s *Shard) once(b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error)) (any, error) {
+func (s *Shard) deduplicate(b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
 		return unlessFenced(b, op, write)

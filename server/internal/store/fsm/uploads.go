@@ -268,7 +268,7 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 	if rec == nil {
 		return uploadClosed, err
 	}
-	if ok, err := s.holdsLocalReferences(b, m); err != nil || !ok {
+	if ok, err := s.hasLocalReferences(b, m); err != nil || !ok {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED}, err
 	}
 	if c, err := coverage(b, m); err != nil || c != Covered {
@@ -364,7 +364,7 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 // chunks and written keys. hasUploads reports whether the snapshot may contain manifests of large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
-	err = errors.Join(withoutWritten(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
+	err = errors.Join(subtractWrittenKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys, m.Bytes = m.Keys-1, m.Bytes-size
 		return true, nil

@@ -35,7 +35,7 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 	}
 	m, isManifest := manifestOf(v)
 	if m.Cached() {
-		return s.enqueueBorrowed(b, op, c, m)
+		return s.enqueueServerSideCopy(b, op, c, m)
 	}
 	if isManifest {
 		c.Size = m.Size
@@ -111,7 +111,7 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	case err != nil:
 		return err
 	case last != nil:
-		return s.follow(b, namespace, last, c, data)
+		return s.enqueueAfter(b, namespace, last, c, data)
 	}
 	return errors.Join(
 		s.dropClean(b, namespace, old.Version),
@@ -266,15 +266,15 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 	case kvdv1.WriteBackOp_ACTION_LEARN:
 		return putRecord(b, auxOrigin, c.Key, cmp.Or(known, state))
 	case kvdv1.WriteBackOp_ACTION_SEAL:
-		return s.seal(b, namespace, c)
+		return s.freeze(b, namespace, c)
 	case kvdv1.WriteBackOp_ACTION_FINISH:
 		state.Index = c.Version
-		if strayRequests(c, 1) {
+		if hasOutstandingRequests(c, 1) {
 			state.UnsettledUntilUnixMs = op.GetSettledUnixMs()
 		}
 		return s.finish(b, index, namespace, c, state)
 	case kvdv1.WriteBackOp_ACTION_DISCARD:
-		if err := s.spareSource(b, namespace, c); err != nil {
+		if err := s.guardSourceDelete(b, namespace, c); err != nil {
 			return err
 		}
 		if origin == nil && (known == nil || known.Seen != 0) {
@@ -283,7 +283,7 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 		if origin == nil {
 			state = known
 		}
-		if strayRequests(c, 0) {
+		if hasOutstandingRequests(c, 0) {
 			state.UnsettledUntilUnixMs = op.GetSettledUnixMs()
 		}
 		return s.discard(b, index, namespace, c, state)
@@ -333,7 +333,7 @@ func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, f
 
 // strayRequests reports whether the origin may yet apply a request for c, given how many it has applied.
 // A request to complete a multipart upload cannot outlive the upload, which has ended by then.
-func strayRequests(c *kvdv1.Change, applied uint32) bool {
+func hasOutstandingRequests(c *kvdv1.Change, applied uint32) bool {
 	return c.Attempts > applied && c.UploadId == ""
 }
 
@@ -350,7 +350,7 @@ func (s *Shard) finish(
 		}
 	}
 	if len(c.Stub) > 0 {
-		return s.finishBorrowed(b, index, namespace, c, state)
+		return s.finishServerSideCopy(b, index, namespace, c, state)
 	}
 	current, _, _, err := b.Stat(namespace, c.Key)
 	if err != nil || current.Version != c.Version || len(state.Version) == 0 {
@@ -467,7 +467,7 @@ func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32
 }
 
 // withoutWritten subtracts a snapshot's written keys from the counts in m.
-func withoutWritten(snap *engine.Snapshot, m *engine.Meta) (err error) {
+func subtractWrittenKeys(snap *engine.Snapshot, m *engine.Meta) (err error) {
 	// Seek to the written keys of one namespace after another.
 	for next := new(engine.Position); next != nil && err == nil; {
 		from := &engine.Position{Namespace: next.Namespace, Key: []byte(layout.WrittenPrefix)}

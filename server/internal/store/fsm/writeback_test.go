@@ -138,7 +138,7 @@ func TestConditionsSeeTheOrigin(t *testing.T) {
 	require.Empty(t, r.originState("new").Version, "the writer meant to replace nothing")
 }
 
-func TestStrayRequestsAreRemembered(t *testing.T) {
+func TestOutstandingRequestsAreRemembered(t *testing.T) {
 	const attempt, answered = kvdv1.WriteBackOp_ACTION_ATTEMPT, kvdv1.WriteBackOp_ACTION_ANSWERED
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	for name, test := range map[string]struct {
@@ -219,7 +219,7 @@ func TestCopyNamesItsSourceOnlyIfEqual(t *testing.T) {
 	require.Zero(t, r.queued()[2].SourceIndex)
 }
 
-func TestChangesWithoutLinksCanBeDiscarded(t *testing.T) {
+func TestUnindexedChangesCanBeDiscarded(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.putWritten("k", "x")
 	r.deleteWritten("k", 0)

@@ -132,7 +132,7 @@ func (m *Monitor) Run(ctx context.Context) {
 			m.cfg.Life.Fail(cause)
 			return
 		}
-		m.handOver(ctx, peers)
+		m.transferLeadership(ctx, peers)
 		if !syncutil.Sleep(ctx, retryInterval) {
 			return
 		}
@@ -153,7 +153,7 @@ func (m *Monitor) groups() (groups []*raft.Group) {
 // handOver transfers each leadership to an undamaged voter, if one is up to date. A leader serves
 // reads and snapshots from its own copy, so a damaged one fails requests and blocks the rebuilding
 // of other nodes.
-func (m *Monitor) handOver(ctx context.Context, peers map[uint64]*kvdv1.HelloResponse) {
+func (m *Monitor) transferLeadership(ctx context.Context, peers map[uint64]*kvdv1.HelloResponse) {
 	var transfers sync.WaitGroup
 	defer transfers.Wait()
 	for _, g := range m.groups() {

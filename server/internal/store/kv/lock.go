@@ -104,20 +104,20 @@ func testLock(ctx context.Context, r *replica.Replica, req *kvdv1.LockRequest) (
 }
 
 // A silenceTable holds, by shard, for how long the leases have gone without a renewal.
-type silenceTable struct {
+type leaseTimers struct {
 	mu     sync.Mutex
-	shards map[uint32]*silences
+	shards map[uint32]*shardTimers
 }
 
 // silences is what a leader has seen of a shard's leases while it could have renewed them.
-type silences struct {
+type shardTimers struct {
 	term   uint64
-	leases map[uint64]silence
+	leases map[uint64]leaseTimer
 }
 
-type silence struct {
+type leaseTimer struct {
 	changed uint64 // see LeaseRecord.changed
-	length  time.Duration
+	idle    time.Duration
 }
 
 // ExpireLeases expires the silent leases of the shards that this node leads. It should be called every
@@ -126,10 +126,10 @@ type silence struct {
 // It measures silence by counting its calls, and starts over whenever a shard has had another leader or
 // no quorum. Time in which the cluster was down or suspended thus does not count, and no clock is read.
 func (s *Service) ExpireLeases(ctx context.Context) {
-	s.silences.mu.Lock()
-	defer s.silences.mu.Unlock()
-	previous := s.silences.shards
-	s.silences.shards = map[uint32]*silences{}
+	s.leaseTimers.mu.Lock()
+	defer s.leaseTimers.mu.Unlock()
+	previous := s.leaseTimers.shards
+	s.leaseTimers.shards = map[uint32]*shardTimers{}
 	for _, r := range s.replicas.All() {
 		if r.ServedTerm() == 0 {
 			continue
@@ -139,29 +139,29 @@ func (s *Service) ExpireLeases(ctx context.Context) {
 			s.cfg.Logger.Info("failed to expire the leases of locks; will retry", "shard", r.Number, "err", err)
 			continue
 		}
-		s.silences.shards[r.Number] = seen
+		s.leaseTimers.shards[r.Number] = seen
 	}
 }
 
 // expireLeases handles one shard, given the result of the previous call, which may be nil.
-func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous *silences) (*silences, error) {
-	seen := &silences{term: r.ServedTerm(), leases: map[uint64]silence{}}
+func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous *shardTimers) (*shardTimers, error) {
+	seen := &shardTimers{term: r.ServedTerm(), leases: map[uint64]leaseTimer{}}
 	if previous == nil || previous.term != seen.term {
-		previous = &silences{}
+		previous = &shardTimers{}
 	}
 	op := &kvdv1.ExpireLeasesOp{}
 	err := r.Leases(func(id uint64, lease *kvdv1.LeaseRecord) {
-		quiet := silence{changed: lease.GetChanged()}
-		if old := previous.leases[id]; old.changed == quiet.changed {
-			quiet.length = old.length + ExpiryInterval
+		timer := leaseTimer{changed: lease.GetChanged()}
+		if old := previous.leases[id]; old.changed == timer.changed {
+			timer.idle = old.idle + ExpiryInterval
 		}
-		seen.leases[id] = quiet
+		seen.leases[id] = timer
 		limit := s.cfg.LockTTL
 		if lease.GetExpired() {
 			limit = expiredLeaseTTL
 		}
-		if quiet.length > limit && len(op.Leases) < expireBatchSize {
-			op.Leases = append(op.Leases, &kvdv1.ExpireLeasesOp_Lease{Id: id, Changed: quiet.changed})
+		if timer.idle > limit && len(op.Leases) < expireBatchSize {
+			op.Leases = append(op.Leases, &kvdv1.ExpireLeasesOp_Lease{Id: id, Changed: timer.changed})
 		}
 	})
 	if err != nil || len(seen.leases) == 0 {

@@ -8,7 +8,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-func TestLeaseExpiresAfterSilentRounds(t *testing.T) {
+func TestLeaseExpiresWithoutRenewal(t *testing.T) {
 	const rounds = 3
 	f := newFixture(t)
 	f.cfg.LockTTL = rounds * ExpiryInterval
@@ -32,7 +32,7 @@ func TestLeaseExpiresAfterSilentRounds(t *testing.T) {
 		f.clock.Advance(100 * f.cfg.LockTTL)
 		require.True(t, heldAfter(rounds+1))
 	}
-	for _, seen := range f.silences.shards {
+	for _, seen := range f.leaseTimers.shards {
 		if seen != nil {
 			seen.term++ // as if there had been another leader since
 		}

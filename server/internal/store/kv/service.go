@@ -94,12 +94,12 @@ type Config struct {
 // Service serves the key-value operations of clients. It is safe for concurrent use.
 type Service struct {
 	*Shards
-	cfg       Config
-	fallbacks *fallbackCounts
-	getBytes  *prometheus.CounterVec
-	putBytes  *prometheus.CounterVec
-	holds     holdTable
-	silences  silenceTable
+	cfg         Config
+	fallbacks   *fallbackCounts
+	getBytes    *prometheus.CounterVec
+	putBytes    *prometheus.CounterVec
+	holds       holdTable
+	leaseTimers leaseTimers
 }
 
 // New returns a Service.

@@ -39,7 +39,7 @@ func TestEvict(t *testing.T) {
 	}
 }
 
-func TestEvictSparesNewerWrite(t *testing.T) {
+func TestEvictKeepsNewerWrite(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.create(&kvdv1.NamespaceInfo{StorageQuotaBytes: 99, Evict: true})

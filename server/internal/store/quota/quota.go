@@ -67,10 +67,10 @@ type Config struct {
 
 // Manager is safe for concurrent use, except that calls to Reconcile must not overlap.
 type Manager struct {
-	cfg     Config
-	view    atomic.Pointer[view]
-	cursors map[cursorKey][]byte // the last key examined for deletion
-	ledger  ledger
+	cfg        Config
+	view       atomic.Pointer[view]
+	cursors    map[cursorKey][]byte // the last key examined for deletion
+	aggregator aggregator
 }
 
 // view holds what is needed to compute cluster-wide usage: the local replicas, and the usage of all

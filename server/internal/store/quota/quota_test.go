@@ -196,8 +196,8 @@ func TestChunksWithoutManifestAreLimited(t *testing.T) {
 	})
 }
 
-func TestLedger(t *testing.T) {
-	var l ledger
+func TestAggregator(t *testing.T) {
+	var l aggregator
 	start := time.Unix(0, 0)
 	exchange := func(at time.Duration, shard uint32, bytes int64, exclude ...uint32) int64 {
 		leading := map[uint32]*kvdv1.StoredBytes{shard: {Physical: map[uint32]int64{7: bytes}}}
@@ -209,5 +209,5 @@ func TestLedger(t *testing.T) {
 	require.EqualValues(t, 20, exchange(0, 3, 3, 1, 3))
 	require.EqualValues(t, 23, exchange(Interval, 1, 500, 1))
 	require.EqualValues(t, 503, exchange(Interval, 2, 20, 2), "a report replaces the shard's previous one")
-	require.EqualValues(t, 500, exchange(reportTTL+Interval, 2, 20, 2), "a silent shard counts as empty")
+	require.EqualValues(t, 500, exchange(reportTTL+Interval, 2, 20, 2), "a shard without reports counts as empty")
 }

@@ -199,7 +199,7 @@ func (m *Manager) InDoubt() (groups []uint32) {
 
 // SettleDoubt keeps later starts from doubting the log once no replica does. It must be called
 // periodically.
-func (m *Manager) SettleDoubt() {
+func (m *Manager) ClearTornLog() {
 	if !m.cfg.Engine.TornLog() || len(m.InDoubt()) > 0 || len(m.unreadable) > 0 {
 		return
 	}

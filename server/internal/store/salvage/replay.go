@@ -27,7 +27,7 @@ func (p *replayer) close() {
 
 // replay calls f with r's shard, after all of its log.
 func (p *replayer) replay(r *replica, f func(*fsm.Shard) error) error {
-	twin, err := p.twinOf(r)
+	scratch, err := p.scratchOf(r)
 	if err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (p *replayer) replay(r *replica, f func(*fsm.Shard) error) error {
 		Number:    uint32(r.group),
 		HashSeed:  spec.GetHashSeed(),
 		NumShards: spec.GetShards(),
-		Store:     twin.engine.Group(r.group),
+		Store:     scratch.engine.Group(r.group),
 		Arena:     memory,
 		Record:    record,
 	})
@@ -68,7 +68,7 @@ func (p *replayer) replay(r *replica, f func(*fsm.Shard) error) error {
 	return f(shard)
 }
 
-func (p *replayer) twinOf(r *replica) (*survivor, error) {
+func (p *replayer) scratchOf(r *replica) (*survivor, error) {
 	if p.scratch == nil {
 		p.scratch = map[string]*survivors{}
 	}

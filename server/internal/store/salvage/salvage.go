@@ -88,7 +88,7 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	for shard, commands := range pieces.commands {
 		repairs[shard] = append(repairs[shard], commands...)
 	}
-	spec := successor(old)
+	spec := recoveredSpec(old)
 	if err := write(ctx, into, spec, chosen, repairs, pieces); err != nil {
 		return nil, fmt.Errorf("write the recovered data to %s: %w; empty that directory before trying again", into, err)
 	}
@@ -150,7 +150,7 @@ func inEveryQuorum(replicas []*replica, voters []uint64) bool {
 
 // successor returns the spec of a one-node cluster that maps keys to the same shards as the old
 // cluster.
-func successor(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
+func recoveredSpec(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 	cfg := membership.Config{
 		Shards: old.GetShards(), Replication: max(old.GetReplication(), old.GetTargetReplication()), Clock: clock.System,
 	}

@@ -94,7 +94,7 @@ func TestRun(t *testing.T) {
 	for group := range uint64(2) { // shard 2 has no replicaLog
 		replicaLog{terms: []uint64{1, 2}, confChange: true}.write(t, e, group)
 	}
-	old := successor(&kvdv1.ClusterSpec{Shards: 2, Replication: 1, HashSeed: 7})
+	old := recoveredSpec(&kvdv1.ClusterSpec{Shards: 2, Replication: 1, HashSeed: 7})
 	require.NoError(t, errors.Join(e.Close(), dir.SaveIdentity(&datadir.Identity{Spec: old, NodeID: 1, Opened: true})))
 
 	_, err = Run(t.Context(), []string{from}, into)

@@ -90,7 +90,7 @@ func (s *survivors) add(path string, report *Report) error {
 		return fmt.Errorf("create a scratch directory: %w; set TMPDIR to a writable directory", err)
 	}
 	s.cleanup = append(s.cleanup, func() error { return os.RemoveAll(scratch) })
-	if err := shadow(path, scratch); err != nil {
+	if err := cloneDir(path, scratch); err != nil {
 		return err
 	}
 	cfg := engineConfig(scratch)
@@ -110,7 +110,7 @@ func (s *survivors) add(path string, report *Report) error {
 
 // shadow makes a scratch copy of a data directory. It links to SSTables and value log segments
 // instead of copying them, because they are immutable and hold nearly all of the data.
-func shadow(from, to string) error {
+func cloneDir(from, to string) error {
 	from, err := filepath.Abs(from)
 	for _, root := range datadir.NodeFiles {
 		err = cmp.Or(err, fs.WalkDir(os.DirFS(from), root, func(name string, entry fs.DirEntry, err error) error {

@@ -97,7 +97,7 @@ func (s *Sweeper) Sweep(ctx context.Context) error {
 
 // settled reports whether this node has led a shard long enough to enforce deadlines. While the
 // shard had no leader, writers could not renew their uploads nor readers their holds.
-func (s *Sweeper) settled(n uint32, shard Shard) bool {
+func (s *Sweeper) enforcesDeadlines(n uint32, shard Shard) bool {
 	now := s.clock.Now()
 	if number := shard.ServedTerm(); s.terms[n].number != number {
 		s.terms[n] = term{number, now}
@@ -107,7 +107,7 @@ func (s *Sweeper) settled(n uint32, shard Shard) bool {
 
 func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {
 	for _, n := range slices.Sorted(maps.Keys(shards)) {
-		if !s.settled(n, shards[n]) {
+		if !s.enforcesDeadlines(n, shards[n]) {
 			continue
 		}
 		due, next, err := shards[n].DueUploads(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)

@@ -16,7 +16,7 @@ const reportTTL = 3 * Interval
 // ledger collects the usage of all shards on the meta group's leader, so that the cluster makes one
 // request per node and Interval instead of one per pair of nodes. It is not replicated: a new leader
 // has heard from every node after one Interval.
-type ledger struct {
+type aggregator struct {
 	mu      sync.Mutex
 	byShard map[uint32]report
 }
@@ -30,21 +30,21 @@ func newStoredBytes() *kvdv1.StoredBytes {
 	return &kvdv1.StoredBytes{Physical: map[uint32]int64{}, Logical: map[uint32]int64{}, Chunks: map[uint32]int64{}}
 }
 
-func (l *ledger) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1.StoredBytes {
+func (a *aggregator) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1.StoredBytes {
 	excluded := map[uint32]bool{}
 	for _, shard := range req.GetExcludeShards() {
 		excluded[shard] = true
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.byShard == nil {
-		l.byShard = map[uint32]report{}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.byShard == nil {
+		a.byShard = map[uint32]report{}
 	}
 	for shard, bytes := range req.GetLeading() {
-		l.byShard[shard] = report{bytes, now}
+		a.byShard[shard] = report{bytes, now}
 	}
 	sum := newStoredBytes()
-	for shard, r := range l.byShard {
+	for shard, r := range a.byShard {
 		if excluded[shard] || now.Sub(r.at) > reportTTL {
 			continue
 		}
@@ -65,7 +65,7 @@ func (l *ledger) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1
 func (m *Manager) ExchangeUsage(
 	_ context.Context, req *kvdv1.ExchangeUsageRequest,
 ) (*kvdv1.ExchangeUsageResponse, error) {
-	return &kvdv1.ExchangeUsageResponse{Others: m.ledger.exchange(req, m.cfg.Clock.Now())}, nil
+	return &kvdv1.ExchangeUsageResponse{Others: m.aggregator.exchange(req, m.cfg.Clock.Now())}, nil
 }
 
 // exchange reports what the given namespaces store in the shards that this node leads. It returns
@@ -90,7 +90,7 @@ func (m *Manager) exchange(
 	}
 	leader := m.cfg.Meta.MetaLeader()
 	if uint64(leader) == m.cfg.NodeID {
-		return m.ledger.exchange(req, m.cfg.Clock.Now())
+		return m.aggregator.exchange(req, m.cfg.Clock.Now())
 	}
 	conn, err := m.cfg.Dialer.ConnTo(leader)
 	if err != nil {

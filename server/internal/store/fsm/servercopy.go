@@ -37,7 +37,7 @@ func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv
 	case source.Version != op.GetSource().GetVersion(), IsTombstone(source), !onItself && !IsPlaceholder(source):
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_SHARED}, nil
 	case !onItself:
-		return s.put(b, index, now, borrowing(op, source))
+		return s.put(b, index, now, withSourceStub(op, source))
 	case conflicts(op.GetPrecondition(), source, true):
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: source.Version}, nil
 	}
@@ -56,7 +56,7 @@ func originStateOf(source *kvdv1.CopySource) *kvdv1.OriginState {
 }
 
 // borrowing returns op with a value that borrows the object of the given stub, and has its ETag.
-func borrowing(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
+func withSourceStub(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
 	m, _ := manifestOf(source)
 	m.OriginKey = cmp.Or(m.OriginKey, string(layout.WrittenName(op.GetSourceKey())))
 	// Both were validated before they were proposed.
@@ -97,7 +97,7 @@ func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) err
 }
 
 // enqueueBorrowed completes and queues the change of a put that borrowing has returned.
-func (s *Shard) enqueueBorrowed(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1.Change, m layout.Manifest) error {
+func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1.Change, m layout.Manifest) error {
 	c.Size = m.Size
 	c.Stub = op.GetValue()
 	c.SourceKey = op.GetSourceKey()
@@ -117,7 +117,7 @@ func (s *Shard) enqueueBorrowed(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1.Chang
 }
 
 // finishBorrowed moves the value of a change, and all copies of that, to the object that it has become.
-func (s *Shard) finishBorrowed(
+func (s *Shard) finishServerSideCopy(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
 	own := s.placeholder(namespace, c.Key, state)
@@ -126,7 +126,7 @@ func (s *Shard) finishBorrowed(
 	}
 	m, _ := manifestOf(own)
 	m.OriginKey = string(layout.WrittenName(c.Key))
-	borrowed := m.Encode()
+	shared := m.Encode()
 	for pending := c.Copies; len(pending) > 0; pending = pending[1:] {
 		other, err := loadChange(b, auxChange, namespace, pending[0])
 		if err != nil {
@@ -135,9 +135,9 @@ func (s *Shard) finishBorrowed(
 		if other == nil { // it was discarded
 			continue
 		}
-		other.Stub = borrowed
+		other.Stub = shared
 		if err := errors.Join(
-			s.saveChange(b, namespace, other), s.setStub(b, index, namespace, other, borrowed),
+			s.saveChange(b, namespace, other), s.setStub(b, index, namespace, other, shared),
 		); err != nil {
 			return err
 		}
@@ -158,7 +158,7 @@ func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv
 
 // spareSource is called when c is discarded. If it was half of a rename that failed because another program
 // had replaced the source, the other half must not delete that program's object unasked.
-func (s *Shard) spareSource(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
+func (s *Shard) guardSourceDelete(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if len(c.Stub) == 0 {
 		return nil
 	}
