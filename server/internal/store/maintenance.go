@@ -23,8 +23,8 @@ const (
 	minFlushInterval = 30 * time.Second
 )
 
-// Start starts the background tasks of a node that is serving. They end when the node stops. Each has its
-// own goroutine, because it may wait for a quorum or take seconds.
+// Start starts the background tasks of a node that is serving. They end when the node stops. Each
+// has its own goroutine, because it may wait for a quorum or take seconds.
 func (s *Store) Start() {
 	s.every(kv.ExpiryInterval, s.expire)
 	s.every(s.SweepInterval(), s.sweep)
@@ -79,8 +79,8 @@ func (s *Store) sweep(ctx context.Context) {
 	}
 }
 
-// enforceQuotas evicts keys from namespaces that exceed their storage quotas, and removes the remaining
-// data of dropped namespaces.
+// enforceQuotas evicts keys from namespaces that exceed their storage quotas, and removes the
+// remaining data of dropped namespaces.
 func (s *Store) enforceQuotas(ctx context.Context) {
 	err := errors.Join(s.Quotas.Reconcile(ctx), s.KV.AbortDropped(ctx, s.cluster.Namespaces.Dropped))
 	if err != nil && ctx.Err() == nil {

@@ -16,11 +16,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback it on
-// another message.
+// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback it
+// on another message.
 const commitDelay = 5 * time.Millisecond
 
-// MessageSender is the part of raft.Transport that does not involve snapshots. peer.Transport implements it.
+// MessageSender is the part of raft.Transport that does not involve snapshots. peer.Transport
+// implements it.
 type MessageSender interface {
 	Send(raft.NodeID, []raft.GroupMessage)
 	SendHeartbeat(raft.NodeID, raft.NodeHeartbeat)
@@ -29,8 +30,8 @@ type MessageSender interface {
 // raftTransport implements raft.Transport.
 type raftTransport struct {
 	MessageSender
-	// snapshots returns the sender, which reads from the Raft host's groups and so is created after
-	// the host. Raft sends nothing until it is started.
+	// snapshots returns the snapshot manager. It is looked up late, because the manager needs the
+	// Raft host, which needs this transport. Raft sends nothing until both exist.
 	snapshots func() *snapshot.Manager
 }
 

@@ -1,16 +1,19 @@
-// Package store is the replicated key-value store: a node's replicas of the shards, and the operations
-// on them.
+// Package store is the replicated key-value store: a node's replicas of the shards, and the
+// operations on them. Each shard is a Raft group.
 //
-//   - Package fsm applies the entries of a shard's Raft log to the arena and the engine.
-//   - Package replica creates, moves and removes replicas, and package snapshot copies them.
+//   - Package fsm applies the entries of a shard's Raft log to the arena (memory that clients read
+//     directly) and the engine (the store on disk). Its package comment lists the protocols.
+//   - Package replica creates, moves and removes replicas, and package snapshot transfers their
+//     state.
 //   - Package kv serves reads and writes, and package quota limits them.
 //   - Package sweeper deletes the chunks of large values that nothing refers to.
 //   - Package integrity finds corruption and divergence.
-//   - Package salvage builds a new cluster from the directories of stopped nodes.
+//   - Package salvage builds a new cluster from the directories of one that has lost its quorum.
 //
-// The shards also hold the catalogs of the cache, and the upload queues and piece records of
-// checkpoints. Those groups reach the shards through [kv.Shards]. They in turn decide whether a client's
-// write to a writable namespace may proceed, so [kv.Service] is created after them, by [Store.OpenKV].
+// The shards also hold the catalogs of package cache, and the upload queues and piece records of
+// package checkpoint. Those packages reach the shards through [kv.Shards]. They also decide whether
+// a client's write to a writable namespace may proceed, so [kv.Service] is created after them, by
+// [Store.OpenKV].
 package store
 
 import (
@@ -42,19 +45,21 @@ import (
 // Config configures a Store. All fields except those of the simulator are required.
 type Config struct {
 	Cluster *cluster.Cluster
-	// Copies are verified whenever an operator has the node's data scrubbed.
+	// Copies gives access to the node's copies of pieces, so that an operator's scrub verifies them
+	// too.
 	Copies integrity.Copies
 
 	// BootID identifies this run of the node.
 	BootID uint64
-	// Engine, Arena and Raft hold the node's settings for these libraries. The Store adds its hooks, and
-	// whatever follows from the node's identity.
+	// Engine, Arena and Raft hold the node's settings for these libraries. The Store fills in the
+	// hooks, and the fields that depend on the node's identity.
 	Engine engine.Config
 	Arena  arena.Config
 	Raft   raft.Config
 	// SnapshotRate limits snapshot traffic in each direction, in bytes per second.
 	SnapshotRate int64
-	// ChunkGrace is how long an upload stays open, or a replaced value readable, without being renewed.
+	// ChunkGrace is how long an upload stays open, or a replaced value readable, without being
+	// renewed.
 	ChunkGrace time.Duration
 
 	Life    *lifecycle.State
@@ -63,8 +68,9 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// A Store holds the components of this group. The node calls OpenStorage, OpenReplicas and OpenKV in that
-// order. The methods that close the Store also work after a partial start.
+// A Store holds the components of the replicated key-value store. The node calls OpenStorage,
+// OpenReplicas and OpenKV in that order. The methods that close the Store also work after a partial
+// start.
 type Store struct {
 	cfg     Config
 	cluster *cluster.Cluster
@@ -116,8 +122,8 @@ func (s *Store) OpenStorage() (err error) {
 	cfg.HashSeed = spec.GetHashSeed()
 	cfg.BootID = s.cfg.BootID
 	cfg.Shards = spec.GetShards()
-	// A process never reuses the slot of a control record, so there are extra slots for replicas that
-	// are removed from this node and later recreated.
+	// A process never reuses the slot of a control record, so there are extra slots for replicas
+	// that are removed from this node and later recreated.
 	cfg.Slots = max(4096, 4*int(spec.GetShards()))
 	cfg.Name = session.MemoryName(s.cluster.Members.Self())
 	cfg.Clock = s.cfg.Clock
@@ -133,8 +139,8 @@ func (s *Store) engineConfig() engine.Config {
 	cfg.KeepIncoming = true
 	cfg.OnSync = func(took time.Duration) { s.metrics.logSync.Observe(took.Seconds()) }
 	cfg.OnCorruption = s.Alarm.Raise
-	// A bulk load can fill the disk between two periodic checks, so free space is also checked whenever
-	// the value log grows.
+	// A bulk load can fill the disk between two periodic checks, so free space is also checked
+	// whenever the value log grows.
 	cfg.OnPayloads = s.checkDisk
 	cfg.OnFatal = s.cfg.Life.Fail
 	cfg.OnDiskSlow = func(path string, took time.Duration) {
@@ -144,9 +150,10 @@ func (s *Store) engineConfig() engine.Config {
 	return cfg
 }
 
-// OpenReplicas opens the meta group, the local replicas and the components that maintain them, each
-// after those that it uses. The only references to later components are in hooks for events that cannot
-// occur before Raft starts. The cluster's metadata must be open.
+// OpenReplicas opens the meta group, the local replicas and the components that maintain them. The
+// cluster's metadata must be open. Each component is created after those that it uses. Some hooks
+// refer to components that are created later, which is safe because their events cannot occur
+// before Raft starts.
 func (s *Store) OpenReplicas(messages MessageSender) (err error) {
 	c := s.cluster
 	s.RoutesChanged = syncutil.NewSignal()
@@ -251,14 +258,15 @@ func (s *Store) openShards() {
 	s.Sweeper = sweeper.New(shards, c.Members.Clock(), s.cfg.ChunkGrace)
 }
 
-// Queues returns a reader of the upload queues on all nodes. The cluster must be attached.
+// Queues returns a reader of the upload queues on all nodes. It must be called after
+// cluster.Cluster.Attach.
 func (s *Store) Queues() kv.Queues {
 	return kv.Queues{Shards: s.Shards, Router: s.cluster.Router, Namespaces: s.cluster.Meta}
 }
 
 // KVConfig describes how the node treats the requests of clients. All fields are required.
 type KVConfig struct {
-	// MaxInlineBytes, LockTTL and Stores are those of [kv.Config].
+	// MaxInlineBytes, LockTTL and Stores are passed to [kv.Config], which documents them.
 	MaxInlineBytes int
 	LockTTL        time.Duration
 	Stores         []origin.Store
@@ -290,8 +298,8 @@ func (s *Store) OpenKV(cfg KVConfig) {
 	s.cfg.Metrics.MustRegister(quota.Collector{Manager: s.Quotas, Cache: cfg.Cache})
 }
 
-// RetireRecords invalidates the control records of all replicas, so that clients can no longer count
-// this node toward the quorum of a one-sided read. It is the first step of closing a node.
+// RetireRecords invalidates the control records of all replicas, so that clients can no longer
+// count this node toward the quorum of a one-sided read. It is the first step of closing a node.
 func (s *Store) RetireRecords() {
 	if s.Replicas == nil {
 		return

@@ -1,6 +1,14 @@
 // Package fsm implements the replicated state machines that Raft drives. [StateMachine] holds what
-// all groups share: the apply lock, the applied index and pending snapshots. An [Applier] interprets
-// a group's commands; [Shard] is the one for key-value data.
+// all groups share: the apply lock, the applied index and pending snapshots. An [Applier]
+// interprets a group's commands. [Shard] is the Applier for key-value data.
+//
+// A replica keeps its state in two places. The engine is the store on disk. The arena is memory
+// that clients read directly, with RDMA or through shared memory, in a "one-sided" read that runs
+// no code on the server. Such a client checks the replica's control record, a block of the arena
+// that states the replica's term and applied index.
+//
+// Besides keys and values, the engine stores auxiliary records, which clients do not see. The
+// constants whose names begin with "aux" list their kinds.
 //
 // # Apply order
 //
@@ -9,36 +17,27 @@
 //  1. Each command is evaluated and its effect is published in the arena, where one-sided readers
 //     see it. The effect depends only on the log: time and namespace settings are in the entry.
 //  2. The control record's applied index and [StateMachine.MaxVisibleIndex] advance.
-//  3. The engine commits data, writers, expiry index and applied index atomically.
+//  3. The engine commits the keys, the auxiliary records and the applied index atomically.
 //  4. [StateMachine.AppliedIndex] advances and the results are returned to the proposers.
 //
 // Anything that a gRPC response can reveal is therefore already in the arena, which keeps the two
 // read paths linearizable with each other. A write never fails because the arena is full: the key
 // becomes non-resident and is served from the engine until [Shard.Readmit] brings it back.
 //
-// # Deduplication and expiry
+// Replicas never consult their own clocks. Only log entries remove expired keys, uploads and
+// leases, so all replicas remove them at the same index.
 //
-// A write may carry a writer ID and a sequence number. The ID is the index of the entry that opened
-// the writer, so it is unique within the shard. Results are replicated state, retained until the
-// client acknowledges them, so a retry returns the original result on any leader.
+// # Protocols
 //
-// Only log entries remove expired keys and idle writers; replicas never consult their own clocks.
+// Each protocol has an overview at the top of the file that implements it. Later ones in this list
+// build on earlier ones.
 //
-// # Large values
-//
-// A large value is uploaded in chunks, and an UploadRecord tracks the upload. The upload is open
-// until its manifest is stored under the key, and live while the key holds that manifest. After a
-// further grace period the UploadRecord is deleted, which lets package sweeper delete the chunks.
-//
-// The chunks of a written key are not in the log, which has only a record of each piece. See pieces.go.
-//
-// # Write-back
-//
-// The entry that changes a key of a namespace with an origin also adds the change to an upload queue.
-// See writeback.go.
-//
-// # Locks
-//
-// Clients hold advisory locks under leases. The entry of a put or delete checks that its client has
-// not lost them. See locks.go.
+//   - writers.go: write deduplication, which applies a retried write only once.
+//   - uploads.go: large values, which are uploaded in chunks, shared by reference and collected by
+//     package sweeper. references.go and multipart.go add details.
+//   - writeback.go: the upload queue, which holds the changes that a bucket has yet to get.
+//   - merge.go: logs (files that are appended to), and the merging of queued changes.
+//   - servercopy.go: copying and renaming a value that only the bucket has.
+//   - pieces.go: the records of the files that hold the chunks of queued values.
+//   - locks.go: file locks, with their leases and fencing.
 package fsm

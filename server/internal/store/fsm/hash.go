@@ -11,8 +11,8 @@ import (
 // called.
 const preparedTTL = 30 * time.Second
 
-// A preparedState is a snapshot of a group's state at a PrepareHashOp log entry. It lets replicas be
-// compared at the same index.
+// A preparedState is a snapshot of a group's state at a PrepareHashOp log entry. It lets replicas
+// be compared at the same index.
 type preparedState struct {
 	*engine.Snapshot
 	expires time.Time
@@ -36,11 +36,12 @@ func (m *StateMachine) prepareHashLocked(b *engine.Batch, e raft.Entry) error {
 }
 
 // TakePrepared returns the state as of the PrepareHashOp at the given log index, which must have
-// been applied. The caller must close it. It returns nil if the prepared state was already returned,
-// was replaced by a newer one or has expired, or if the replica skipped the entry by installing a
-// snapshot.
+// been applied. The caller must close it. It returns nil if the prepared state was already
+// returned, was replaced by a newer one or has expired, or if the replica skipped the entry by
+// installing a snapshot.
 func (m *StateMachine) TakePrepared(index uint64) *engine.Snapshot {
-	// Wait for a running Apply, which advances the applied index before it stores the prepared state.
+	// Wait for a running Apply, which advances the applied index before it stores the prepared
+	// state.
 	m.applyMu.Lock()
 	defer m.applyMu.Unlock()
 	if c := m.prepared.Load(); c != nil && c.Meta().Applied == index && m.prepared.CompareAndSwap(c, nil) {

@@ -11,21 +11,73 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// All locks of a namespace are in one shard, its lock shard. A client holds its locks under one lease.
+// File locks
 //
-// A lease that is not renewed expires, but keeps its locks until another lease asks for one of them.
-// That revokes it, and sets the namespace's fence to the index of the entry. A write by a client with
-// locks names an index at which its lease existed, and is rejected if that is below the fence of the
-// write's shard. A client that still has its lease renews it and repeats the write.
+// Jobs on several hosts guard shared files with flock. A lock must be released when its host dies,
+// but a host that only seems dead may come back and go on writing. Locks therefore have leases, and
+// writes are fenced, as in Chubby.
 //
-// Invariants:
+// A lock is advisory, belongs to a key, and is shared or exclusive. All locks of a namespace are in
+// one shard, its lock shard. A client holds all its locks in the namespace under one lease. A fence
+// is an index of the lock shard's log, and each shard stores one fence per namespace.
 //
-//  1. A key that one lease holds exclusively is held by no other.
-//  2. A lock is granted only while all shards that the namespace writes to have the latest fence. No
-//     write under a revoked lease is therefore applied after one of its locks has a new holder.
+// # Steps
+//
+//  1. The client opens a lease (applyLock). The lease's ID is the index of that entry.
+//  2. The client takes and releases locks with updates (lockEditor.update), each of which also
+//     renews the lease. Updates are numbered, so that a delayed one cannot undo a later one. The
+//     response has the index of the entry, at which the lease is known to have existed.
+//  3. While the client holds locks, each of its puts and deletes carries such an index as LockedAt.
+//     unlessFenced rejects the write if LockedAt is below the fence of the write's shard.
+//  4. The leader marks a lease as expired if it is not renewed (kv.Service.ExpireLeases and
+//     expireLeases). The leader counts only the time in which it had a quorum, and a new leader
+//     starts over, so an outage of the cluster expires nothing.
+//  5. An expired lease keeps its locks, and its client can still renew it. It is revoked only when
+//     another lease asks for one of its locks, or after a day. A network failure that cuts off a
+//     whole job thus costs nothing unless hosts compete while it heals.
+//  6. Revoking a lease (lockEditor.revoke) deletes its locks and raises the lock shard's fence to
+//     the index of that entry.
+//  7. A namespace without an origin has keys in all shards, so the new fence must reach them all
+//     before any lock is granted. The update is answered with UNFENCED. The client then sends the
+//     fence to every shard and repeats its update, which records the fence as CommonFence. A
+//     namespace with an origin skips this step, because all its writes go to the lock shard.
+//
+// # Example
+//
+// Host A holds a lock, sends a write with LockedAt 100, and is suspended while the write is delayed
+// in the network. A's lease expires. Host B asks for the lock at index 120, which revokes A's lease
+// and raises the fence to 120. A's write then arrives and is rejected, because 100 is below 120. A
+// tries to renew its lease, learns that it is gone, and fails the write.
+//
+// Host C holds an unrelated lock, and its write with LockedAt 110 is rejected too. But C's lease
+// still exists, so C renews it at index 125 and repeats the write successfully.
+//
+// # Invariants
+//
+//  1. A key that one lease holds exclusively is held by no other. One log orders all requests for a
+//     namespace's locks, and conflicting expired leases are revoked in the entry that grants the
+//     lock.
+//  2. A lock is granted only while all shards that the namespace writes to have the latest fence.
+//     No write under a revoked lease is therefore applied after one of its locks has a new lock
+//     holder.
+//
+// The fence covers all writes of a client, and not only those of the locked key. A lock file
+// usually guards other files, and a mount cannot tell which processes work under the lock.
+//
+// # Rejected alternatives
+//
+// Registering each lease in every shard would let a shard reject exactly the revoked lease's
+// writes. But it would slow down every lock, whereas fences cost something only after a revocation,
+// which is rare. Their price is that all shards must be available at that time.
+//
+// Leases could expire by the clock, like uploads and writer IDs. They would then expire during an
+// outage of the cluster, when no client can renew them.
+//
+// There is no queue of waiters and no detection of deadlocks. Waiters poll with reads that do not
+// enter the log (Shard.LockBlocker).
 
-// Kinds of auxiliary records for locks. The comments show each record as key -> value, where | means
-// concatenation.
+// Kinds of auxiliary records for locks. The comments show each record as key -> value, where |
+// means concatenation.
 const (
 	auxLease     = 'L' // lease ID -> LeaseRecord
 	auxLock      = 'K' // namespace ID | length of the key | key | lease ID -> mode
@@ -49,10 +101,10 @@ func lockPrefix(namespace uint32, key []byte) []byte {
 	return append(binary.BigEndian.AppendUint32(lockStateKey(namespace), uint32(len(key))), key...)
 }
 
-// holderOf returns the lease ID in the key of an auxLock record.
+// leaseIDOf returns the lease ID in the key of an auxLock record.
 func leaseIDOf(lockKey []byte) uint64 { return binary.BigEndian.Uint64(lockKey[len(lockKey)-8:]) }
 
-// checkLockItem validates a snapshot item of one of the kinds above.
+// checkLockItem validates a snapshot item of kind auxLease, auxLock or auxLockState.
 func checkLockItem(it engine.Item) error {
 	var valid bool
 	switch it.Aux {
@@ -101,7 +153,8 @@ type lockedWrite interface {
 	GetLockedAt() uint64
 }
 
-// unlessFenced calls write unless the lease that op was sent under may have been revoked.
+// unlessFenced calls write and returns its result, unless the lease that op was sent under may have
+// been revoked since. In that case it returns the outcome FENCED, with the fence as the version.
 func unlessFenced(b *engine.Batch, op lockedWrite, write func() (WriteResult, error)) (WriteResult, error) {
 	if op.GetLockedAt() == 0 {
 		return write()
@@ -116,11 +169,11 @@ func unlessFenced(b *engine.Batch, op lockedWrite, write func() (WriteResult, er
 	return write()
 }
 
-// A claim is what stands between a lease and a lock that it asks for.
+// lockConflicts describes the existing locks on a key, as they affect a lease that asks to lock it.
 type lockConflicts struct {
-	held    kvdv1.LockMode // by the lease itself
+	held    kvdv1.LockMode // the mode in which the asking lease already holds the key
 	blocker kvdv1.LockMode // the mode of a conflicting lease that has not expired, if there is one
-	expired []uint64       // conflicting leases; complete only if there is no blocker
+	expired []uint64       // the conflicting leases that have expired; complete only without a blocker
 }
 
 // lockReader is implemented by engine.Group and engine.Batch.
@@ -129,6 +182,8 @@ type lockReader interface {
 	auxScanner
 }
 
+// inspectLock finds the locks that affect whether req's lease can take the lock want. It looks for
+// conflicts only if the lease asks for a stronger mode than it has.
 func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_Lock) (c lockConflicts, err error) {
 	prefix := lockPrefix(req.GetNamespaceId(), want.GetKey())
 	own, ok, err := r.GetAux(auxLock, binary.BigEndian.AppendUint64(prefix, req.GetLease()))
@@ -142,7 +197,7 @@ func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_L
 		id := leaseIDOf(key)
 		mode := kvdv1.LockMode(value[0])
 		if mode != exclusive && want.GetMode() != exclusive {
-			return false, nil // all other holders share the key too
+			return false, nil // one shared lock implies that the key has no exclusive lock
 		}
 		if id == req.GetLease() {
 			return true, nil
@@ -161,8 +216,8 @@ func inspectLock(r lockReader, req *kvdv1.LockRequest, want *kvdv1.LockRequest_L
 	return c, err
 }
 
-// LockBlocker returns the mode of a lock because of which the first one in req would be refused. It
-// returns zero if there is none.
+// LockBlocker tests the first lock in req without taking it. It returns the mode in which another
+// lease holds the key if that would prevent the lock, and zero otherwise.
 func (s *Shard) LockBlocker(req *kvdv1.LockRequest) (kvdv1.LockMode, error) {
 	c, err := inspectLock(s.Store, req, req.GetLocks()[0])
 	return c.blocker, err
@@ -188,7 +243,8 @@ type lockEditor struct {
 	state     *kvdv1.LockStateRecord
 }
 
-// editLocks calls edit and saves the namespace's state.
+// editLocks loads a namespace's LockStateRecord, lets edit change it and the namespace's locks, and
+// saves the record.
 func editLocks(b *engine.Batch, index uint64, namespace uint32, edit func(*lockEditor) error) error {
 	state, err := loadLockState(b, namespace)
 	if err != nil {
@@ -200,6 +256,8 @@ func editLocks(b *engine.Batch, index uint64, namespace uint32, edit func(*lockE
 	return putRecord(b, auxLockState, lockStateKey(namespace), state)
 }
 
+// applyLock applies a request that opens a lease, updates a lease's locks, or raises this shard's
+// fence.
 func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResponse, error) {
 	req := op.GetRequest()
 	resp := &kvdv1.LockResponse{Outcome: kvdv1.LockResponse_OUTCOME_GRANTED, Applied: index}
@@ -218,7 +276,9 @@ func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResp
 	})
 }
 
-// update renews a lease and changes its locks. It records the result in resp.
+// update renews the lease that op names, and then takes or releases the requested locks in order.
+// It stops at the first lock that cannot be granted, keeps the changes before it, and records the
+// outcome in resp.
 func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 	req := op.GetRequest()
 	lease, err := loadLease(e.b, req.GetLease())
@@ -285,7 +345,9 @@ func (e *lockEditor) setMode(lease *kvdv1.LeaseRecord, key []byte, from, to kvdv
 	return e.b.DeleteAux(auxLock, key)
 }
 
-// revoke ends a lease that holds locks. That is rare, so the locks have no index by lease.
+// revoke deletes a lease with all its locks, and raises the fence so that the lease's delayed
+// writes are rejected. It scans all locks of the namespace, because revocation is too rare to
+// justify an index by lease.
 func (e *lockEditor) revoke(id uint64) error {
 	e.state.Fence = e.index
 	err := e.b.ScanAux(auxLock, lockStateKey(e.namespace), nil, func(key, value []byte) (bool, error) {
@@ -300,8 +362,9 @@ func (e *lockEditor) revoke(id uint64) error {
 	return errors.Join(err, e.b.DeleteAux(auxLease, leaseKey(id)))
 }
 
-// expireLeases deletes the silent leases that have no locks. It expires the others, or revokes them if
-// they have already expired.
+// expireLeases handles the leases that the leader has found not to be renewed. It deletes a lease
+// that has no locks, revokes one that had already expired, and marks any other as expired. It skips
+// a lease that has changed since the leader looked at it.
 func expireLeases(b *engine.Batch, index uint64, op *kvdv1.ExpireLeasesOp) error {
 	for _, idle := range op.GetLeases() {
 		id := idle.GetId()

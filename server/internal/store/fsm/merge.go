@@ -9,23 +9,80 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// Merging gives a change the value of its key's next change, which leaves the queue. The earlier change
-// keeps its position, so a flush that waits for it still does, and its condition, because it is the one
-// that meets what the origin has. The origin then skips a state, but sees none out of order.
+// Logs, and the merging of changes
+//
+// Jobs append to log files and rewrite status files every few seconds. Each commit of such a file
+// queues a change for the origin (see writeback.go), and the origin can only replace whole objects.
+// Uploading every version would put minutes of logs ahead of a checkpoint, and during an outage of
+// the origin the queue would grow without bound. Three mechanisms prevent that.
+//
+// First, the client marks the put of an appended file as a log. Package writeback defers the upload
+// of a log, and puts of other keys do not wait for it. Deletes and flushes do wait. A change that
+// is not a log is called ordered. ("Log" here never means the Raft log.)
+//
+// Second, successive puts of a key are merged. The earlier change takes the value of the later one,
+// which leaves the queue. The earlier change keeps its position, so that a flush which waits for it
+// still does. It also keeps its condition, because that describes the object that the origin has
+// now.
+//
+// Third, versions of a log that cannot be merged share their bytes. Large versions share chunks. An
+// inline version is not stored at all if the next version begins with it: its change is marked
+// IsPrefix, and Queue.Data cuts it from the later value.
+//
+// # Steps
+//
+//  1. When a key that has queued changes is written, enqueueAfter merges the new change into the
+//     key's last one if canMerge allows it. Otherwise it adds the change to the key's list.
+//  2. Just before the uploader reads the value of a key's first change, it commits a step that
+//     freezes the change. Shard.freeze first merges the later changes that have become mergeable,
+//     because the changes between them have left the queue.
+//  3. Nothing is merged into a frozen change. The key's next write starts a new change, so a file
+//     that is rewritten without pause is still uploaded.
+//
+// # Example
+//
+// While the uploader is still busy with earlier changes, a job writes status (version 1), status
+// (2), model, and status (3). Version 2 is merged into the change of version 1. Version 3 is not,
+// because the origin would then get a status that announces the model before it gets the model. If
+// the job had written only logs between versions 2 and 3, they would be merged.
+//
+// # Rules
+//
+//   - Two changes are merged only if all queued changes between them are logs. The origin then
+//     skips a state of the key, but sees no ordered changes out of order.
+//   - A frozen change keeps its value, because the origin may already have a part of it.
+//   - Deletes are not merged, and a put that copies another key is not merged into an earlier
+//     change. Each must wait for other changes, which may lie between the two.
+//   - A change with a stub keeps its value, because the stubs of other keys may depend on the
+//     object that it will create (see servercopy.go).
+//   - A log and an ordered change are not merged, because the result would have to be both deferred
+//     and waited for.
+//
+// Because puts do not wait for logs, a completion marker in the origin does not imply that earlier
+// logs are there too.
+//
+// # Rejected alternative
+//
+// The uploader could skip superseded versions by itself, and leave the state machine simple. But
+// the queue would keep every version until the uploader reached it, so an outage of the origin
+// would use up the namespace's dirty limit and block the job's writes.
 
-// follow queues c, whose key is about to store data, after last, that key's last queued change.
+// enqueueAfter queues change c for a key whose newest queued change is last. It merges c into last
+// if possible. Otherwise it appends c to the key's list and preserves last's data, which the key is
+// about to lose. data is the key's new value.
 func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.Change, data []byte) error {
 	old, _, err := b.Get(namespace, c.Key)
 	if err != nil {
 		return err
 	}
-	hasLast := old.Version == last.Version // unless a recovery has lost that value
+	hasLast := old.Version == last.Version // false only if a recovery from quorum loss lost last's value
 	extends := hasLast && c.Log && isInline(c) && isInline(last) && bytes.HasPrefix(data, old.Data)
 	merge, err := canMerge(b, namespace, last, c)
 	if err != nil {
 		return err
 	}
-	// The change before an inline log may rely on being its prefix.
+	// If last is an inline log, the change before it may be stored only as a prefix of last's
+	// value. last can then take only a value that extends its own.
 	if merge && (extends || !last.Log || !isInline(last)) {
 		return s.merge(b, namespace, last, c)
 	}
@@ -45,15 +102,15 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 
 func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 && len(c.Stub) == 0 }
 
-// seal fixes the value of a key's first change. Before that, it merges the changes that were kept apart
-// from it only by others that have left the queue since.
+// freeze fixes the value of c, a key's first change, so that it can be uploaded. Before that, it
+// merges as many of the key's later changes into c as canMerge now allows.
 func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	for c.Next != 0 {
 		next, err := loadChange(b, auxChange, namespace, c.Next)
 		if err != nil {
 			return err
 		}
-		if next == nil { // a recovery has lost it
+		if next == nil { // a recovery from quorum loss has lost the next change
 			break
 		}
 		merge, err := canMerge(b, namespace, c, next)
@@ -71,9 +128,12 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 	return s.saveChange(b, namespace, c)
 }
 
-// canMerge reports whether c can take the value of next, its key's next change.
+// canMerge reports whether change c can take the value of next, the following change of the same
+// key. Only logs may be queued between the two.
 func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, error) {
-	// A delete or a copy waits for changes that may lie between the two. Other keys can rely on a stub.
+	// A delete or a copy of another key must wait for changes that may lie between c and next, so
+	// it cannot move to c's position. A change with a stub must keep its value, because the stubs
+	// of other keys may depend on it.
 	if c.Sealed || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
 		return false, nil
 	}
@@ -88,7 +148,8 @@ func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, e
 	return adjacent || chaos.Broken(chaos.MergedAcross), err
 }
 
-// merge gives c the value of next, and saves it. The caller must delete next if it has been saved.
+// merge gives change c the value of next, the following change of the same key, and saves c. If
+// next has been saved, the caller must delete it.
 func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) error {
 	if err := s.releaseData(b, namespace, c); err != nil {
 		return err

@@ -12,8 +12,17 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A part is an upload for the same key as its multipart upload, and so is in the same shard. It
-// never becomes a value: committing it retires it, with a reference from the multipart upload.
+// Multipart uploads
+//
+// S3 clients upload a value in numbered parts, in any order and through any gateway. A multipart
+// upload is an upload (see uploads.go) without chunks of its own. Each part is a separate upload
+// for the same key, and so has its record in the same shard. A part never becomes a value:
+// commitPart retires it, with a reference from the multipart upload that keeps its chunks.
+//
+// The client completes the multipart upload by committing a manifest that lists the parts' extents.
+// Because all records are in one shard, that entry can check that no part has been replaced in the
+// meantime (hasLocalReferences). The cluster has all the state and no client renews it, which suits
+// a stateless gateway.
 
 func multipartKey(namespace uint32, id []byte) []byte {
 	return append(binary.BigEndian.AppendUint32(nil, namespace), id...)
@@ -41,7 +50,8 @@ func openMultipart(r stateReader, id []byte, namespace uint32, key []byte) (*kvd
 	return rec, nil
 }
 
-// commitPart adds open upload op.Id to a multipart upload, and extends the deadline of the latter.
+// commitPart makes the open upload op.Id a part of the multipart upload op.PartOf, replacing any
+// part with the same number. It also extends the multipart upload's deadline.
 func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
 	parent, err := openMultipart(b, op.GetPartOf(), op.GetNamespaceId(), op.GetKey())
 	if parent == nil {
@@ -62,7 +72,7 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 		if oldPart, old, err = decodePart(value); err != nil {
 			return WriteResult{}, err
 		}
-		if old.ID == m.ID { // a retry
+		if old.ID == m.ID { // this is a retry, and the part is already committed
 			return uploadApplied, nil
 		}
 	}
@@ -144,7 +154,8 @@ func (s *Shard) Parts(req *kvdv1.ListPartsRequest, maxBytes int) (*kvdv1.ListPar
 	if err != nil {
 		return nil, err
 	}
-	// Read the record last: if the upload is still open, the scan did not see it being closed.
+	// Closing an upload deletes its parts. The upload's record is therefore read after the scan of
+	// the parts: if the upload is still open now, the scan was complete.
 	rec, err := openMultipart(s.Store, req.GetId(), req.GetNamespaceId(), req.GetKey())
 	if rec == nil {
 		return &kvdv1.ListPartsResponse{}, err

@@ -13,17 +13,66 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// The chunks of a written key's upload are in pieces, which are files outside the log. The upload's shard
-// has a record of each piece. Package pieces decides where its copies are.
+// The records of pieces
 //
-// Invariants:
+// The chunks of a checkpoint are too large to pass through a Raft log. A namespace that writes to
+// an origin therefore stores them in pieces. A piece is up to 64 consecutive chunks of one upload
+// (see uploads.go). A copy is a file that contains a piece, and a holder is a node that stores a
+// copy. The log has only a record of each piece, which lists its copies and says which of them are
+// synced to disk.
 //
-//  1. A piece's record exists only while its upload's does.
-//  2. The sealed pieces of an upload do not overlap, and their contents never change.
-//  3. An upload commits only if sealed pieces with the required synced copies cover its own bytes. It has
-//     no other pieces from then on.
-//  4. A synced copy is dropped only if the required number of others are synced.
-//  5. An entry changes pieces only in the term whose leader decided on it.
+// This file decides which changes of those records are valid. The shard's leader chooses the
+// holders, talks to them and repairs lost copies, which package pieces describes.
+//
+// A bit of an upload's ID says that its chunks are in pieces, and the records are in the same shard
+// as the upload's record. Manifests, references and the upload queue name only uploads, so they do
+// not change when a copy moves.
+//
+// # Steps
+//
+//  1. openPiece records a new piece and the holders that the leader has chosen. If the writer
+//     cannot use them, it opens the piece again with a higher attempt number.
+//  2. The writer sends the chunks to a holder, outside the log.
+//  3. sealPiece ends the piece, by recording its size and checksum.
+//  4. updatePiece marks copies as synced once their holders have confirmed them to the leader. A
+//     writer cannot make the cluster believe in a copy. Repair uses the same step to add and drop
+//     copies.
+//  5. The entry that commits the value checks that the pieces cover it (coverage), and deletes the
+//     records of any others (trimPieces).
+//  6. The records are deleted together with the upload's record (saveUpload). Holders then find
+//     that no record lists their copies, and delete the files.
+//
+// # Example
+//
+// A piece needs two copies, and has them on nodes A and B. To drain A, the leader has C fetch a
+// copy and proposes to confirm C and drop A. The proposal times out but still commits. The leader,
+// which has not seen that yet, decides that B's copy can go because A and C have one. updatePiece
+// rejects the second step, since it would leave only C.
+//
+// # Invariants
+//
+//  1. A piece's record exists only while its upload's does. Pieces thus need no garbage collection
+//     of their own, and references and holds protect them like any chunks.
+//  2. The sealed pieces of an upload do not overlap, and their contents never change. A chunk thus
+//     has one value, and any copy with the recorded checksum can be read or duplicated.
+//  3. An upload commits only if sealed pieces with the required synced copies cover its own bytes,
+//     so an acknowledged write is durable. It has no other pieces from then on, so abandoned
+//     attempts use no space.
+//  4. A synced copy is dropped only if the required number of others are synced. The leader decides
+//     from a state that may be outdated, so only the state machine can check this.
+//  5. An entry changes pieces only in the term whose leader decided on it. In between, another
+//     leader may have moved the copies that the decision was based on.
+//
+// # Rejected alternatives
+//
+// Chunks could be replicated keys, as they are in a namespace without an origin. Each would then
+// cross the network 3.5 times on average, never by RDMA, and a save would need a quorum in every
+// shard. With pieces, it needs one shard and any two nodes.
+//
+// Manifests could list the holders. But manifests are copied and cached, so repair could not update
+// them.
+
+// auxPiece is the kind of the auxiliary records of pieces.
 
 const (
 	auxPiece = 'P' // upload ID | first chunk -> Piece
@@ -85,7 +134,8 @@ func loadPiece(r stateReader, id []byte, first int64) (*kvdv1.Piece, error) {
 	return p, nil
 }
 
-// scanPieces calls f for the pieces whose keys have a prefix, from start on, until it returns false.
+// scanPieces calls f for each piece whose record's key has the given prefix and is at least start.
+// It stops when f returns false.
 func scanPieces(r auxScanner, prefix, start []byte, f func(*kvdv1.Piece) bool) error {
 	return r.ScanAux(auxPiece, prefix, start, func(_, value []byte) (bool, error) {
 		p := &kvdv1.Piece{}
@@ -108,7 +158,8 @@ func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error
 	return pieces, err
 }
 
-// sealedPieces returns the sealed pieces of an upload that have any of the chunks from first up to end.
+// sealedPieces returns the sealed pieces of upload id that contain a chunk with an index in [first,
+// end).
 func sealedPieces(r auxScanner, id []byte, first, end int64) (pieces []*kvdv1.Piece, err error) {
 	start := pieceKey(id, first-first%layout.PieceChunks)
 	err = scanPieces(r, id, start, func(p *kvdv1.Piece) bool {
@@ -128,7 +179,8 @@ func (s *Shard) Piece(id layout.ValueID, first int64) (*kvdv1.Piece, error) {
 	return loadPiece(s.Store, id[:], first)
 }
 
-// Pieces returns the sealed pieces of an upload that have any of n chunks from first on, in order.
+// Pieces returns the sealed pieces of upload id that contain a chunk with an index in [first,
+// first+n), in order.
 func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error) {
 	return sealedPieces(s.Store, id[:], first, first+n)
 }
@@ -136,8 +188,9 @@ func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error
 // ScanPieces calls f for each of the shard's pieces, sealed or not, until it returns false.
 func (s *Shard) ScanPieces(f func(*kvdv1.Piece) bool) error { return scanPieces(s.Store, nil, nil, f) }
 
-// PiecesOf returns the sealed pieces that hold a value's bytes. It returns ErrValueLost if a record is missing,
-// which only a recovery or the end of an upload can cause.
+// PiecesOf returns the sealed pieces that hold the bytes of the value with manifest m. It returns
+// ErrValueLost if a piece's record is missing, which happens only if its upload has been deleted or
+// the record was lost in a recovery from quorum loss.
 func (s *Shard) PiecesOf(m layout.Manifest) (all []*kvdv1.Piece, err error) {
 	for _, e := range m.Slice(0, m.Size) {
 		first, end := ChunkRange(e)
@@ -185,7 +238,8 @@ func (s *Shard) savePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	if err != nil {
 		return err
 	}
-	// In this order, a concurrent reader of the usage never sees too little.
+	// The new record is counted before the old one is subtracted, so that a concurrent reader never
+	// sees too low a usage.
 	s.usage.addPiece(p, +1)
 	if old != nil {
 		s.usage.addPiece(old, -1)
@@ -193,13 +247,15 @@ func (s *Shard) savePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	return putRecord(b, auxPiece, pieceKey(p.UploadId, p.FirstChunk), p)
 }
 
-// deletePiece undoes savePiece. p must be as it was saved.
+// deletePiece deletes a piece's record and subtracts it from the usage. p must equal the stored
+// record.
 func (s *Shard) deletePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	s.usage.addPiece(p, -1)
 	return b.DeleteAux(auxPiece, pieceKey(p.UploadId, p.FirstChunk))
 }
 
-// trimPieces deletes all pieces of an upload but the sealed ones that hold its first size bytes.
+// trimPieces deletes the records of an upload's pieces, except for the sealed pieces that hold its
+// first size bytes.
 func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error {
 	pieces, err := piecesOf(b, id)
 	if err != nil {
@@ -216,7 +272,8 @@ func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error
 	return nil
 }
 
-// applyPieces returns the outcome of each step of op, or none if op is from an earlier term.
+// applyPieces applies the steps of op and returns the outcome of each. If op was decided in another
+// term than that of its log entry, it applies nothing and returns no outcomes.
 func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOutcome, error) {
 	if op.GetTerm() != s.applyingTerm && !chaos.Broken(chaos.RowsUnfenced) {
 		return nil, nil
@@ -241,7 +298,9 @@ func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOu
 	return outcomes, nil
 }
 
-// writtenUpload returns the record of the open upload to which a step's writer may add pieces, or nil.
+// uploadOfStep returns the record of upload id if the writer that step names may add pieces to it.
+// It returns nil if the upload is not open, belongs to another key or token, or does not store its
+// chunks in pieces.
 func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
 	rec, err := openUpload(r, id, &kvdv1.UploadOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})
 	if rec == nil || rec.Multipart != nil || !layout.ValueID(id).InPieces() {
@@ -250,11 +309,14 @@ func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id 
 	return rec, nil
 }
 
+// openPiece stores the record of a new, unsealed piece. It reports a conflict if the piece is
+// already sealed or has been opened by a later attempt.
 func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Piece) (kvdv1.WriteOutcome, error) {
 	if rec, err := uploadOfStep(b, step, p.NamespaceId, p.UploadId); rec == nil {
 		return outcomeClosed, err
 	}
-	// The leader repeats an attempt with other holders if some refuse it.
+	// An unsealed record may be replaced by the same or a later attempt. The leader repeats an
+	// attempt with other holders if the first ones refuse the piece.
 	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
 	if err != nil || (Sealed(old) && !chaos.Broken(chaos.SealIgnored)) || old.GetAttempt() > p.Attempt {
 		return outcomeConflict, err
@@ -262,6 +324,9 @@ func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Pi
 	return outcomeApplied, s.savePiece(b, p)
 }
 
+// sealPiece ends a piece by recording its size and checksum. A size of zero deletes the piece
+// instead. It reports a conflict if req is from another attempt, or if the piece would exceed its
+// upload's reservation or overlap a sealed piece.
 func (s *Shard) sealPiece(
 	b *engine.Batch, step *kvdv1.PieceOp_Step, req *kvdv1.SealPieceRequest,
 ) (kvdv1.WriteOutcome, error) {
@@ -273,11 +338,11 @@ func (s *Shard) sealPiece(
 	switch {
 	case err != nil:
 		return outcomeConflict, err
-	case p == nil && req.Size == 0: // a retry
+	case p == nil && req.Size == 0: // a retry of a request that deleted the empty piece
 		return outcomeApplied, nil
 	case p == nil, p.Attempt != req.Attempt:
 		return outcomeConflict, nil
-	case Sealed(p) && p.Size == req.Size && p.Checksum == req.Checksum: // a retry
+	case Sealed(p) && p.Size == req.Size && p.Checksum == req.Checksum: // a retry of the same request
 		return outcomeApplied, nil
 	case Sealed(p):
 		return outcomeConflict, nil
@@ -296,6 +361,8 @@ func (s *Shard) sealPiece(
 	return outcomeApplied, s.savePiece(b, p)
 }
 
+// updatePiece replaces, adds and drops copies in the record of a sealed piece, in that order. It
+// changes nothing if dropping would leave too few synced copies.
 func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.WriteOutcome, error) {
 	p, err := loadPiece(b, u.UploadId, u.FirstChunk)
 	if !Sealed(p) {
@@ -310,7 +377,8 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	p.Copies = append(p.Copies, u.Add...)
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
-	// The leader may have decided without knowing of an earlier entry, on which it had given up.
+	// Refuse to drop synced copies that are still required. The leader may have planned this step
+	// without knowing that an earlier proposal, which had timed out, did commit.
 	if SyncedCopies(p) < min(before, int(p.RequiredCopies)) && !chaos.Broken(chaos.DropBeforeConfirm) {
 		return outcomeConflict, nil
 	}
@@ -321,17 +389,21 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 type Coverage int
 
 const (
-	// Covered means that they do.
+	// Covered means that every byte of the upload is in a sealed piece with enough synced copies.
 	Covered Coverage = iota
-	// LacksCopies means that they will once they have been repaired.
+	// LacksCopies means that all bytes are present, but a piece has too few synced copies until it
+	// is repaired.
 	LacksCopies
 	// LacksBytes means that some bytes are in no sealed piece with a synced copy.
 	LacksBytes
 )
 
-// Coverage examines the pieces that hold the own bytes of a manifest's upload.
+// Coverage reports whether the upload of manifest m has the pieces that it needs to commit. It
+// ignores the bytes that m shares with other uploads.
 func (s *Shard) Coverage(m layout.Manifest) (Coverage, error) { return coverage(s.Store, m) }
 
+// coverage checks that the sealed pieces of m's upload cover the upload's own bytes without gaps,
+// and that each has its required copies. An upload that does not use pieces is always covered.
 func coverage(r auxScanner, m layout.Manifest) (Coverage, error) {
 	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return Covered, nil

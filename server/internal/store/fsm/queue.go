@@ -13,7 +13,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records for written keys (see layout.WrittenKey), shown as in uploads.go.
+// Kinds of auxiliary records for the upload queue, which writeback.go describes. The comments show
+// each record as key -> value, where | means concatenation.
 const (
 	auxChange       = 'q' // namespace ID | log index -> Change
 	auxSuperseded   = 's' // namespace ID | version -> data of a queued value that its key no longer has
@@ -49,7 +50,8 @@ func loadChange(r stateReader, kind byte, namespace uint32, index uint64) (*kvdv
 	return c, nil
 }
 
-// loadOriginState returns nil if the cluster has not learned the key's state yet.
+// loadOriginState returns what the origin is known to have under a written key, or nil if the
+// cluster has not learned that yet.
 func loadOriginState(r stateReader, key []byte) (*kvdv1.OriginState, error) {
 	value, ok, err := r.GetAux(auxOrigin, key)
 	if !ok {
@@ -62,7 +64,8 @@ func loadOriginState(r stateReader, key []byte) (*kvdv1.OriginState, error) {
 	return state, nil
 }
 
-// loadRecord decodes a record. It leaves the message empty if there is none.
+// loadRecord decodes the auxiliary record with the given kind and key into record. If there is no
+// such record, it leaves the message empty.
 func loadRecord(r stateReader, kind byte, key []byte, record proto.Message) error {
 	value, _, err := r.GetAux(kind, key)
 	if err != nil {
@@ -90,8 +93,8 @@ func loadReplacements(r stateReader, namespace uint32) (*kvdv1.Replacements, err
 	return replacements, loadRecord(r, auxReplacements, layout.WatermarkKey(namespace), replacements)
 }
 
-// scanChanges calls f for a namespace's records of kind auxChange or auxClean, from the given index on,
-// until it returns false.
+// scanChanges calls f for a namespace's records of kind auxChange or auxClean, from the given index
+// on, until it returns false.
 func scanChanges(r auxScanner, kind byte, namespace uint32, from uint64, f func(*kvdv1.Change) bool) error {
 	start := changeKey(namespace, from)
 	return r.ScanAux(kind, start[:4], start, func(_, value []byte) (bool, error) {
@@ -116,13 +119,15 @@ func checkQueueItem(it engine.Item) error {
 	return decodeRecord(it.Value, &kvdv1.Change{})
 }
 
-// IsTombstone reports whether v, which must include the data of a manifest, marks a deleted written key.
+// IsTombstone reports whether v, which must include the data of a manifest, marks a deleted written
+// key.
 func IsTombstone(v engine.Value) bool {
 	m, ok := manifestOf(v)
 	return ok && m.IsTombstone()
 }
 
-// IsPlaceholder is like IsTombstone, but is also true for a stub.
+// IsPlaceholder reports whether v is a stub or a tombstone, that is, whether the cluster stores no
+// bytes for it. v must include the data of a manifest.
 func IsPlaceholder(v engine.Value) bool {
 	m, ok := manifestOf(v)
 	return ok && m.Cached()
@@ -136,8 +141,8 @@ func manifestOf(v engine.Value) (m layout.Manifest, ok bool) {
 	return m, err == nil
 }
 
-// A Queue reads the write-back state of one namespace from a replica's engine. Reads are independent of
-// each other, and may be stale.
+// A Queue reads the write-back state of one namespace from a replica's engine. Reads are
+// independent of each other, and may be stale.
 type Queue struct {
 	shard     *Shard
 	namespace uint32
@@ -149,9 +154,11 @@ func (s *Shard) Queue(namespace uint32) Queue { return Queue{s, namespace} }
 // Watermark returns a log index at or below which no change is queued.
 func (q Queue) Watermark() (uint64, error) { return loadWatermark(q.shard.Store, q.namespace) }
 
-// Scan calls f for the queued changes with at least the given index, in order, until it returns false.
+// Scan calls f for the queued changes with at least the given index, in order, until it returns
+// false.
 func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
-	// Starting at the watermark skips what the engine still has of the finished changes.
+	// Start at the watermark, because no change is queued below it and the engine would otherwise
+	// have to step over the deleted records of finished changes.
 	watermark, err := q.Watermark()
 	if err != nil {
 		return err
@@ -159,13 +166,14 @@ func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxChange, q.namespace, max(from, watermark), f)
 }
 
-// ScanClean is like Scan for the finished changes whose values can be evicted.
+// ScanClean calls f for each clean value that can be evicted, in the order of their versions, until
+// f returns false. Each Change has only its Index (the value's version), Key and Size set.
 func (q Queue) ScanClean(f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxClean, q.namespace, 0, f)
 }
 
-// CleanPieces returns the pieces of a value that ScanClean has found. It returns none if the value is inline,
-// or if the key no longer has it.
+// CleanPieces returns the pieces of a value that ScanClean has found. It returns none if the value
+// is inline, or if the key no longer has it.
 func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	v, _, _, err := statWithManifest(q.shard.Store, q.namespace, c.Key)
 	m, ok := manifestOf(v)
@@ -175,8 +183,8 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
-// PiecesToSend returns the pieces that hold the value of a queued change. It returns none for a small
-// value, a delete, or a change that has left the queue.
+// PiecesToSend returns the pieces that hold the value of a queued change. It returns none for a
+// small value, a delete, or a change that has left the queue.
 func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	if len(c.ValueId) == 0 {
 		return nil, nil
@@ -192,7 +200,8 @@ func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
-// OriginCanCopy reports whether a queued change copies another key whose value the origin already has.
+// OriginCanCopy reports whether a queued change copies another key whose value the origin already
+// has.
 func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
 	if c.SourceIndex == 0 {
 		return false, nil
@@ -204,7 +213,9 @@ func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
 	return len(source.GetVersion()) > 0 && source.GetIndex() == c.SourceIndex, nil
 }
 
-// withoutLoss ignores missing records, because a scan of the queue races with their deletion.
+// ignoreValueLost returns its arguments, but turns ErrValueLost into an empty result. A scan of the
+// queue runs concurrently with the state machine, which may finish a change and delete the records
+// of its pieces at any time.
 func ignoreValueLost(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
 	if errors.Is(err, ErrValueLost) {
 		return nil, nil
@@ -225,8 +236,9 @@ func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// ChangesOf returns the queued changes of a written key, oldest first. It reads the whole queue, so that
-// an operator can also reach those whose links a recovery has lost.
+// ChangesOf returns the queued changes of a written key, oldest first. It scans the whole queue
+// instead of following the key's list of changes, so that an operator can also reach changes whose
+// list was lost in a recovery from quorum loss.
 func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	err = q.Scan(0, func(c *kvdv1.Change) bool {
 		if bytes.Equal(c.Key, key) {
@@ -237,7 +249,8 @@ func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// changesOf is like Queue.ChangesOf, but follows the links.
+// changesOf returns the queued changes of a written key, oldest first. It follows the key's list,
+// which starts in its auxKeyChanges record and continues through Change.Next.
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
 	ends, err := loadKeyChanges(r, key)
 	if err != nil {
@@ -253,7 +266,8 @@ func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Ch
 	}
 }
 
-// Replacements counts the objects of other programs that finished changes have replaced.
+// Replacements returns how often this namespace's uploads have replaced an object that another
+// program had written to the origin, and the latest such key.
 func (q Queue) Replacements() (*kvdv1.Replacements, error) {
 	return loadReplacements(q.shard.Store, q.namespace)
 }
@@ -263,10 +277,15 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 	return loadOriginState(q.shard.Store, key)
 }
 
-// ErrValueLost means that a queued write has no data, because a recovery could not read it.
+// ErrValueLost means that the data of a queued write is missing. Either the write has just left the
+// queue, or a recovery from quorum loss could not read the data.
 var ErrValueLost = errors.New("the value was lost")
 
-// Data returns the inline value or the manifest of a write. Unless that is sealed, a merge can replace it.
+// Data returns the inline value or the manifest that the queued put c is to upload. Unless c is
+// frozen, a merge can replace that value at any time.
+//
+// A version of a log may be stored only as a prefix of a later version. Data then follows the key's
+// changes to the first one whose data is stored, and cuts that data to c's size.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	for container := c; ; {
 		index := container.Next
@@ -282,7 +301,7 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			case ok:
 				return data, nil
 			}
-			index = container.Index // the key has been appended to since the container was read
+			index = container.Index // reload the change, since an append may have made it a prefix
 		}
 		current, err := q.Change(index)
 		if err != nil {
@@ -295,9 +314,11 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	}
 }
 
-// storedData returns the data of a change's version, if that is stored by itself.
+// storedData returns the data of the version that change c wrote, from the key or, if the key has
+// been overwritten, from an auxSuperseded record. It returns false if neither has the data.
 func (q Queue) storedData(c *kvdv1.Change) (data []byte, ok bool, err error) {
-	// The key is read first, because the data moves from there to the other record.
+	// An overwrite moves the data from the key to an auxSuperseded record. Reading them in the same
+	// order ensures that a concurrent move cannot hide the data from both reads.
 	v, _, err := q.shard.Store.Get(q.namespace, c.Key)
 	if err != nil || v.Version == c.Version {
 		return v.Data, err == nil, err

@@ -10,8 +10,10 @@ import (
 
 // A reference states that one upload, the referrer, uses the chunks of another. It is stored in the
 // shard of the upload that owns the chunks, so one log orders it against that upload's deletion.
+// The overview in uploads.go explains how references begin and end.
 //
-// Invariant: UploadRecord.References is the number of auxReference records of that upload.
+// Invariant: UploadRecord.References is the number of auxReference records of that upload. The
+// count tells saveUpload, without a scan, whether the upload's record can be deleted.
 
 func referenceKey(id, referrer []byte) []byte { return slices.Concat(id, referrer) }
 
@@ -69,9 +71,9 @@ func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
 	return s.saveUpload(b, id, rec)
 }
 
-// holdsLocalReferences reports whether m's upload has a reference to each upload in this shard that
-// it shares. Only the reference to a part can end while its referrer is open, and parts are always in
-// the referrer's shard.
+// hasLocalReferences reports whether the upload of manifest m still has a reference to each upload
+// in this shard whose chunks m uses. Other shards need no check: only the reference to a part of a
+// multipart upload can end while its referrer is open, and parts are in the referrer's shard.
 func (s *Shard) hasLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
 	for _, id := range m.Shared() {
 		if id.Shard() != s.Number {
@@ -84,14 +86,16 @@ func (s *Shard) hasLocalReferences(b *engine.Batch, m layout.Manifest) (bool, er
 	return true, nil
 }
 
-// restoreReferences is like share, but recreates the records that this shard lost in a disaster.
+// restoreReferences adds a reference from upload op.Id to each of op.Shared after a recovery from
+// quorum loss. If this shard has lost the record of a shared upload, it recreates the record.
 func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 	for i, id := range op.GetShared() {
 		rec, err := loadUpload(b, auxUpload, id)
 		if err != nil {
 			return err
 		}
-		// The referrer proves that the upload was committed, even if this shard has not seen that.
+		// Only a committed upload can be shared. If its record is missing or still open, this shard
+		// has lost the commit, so the record is recreated as retired.
 		if rec == nil || rec.State == stateOpen {
 			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
 			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {
@@ -109,8 +113,9 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 	return nil
 }
 
-// SharingValues calls f for each stored value and each part in a shard's state, with the upload
-// that must hold references for it. It skips those that cannot be read.
+// SharingValues calls f for the manifest of each stored large value and of each part of a multipart
+// upload in a shard's state. referrer is the upload that needs references to the chunks that the
+// manifest shares. Records that cannot be read are skipped.
 func SharingValues(store *engine.Group, f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
 	return store.ScanAux(auxUpload, nil, nil, func(id, value []byte) (bool, error) {
 		rec, err := decodeUpload(value)

@@ -12,16 +12,38 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A copy of a value that only the origin has is a stub that borrows its source's object, until the origin
-// has made the copy. See docs/adr/0034-attributes.md.
+// Server-side copies
+//
+// A client may copy or rename a key whose bytes only the origin (the namespace's bucket) has.
+// Reading the object and writing it back would take minutes for a checkpoint. Instead, the
+// destination key gets a stub that names the source's object and its version, and the origin is
+// later asked for a server-side copy. writeback.go defines stubs and changes.
+//
+//  1. putFromSource checks that the source still has the version that the client saw, and stores
+//     the stub. The destination is readable at once. It can never yield other bytes, because the
+//     stub names a version.
+//  2. enqueueServerSideCopy queues the change. If the source is itself waiting for a server-side
+//     copy, the new stub names the same object as the source's stub, and the source's change lists
+//     the new change in its Copies field.
+//  3. Once the origin has made the object, finishServerSideCopy points the destination's stub to
+//     it, and also the stubs of all changes that were copied from the destination.
+//
+// For example, a client renames a to b and then b to c while the origin is down. The stubs of b and
+// c both name object a. When object b exists, both stubs are changed to name b, and only then may
+// the queued delete of a proceed.
 //
 // Invariants:
 //
-//  1. A queued change with a stub borrows the object of its source key or, if that key's value was itself
-//     borrowed and is still queued, the object which that value borrows.
-//  2. No later change of the source key reaches the origin before the copy. Package writeback sees to that.
+//  1. A queued change with a stub names the object of its source key or, if that key is itself
+//     waiting for a server-side copy, the object that the source's stub names. Every stub thus
+//     names an object that the origin has.
+//  2. No later change of the source key reaches the origin before the server-side copy, because it
+//     would destroy the only object with the bytes. Package writeback enforces this order.
 
-// putFromSource applies a put that has no value of its own.
+// putFromSource applies a put that carries no value and takes it from op's source key. If the
+// source is the destination itself, the put only sets the modification time and queues nothing. The
+// outcome NOT_SHARED means that the source has changed since the client looked it up, or is not a
+// stub.
 func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	source, stored, err := b.Get(op.GetNamespaceId(), op.GetSourceKey())
 	if err != nil {
@@ -55,11 +77,12 @@ func originStateOf(source *kvdv1.CopySource) *kvdv1.OriginState {
 	return &kvdv1.OriginState{Version: source.GetOriginVersion(), Size: source.GetSize()}
 }
 
-// borrowing returns op with a value that borrows the object of the given stub, and has its ETag.
+// withSourceStub returns a clone of op whose value is a stub for the same origin object as source,
+// with the same ETag.
 func withSourceStub(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
 	m, _ := manifestOf(source)
 	m.OriginKey = cmp.Or(m.OriginKey, string(layout.WrittenName(op.GetSourceKey())))
-	// Both were validated before they were proposed.
+	// Both sets of attributes were validated before they were proposed, so decoding cannot fail.
 	inherited, _ := layout.DecodeAttributes(source.Attributes)
 	attributes, _ := layout.DecodeAttributes(op.GetAttributes())
 	attributes.ETag = cmp.Or(inherited.ETag, m.ETag())
@@ -83,7 +106,9 @@ func (s *Shard) rewrite(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// addStub gives an origin object, the source of op, a record that is clean from the start.
+// addStub stores a stub under op's key for an object that so far exists only in the origin. It
+// queues no change, and advances the watermark so that the stub counts as clean once no older
+// change is queued.
 func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) error {
 	if _, err := s.store(b, stub.Version, op.GetNamespaceId(), op.GetKey(), stub); err != nil {
 		return err
@@ -96,13 +121,16 @@ func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) err
 	return s.advanceWatermark(b, stub.Version, op.GetNamespaceId())
 }
 
-// enqueueBorrowed completes and queues the change of a put that borrowing has returned.
+// enqueueServerSideCopy queues change c for a put whose value is a stub for another key's object. m
+// is the stub's manifest. If the source key is itself waiting for a server-side copy, the source's
+// change records c as depending on it.
 func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1.Change, m layout.Manifest) error {
 	c.Size = m.Size
 	c.Stub = op.GetValue()
 	c.SourceKey = op.GetSourceKey()
 	c.SourceIndex = op.GetSource().GetVersion()
-	// A change with a stub is never merged, so its index is its version.
+	// A change with a stub is never merged, so the source's version is also the index under which
+	// such a change is queued.
 	source, err := loadChange(b, auxChange, op.GetNamespaceId(), c.SourceIndex)
 	if err != nil {
 		return err
@@ -116,7 +144,9 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	return s.enqueue(b, op, c, c.Stub)
 }
 
-// finishBorrowed moves the value of a change, and all copies of that, to the object that it has become.
+// finishServerSideCopy is called when the origin has made the object for change c. It points the
+// stub of c's key to the new object, and does the same for all queued changes that were copied from
+// c, directly or indirectly. The object that those stubs named before may then be deleted.
 func (s *Shard) finishServerSideCopy(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -132,7 +162,7 @@ func (s *Shard) finishServerSideCopy(
 		if err != nil {
 			return err
 		}
-		if other == nil { // it was discarded
+		if other == nil { // the dependent change has been discarded
 			continue
 		}
 		other.Stub = shared
@@ -146,7 +176,8 @@ func (s *Shard) finishServerSideCopy(
 	return nil
 }
 
-// setStub replaces the manifest of a change's key, if that still has the change's value.
+// setStub replaces the manifest stored under c's key, unless the key has been written again since
+// c.
 func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, manifest []byte) error {
 	v, _, _, err := b.Stat(namespace, c.Key)
 	if err != nil || v.Version != c.Version {
@@ -156,8 +187,10 @@ func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv
 	return s.rewrite(b, index, namespace, c.Key, v)
 }
 
-// spareSource is called when c is discarded. If it was half of a rename that failed because another program
-// had replaced the source, the other half must not delete that program's object unasked.
+// guardSourceDelete is called when change c is discarded. A rename queues a server-side copy and
+// then a delete of the source. The server-side copy fails if another program has replaced the
+// source object. guardSourceDelete therefore makes the delete conditional on the version that the
+// cluster knew, so that it cannot destroy the other program's object.
 func (s *Shard) guardSourceDelete(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if len(c.Stub) == 0 {
 		return nil

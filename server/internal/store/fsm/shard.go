@@ -262,8 +262,9 @@ type sequencedWrite interface {
 	GetOwner() string
 }
 
-// once deduplicates a write. If op is a retry, it returns the original result. Otherwise it calls
-// the write function, unless op is fenced.
+// deduplicate calls write to apply op, and records the result for retries. If op is itself a retry,
+// it returns the original result instead. It does not call write for an op that is fenced (see
+// locks.go).
 func (s *Shard) deduplicate(b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error)) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
@@ -286,12 +287,12 @@ type conditionalWrite interface {
 	GetPrecondition() *kvdv1.Precondition
 }
 
-// currentValue returns the metadata of the key's value, without its data. The value is live if it has
-// not expired by the given time. That time comes from the log entry, so all replicas agree even
-// before an expired value is removed.
+// currentValue returns the metadata of the key's value, and the data only for the manifest of a
+// written key. The value is live if it has not expired by the given time. That time comes from the
+// log entry, so all replicas agree even before an expired value is removed.
 //
-// A written key is live unless it has a tombstone. If it is not stored, it is what the client found in
-// the origin.
+// A written key that is stored is live unless it is a tombstone. One that is not stored may still
+// exist in the origin, so it gets the version that the client found there.
 func currentValue(b *engine.Batch, op conditionalWrite, now int64) (old engine.Value, stored, live bool, err error) {
 	if layout.IsWrittenKey(op.GetKey()) {
 		old, _, stored, err = statWithManifest(b, op.GetNamespaceId(), op.GetKey())
@@ -315,13 +316,16 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 	return false
 }
 
+// put stores op's value unless its precondition fails or the key is immutable. For a written key,
+// it also queues the change for the origin.
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
-	// If the key is in the arena, that copy is current and is much cheaper to look up than the one
-	// in the engine. Skip this shortcut when tests inject the EngineAhead bug, which leaves the
-	// arena stale and is meant to affect only readers.
+	// If the key is in the arena, its header there is current and is much cheaper to look up than
+	// the engine's record, so the batch is told to assume it. Skip this shortcut when tests inject
+	// the EngineAhead bug, which leaves the arena stale and is meant to affect only readers.
 	//
-	// If the put conflicts, later entries of the batch see the assumed value, which lacks the time and
-	// the digest. Those of a written key are stored again when it is evicted.
+	// The header lacks the modification time and the digest, and if the put conflicts, later
+	// entries of the batch see that incomplete value. Written keys do not use the shortcut, because
+	// their eviction stores both fields again.
 	mayAssume := !layout.IsWrittenKey(op.GetKey()) && !chaos.Broken(chaos.EngineAhead)
 	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssume {
 		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
@@ -367,7 +371,8 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
 }
 
-// store publishes and stores v. The caller must have released the key's previous value.
+// store publishes v in the arena and adds it to the batch. If the key has a previous value, the
+// caller must have called releaseValue.
 func (s *Shard) store(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value,
 ) (WriteResult, error) {
@@ -418,6 +423,8 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 	return r, s.remove(b, index, op.GetNamespaceId(), op.GetKey(), old.Expiry, layout.StateDeleted)
 }
 
+// remove deletes a key from the arena and the engine, along with its auxiliary records. expiry is
+// the expiry time of the key's value, and state tells one-sided readers why the value is gone.
 func (s *Shard) remove(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
 ) error {

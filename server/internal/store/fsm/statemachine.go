@@ -22,7 +22,8 @@ type StateMachine struct {
 	ID      uint64
 	Store   *engine.Group
 	applier Applier
-	// Record is the control record that one-sided readers check. It is nil for the meta group.
+	// Record is the control record, the block of the arena in which one-sided readers check the
+	// replica's term and applied index. It is nil for the meta group.
 	Record *arena.Record
 	// onChange is called when leadership or the configuration changes; see ShardConfig.OnChange.
 	onChange func()
@@ -101,7 +102,7 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	state := raft.AppliedState{Index: meta.Applied, Term: meta.AppliedTerm, ConfigID: meta.ConfigID, Conf: meta.Conf}
 	if err := m.applier.Load(meta); err != nil {
 		if m.ID == 0 {
-			state = raft.AppliedState{} // a node can run without a shard's state, but not without this
+			state = raft.AppliedState{} // unlike a shard, the meta group cannot open without its state
 		}
 		return state, fmt.Errorf("load the state of group %d: %w", m.ID, err)
 	}
@@ -208,8 +209,9 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 	return results, nil
 }
 
-// commitLocked commits a batch whose entries are already published in the arena. The package
-// comment explains the order of its steps.
+// commitLocked commits a batch whose entries are already published in the arena. It advances the
+// control record before the engine and the applied index after it, so that no gRPC read can return
+// a write that a one-sided read would miss.
 func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	if err := cmp.Or(recordTermEnd(b, m.meta, meta), b.SetMeta(meta)); err != nil {
 		b.Discard()

@@ -12,6 +12,8 @@ import (
 // stepsPerSeek is the number of records that can be stepped over for about the cost of one seek.
 const stepsPerSeek = 8
 
+// sweep applies the sweeper's findings: it advances the uploads that are due, drops the references
+// that have ended, and deletes this shard's chunks of the uploads that no longer have a record.
 func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepOp) error {
 	for _, id := range op.GetDue() {
 		if err := s.advanceUpload(b, id, now, op.GetGraceMs()); err != nil {
@@ -38,8 +40,10 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 	return nil
 }
 
-// uploadDue reports whether advanceUpload should act on an upload's record. Time matters only to
-// uploads that are open or replaced, so no clock can affect a stored value.
+// uploadDue reports whether an upload is ready for its next step toward garbage collection. An open
+// upload is due at its deadline. A replaced one is due at once to start its grace period, and again
+// when that has ended and no backup holds the shard. No other upload is ever due, nor is one that
+// the upload queue needs, so a wrong clock cannot affect a stored value.
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
 	case rec.State == stateStored || rec.State == stateRetired || rec.Queued || rec.DeadlineUnixMs > now:
@@ -118,8 +122,9 @@ type auxScanner interface {
 	ScanAux(kind byte, prefix, start []byte, f func(key, value []byte) (bool, error)) error
 }
 
-// chunkUploads seeks past the chunks of a large upload, so that its cost depends on the number of
-// uploads and not on their size.
+// chunkUploads returns up to limit IDs of uploads that have chunks in store, from start on, and the
+// ID at which the next page begins. It seeks past the chunks of a large upload, so that its cost
+// depends on the number of uploads and not on their size.
 func chunkUploads(store auxScanner, start []byte, limit int) (ids [][]byte, next []byte, err error) {
 	for seek := true; seek && err == nil; {
 		seek = false

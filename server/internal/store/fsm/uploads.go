@@ -14,6 +14,75 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
+// Large values
+//
+// A value of gigabytes does not fit in a Raft entry. It is split into immutable chunks, and its key
+// stores a small manifest. A put takes effect when the manifest is committed. The hard part is to
+// delete chunks once nothing needs them, although they are spread over all shards and several
+// values may share them.
+//
+// An upload is one writer's set of chunks. Its record is in the shard of the destination key, and
+// its ID contains that shard's number, so anyone who has a chunk can find the record. A manifest is
+// a list of extents, each a byte range of one upload. The record goes through these states:
+//
+//	open      The writer is sending chunks, and renews a deadline.
+//	stored    The key has the upload's manifest.
+//	replaced  The key has been overwritten or deleted, but the value may still have readers.
+//	retired   Only other uploads need the chunks.
+//
+// # Steps
+//
+//  1. beginUpload creates the record, bound to a namespace, a key and the writer's token.
+//  2. The writer stores each chunk as a write-once key in a reserved range of the namespace
+//     (applyPut), so that replication and snapshots need no special case. A namespace with an
+//     origin stores its chunks outside the log instead (see pieces.go).
+//  3. To copy, rename or append without moving bytes, the writer uses extents of committed uploads.
+//     It first adds a reference to each of them (share), which keeps their chunks. The new upload
+//     is the referrer.
+//  4. commitUpload stores the manifest and marks the record as stored, in one entry.
+//  5. The entry that overwrites or deletes the key marks the record as replaced (releaseValue).
+//  6. advanceUpload, which package sweeper drives, gives a replaced upload a grace period and then
+//     retires it. It also retires an open upload that has missed its deadline.
+//  7. The sweeper drops the references whose referrers have retired (dropReference). saveUpload
+//     deletes a retired record that has no references left.
+//  8. The sweeper deletes the chunks that have no record (Shard.sweep).
+//
+// A hold postpones step 6. A slow reader holds one value by extending its deadline (holdValue). All
+// readers share that deadline, so nothing is stored per reader. A backup holds the whole shard,
+// because it may reach a manifest long after it took its snapshot. The upload queue keeps a value
+// by setting its record's Queued flag.
+//
+// # Example
+//
+// A client renames tmp to final. It begins an upload for final, adds a reference to the upload of
+// tmp, and crashes. The new upload misses its deadline and retires, and the sweeper drops its
+// reference. Had the client committed final and deleted tmp, the upload of tmp would have retired
+// instead, but the reference would keep its record and chunks for as long as final needs them.
+//
+// # Invariants
+//
+//   - A record exists before the upload's chunks and references do, its state only advances, and
+//     once deleted it never returns. What the sweeper learns about an ended upload thus stays true,
+//     however late it acts.
+//   - A commit and an abort go through the same log, so only one of them succeeds.
+//   - A reference is stored beside the record that it protects. One log orders it against the
+//     record's deletion, so it either keeps the chunks or fails.
+//   - A reference names the upload that owns the chunks, never an intermediate value. A retired
+//     upload's own references can therefore end, and renames and appends leave no chain of
+//     ancestors.
+//   - Deadlines apply only to open and replaced uploads, so a wrong clock cannot harm a stored
+//     value.
+//
+// Chunks are freed per upload, so a reference to one byte keeps them all.
+//
+// # Rejected alternatives
+//
+// Counting references with increments and decrements would need exactly-once messages between
+// shards, and so would content-addressed chunks. Named references are idempotent, and the sweeper
+// can verify each one. Having the manifest's shard delete the chunks would miss those that arrive
+// after an abort. A transaction across shards would make a rename atomic, but every read would have
+// to check its locks.
+
 // Kinds of auxiliary records (metadata stored beside the shard's keys) for large values. The
 // comments show each record as key -> value, where | means concatenation.
 const (
@@ -28,7 +97,7 @@ const (
 	chunkRefLen = idLen + 4 + 8
 )
 
-// uploadKeyLen is the length of the keys of each of those kinds.
+// uploadKeyLen is the length of the record keys for each kind of auxiliary record of large values.
 var uploadKeyLen = map[byte]int{
 	auxUpload: idLen, auxChunk: chunkRefLen, auxHold: 0,
 	auxReference: 2 * idLen, auxMultipart: 4 + idLen, auxPart: idLen + 4,
@@ -130,8 +199,8 @@ type uploadTarget interface {
 	GetOwner() string
 }
 
-// openUpload returns the state of an upload if it is still open and was started with t's key and,
-// unless it is a multipart upload, with t's token. Otherwise it returns nil.
+// openUpload returns the record of upload id if the upload is still open and was started for t's
+// key and, unless it is a multipart upload, with t's token. Otherwise it returns nil.
 func openUpload(r stateReader, id []byte, t uploadTarget) (*kvdv1.UploadRecord, error) {
 	rec, err := loadUpload(r, auxUpload, id)
 	if rec == nil || rec.State != stateOpen || !hasKey(rec, t.GetNamespaceId(), t.GetKey()) {
@@ -180,6 +249,8 @@ func (s *Shard) applyUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 		engine.ErrCorrupt, op.GetAction())
 }
 
+// beginUpload creates the record of an open upload. It already checks the put's precondition, so
+// that a client does not send chunks for a commit that would fail.
 func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (WriteResult, error) {
 	old, _, live, err := currentValue(b, op, now)
 	if err != nil || conflicts(op.GetPrecondition(), old, live) {
@@ -206,7 +277,8 @@ func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 	})
 }
 
-// retireUpload ends an upload that is open or replaced.
+// retireUpload marks an open or replaced upload as retired. Its record is deleted at once unless
+// other uploads have references to it.
 func (s *Shard) retireUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) error {
 	if err := s.closeMultipart(b, id, rec, nil); err != nil {
 		return err
@@ -224,14 +296,15 @@ func Readable(rec *kvdv1.UploadRecord, namespace uint32, key []byte) bool {
 	return (rec.GetState() == stateStored || rec.GetState() == stateReplaced) && hasKey(rec, namespace, key)
 }
 
-// holdValue postpones the retirement of a replaced value. Its references last as long, so this also
-// keeps the chunks that it shares.
+// holdValue extends the deadline of a replaced value's upload, so that a reader can finish. The
+// upload's references end only when it retires, so this also keeps the chunks that the value shares
+// with others.
 func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
 	rec, err := loadUpload(b, auxUpload, op.GetId())
 	if !Readable(rec, op.GetNamespaceId(), op.GetKey()) {
 		return uploadClosed, err
 	}
-	if rec.DeadlineUnixMs == 0 { // a whole grace period is still to come
+	if rec.DeadlineUnixMs == 0 { // the grace period has not started, so there is nothing to extend
 		return uploadApplied, nil
 	}
 	rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
@@ -306,8 +379,8 @@ func decodeManifest(value []byte) (layout.Manifest, error) {
 	return m, nil
 }
 
-// releaseValue accounts for the end of a key's current value, if it has one. The caller then
-// overwrites or deletes the key.
+// releaseValue prepares for a key to be overwritten or deleted. It subtracts the key's current
+// value, if any, from the usage. If that is a large value, it marks the value's upload as replaced.
 func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) error {
 	v, size, ok, err := statWithManifest(b, namespace, key)
 	if !ok {
@@ -360,8 +433,8 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 	return x.Size == y.Size && x.Digest == y.Digest && x.Digest != [16]byte{}
 }
 
-// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude
-// chunks and written keys. hasUploads reports whether the snapshot may contain manifests of large values.
+// ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
+// written keys. hasUploads reports whether the snapshot may contain manifests of large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
 	err = errors.Join(subtractWrittenKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {

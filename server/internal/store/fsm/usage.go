@@ -22,14 +22,16 @@ type Usage struct {
 	LogicalBytes int64
 	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
 	Pieces       int64 // number of pieces that this shard has the records of
-	// ChunkBytes is the size of both, whether or not a value needs them, with all the room in unsealed
-	// pieces. Unlike Bytes, it does not depend on what a client has put in a manifest.
+	// ChunkBytes is the total size of the chunks and pieces, whether or not a value needs them. An
+	// unsealed piece counts with its maximum size. Unlike Bytes, ChunkBytes does not depend on the
+	// sizes that a client has stated in a manifest.
 	ChunkBytes int64
-	// OpenBytes is the room that the open uploads of written keys have reserved.
+	// OpenBytes is the number of bytes that the open uploads of written keys have reserved.
 	OpenBytes int64
 
-	// The size of an upload queue, and of the values that have left it and can be evicted. Bytes that
-	// several queued changes share count once.
+	// DirtyChanges and DirtyBytes are the number and size of the changes in the upload queue. Bytes
+	// that several changes share count once. CleanBytes is the size of the values that the origin
+	// has too, and that can therefore be evicted.
 	DirtyChanges, DirtyBytes, CleanBytes int64
 }
 
@@ -38,7 +40,7 @@ type Usage struct {
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
-	copies      map[uint64]uint64 // of pieces, by node
+	copies      map[uint64]uint64 // number of copies of pieces, by node ID
 	// queuedChunks counts the queued changes that use each upload's chunks.
 	queuedChunks map[string]int64
 }
@@ -57,7 +59,7 @@ func (t *usageTable) add(namespace uint32, key []byte, size, sign int64) {
 	t.update(namespace, Usage{Keys: 1, Bytes: bytes, LogicalBytes: bytes}, sign)
 }
 
-// addUpload is like add for an upload record.
+// addUpload adds an upload's record to the usage if sign is +1, and subtracts it if sign is -1.
 func (t *usageTable) addUpload(rec *kvdv1.UploadRecord, sign int64) {
 	var u Usage
 	if rec.State == stateStored || rec.References > 0 {
@@ -88,7 +90,7 @@ func (t *usageTable) addUploads(store *engine.Group) error {
 	})
 }
 
-// addPiece is like add for the record of a piece.
+// addPiece adds a piece's record to the usage if sign is +1, and subtracts it if sign is -1.
 func (t *usageTable) addPiece(p *kvdv1.Piece, sign int64) {
 	t.update(p.NamespaceId, Usage{Pieces: 1, ChunkBytes: cmp.Or(p.Size, int64(p.MaxChunks)*int64(p.ChunkSize))}, sign)
 	t.mu.Lock()
@@ -111,7 +113,8 @@ func (t *usageTable) addPieces(store *engine.Group) error {
 	})
 }
 
-// addChange is like add for a record of kind auxChange or auxClean.
+// addChange adds a record of kind auxChange or auxClean to the usage if sign is +1, and subtracts
+// it if sign is -1.
 func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sign int64) {
 	if kind == auxClean {
 		t.update(namespace, Usage{CleanBytes: c.Size}, sign)
@@ -129,7 +132,8 @@ func (t *usageTable) addChange(namespace uint32, kind byte, c *kvdv1.Change, sig
 	t.update(namespace, u, sign)
 }
 
-// countChunks adds or removes a user of an upload's chunks, and reports whether it is the only one.
+// countChunks adds sign to the number of queued changes that use the chunks of upload id. It
+// reports whether the first such change was added or the last one removed.
 func (t *usageTable) countChunks(id string, sign int64) (only bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -232,7 +236,8 @@ func ValueSize(v engine.Value, stored int) int64 {
 	return int64(stored)
 }
 
-// statWithManifest is like Stat, but includes the data of a manifest.
+// statWithManifest returns the metadata and stored size of a key's value. It reads the value's data
+// only if that is a manifest.
 func statWithManifest(r stateReader, namespace uint32, key []byte) (v engine.Value, stored int, ok bool, err error) {
 	v, stored, ok, err = r.Stat(namespace, key)
 	if v.Flags&layout.FlagManifest != 0 {

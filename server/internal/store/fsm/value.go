@@ -44,7 +44,8 @@ func arenaItem(key []byte, v engine.Value) arena.Item {
 	}
 }
 
-// sameAttributes reports whether two encoded attributes agree in all that a client can set.
+// sameAttributes reports whether two encoded sets of attributes agree in all fields that a client
+// can set.
 func sameAttributes(a, b []byte) bool {
 	x, _ := layout.DecodeAttributes(a) // validated before they were proposed
 	y, _ := layout.DecodeAttributes(b)

@@ -11,17 +11,73 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// The entry that changes a written key also queues a Change, which package writeback repeats in the
-// origin. This file applies both kinds of entries; merge.go combines changes, and queue.go has the
-// records. A change that is not a log is called ordered.
+// The upload queue
 //
-// Invariants:
+// A writable namespace acknowledges a write once the cluster has it, and uploads it later to the
+// origin, the bucket behind the namespace. Frameworks mark a checkpoint as complete by writing a
+// last file, and then delete older checkpoints. The origin must therefore get the writes in order,
+// across crashes and changes of leader. This file keeps the replicated state for that: the queue of
+// changes, and what is known about the origin. The uploader, in package writeback, runs on the
+// shard's leader, sends the requests and commits its progress as the steps of a WriteBackOp.
 //
-//  1. A queued write keeps its data, whatever happens to its key: inline data moves to an auxSuperseded
-//     record or is a prefix of the next change's, and the upload of a large value does not retire.
-//  2. A key that has a queued change or an origin state has a record, if only a tombstone.
-//  3. No queued change has an index at or below the watermark.
-//  4. The changes of a key leave the queue in order, and only the first can be sealed.
+// A written key is the key under which the cluster stores a name of such a namespace. All written
+// keys of a namespace hash to one shard, so one log orders them. A change is a queued put or
+// delete, identified by the index of its log entry. A value is dirty until the origin has it, and
+// clean afterwards. The watermark is a log index up to which no change is queued any longer. It is
+// stored as a key, so that clients can read it: a value counts as dirty if its version is above the
+// watermark.
+//
+// Two kinds of values have no bytes in the cluster. A stub is a manifest that names a version of an
+// object in the origin. A tombstone marks a deleted key, and hides the object that the origin or an
+// older listing of it may still have.
+//
+// # Steps
+//
+//  1. The entry that puts or deletes a written key also queues the change (enqueue), so no crash
+//     can separate the two. The change's After field says which earlier changes must reach the
+//     origin first: those that were committed when the write reached the leader. Writes that were
+//     in flight together, such as the files of different ranks, can be uploaded together.
+//  2. The uploader freezes the change, which fixes its value (see merge.go).
+//  3. Before each request that would make the change visible in the origin, the uploader commits an
+//     ATTEMPT step (applyStep). A later leader thus knows that the request may have been sent.
+//  4. When the origin has the change, finish removes it from the queue and records the object's
+//     version. If an operator gives the change up, discard removes it instead, and the key reverts
+//     to what the origin has.
+//  5. advanceWatermark moves the watermark to just before the oldest remaining change.
+//  6. A clean value stays in the cluster for reads until its space is needed. evictClean then
+//     replaces it by a stub with the same version, attributes and ETag, so clients notice no
+//     change.
+//  7. forget removes a key's record when the uploader finds that it is no longer needed, for
+//     example a tombstone whose object is not in the current listing.
+//
+// # Example
+//
+// A job writes a marker and later deletes it. The leader commits ATTEMPT for the put, sends the
+// request and crashes. The next leader commits a second ATTEMPT, and its request succeeds. The
+// first request may still be on its way, and would bring the marker back if it arrived after the
+// delete. FINISH sees two attempts for one success (hasOutstandingRequests), and records in the
+// key's origin state until when a request can take effect. The uploader delays the delete until
+// then. Steps that the first leader decided on are ignored in any other term.
+//
+// # Invariants
+//
+//  1. A queued write keeps its data, whatever happens to its key, because the origin may need that
+//     version before a later marker. Inline data moves to an auxSuperseded record or is a prefix of
+//     the next change's data, and the upload of a large value does not retire.
+//  2. A key that has a queued change or an origin state has a record, if only a tombstone. Reads
+//     thus never fall back to an outdated object, and deleting a namespace's keys finds all its
+//     state.
+//  3. No queued change has an index at or below the watermark. A flush can therefore wait for one
+//     number.
+//  4. The changes of a key leave the queue in order, and only the first can be frozen. An older
+//     value thus never replaces a newer one in the origin.
+//
+// # Rejected alternatives
+//
+// A queue per shard would spread small writes over the cluster, but every marker would have to ask
+// all shards what precedes it. A dirty flag in each value, instead of the watermark, would mean
+// writing each value twice. Uploading from the client would need the origin's credentials in every
+// job, and would stop when the job is preempted, which is when the checkpoint matters.
 
 // enqueuePut queues a put that is about to store v.
 func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine.Value) error {
@@ -81,14 +137,16 @@ type queuedWrite interface {
 	GetArrival() *kvdv1.Arrival
 }
 
-// enqueue adds the change that op makes to the queue. Its key must still have the previous value. data is
-// what the key is about to store.
+// enqueue adds change c, which op makes, to the upload queue. It must be called while the key still
+// has its previous value. data is the value that the key is about to store.
 func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data []byte) error {
 	namespace := op.GetNamespaceId()
 	c.Version = c.Index
 	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
-	// What was committed only after the write had arrived was concurrent with it. Another term's leader
-	// may have acknowledged more than this node knew, so then the change waits for everything.
+	// The change waits only for the entries that were committed when its write reached the leader,
+	// since later ones were concurrent with it. If the write arrived in another term, a different
+	// leader may have acknowledged more than this node knew, so the change waits for all earlier
+	// entries.
 	c.After = c.Index - 1
 	if op.GetArrival().GetTerm() == s.applyingTerm {
 		c.After = min(c.After, op.GetArrival().GetCommit())
@@ -97,7 +155,7 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	if err != nil {
 		return err
 	}
-	if p := op.GetPrecondition(); !stored && p != nil { // the writer has looked the key up
+	if p := op.GetPrecondition(); !stored && p != nil { // remember the version that the client saw in the origin
 		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{Seen: p.GetUnwrittenVersion()}); err != nil {
 			return err
 		}
@@ -120,7 +178,10 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	)
 }
 
-// conditionOf returns the condition with which the origin gets a write.
+// conditionOf returns which objects in the origin a write with precondition p may replace. A writer
+// that relied on the previous version, through a precondition or by appending to a log, must not
+// replace another program's object. A precondition that is ClusterOnly does not count, because it
+// only guards the SDK's own read-modify-write steps.
 func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
 	switch {
 	case !p.GetIfAbsent() && p.GetIfVersion() == 0:
@@ -139,7 +200,8 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	if err != nil {
 		return err
 	}
-	// In this order, a concurrent reader of the usage never sees too little.
+	// The new record is counted before the old one is subtracted, so that a concurrent reader never
+	// sees too low a usage.
 	s.usage.addChange(namespace, auxChange, c, +1)
 	if old != nil {
 		s.usage.addChange(namespace, auxChange, old, -1)
@@ -147,13 +209,15 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
 }
 
-// deleteChange undoes saveChange. c must be as it was saved.
+// deleteChange deletes the record of change c and subtracts it from the usage. c must equal the
+// stored record.
 func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	s.usage.addChange(namespace, auxChange, c, -1)
 	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
-// dequeue removes the first change of a key.
+// dequeue removes change c, which must be the oldest of its key, from the queue and releases its
+// data.
 func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if err := errors.Join(s.deleteChange(b, namespace, c), s.releaseData(b, namespace, c)); err != nil {
 		return err
@@ -164,7 +228,8 @@ func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) erro
 	return updateKeyChanges(b, c.Key, func(ends *kvdv1.KeyChanges) { ends.First = c.Next })
 }
 
-// releaseData stops keeping a change's data for the queue.
+// releaseData frees what was kept only so that change c could be uploaded. It deletes the
+// superseded data of c, and allows the upload of a large value to retire.
 func (s *Shard) releaseData(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if err := b.DeleteAux(auxSuperseded, changeKey(namespace, c.Version)); err != nil || len(c.ValueId) == 0 {
 		return err
@@ -177,7 +242,8 @@ func (s *Shard) releaseData(b *engine.Batch, namespace uint32, c *kvdv1.Change) 
 	return s.saveUpload(b, c.ValueId, rec)
 }
 
-// dropClean ends the time in which the value with the given version can be evicted, if it could.
+// dropClean removes the value with the given version from the list of clean values that can be
+// evicted, if it is listed.
 func (s *Shard) dropClean(b *engine.Batch, namespace uint32, version uint64) error {
 	c, err := loadChange(b, auxClean, namespace, version)
 	if c == nil {
@@ -196,8 +262,9 @@ func (s *Shard) replace(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// dropWritten deletes all state of a written key other than its record, which the caller then removes.
-// Only the key of a dropped namespace still has queued changes at that point.
+// dropWritten deletes the auxiliary records of a written key that the caller is about to remove.
+// That includes the key's queued changes, of which there can be some only if the namespace has been
+// dropped.
 func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error {
 	v, _, _, err := b.Stat(namespace, key)
 	if err != nil {
@@ -216,7 +283,9 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 		b.DeleteAux(auxReplacements, key))
 }
 
-// applyWriteBack applies the steps of op. It reports a conflict if op is from an earlier term.
+// applyWriteBack applies the uploader's steps in op, and advances the watermark if changes have
+// left the queue. If op was decided in another term than that of its log entry, it applies nothing
+// and reports a conflict.
 func (s *Shard) applyWriteBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp) (WriteResult, error) {
 	if op.GetTerm() != s.applyingTerm {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}, nil
@@ -237,6 +306,8 @@ func (s *Shard) applyWriteBack(b *engine.Batch, index uint64, op *kvdv1.WriteBac
 	return applied, s.advanceWatermark(b, index, op.GetNamespaceId())
 }
 
+// applyStep applies one step of the uploader. A step for a change that has left the queue does
+// nothing, so the uploader can repeat a step whose outcome it does not know.
 func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, step *kvdv1.WriteBackOp_Step) error {
 	namespace := op.GetNamespaceId()
 	switch step.GetAction() {
@@ -300,8 +371,10 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 			}
 		}
 	case kvdv1.WriteBackOp_ACTION_ANSWERED:
-		// After a request without an answer, this one must count: if the origin turns out to have the
-		// change, this one may have made it, and the other may still be on its way.
+		// The latest request has failed for certain, and is forgotten if it was the only one. After
+		// an earlier request without an answer, it stays counted: if the origin turns out to have
+		// the change, the latest request may have made it, while the earlier one is still on its
+		// way.
 		if c.Attempts == 1 {
 			c.Attempts = 0
 		}
@@ -311,8 +384,9 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 	return s.saveChange(b, namespace, c)
 }
 
-// rollBack discards all queued changes, unless one is older than from. Doing so in one entry keeps a
-// crash from leaving a part of them to be uploaded.
+// rollBack discards all queued changes of op's namespace. It does nothing if any change has an
+// index below from. Discarding them in one entry ensures that a crash cannot leave some of them to
+// be uploaded.
 func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, from uint64) error {
 	var queued []uint64
 	err := scanChanges(b, auxChange, op.GetNamespaceId(), 0, func(c *kvdv1.Change) bool {
@@ -331,13 +405,16 @@ func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, f
 	return nil
 }
 
-// strayRequests reports whether the origin may yet apply a request for c, given how many it has applied.
-// A request to complete a multipart upload cannot outlive the upload, which has ended by then.
+// hasOutstandingRequests reports whether the origin may still apply a request that was sent for
+// change c. applied is the number of c's requests that are known to have taken effect. A change
+// that used a multipart upload has no such requests, because that upload has been completed or
+// aborted before the change leaves the queue.
 func hasOutstandingRequests(c *kvdv1.Change, applied uint32) bool {
 	return c.Attempts > applied && c.UploadId == ""
 }
 
-// finish records that the origin has a change, even if the key has been changed again since.
+// finish removes change c from the queue because the origin has it, and records the object's state.
+// If the key still has c's value, that value becomes clean and can be evicted.
 func (s *Shard) finish(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -371,8 +448,9 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 	return putRecord(b, auxReplacements, layout.WatermarkKey(namespace), r)
 }
 
-// discard drops a change. If it is the key's latest, the key becomes what the origin has. Removing the
-// record instead would bring back whatever older version the revision lists.
+// discard removes change c from the queue without uploading it. If c is the key's latest change,
+// the key gets a stub or tombstone for state, which is what the origin has. Removing the key's
+// record instead would expose whichever older version the namespace's listing has.
 func (s *Shard) discard(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -391,8 +469,9 @@ func (s *Shard) discard(
 	return s.replace(b, index, namespace, c.Key, v)
 }
 
-// discardUnknown is like discard for a key whose version in the origin is not known. No request has been
-// sent for it, so reads can go back to what they saw before it was written.
+// discardUnknown removes change c from the queue without uploading it, for a key whose version in
+// the origin is not known. If c is the key's latest change, it also removes the key's record. No
+// request has been sent for the key, so reads can go back to what they saw before it was written.
 func (s *Shard) discardUnknown(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change) error {
 	if err := s.dequeue(b, namespace, c); err != nil || c.Next != 0 {
 		return err
@@ -436,7 +515,8 @@ func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, vers
 	return errors.Join(s.dropClean(b, namespace, version), s.replace(b, index, namespace, c.Key, stub))
 }
 
-// forget removes a written key's record if it still has the given version, which must not be queued.
+// forget removes the record of a written key, so that reads of the key go to the origin again. It
+// does nothing if the key no longer has the given version or has queued changes.
 func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []byte, version uint64) error {
 	v, _, stored, err := b.Stat(namespace, key)
 	if !stored || v.Version != version || !layout.IsWrittenKey(key) {
@@ -448,7 +528,8 @@ func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []by
 	return s.remove(b, index, namespace, key, 0, layout.StateDeleted)
 }
 
-// advanceWatermark moves the watermark to just before the oldest queued change, or else to this entry.
+// advanceWatermark moves a namespace's watermark to just before its oldest queued change. If the
+// queue is empty, the watermark becomes index, the index of the entry that is being applied.
 func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32) error {
 	old, err := loadWatermark(b, namespace)
 	if err != nil {
@@ -466,9 +547,10 @@ func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32
 	return s.replace(b, index, namespace, layout.WatermarkKey(namespace), v)
 }
 
-// withoutWritten subtracts a snapshot's written keys from the counts in m.
+// subtractWrittenKeys subtracts a snapshot's written keys from the key and byte counts in m.
 func subtractWrittenKeys(snap *engine.Snapshot, m *engine.Meta) (err error) {
-	// Seek to the written keys of one namespace after another.
+	// Written keys are adjacent within each namespace, so each iteration seeks to those of one
+	// namespace and stops at the first other key.
 	for next := new(engine.Position); next != nil && err == nil; {
 		from := &engine.Position{Namespace: next.Namespace, Key: []byte(layout.WrittenPrefix)}
 		next = nil

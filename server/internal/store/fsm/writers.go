@@ -10,6 +10,43 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
+// Write deduplication
+//
+// A client that gets no answer to a write cannot know whether it was applied, and must retry.
+// Applying the write twice could undo another client's later write, or make a conditional put
+// report a conflict with itself. Each shard therefore remembers the results of recent writes, like
+// the client sessions in section 6.3 of Ongaro's Raft dissertation.
+//
+// # Steps
+//
+//  1. A client opens a writer in the shard (writers.open). The writer's ID is the index of that log
+//     entry, so it is never reused.
+//  2. Each put or delete carries the writer ID, a sequence number, and the number below which the
+//     client has received all results. A retry carries the same sequence number.
+//  3. Shard.deduplicate looks the sequence number up (writers.lookup). If it has a result, that is
+//     returned and nothing is applied.
+//  4. Otherwise the write is applied. writers.record stores its result in the same batch, and
+//     deletes the results that the client has acknowledged.
+//  5. The leader proposes to remove the writers that have long been idle (writers.expire).
+//
+// # Example
+//
+// Client A puts x=1 with sequence number 7. The entry commits, but the leader crashes before it
+// answers. Client B then puts x=2. A sends its put again to the new leader, which has applied the
+// same log and so finds the result of number 7. A gets that result, and x stays 2.
+//
+// # Invariants
+//
+//   - The table changes only when entries are applied, and is part of snapshots. Every leader
+//     therefore gives a retry the same answer.
+//   - A write whose result may have been discarded is never applied. It gets the outcome
+//     WRITER_EXPIRED. The table can thus be bounded, by dropping the least recently used writer or
+//     a writer's oldest results, without risking a duplicate.
+//   - Only the token that opened a writer can use it, because IDs are easy to guess.
+//
+// Clients could choose random IDs and save the commit in step 1. But a shard could then not tell a
+// new writer from one that it has forgotten, and would apply the forgotten writer's retry again.
+
 // writerLimits bounds the deduplication state. The limits affect the outcome of applying log
 // entries, so they must be the same on all replicas.
 type writerLimits struct {
@@ -19,8 +56,8 @@ type writerLimits struct {
 
 var defaultWriterLimits = writerLimits{writers: 16384, results: 1024}
 
-// writers retains write results so that retries are not applied twice. It is an in-memory copy of
-// the deduplication state in the engine, and changes only when log entries are applied.
+// writers retains write results so that retries are not applied twice. It caches the deduplication
+// state that the engine stores, and changes only when log entries are applied.
 type writers struct {
 	limits writerLimits
 	mu     struct {

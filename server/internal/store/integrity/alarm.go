@@ -24,7 +24,8 @@ func NewAlarm(life *lifecycle.State, metrics prometheus.Registerer) *Alarm {
 	return &Alarm{life: life, count: count, first: make(chan error, 1)}
 }
 
-// Count adds damage that is already being repaired to the metrics.
+// Count adds one corruption to the metric without raising the alarm. It is for damage that is
+// already being repaired.
 func (a *Alarm) Count() { a.count.Inc() }
 
 // Raise records that data on the local disk is damaged. It does not block.

@@ -1,12 +1,54 @@
 // Package integrity responds to corruption and divergence that a running node finds, and implements
 // the RPCs that search for them.
 //
-// Corruption stops the node, so that it is rebuilt from its peers. While a quorum depends on the
-// node, however, it keeps running as a follower. That is safe because a failed checksum does not
-// make it forget a vote or an entry.
+// Raft assumes that a voter never forgets what it has synced, and that all replicas compute the
+// same state. Disks and operators break both assumptions. A node that silently drops a damaged log
+// record can help to elect a leader that lacks acknowledged writes. See Alagappan et al.,
+// "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018.
 //
-// Divergence means that replicas have committed different histories. Either may hold the only copy
-// of an acknowledged write, so they are halted and kept until an operator chooses one.
+// # Detection
+//
+//   - The engine verifies checksums on every read, and reports failures to the [Alarm].
+//     [Monitor.RunScrubber] reads all data daily, so that damage to cold values is found too.
+//   - The engine records how much of each log file it has synced. At startup, it can thus tell
+//     damage from a write that a power failure interrupted, except in the very last write. If that
+//     one is unreadable, the replicas ask their peers before they vote (see raft/doubt.go).
+//   - Peers remember each node's latest boot and how far its log had come. A node that returns with
+//     less, for example from a restored disk image, counts as damaged (package membership).
+//   - Raft reports an append or a snapshot that contradicts a replica's committed entries.
+//   - An operator can compare replicas. [Monitor.PrepareHash] commits an entry at which each
+//     replica sets its state aside, and [Monitor.Hash] returns the hash of that state.
+//
+// # Corruption
+//
+// The unit of repair is the node, because all its Raft groups share one log and one state store.
+//
+//  1. [Alarm.Raise] marks the node as damaged, which its peers can see.
+//  2. [Monitor.Run] transfers the node's leaderships to undamaged voters.
+//  3. Once every group has a quorum of other, undamaged nodes (Monitor.replaceable), Run stops the
+//     node, so that it is rebuilt from its peers.
+//
+// Until step 3, the node keeps voting. That is safe because a failed checksum does not make it
+// forget a vote, or the index and term of an entry.
+//
+// For example, node 1 of three finds a bad block while node 2 is down. If node 1 stopped now, all
+// shards would lose their quorum, and none could rebuild it. It therefore stays as a follower of
+// node 3 until node 2 is back. If nodes 1 and 2 are both damaged, neither leaves: each marks itself
+// before it asks the other, so they cannot both count on each other.
+//
+// # Divergence
+//
+// Divergence means that replicas have committed different histories. Any of them, even a minority,
+// may be the only one with an acknowledged write, so divergence is never repaired automatically.
+// [Monitor.ReportDivergence] halts the shard's replicas. They stay halted across restarts until an
+// operator chooses among them, as docs/guides/integrity.md describes.
+//
+// # Rejected alternatives
+//
+// Fetching single damaged records from peers, as in the paper, would tolerate damage on several
+// nodes at once, but needs a second repair protocol besides snapshots. Treating every unreadable
+// last write as damage would need an operator after a power failure of all nodes. A second sync per
+// commit would remove that ambiguity, but double the latency of writes.
 package integrity
 
 import (
@@ -115,8 +157,9 @@ func (m *Monitor) damagedReplicas() float64 {
 
 func (m *Monitor) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, divergedFile) }
 
-// Run waits until corruption is reported. From then on it hands the node's leaderships to undamaged
-// nodes, and stops the node with a fatal error as soon as the others are able to rebuild it.
+// Run waits until corruption is reported. From then on it transfers the node's leaderships to
+// undamaged nodes, and stops the node with a fatal error as soon as the others are able to rebuild
+// it.
 func (m *Monitor) Run(ctx context.Context) {
 	var cause error
 	select {
@@ -150,9 +193,9 @@ func (m *Monitor) groups() (groups []*raft.Group) {
 	return groups
 }
 
-// handOver transfers each leadership to an undamaged voter, if one is up to date. A leader serves
-// reads and snapshots from its own copy, so a damaged one fails requests and blocks the rebuilding
-// of other nodes.
+// transferLeadership transfers each group that this node leads to an undamaged voter, if one is up
+// to date. A leader serves reads and snapshots from its own disk, so a damaged one fails requests
+// and blocks the rebuilding of other nodes.
 func (m *Monitor) transferLeadership(ctx context.Context, peers map[uint64]*kvdv1.HelloResponse) {
 	var transfers sync.WaitGroup
 	defer transfers.Wait()

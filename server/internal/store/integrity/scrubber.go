@@ -17,16 +17,17 @@ const (
 	scrubInterval = 24 * time.Hour
 )
 
-// scrubRate returns the bytes per second at which a pass ends within scrubInterval. Each start of the
-// node begins a new pass, so the end of a longer one might never be read.
+// scrubRate returns the bytes per second that the scrubber must read to finish a pass within
+// scrubInterval. A slower pass might never reach the last files, because each restart of the node
+// begins a new one.
 func scrubRate(m engine.Metrics) float64 {
 	read := 2*(m.LogBytes+m.StateBytes) + m.ValueBytes // tables are read as files and as pairs
 	return max(minScrubRate, float64(read)/scrubInterval.Seconds())
 }
 
-// RunScrubber verifies all stored data once per day, at a limited rate, so that damage to rarely read
-// values is repaired before a second copy fails. It returns when it finds damage, which the engine
-// reports to the Alarm, or when ctx is done.
+// RunScrubber verifies all stored data once per day, at a limited rate, so that damage to rarely
+// read values is repaired before a second replica fails. It returns when it finds damage, which the
+// engine reports to the Alarm, or when ctx is done.
 func (m *Monitor) RunScrubber(ctx context.Context) {
 	for wait := scrubDelay; syncutil.Sleep(ctx, wait); {
 		start := time.Now()

@@ -15,7 +15,8 @@ type attributesRequest interface {
 	GetModifiedUnixMs() int64
 }
 
-// checkAttributes validates the modification time and attributes of a write, and decodes the latter.
+// checkAttributes validates the modification time and attributes of a write, and returns the
+// decoded attributes.
 func checkAttributes(req attributesRequest) (layout.Attributes, error) {
 	if ms := req.GetModifiedUnixMs(); ms < -layout.MaxModTime || ms > layout.MaxModTime {
 		return layout.Attributes{}, rpcerr.Invalid("modification time %d is out of range; it must be in Unix milliseconds",
@@ -28,8 +29,9 @@ func checkAttributes(req attributesRequest) (layout.Attributes, error) {
 	return attributes, nil
 }
 
-// describeInline answers a request with OmitValue set, after its read barrier. It returns nil if the
-// key holds a manifest, which must be read to describe the value.
+// describeInline answers a request with OmitValue set without reading the value's data. The caller
+// must have passed the read barrier in the given term. It returns nil if the key holds a manifest,
+// which must be read to describe the value.
 func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	v, size, ok, err := r.Store.Stat(req.GetNamespaceId(), req.GetKey())
 	if err != nil {
@@ -64,7 +66,8 @@ func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
 		item.Etag = layout.ETag(v.Digest)
 		return item
 	}
-	// Both were validated before they were stored.
+	// The manifest and the attributes were validated before they were stored, so decoding cannot
+	// fail.
 	m, _ := layout.DecodeManifest(v.Data)
 	attributes, _ := layout.DecodeAttributes(v.Attributes)
 	item.Size = uint64(m.Size)

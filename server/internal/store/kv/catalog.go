@@ -13,10 +13,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// The nodes themselves read and write the catalogs and indexes of cache namespaces. The exported
-// methods in this file serve them, and perform no authorization.
+// This file lets nodes read and write the catalogs and indexes of cache namespaces on their own
+// behalf. Its exported methods perform no authorization.
 
-// ReadRecord is like Get, but always reads the whole stored value from the engine.
+// ReadRecord reads a key's whole stored value from the engine. Unlike Service.Get, it performs no
+// authorization and does not load the value into memory.
 func (s *Shards) ReadRecord(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	r, err := s.replica(s.ShardOf(req.GetKey()))
 	if err != nil {
@@ -88,7 +89,8 @@ func isCatalogItem(ns *kvdv1.NamespaceInfo, it *kvdv1.BackupItem) bool {
 }
 
 // importCatalog restores a catalog unless the namespace has already run a job, and adds the outcome
-// to counts. It ignores the copy of the head, which is written together with the catalog.
+// to counts. It ignores the item that holds the catalog's head, because restoring the catalog
+// writes that key too.
 func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, counts *kvdv1.ImportResponse) error {
 	if !bytes.Equal(it.GetKey(), layout.CatalogKey(it.GetNamespaceId())) {
 		return nil

@@ -9,20 +9,22 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// A Claim is a write's request for room in a writable namespace. Sizes are in bytes.
+// A Claim is a write's request for space under the dirty limit of a writable namespace, which
+// bounds the data that awaits upload. Sizes are in bytes.
 type Claim struct {
 	// Bytes is what the write needs in addition to what its upload has already reserved.
 	Bytes int64
 	// Size is the total size of the write's chunks so far.
 	Size int64
-	// Grows means that the write may need more room later.
+	// Grows means that the write may ask for more space later.
 	Grows bool
 	// Begun means that the write continues an upload that is already open.
 	Begun bool
 }
 
-// proposeReservation proposes an op that begins or renews the upload of a written key, with room for at
-// least size bytes of chunks.
+// proposeReservation proposes op, which begins or renews the upload of a written key. It first
+// claims space under the namespace's dirty limit, and records the granted amount in op. A renewal
+// asks for a total of at least size bytes.
 func (s *Service) proposeReservation(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
@@ -32,7 +34,7 @@ func (s *Service) proposeReservation(
 	shard := s.ShardOf(op.GetKey())
 	r, err := s.replica(shard)
 	if err == nil && r.ServedTerm() == 0 {
-		_, err = s.Barrier(ctx, shard) // redirects the client, or waits until the usage is current
+		_, err = s.Barrier(ctx, shard) // fails on a follower, and waits until a new leader is up to date
 	}
 	if err != nil {
 		return nil, err

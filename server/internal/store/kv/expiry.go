@@ -10,8 +10,8 @@ import (
 const (
 	// ExpiryInterval is how often Expire should be called.
 	ExpiryInterval = time.Second
-	// writerTTL is how long the state that deduplicates a client's retried writes is kept after that
-	// client stops writing.
+	// writerTTL is how long the state that deduplicates a client's retried writes is kept after
+	// that client stops writing.
 	writerTTL = time.Hour
 
 	expireBatchSize = 512

@@ -32,11 +32,12 @@ func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint3
 	return s.proposeUpload(ctx, shard, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_HOLD}, backupHoldTTL)
 }
 
-// HoldValue keeps a large value readable for the time given in the response.
+// HoldValue keeps a large value readable for the time given in the response, even if its key is
+// overwritten or deleted.
 //
-// It writes to the log only if the value has been replaced and its deadline is near. A value that
-// is still stored has a whole grace period ahead of it, and all readers of a replaced one share one
-// deadline.
+// It writes to the log only if the value has been replaced and its deadline needs extending. A
+// value that is still stored will get a whole grace period once it is replaced, and all readers of
+// a replaced value share one deadline.
 func (s *Service) HoldValue(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
@@ -97,7 +98,8 @@ type holdTable struct {
 	prunedAt  int64
 }
 
-// add records a hold until the given deadline. It returns false if the token has too many others.
+// add records that a token holds value id until the given deadline. It returns false if the token
+// already holds maxReadOnlyHolds other values.
 func (t *holdTable) add(token string, id layout.ValueID, now, deadline int64) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -62,7 +62,8 @@ func (s *Service) List(ctx context.Context, p auth.Principal, req *kvdv1.ListReq
 	}
 	cursors = slices.DeleteFunc(cursors, func(c *cursor) bool { return c == nil })
 
-	// From here on, a shard's keys are mixed with the others', so its failure fails the request.
+	// fillPage merges the keys of all remaining shards. From here on, one shard's failure cannot be
+	// reported separately, so it fails the whole request.
 	if err := s.fillPage(resp, req, cursors); err != nil {
 		return nil, err
 	}
@@ -147,7 +148,7 @@ type cursor struct {
 	replica   *replica.Replica
 	term      uint64 // from readBarrier
 	namespace uint32
-	options   engine.ListOptions // of the last batch
+	options   engine.ListOptions // the options with which the last batch was read
 	maxBatch  int
 
 	items []engine.ListItem // the rest of the last batch; empty only at the end of the shard's keys
@@ -167,7 +168,8 @@ func (s *Service) openCursor(
 	if err != nil {
 		return nil, err
 	}
-	// Keys are spread evenly, so a little more than the shard's share of the page is usually enough.
+	// Keys are spread evenly, so a little more than the shard's share of the page is usually
+	// enough.
 	share := listLimit(req) / len(req.GetShards())
 	c := &cursor{
 		replica:   r,

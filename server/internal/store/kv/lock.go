@@ -15,11 +15,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// expiredLeaseTTL is how long an expired lease keeps the locks that nobody else asks for.
+// expiredLeaseTTL is how long an expired lease keeps its locks if no other client asks for them.
 const expiredLeaseTTL = 24 * time.Hour
 
-// Lock takes, renews, releases or tests advisory locks. A refusal is an outcome, not an error. Package
-// fsm has the rules.
+// Lock takes, renews, releases or tests advisory locks. A refusal is an outcome, not an error.
+// Package fsm has the rules.
 func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockRequest) (*kvdv1.LockResponse, error) {
 	size := 0
 	for _, l := range req.GetLocks() {
@@ -50,7 +50,8 @@ func (s *Service) Lock(ctx context.Context, p auth.Principal, req *kvdv1.LockReq
 	}
 	op := &kvdv1.LockOp{Request: req, OneShard: ns.GetOrigin() != ""}
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Format: fsm.LockFormat, Op: &kvdv1.Command_Lock{Lock: op}}
-	// Leases expire however little disk space is left, so they must be renewable too.
+	// Submit directly, without the usual check for disk space. Leases expire even when the disk is
+	// full, so clients must be able to renew them then.
 	result, _, err := proposal.Submit(ctx, s.life, shard, r.Raft, cmd)
 	if err != nil {
 		return nil, err
@@ -103,28 +104,31 @@ func testLock(ctx context.Context, r *replica.Replica, req *kvdv1.LockRequest) (
 	return resp, nil
 }
 
-// A silenceTable holds, by shard, for how long the leases have gone without a renewal.
+// leaseTimers measures how long each lease has gone without a renewal, in the shards that this node
+// leads.
 type leaseTimers struct {
 	mu     sync.Mutex
 	shards map[uint32]*shardTimers
 }
 
-// silences is what a leader has seen of a shard's leases while it could have renewed them.
+// shardTimers holds the timers of one shard's leases, by lease ID. They are valid only in the Raft
+// term in which they were started.
 type shardTimers struct {
 	term   uint64
 	leases map[uint64]leaseTimer
 }
 
 type leaseTimer struct {
-	changed uint64 // see LeaseRecord.changed
+	changed uint64 // log index of the lease's last change; a new one resets the timer
 	idle    time.Duration
 }
 
-// ExpireLeases expires the silent leases of the shards that this node leads. It should be called every
-// ExpiryInterval.
+// ExpireLeases expires the leases that have not been renewed for Config.LockTTL, in the shards that
+// this node leads. It should be called every ExpiryInterval.
 //
-// It measures silence by counting its calls, and starts over whenever a shard has had another leader or
-// no quorum. Time in which the cluster was down or suspended thus does not count, and no clock is read.
+// It measures time by counting its calls, and starts over whenever a shard has had another leader
+// or no quorum. Time in which the cluster was down or suspended thus does not count, and no clock
+// is read.
 func (s *Service) ExpireLeases(ctx context.Context) {
 	s.leaseTimers.mu.Lock()
 	defer s.leaseTimers.mu.Unlock()
@@ -143,7 +147,9 @@ func (s *Service) ExpireLeases(ctx context.Context) {
 	}
 }
 
-// expireLeases handles one shard, given the result of the previous call, which may be nil.
+// expireLeases advances the lease timers of one shard by ExpiryInterval, and proposes to expire the
+// leases that are overdue. previous holds the timers from the last call, and may be nil. The caller
+// must discard the returned timers if there is an error.
 func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous *shardTimers) (*shardTimers, error) {
 	seen := &shardTimers{term: r.ServedTerm(), leases: map[uint64]leaseTimer{}}
 	if previous == nil || previous.term != seen.term {
@@ -169,7 +175,8 @@ func (s *Service) expireLeases(ctx context.Context, r *replica.Replica, previous
 	}
 	ctx, cancel := context.WithTimeout(ctx, expireTimeout)
 	defer cancel()
-	// A leader can be without a quorum for some time before it notices.
+	// Confirm that the shard has a quorum, because clients cannot renew their leases without one. A
+	// leader can lack a quorum for some time before it notices.
 	if _, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE); err != nil {
 		return nil, err
 	}

@@ -12,8 +12,9 @@ import (
 )
 
 const (
-	// multipartTTL is how long a multipart upload stays open after its last part. No client renews
-	// it, because none need outlive one part.
+	// multipartTTL is how long a multipart upload stays open after its last part. It is long
+	// because no client renews a multipart upload: each part may come from a different, short-lived
+	// process.
 	multipartTTL = 7 * 24 * time.Hour
 	// multipartsPerPage is the number of uploads that one ListMultiparts request examines.
 	multipartsPerPage = 256
@@ -50,8 +51,9 @@ func (s *Service) CommitPart(
 	return s.updateUpload(ctx, p, req, op, multipartTTL)
 }
 
-// ListParts returns one page of the parts of a multipart upload. It requires the right to write,
-// because completing an upload depends on it and parts cannot be read.
+// ListParts returns one page of the parts of a multipart upload. It requires the right to write and
+// not to read, because a writer needs the list to complete its upload and the list gives no access
+// to the parts' data.
 func (s *Service) ListParts(
 	ctx context.Context, p auth.Principal, req *kvdv1.ListPartsRequest,
 ) (resp *kvdv1.ListPartsResponse, err error) {
@@ -101,8 +103,9 @@ func (s *Service) ListMultiparts(
 	return resp, err
 }
 
-// AbortDropped aborts some of the multipart uploads that dropped namespaces have in the shards that this
-// node leads. Their pieces would otherwise stay for multipartTTL.
+// AbortDropped aborts one page of the open multipart uploads of each dropped namespace, in the
+// shards that this node leads. Their pieces would otherwise use disk space until multipartTTL has
+// passed.
 func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint32) bool) error {
 	for _, r := range s.replicas.All() {
 		for _, namespace := range r.NamespacesWithPieces() {

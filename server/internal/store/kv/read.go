@@ -87,9 +87,10 @@ func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetReque
 	return resp, nil
 }
 
-// StageChunk reads a whole chunk from this node's replica into dst, without verifying it, and returns
-// the XXH3 hash that it should have. The caller must have authorized the read. It returns false if
-// the chunk is in memory, should be loaded into memory or cannot be read; Get handles all of those.
+// StageChunk reads a whole chunk from this node's replica into dst, without verifying it, and
+// returns the XXH3 hash that it should have. The caller must have authorized the read. It returns
+// false if the chunk is in memory, should be loaded into memory or cannot be read; Get handles all
+// of those.
 func (s *Service) StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, dst []byte) (hash uint64, ok bool) {
 	r, err := s.replica(s.ShardOf(key))
 	if err != nil || checkInitialized(r) != nil {
@@ -112,7 +113,8 @@ func (s *Service) StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, 
 }
 
 // getResidentRange serves a request for part of a chunk from the arena, which is possible because
-// chunks never change. It returns nil for any other request, or if memory lacks an intact copy.
+// chunks never change. It returns nil for any other request, or if the chunk is not intact in
+// memory.
 func (s *Service) getResidentRange(r *replica.Replica, req *kvdv1.GetRequest) *kvdv1.GetResponse {
 	part := req.GetRange()
 	if part == nil {
@@ -185,7 +187,7 @@ func checkInitialized(r *replica.Replica) error {
 
 // validateRead checks that the replica has not been removed or halted and, for a linearizable read,
 // still leads in the given term. Call it after reading the engine and before returning the result.
-// See rule 3 in the package comment.
+// A deposed leader may have applied a write that the new leader's memory does not show yet.
 func validateRead(r *replica.Replica, term uint64) error {
 	if r.Retired() { // the read may have seen a partially deleted replica
 		return rpcerr.NoReplica(r.Number)

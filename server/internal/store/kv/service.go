@@ -1,17 +1,29 @@
-// Package kv implements the key-value operations on a node's replicas.
+// Package kv implements the key-value operations on a node's replicas. It validates requests and
+// proposes them to Raft. Package fsm applies them, and has the overviews of deduplication, large
+// values, the upload queue and locks.
 //
-// Every operation takes an explicit auth.Principal and performs its own authorization and admission
-// control, so neither depends on how the request arrived. Errors are gRPC status errors.
+// Every operation of [Service] takes an explicit auth.Principal and performs its own authorization
+// and admission control, so neither depends on how the request arrived. [Shards] serves the node's
+// own components without those checks. Errors are gRPC status errors.
+//
+// # Writes
+//
+// A small put costs one log sync and a few wakeups of goroutines and processes, and under load it
+// is limited by CPU. With many shards, a Raft group rarely has more than one entry to process, so
+// work is batched across groups: [Service.StartPut] adds the puts that arrive together to one
+// raft.Batch instead of waiting for each. The leader writes the time and the namespace's settings
+// into each entry, so that all replicas compute the same result.
 //
 // # Linearizable reads
 //
-// Clients mix reads served here with one-sided reads of the leader's memory, so a linearizable
-// response must never contain a write that is not yet published in that memory. Therefore:
+// Clients mix reads served here with one-sided reads of the leader's memory, which run no code on
+// the server. A linearizable response must therefore never contain a write that is not yet
+// published in that memory:
 //
-//  1. Only the leader serves linearizable reads, after a ReadIndex barrier.
+//  1. Only the leader serves linearizable reads, after a ReadIndex barrier (readBarrier).
 //  2. A replica publishes each write in memory before it commits it to the engine.
-//  3. After reading the engine, the replica checks that it still serves the same term. A deposed
-//     leader may apply an entry before the new leader does.
+//  3. After reading the engine, the replica checks that it still serves the same term
+//     (validateRead). A deposed leader may apply an entry before the new leader does.
 //
 // # Expiry
 //
@@ -42,7 +54,8 @@ type Quotas interface {
 	// Check returns an error if a write would exceed the namespace's storage quota. size and
 	// replaced are the sizes in bytes of the new data and of the data that the write replaces.
 	Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error
-	// CheckChunk is like Check for a chunk that makes its upload at least uploadBytes long.
+	// CheckChunk returns an error if the namespace has no space for a chunk that makes its upload
+	// at least uploadBytes long.
 	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
 }
 
@@ -52,9 +65,11 @@ type Permits interface {
 	AwaitWritable(ctx context.Context, namespace uint32) error
 }
 
-// WriteBack admits writes to the upload queues that this node leads. writeback.Service implements it.
+// WriteBack admits writes to the upload queues that this node leads. writeback.Service implements
+// it.
 type WriteBack interface {
-	// CheckLoss returns a status error while a namespace's queue has a change that has lost its data.
+	// CheckLoss returns a status error while a namespace's queue has a change that has lost its
+	// data.
 	CheckLoss(namespace uint32) error
 	// BlockedReason says why a namespace's uploads are blocked, or returns "" if they are not.
 	BlockedReason(namespace uint32) string
@@ -64,9 +79,11 @@ type WriteBack interface {
 	ClaimRoom(ns *kvdv1.NamespaceInfo, queue *replica.Replica, c Claim) (bytes int64, release func(), err error)
 }
 
-// Pieces knows which nodes have the large values of writable namespaces. pieces.Directory implements it.
+// Pieces knows which nodes have the large values of writable namespaces. pieces.Directory
+// implements it.
 type Pieces interface {
-	// Unavailable reports whether no reachable node has a copy of a piece whose shard this node leads.
+	// Unavailable reports whether no reachable node has a copy of the piece. This node must lead
+	// the shard that has the piece's record.
 	Unavailable(*kvdv1.Piece) bool
 }
 
@@ -161,7 +178,8 @@ func (s *Service) checkKey(
 	return ns, nil
 }
 
-// errReadOnlyCache rejects a write to a namespace with an origin, other than that of a written key.
+// errReadOnlyCache returns the error for a write that a namespace with an origin does not accept.
+// Either the namespace is read-only, or the key lacks the form of a layout.WrittenKey.
 func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
 	if ns.GetWritable() {
 		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK",

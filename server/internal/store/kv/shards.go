@@ -93,12 +93,13 @@ func (s *Shards) location(l arena.Location) *kvdv1.Location {
 
 func (s *Shards) nowMs() int64 { return s.clock.Now().UnixMilli() }
 
-// deadlineMs returns the time at which ttlMs milliseconds have passed on every clock that may be
-// right; see clock.Cluster.
+// deadlineMs returns the Unix time in milliseconds that lies ttlMs in the future. If the nodes'
+// clocks disagree, it counts from the latest plausible time, so that the deadline cannot pass
+// early. See clock.Cluster.
 func (s *Shards) deadlineMs(ttlMs int64) int64 { return clock.Latest(s.clock).UnixMilli() + ttlMs }
 
-// Barrier returns the replica of a shard that this node leads, once its engine has every write that was
-// acknowledged before the call. It performs no authorization.
+// Barrier returns the replica of a shard that this node leads, once its engine has every write that
+// was acknowledged before the call. It performs no authorization.
 func (s *Shards) Barrier(ctx context.Context, shard uint32) (*replica.Replica, error) {
 	r, err := s.replica(shard)
 	if err != nil {

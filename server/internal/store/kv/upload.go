@@ -75,7 +75,9 @@ func (s *Service) AbortUpload(
 	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()}, 0)
 }
 
-// updateUpload checks and proposes op. It treats op.ReservedBytes as the least that the upload needs.
+// updateUpload authorizes and validates op, an operation on an upload for req's key, and proposes
+// it with a deadline of ttl from now. For a written key, it reserves at least op.ReservedBytes
+// under the namespace's dirty limit.
 func (s *Service) updateUpload(
 	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
@@ -258,8 +260,8 @@ func releasedUploads(r *replica.Replica, ids [][]byte) (*kvdv1.ReleasedUploads, 
 	return released, nil
 }
 
-// readLinearizable calls read once r's engine is up to date. What it read is valid only if the
-// result is nil.
+// readLinearizable calls read once r's engine has every acknowledged write. The caller may use what
+// read found only if readLinearizable returns nil.
 func readLinearizable(ctx context.Context, r *replica.Replica, read func() error) error {
 	term, err := readBarrier(ctx, r, kvdv1.Consistency_CONSISTENCY_LINEARIZABLE)
 	if err != nil {

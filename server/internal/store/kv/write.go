@@ -36,8 +36,8 @@ func (s *Service) Put(ctx context.Context, p auth.Principal, req *kvdv1.PutReque
 
 // StartPut is like Put but adds the write to batch b instead of waiting for it to commit. Unless
 // StartPut returns an error, the done callback receives the outcome; see raft.Batch.Add. StartPut
-// blocks only if the namespace is unknown to this node or has a storage quota. It must not be used for a
-// namespace that writes to an origin, whose acknowledgments can have to wait.
+// blocks only if the namespace is unknown to this node or has a storage quota. It must not be used
+// for a namespace that writes to an origin, because acknowledging such a write may have to wait.
 func (s *Service) StartPut(
 	ctx context.Context, p auth.Principal, req *kvdv1.PutRequest, b *raft.Batch, done func(*kvdv1.WriteResponse, error),
 ) (_ *raft.Proposal, err error) {

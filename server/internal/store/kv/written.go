@@ -20,14 +20,17 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// These exceed what any origin has.
+// These limits on the size and the version string of a put's source only reject nonsense. No origin
+// has objects that exceed them.
 const (
 	maxSourceBytes        = 1 << 50
 	maxSourceVersionBytes = 1 << 10
 )
 
-// acknowledge returns the outcome of a write. The permit that admitted it may have ended before the commit,
-// and a successor would then not know that the write can be lost.
+// acknowledge returns the response to a write that was proposed with the result resp and err. For a
+// writable namespace, it first checks again that this cluster may write to the origin. That
+// permission may have ended before the write committed, and a cluster that takes the origin over
+// would then not know that the write is missing. The outcome is reported as unknown in that case.
 func (s *Service) acknowledge(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse, err error,
 ) (*kvdv1.WriteResponse, error) {
@@ -63,8 +66,9 @@ func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
 		"origin %s cannot store %.256q: %v", ns.GetOrigin(), layout.WrittenName(key), cause)
 }
 
-// checkNewObject refuses a name or encoded attributes that the origin would reject. Deletes are not
-// subject to it, because the origin has accepted whatever they delete.
+// checkNewObject returns an error if the origin would reject the name in key or the encoded
+// attributes. Deletes need no such check, because they name objects that have already been
+// accepted.
 func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) error {
 	maxNameSize := origin.Locate(s.cfg.Stores, ns.GetOrigin()).MaxNameSize()
 	if err := layout.CheckNewName(objectName(key), maxNameSize); err != nil {
@@ -108,18 +112,20 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
 			ns.GetOrigin(), layout.WrittenName(op.GetKey()))
 	case op.GetSource() != nil:
-		return nil // it brings no bytes
+		return nil // a put from a source stores no new bytes, so it needs no space
 	case op.GetManifest():
-		// Its upload has reserved the room for its chunks.
+		// The value's upload has already reserved space for its chunks, so no claim is needed.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
 		isCopy := len(op.GetSourceKey()) > 0
 		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
 	}
 	r := s.replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
-		return nil // the write is redirected
+		return nil // this node is not the leader, so proposing the write will redirect the client
 	}
-	// Admission control bounds the inline values in flight, so their claims need not last.
+	// Check that the namespace has space for the inline value, but release the claim at once.
+	// Admission control bounds the inline values in flight, so they can exceed the limit only
+	// slightly.
 	_, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, Claim{Bytes: int64(len(op.GetValue()))})
 	if err != nil {
 		return err
@@ -128,7 +134,8 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	return nil
 }
 
-// checkInPieces refuses a written value that has replicated chunks, which could not be uploaded.
+// checkInPieces returns an error unless all chunks of manifest m are stored in pieces. The uploader
+// reads only pieces, so a value with chunks in the Raft log could never reach the origin.
 func checkInPieces(m layout.Manifest) error {
 	for _, e := range m.Slice(0, m.Size) {
 		if !e.ID.InPieces() {
@@ -138,21 +145,27 @@ func checkInPieces(m layout.Manifest) error {
 	return nil
 }
 
-// checkCopies tells a writer to wait if a piece of its value has lost copies since it was sealed. If the
-// record shows that, the log entry would refuse the commit for good, although repair is about to replace them.
-// If no holder answers, it would queue a lost change, which stops the whole namespace. The copy of another key
-// is exempt from the latter, because the origin can make it, or else already waits for the same pieces.
+// checkCopies returns a retryable error if the value with manifest m should not be committed yet,
+// because one of its pieces has lost copies since it was sealed. There are two cases:
+//
+//   - The piece's record has too few copies. The state machine would reject the commit for good,
+//     although repair is about to replace them.
+//   - None of the piece's holders is reachable. The commit would queue a change without data, which
+//     blocks all uploads of the namespace.
+//
+// The second check is skipped if isCopy says that the value is copied from another key. The origin
+// can then make a server-side copy, or else the queue already waits for the same pieces.
 func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
 	if !m.ID.InPieces() {
 		return nil
 	}
 	r := s.replicas.Get(s.ShardOf(key))
 	if r == nil || r.ServedTerm() == 0 {
-		return nil // the write is redirected
+		return nil // this node is not the leader, so proposing the write will redirect the client
 	}
 	rec, err := r.Upload(m.ID[:])
 	if rec == nil || rec.GetState() != kvdv1.UploadRecord_STATE_OPEN || err != nil {
-		return nil // the log entry has the answer
+		return nil // the state machine will report that the upload is not open
 	}
 	switch coverage, _ := r.Coverage(m); {
 	case coverage == fsm.LacksCopies:
@@ -161,7 +174,7 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	case coverage == fsm.LacksBytes, isCopy:
 		return nil
 	}
-	pieces, _ := r.PiecesOf(m) // the log entry refuses a value whose uploads have ended
+	pieces, _ := r.PiecesOf(m) // the state machine rejects a value whose uploads have ended
 	if slices.ContainsFunc(pieces, s.cfg.Pieces.Unavailable) {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"a piece of the value is on no node that answers; start the nodes that are down, or write the value again")
@@ -169,7 +182,8 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	return nil
 }
 
-// checkSource authorizes and validates a put that takes its value from a source.
+// checkSource authorizes and validates a put that takes its value from another key or an origin
+// object, its source.
 func (s *Service) checkSource(
 	ctx context.Context, p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1.PutRequest,
 ) error {
@@ -192,8 +206,9 @@ func (s *Service) checkSource(
 	return nil
 }
 
-// arrival returns the position of the log in which a change of a written key will be queued. It is nil
-// unless this node knows of all commits.
+// arrival returns the term and commit index of key's shard at the time when a write arrives. The
+// upload queue makes the write wait for the changes up to that index. It returns nil unless this
+// node serves as the leader, because only the leader knows of all commits.
 func (s *Service) arrival(key []byte) *kvdv1.Arrival {
 	r := s.replicas.Get(s.ShardOf(key))
 	if r == nil {

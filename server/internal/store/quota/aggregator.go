@@ -13,9 +13,9 @@ import (
 // reachable leader then counts as empty, so an outage never causes rejections or evictions.
 const reportTTL = 3 * Interval
 
-// ledger collects the usage of all shards on the meta group's leader, so that the cluster makes one
-// request per node and Interval instead of one per pair of nodes. It is not replicated: a new leader
-// has heard from every node after one Interval.
+// aggregator adds up the usage of all shards on the meta group's leader, so that the cluster makes
+// one request per node and Interval instead of one per pair of nodes. It is not replicated: a new
+// leader has heard from every node after one Interval.
 type aggregator struct {
 	mu      sync.Mutex
 	byShard map[uint32]report
@@ -30,6 +30,8 @@ func newStoredBytes() *kvdv1.StoredBytes {
 	return &kvdv1.StoredBytes{Physical: map[uint32]int64{}, Logical: map[uint32]int64{}, Chunks: map[uint32]int64{}}
 }
 
+// exchange records the usage of the shards that req's sender leads, and returns the total of all
+// recently reported shards that req does not exclude.
 func (a *aggregator) exchange(req *kvdv1.ExchangeUsageRequest, now time.Time) *kvdv1.StoredBytes {
 	excluded := map[uint32]bool{}
 	for _, shard := range req.GetExcludeShards() {

@@ -21,7 +21,7 @@ func newDesc(name, help string) *prometheus.Desc {
 
 // Cache knows how much of the disk tier each namespace uses. readthrough.Service implements it.
 type Cache interface {
-	// FillUsage adds the figures of the cache to the usage of the namespace that u names.
+	// FillUsage sets the fields of u that describe the cache, for the namespace that u names.
 	FillUsage(u *kvdv1.NamespaceUsage)
 }
 

@@ -31,7 +31,8 @@ import (
 // Interval is how often Reconcile should be called.
 const Interval = time.Second
 
-// minChunkHeadroom lets a namespace with a small quota replace its values quickly; see CheckChunk.
+// minChunkHeadroom is the least amount by which a namespace's stored chunks may exceed its quota.
+// It lets a namespace with a small quota replace values faster than their old chunks are collected.
 const minChunkHeadroom = 16 << 30
 
 // Replicas lists this node's replicas. replica.Manager implements it.
@@ -45,7 +46,8 @@ type Remover interface {
 	Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
 }
 
-// MetaGroup locates the meta group's leader, which adds up the usage. cluster.Cluster implements it.
+// MetaGroup locates the meta group's leader, which adds up the usage. cluster.Cluster implements
+// it.
 type MetaGroup interface {
 	// MetaLeader returns the leader's ID, or 0 if there is no leader.
 	MetaLeader() raft.NodeID
@@ -65,7 +67,8 @@ type Config struct {
 	Clock      clock.Clock
 }
 
-// Manager is safe for concurrent use, except that calls to Reconcile must not overlap.
+// Manager tracks the usage of namespaces and enforces their storage quotas. It is safe for
+// concurrent use, except that calls to Reconcile must not overlap.
 type Manager struct {
 	cfg        Config
 	view       atomic.Pointer[view]
@@ -77,7 +80,7 @@ type Manager struct {
 // other shards as of the last Reconcile.
 type view struct {
 	local  []*replica.Replica
-	remote *kvdv1.StoredBytes // of all other shards
+	remote *kvdv1.StoredBytes // usage of the shards without a local replica
 }
 
 // New returns a Manager.
@@ -88,7 +91,8 @@ func New(cfg Config) *Manager {
 }
 
 // limit returns the storage quota that this package enforces for ns, or 0 if there is none. It
-// returns 0 for a namespace with an origin, whose quota the disk cache and package kv enforce.
+// returns 0 for a namespace with an origin, whose quota the disk cache and package writeback
+// enforce.
 func limit(ns *kvdv1.NamespaceInfo) int64 {
 	if ns.GetOrigin() != "" {
 		return 0
@@ -96,7 +100,8 @@ func limit(ns *kvdv1.NamespaceInfo) int64 {
 	return int64(min(ns.GetStorageQuotaBytes(), 1<<60))
 }
 
-// neededChunkBytes returns how many bytes of chunks the values of ns can need, or 0 if there is no limit.
+// neededChunkBytes returns the most bytes of chunks that the values of ns may legitimately occupy,
+// or 0 if there is no limit.
 func neededChunkBytes(ns *kvdv1.NamespaceInfo) int64 {
 	if ns.GetWritable() {
 		return meta.HardLimit(ns)
@@ -122,8 +127,9 @@ func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
 	if !ns.GetEvict() {
 		return stored
 	}
-	// Shared chunks stay charged until the grace period of their last value is over. Eviction must
-	// not keep deleting keys while it waits for that.
+	// A deleted value's shared chunks stay charged until its grace period is over. Use the total
+	// size of the live values if that is lower, so that eviction does not keep deleting keys while
+	// it waits for the chunks to be freed.
 	return min(stored, local.LogicalBytes+v.remote.GetLogical()[ns.GetId()])
 }
 
@@ -153,7 +159,8 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 }
 
 // CheckChunk returns a status error if the namespace cannot store a chunk that makes its upload at
-// least uploadBytes long. For a writable namespace, call it on the leader of the shard that has its pieces.
+// least uploadBytes long. For a writable namespace, call it on the leader of the shard that has its
+// pieces.
 //
 // A value is charged what its manifest says, and only from its commit to its deletion. So that no
 // client can fill the disks with chunks that it never commits or understates, the chunks that are

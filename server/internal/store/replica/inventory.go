@@ -22,8 +22,8 @@ const (
 	inventoryFormat = 1
 )
 
-// state is the state of a replica in the inventory. A replica is added to the inventory before its Raft
-// log and applied state are created, and stays in it until they are durably deleted.
+// state is the state of a replica in the inventory. A replica is added to the inventory before its
+// Raft log and applied state are created, and stays in it until they are durably deleted.
 type state string
 
 const (
@@ -101,8 +101,8 @@ func loadInventory(files vfs.FS, dir string) (inventory, error) {
 	return decodeInventory(path, b)
 }
 
-// CheckFormat returns datadir.ErrInvalid if the inventory in dir is corrupt or has a newer format. It
-// modifies nothing.
+// CheckFormat returns datadir.ErrInvalid if the inventory in dir is corrupt or has a newer format.
+// It modifies nothing.
 func CheckFormat(files vfs.FS, dir string) error {
 	_, err := loadInventory(files, dir)
 	return err
@@ -123,8 +123,8 @@ func (m *Manager) setStateLocked(shard uint32, s state) error {
 	return nil
 }
 
-// recoverInventoryLocked loads and verifies the inventory, and deletes the replicas whose creation or
-// removal was interrupted by a crash. A leader that still needs one will request it again.
+// recoverInventoryLocked loads and verifies the inventory, and deletes the replicas whose creation
+// or removal was interrupted by a crash. A leader that still needs one will request it again.
 func (m *Manager) recoverInventoryLocked() error {
 	c, err := loadInventory(m.cfg.FS, m.cfg.Dir)
 	if err != nil {
@@ -158,9 +158,9 @@ func initialInventory(id *datadir.Identity) inventory {
 	return c
 }
 
-// verifyInventory checks that the inventory lists every replica that is stored on disk. A crash cannot
-// leave a replica unlisted, but a lost or outdated inventory file can. That replica would never be
-// opened, so its shard would silently lose a voter.
+// verifyInventory checks that the inventory lists every replica that is stored on disk. A crash
+// cannot leave a replica unlisted, but a lost or outdated inventory file can. That replica would
+// never be opened, so its shard would silently lose a voter.
 func (m *Manager) verifyInventory(c inventory) error {
 	shards := m.cfg.Identity.Spec.GetShards()
 	for shard := range c {

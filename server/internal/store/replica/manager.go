@@ -110,7 +110,8 @@ func (m *Manager) openAll() error {
 	// of adjacent shards.
 	groups := []uint64{0}
 	for _, shard := range slices.Sorted(maps.Keys(m.mu.inventory)) {
-		// This also reads the metadata of the replica's state.
+		// OpenLog also reads the metadata of the replica's applied state, so it finds damage in
+		// both.
 		if _, err := m.cfg.Engine.OpenLog(uint64(shard)); errors.Is(err, engine.ErrCorrupt) {
 			m.keepClosed(shard, err)
 		} else {
@@ -134,8 +135,8 @@ func (m *Manager) openAll() error {
 	return nil
 }
 
-// keepClosed gives up a replica whose configuration, vote or position in the log is unreadable. To
-// its peers, the replica is down.
+// keepClosed records that a shard's replica cannot be opened, because its configuration, vote or
+// position in the log is unreadable. Its peers see the replica as down.
 func (m *Manager) keepClosed(shard uint32, cause error) {
 	m.unreadable[shard] = true
 	m.cfg.Logger.Error("replica is unreadable and stays closed", "shard", shard, "err", cause)
@@ -197,8 +198,9 @@ func (m *Manager) InDoubt() (groups []uint32) {
 	return groups
 }
 
-// SettleDoubt keeps later starts from doubting the log once no replica does. It must be called
-// periodically.
+// ClearTornLog clears the engine's record that the last write to the Raft log was unreadable, once
+// every replica has learned from its peers that it lacks no committed entry. Until then, each
+// restart puts all replicas in doubt again. It must be called periodically.
 func (m *Manager) ClearTornLog() {
 	if !m.cfg.Engine.TornLog() || len(m.InDoubt()) > 0 || len(m.unreadable) > 0 {
 		return

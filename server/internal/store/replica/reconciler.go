@@ -20,7 +20,7 @@ import (
 const (
 	reconcileInterval = 200 * time.Millisecond
 	stepTimeout       = 5 * time.Second
-	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's copy of
+	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's view of
 	// the shard map may not list the replica yet.
 	emptyGracePeriod = time.Minute
 	// removalBackoff is the delay between attempts to confirm that a replica is obsolete.
@@ -125,7 +125,8 @@ func (c *Reconciler) plan(r *Replica, st raft.Status) moveStep {
 	return step
 }
 
-// timedOutLearner returns a learner that has been inactive for longer than meta.LearnerTimeout, or 0.
+// timedOutLearner returns a learner that has been inactive for longer than meta.LearnerTimeout, or
+// 0.
 func (r *Replica) timedOutLearner(st raft.Status, now time.Time) uint64 {
 	for _, f := range st.Followers {
 		if f.Active || f.Snapshot || !slices.Contains(st.Conf.GetLearners(), uint64(f.Node)) {

@@ -1,17 +1,53 @@
-// Package replica manages the Raft replicas of a node. [Manager] opens, creates and removes them;
-// [Reconciler] moves shards toward the placement recorded in the meta group.
+// Package replica manages the Raft replicas of a node. [Manager] opens, creates and removes them,
+// and [Reconciler] moves them between nodes.
 //
-// A replica may be removed and later recreated under the same node ID. These rules make that safe:
+// # Moving a replica
+//
+// Replicas move when nodes join, drain or fail. A move must not reduce redundancy, and must survive
+// the crash of any node. The meta group, the Raft group that holds the cluster's metadata, only
+// records which voters each shard should have. The shard's own Raft configuration decides which it
+// has, so no step needs two groups to commit together.
+//
+// The shard's leader compares the two and takes one step at a time (planMove and Reconciler.move).
+// It keeps no record of the move, so a new leader continues where the last one stopped.
+//
+//  1. The leader has the new node create an empty replica (Manager.ensureEmpty), and adds it as a
+//     learner.
+//  2. The learner catches up from a snapshot (package snapshot) and the log. One that stays
+//     unresponsive is removed, and the move starts over.
+//  3. The leader asks the learner how far its log really goes (Reconciler.verifyLearners).
+//  4. One joint configuration change promotes the learners and removes the old voters.
+//  5. If the leader is among the old voters, it transfers its leadership. The leader then leaves
+//     the joint configuration.
+//  6. The old node sees in the meta group that its replica is obsolete. It has the shard's leader
+//     confirm that (Reconciler.removeIfObsolete), and deletes the replica (Manager.removeLocked).
+//
+// # Returning to a node
+//
+// Raft assumes that a member never forgets. But a shard may return to a node, whose new replica
+// then has the same ID as the deleted one and lacks the entries that it acknowledged.
+//
+// For example, node 3 acknowledges entry 100, the message is delayed, and the replica is removed.
+// The shard returns to node 3, and the acknowledgment arrives. The leader now believes that the
+// empty learner has entry 100, and promoting it would add a voter without the data. Step 3 detects
+// this. In addition, a new replica starts in the term of the leader that asked for it, so that it
+// rejects a deposed leader's snapshot, and does not vote until it has installed a snapshot.
+//
+// # Invariants
 //
 //  1. Removal preserves the replica's term and vote, so the node cannot vote twice in a term.
-//  2. A replica's control record is retired before its data is deleted, so one-sided readers never
-//     accept partially deleted state.
-//  3. A replica is deleted only on the authority of its shard's leader. The meta group's view of a
-//     shard may be stale.
-//  4. A durable inventory lists the replicas. The node refuses to start if the inventory and the stored
-//     data disagree, rather than treating a lost replica as a new one.
+//  2. A replica's control record, which clients check when they read its memory directly, is
+//     retired before its data is deleted. Such readers thus never accept partially deleted state.
+//  3. A replica is deleted only on the authority of its shard's leader, because the meta group's
+//     view of a shard may be stale.
+//  4. A file, the inventory, lists the replicas. The node refuses to start if the inventory and the
+//     stored data disagree, because it would otherwise mistake a lost replica for a new one. The
+//     inventory also marks replicas that are being created or removed, so that a restart can delete
+//     what a crash left of them.
 //
-// See docs/adr/0007-membership.md for the full argument.
+// Adding and removing one voter at a time would avoid joint configurations. But a shard of three
+// voters would then pass through a state with two, or with four of which two may share a zone. In
+// both, the loss of one zone can cost the quorum.
 package replica
 
 import (
@@ -49,8 +85,8 @@ func (r *Replica) Report() *kvdv1.ShardReport {
 	}
 }
 
-// CommitWriteBack commits a change to a namespace's upload queue, and returns nil once it has been
-// applied in the term that op names. Otherwise it returns a status error.
+// CommitWriteBack commits the uploader's steps in op to a namespace's upload queue. It returns nil
+// once they have been applied in the term that op names, and a status error otherwise.
 func (r *Replica) CommitWriteBack(
 	ctx context.Context, life *lifecycle.State, now time.Time, op *kvdv1.WriteBackOp,
 ) error {
@@ -61,7 +97,8 @@ func (r *Replica) CommitWriteBack(
 	}
 	result, _, err := proposal.Submit(ctx, life, r.Number, r.Raft, cmd)
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN {
-		// Repeating a step is harmless, so callers need not know whether this one took effect.
+		// Report an unknown outcome as an ordinary retryable error. Repeating a step is harmless,
+		// so callers need not know whether this one took effect.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "%s", rpcerr.Item(err).GetMessage())
 	}
 	if err != nil {
@@ -88,14 +125,15 @@ func (r *Replica) QueueSize(namespace uint32) (QueueSize, error) {
 	size := QueueSize{Changes: usage.DirtyChanges, Bytes: usage.DirtyBytes}
 	err := r.Queue(namespace).Scan(0, func(oldest *kvdv1.Change) bool {
 		size.Oldest = oldest
-		// The usage drops before readers see that a value is clean, so it can be zero too early.
+		// The usage is updated in memory before the engine commits, so it can already be zero while
+		// readers still see this change as queued. Do not report an empty queue until they agree.
 		size.Changes = max(size.Changes, 1)
 		return false
 	})
 	if err != nil {
 		return QueueSize{}, rpcerr.FromEngine(err)
 	}
-	if r.Retired() { // A partly deleted replica would seem to have uploaded everything.
+	if r.Retired() { // a partly deleted replica would seem to have an empty queue
 		return QueueSize{}, rpcerr.NoReplica(r.Number)
 	}
 	return size, nil

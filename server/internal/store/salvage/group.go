@@ -95,8 +95,9 @@ func (r *replica) copyReadable(to *engine.Group) error {
 	return cmp.Or(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, engine.ErrCorrupt) })...)
 }
 
-// copyLog copies the log entries that have not been applied yet, appends the repairs, and marks
-// them all as committed.
+// copyLog writes r's unapplied log entries to the new engine, appends the commands in repairs, and
+// marks them all as committed. Entries that change the old cluster's membership are replaced by
+// empty ones.
 func (r *replica) copyLog(to *engine.Engine, repairs []*kvdv1.Command) error {
 	commit := func(b *engine.LogBatch, err error) error {
 		if err != nil {

@@ -21,7 +21,8 @@ import (
 // stepsPerEntry limits the size of the log entries that rewrite the records of pieces.
 const stepsPerEntry = 256
 
-// A LostValue is a write that awaited upload, and one of whose pieces no directory has.
+// A LostValue is an acknowledged write that had not reached the origin, and that needs a piece of
+// which no surviving directory has a copy.
 type LostValue struct {
 	Namespace string
 	Key       string
@@ -33,7 +34,8 @@ type copyFile struct {
 	path string
 }
 
-// pieceImport is what the new node gets of the pieces.
+// pieceImport is the plan for bringing pieces into the new cluster: the files to install on the new
+// node, and the log entries that update the pieces' records.
 type pieceImport struct {
 	found map[piece.ID]copyFile
 
@@ -41,7 +43,8 @@ type pieceImport struct {
 	commands map[uint32][]*kvdv1.Command // by shard
 }
 
-// findCopies returns the intact copies of a cluster's pieces in data directories and write directories.
+// findCopies returns the intact copies of a cluster's pieces in data directories and write
+// directories.
 func findCopies(ctx context.Context, dirs []string, clusterID string, report *Report) (map[piece.ID]copyFile, error) {
 	found := map[piece.ID]copyFile{}
 	for _, parent := range dirs {
@@ -60,7 +63,9 @@ func findCopies(ctx context.Context, dirs []string, clusterID string, report *Re
 	return found, nil
 }
 
-// verifyCopies reads the sealed copies in a directory. No acknowledgment has relied on the others.
+// verifyCopies checks the copies of sealed pieces in dir, and returns the intact ones and the
+// number of damaged ones. It ignores unsealed copies, because no acknowledged write depends on
+// them.
 func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged int, err error) {
 	files, err := piece.List(vfs.Default, dir)
 	if err != nil || len(files) == 0 {
@@ -87,7 +92,8 @@ func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged
 	return intact, damaged, ctx.Err()
 }
 
-// unsyncedFS does not sync directories, which fails on a file system that errors have made read-only.
+// unsyncedFS does not sync directories, which fails on a file system that errors have made
+// read-only.
 type unsyncedFS struct{ vfs.FS }
 
 func (fs unsyncedFS) OpenDir(name string) (vfs.File, error) {
@@ -105,7 +111,8 @@ func hasPieces(dir string) bool {
 	return err == nil
 }
 
-// planPieces chooses one copy of each piece for the new node, and adds the values that lack one to the report.
+// planPieces chooses one copy of each piece for the new node, and adds the values that lack one to
+// the report.
 func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *Report) (*pieceImport, error) {
 	found, err := findCopies(ctx, dirs, chosen[0].id.Spec.GetClusterId(), report)
 	if err != nil {
@@ -130,13 +137,14 @@ func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *R
 	return p, ctx.Err()
 }
 
-// addShard moves each piece of a shard to the new node. The IDs of nodes start over in the new cluster, so
-// no other copy may stay marked as synced.
+// addShard plans the import of one shard's pieces, and adds the queued writes that need a missing
+// piece to the report. It assigns one intact copy of each piece to the new node. No other copy may
+// stay marked as synced, because the new cluster reuses node IDs.
 func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica, report *Report) error {
 	var steps []*kvdv1.PieceOp_Step
 	var files []copyFile
-	missing := map[piece.ID]bool{} // without the IDs of copies
-	var affected []uint32          // namespaces
+	missing := map[piece.ID]bool{} // pieces without an intact copy; ID.Copy is zero
+	var affected []uint32          // IDs of the namespaces that have missing pieces
 	err := shard.ScanPieces(func(record *kvdv1.Piece) bool {
 		if !fsm.Sealed(record) {
 			return true
@@ -182,8 +190,9 @@ func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica,
 	return nil
 }
 
-// addUnchecked imports all copies of a shard whose records cannot be read here. Its new leader adopts those
-// that it needs, and the others are collected.
+// addUnchecked plans to import every copy that belongs to a shard whose piece records could not be
+// read. The shard's new leader will register the copies that it needs, and the others will be
+// garbage collected.
 func (p *pieceImport) addUnchecked(shard uint32) {
 	for _, f := range p.found {
 		if f.Upload.Shard() == shard {
@@ -232,7 +241,8 @@ func lostKeys(shard *fsm.Shard, namespace uint32, missing map[piece.ID]bool) (ke
 	return keys, errors.Join(err, failure)
 }
 
-// install puts the files into a new data directory. It links them where it can, since they never change.
+// install puts the chosen copies into the new data directory. It uses hard links where it can,
+// which is safe because sealed pieces never change.
 func (p *pieceImport) install(ctx context.Context, dataDir, clusterID string) error {
 	if len(p.files) == 0 {
 		return nil

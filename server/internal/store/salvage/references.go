@@ -13,8 +13,9 @@ import (
 )
 
 // restoreReferences returns, by shard, the commands that add the references that the recovered
-// values need. A copy and its reference are in different shards, so the copy can survive while the
-// reference is lost. Deleting the copy's source would then free chunks that are in use.
+// values need. A value that shares another's chunks may be in a different shard than its reference
+// to them, so the value can survive while the reference is lost. Deleting the other value would
+// then free chunks that are in use.
 //
 // Shards that are complete need no commands. Superfluous references are harmless, because the
 // sweeper removes them along with their referrers.
@@ -55,7 +56,9 @@ func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv
 	return commands, nil
 }
 
-// loggedValues is like fsm.SharingValues for the log entries that r has not applied.
+// loggedValues calls f for the manifest of each large value and each part in the log entries that r
+// has not applied. referrer is the upload that needs references to the chunks that the manifest
+// shares.
 func (r *replica) loggedValues(f func(namespace uint32, referrer []byte, m layout.Manifest)) error {
 	return r.unappliedCommands(func(cmd *kvdv1.Command) {
 		put := cmd.GetPut()

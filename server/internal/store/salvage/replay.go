@@ -12,11 +12,13 @@ import (
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
-// replayArenaBytes is the memory that a state machine gets for values, which nobody reads there.
+// replayArenaBytes is the size of the arena for replaying a shard's log. It can be small, because
+// no client reads values from it.
 const replayArenaBytes = 8 << 20
 
-// A replayer shows shards as the new node will have them, once it has applied their logs. It uses scratch
-// copies of its own, because the chosen replicas must stay as they are.
+// A replayer computes the state that a shard will have on the new node, by applying the rest of its
+// log. It opens its own scratch clones of the data directories, because the replicas that were
+// chosen for recovery must stay unchanged.
 type replayer struct{ scratch map[string]*survivors } // by path
 
 func (p *replayer) close() {
@@ -25,7 +27,8 @@ func (p *replayer) close() {
 	}
 }
 
-// replay calls f with r's shard, after all of its log.
+// replay applies the unapplied entries of r's log to a scratch clone of r, and calls f with the
+// resulting shard.
 func (p *replayer) replay(r *replica, f func(*fsm.Shard) error) error {
 	scratch, err := p.scratchOf(r)
 	if err != nil {
@@ -106,7 +109,8 @@ func (r *replica) unapplied(f func(raft.Entry) error) error {
 	return nil
 }
 
-// unappliedCommands is like unapplied for the proposals that can be decoded.
+// unappliedCommands calls f for each command in r's log that follows its applied state. It skips
+// entries that cannot be decoded.
 func (r *replica) unappliedCommands(f func(*kvdv1.Command)) error {
 	return r.unapplied(func(e raft.Entry) error {
 		if cmd := new(kvdv1.Command); proto.Unmarshal(e.Data, cmd) == nil {
@@ -126,7 +130,8 @@ func (r *replica) mayHavePieces() (bool, error) {
 	return found, err
 }
 
-// namespaceName returns the name of a namespace in r, a replica of the meta group, or else its ID.
+// namespaceName looks up the name of a namespace in r, which must be a replica of the meta group.
+// If the name is unknown, it returns a phrase with the ID.
 func (r *replica) namespaceName(id uint32) string {
 	if name := meta.StoredName(r.engine.Group(r.group), id); name != "" {
 		return name

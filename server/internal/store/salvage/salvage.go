@@ -1,10 +1,50 @@
 // Package salvage builds a new single-node cluster from the data directories of a cluster that has
-// lost its quorum.
+// lost its quorum. It implements "kvd recover".
 //
-// For each Raft group it picks the replica that would win an election and treats its whole log as
-// committed, because any entry may have been acknowledged. The new node replays that log when it
-// starts. The new cluster has a new ID, so nodes and clients of the old one cannot mix with it.
-// The new node also gets one intact copy of each piece (pieces.go).
+// Once a majority of a group's voters is gone for good, Raft can neither commit nor change its
+// members. The surviving replicas still have most or all of the data. Recovery keeps as much of it
+// as possible, and says which shards may have lost acknowledged writes. It runs offline, and the
+// operator then adds nodes to the new cluster.
+//
+// # Steps
+//
+// [Run] does the following. A dry run stops after step 3.
+//
+//  1. It opens a scratch clone of each directory (survivors.open), including damaged ones.
+//  2. For each Raft group, it picks the readable replica that would win an election (choose). The
+//     group is complete if every majority of its voters includes a survivor with an intact log, and
+//     uncertain otherwise. If all replicas are corrupt, the readable keys of the newest are used.
+//     If there is none, the shard starts empty. The meta group, which has the namespaces and
+//     tokens, must be readable.
+//  3. It finds one intact copy of each piece, the files that hold the large values of writable
+//     namespaces, and lists the queued writes that lack one (planPieces).
+//  4. It prepares log entries that repair what spans shards. They add the references between large
+//     values that were lost (restoreReferences), move the pieces to the new node, and record that
+//     upload queues may be incomplete (lossCommand).
+//  5. It writes each group's state, its remaining log and those entries to the new directory, with
+//     the new node as the only voter (writeGroup). The node applies the log when it starts.
+//
+// # Example
+//
+// Two of three nodes are destroyed. The survivor's log of a shard ends at entry 105, and it knows
+// that entry 100 is committed. Entries 101 to 105 may have been acknowledged, so they are kept. The
+// other two nodes may also have committed entry 106 without the survivor, so the shard is reported
+// as uncertain. With any two of the directories, it would be complete.
+//
+// # Invariants
+//
+//   - The data in the old directories is never modified, so a failed recovery can be repeated,
+//     perhaps with more directories.
+//   - A chosen replica's whole log counts as committed, because any entry may have been
+//     acknowledged. Writes that were never acknowledged may thus take effect.
+//   - The new cluster has a new ID, so nodes and clients of the old one cannot mix with it.
+//   - The identity file is written last, so no node can start on an incomplete directory.
+//
+// A recovered upload queue can be older than the origin. A change that creates an object is then
+// repeated even if the object has been deleted since.
+//
+// Forcing a smaller configuration on the survivors in place would avoid copying the data. But a
+// node that was believed lost could return and form a second quorum of the same cluster.
 package salvage
 
 import (
@@ -45,9 +85,9 @@ func (r *Report) note(format string, args ...any) {
 	r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
 }
 
-// Run builds a new data directory from the surviving data and write directories in dirs. The destination, named by
-// "into", must be empty or absent. If no destination is given, Run only reports what it would
-// recover.
+// Run builds a new data directory from the surviving data and write directories in dirs. The
+// destination, named by "into", must be empty or absent. If no destination is given, Run only
+// reports what it would recover.
 func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error) {
 	entries, _ := os.ReadDir(into)
 	if slices.ContainsFunc(entries, func(e os.DirEntry) bool { return e.Name() != "lost+found" }) {
@@ -96,9 +136,10 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	return report, nil
 }
 
-// lossCommand returns the meta group's command that records the loss of upload queues, which would
-// otherwise look as if they had been uploaded. As a log entry, it also covers the namespaces that the
-// entries before it create.
+// lossCommand returns the meta group's command that records that the given shards may have lost
+// writes. Without it, the lost part of an upload queue would look as if it had been uploaded. The
+// command is appended to the log, so that it also covers the namespaces that unapplied entries
+// create.
 func lossCommand(spec *kvdv1.ClusterSpec, shards []uint32) *kvdv1.Command {
 	loss := &kvdv1.ShardLoss{
 		Shards:     shards,
@@ -148,7 +189,7 @@ func inEveryQuorum(replicas []*replica, voters []uint64) bool {
 	return len(missing) <= len(voters)/2
 }
 
-// successor returns the spec of a one-node cluster that maps keys to the same shards as the old
+// recoveredSpec returns the spec of a one-node cluster that maps keys to the same shards as the old
 // cluster.
 func recoveredSpec(old *kvdv1.ClusterSpec) *kvdv1.ClusterSpec {
 	cfg := membership.Config{

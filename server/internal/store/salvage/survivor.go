@@ -72,7 +72,8 @@ func (s *survivors) open(dirs []string, report *Report) error {
 
 var errNoData = errors.New("the directory contains no data")
 
-// add opens a scratch copy of path, because opening the storage engine modifies its files.
+// add opens the data directory at path and adds it to the survivors. It works on a scratch clone,
+// because opening the storage engine modifies its files.
 func (s *survivors) add(path string, report *Report) error {
 	id, err := datadir.ReadIdentity(path)
 	if id == nil {
@@ -108,8 +109,9 @@ func (s *survivors) add(path string, report *Report) error {
 	return nil
 }
 
-// shadow makes a scratch copy of a data directory. It links to SSTables and value log segments
-// instead of copying them, because they are immutable and hold nearly all of the data.
+// cloneDir makes a scratch clone of a data directory. It creates symbolic links to SSTables and
+// value log segments instead of copying them, because they are immutable and hold nearly all of the
+// data.
 func cloneDir(from, to string) error {
 	from, err := filepath.Abs(from)
 	for _, root := range datadir.NodeFiles {
@@ -131,7 +133,8 @@ func cloneDir(from, to string) error {
 	return err
 }
 
-// replica is one node's copy of a group: its applied state and the log entries that follow it.
+// replica is one node's replica of a Raft group: its applied state and the log entries that follow
+// it.
 type replica struct {
 	*survivor
 	group          uint64

@@ -54,7 +54,7 @@ const (
 // at a time, because each snapshot needs as much disk space as the whole replica.
 //
 // Transfers belong to a state machine rather than a group ID, so that a recreated replica never
-// gets a snapshot meant for its predecessor.
+// gets a snapshot that was meant for the deleted one.
 type Receiver struct {
 	cfg           Config
 	limiter       limiter
@@ -192,6 +192,8 @@ func (r *Receiver) Snapshot(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 }
 
+// receive reads one snapshot stream onto disk and passes the complete snapshot to Raft. If the
+// stream is interrupted, it retains what has arrived so that the sender can resume.
 func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	first, err := rpc.Recv()
 	if err != nil {

@@ -1,17 +1,49 @@
 // Package snapshot transfers Raft snapshots between nodes.
 //
-// A snapshot is streamed from an engine iterator into temporary tables on the receiver's disk, so
-// memory use does not depend on its size. The receiver validates each item and the snapshot as a
-// whole before passing it to Raft, because installation cannot be undone.
+// A follower needs a snapshot if it is new, or if the leader has truncated the entries that it
+// lacks. A shard can be far larger than memory and take minutes to send, and installing a snapshot
+// cannot be undone. Snapshots are therefore streamed from disk to disk, can be resumed, and are
+// verified before Raft sees them.
 //
-// Transfers are resumable. After an interruption the sender retains its iterator, and the Raft log
-// that follows it, and the receiver saves its progress. When Raft retries, the sender queries
-// the receiver's position, verifies it and continues from there, even if the receiver restarted.
-// Both sides limit the number and age of the transfers they retain.
+// # Steps
 //
-// A snapshot must not fill the disk and make the receiver read-only. Its compressed size is not
-// known in advance, so the receiver checks free space before each chunk and, when space is low,
-// makes the sender back off.
+//  1. Raft calls [Sender.SendSnapshot]. The sender opens a consistent view of the engine, and has
+//     Raft keep the log that follows it (Sender.open). A node sends one snapshot at a time to each
+//     peer.
+//  2. The sender streams a header, the engine's items in key order, and a trailer with their number
+//     and checksum (Sender.stream). Both sides limit the rate.
+//  3. The header lists the last entry of each recent term. The receiver checks that its own
+//     committed entries are part of that history (raft.Group.CheckSnapshot). Otherwise the replicas
+//     have diverged, and the snapshot would overwrite committed writes.
+//  4. The receiver validates each item and writes it to temporary tables (incoming.add). At
+//     intervals it makes its position durable, which is called a savepoint.
+//  5. After the trailer, the receiver gives the tables to the state machine as a pending snapshot,
+//     and passes Raft the leader's message with a token for them (Receiver.receive).
+//  6. Raft decides whether to install the snapshot or to drop it (see fsm/pending.go).
+//
+// # Example
+//
+// The receiver crashes after 10 of 12 GiB. The sender keeps its view open for a while
+// (Sender.retain). The receiver restarts and finds its last savepoint (Receiver.recoverPartial).
+// When Raft retries, the sender asks for the receiver's position, checks the position's checksum
+// against its own view (Sender.resumePosition), and sends only the rest. If the checksum differs or
+// the view has expired, the transfer starts over.
+//
+// # Invariants
+//
+//   - Raft gets only a snapshot that is complete, valid and on disk, because it cannot take back
+//     its acceptance.
+//   - A transfer is not resumed across a configuration change. The follower may have been removed
+//     and added again, and its new replica must not lack entries that the old one acknowledged.
+//   - A snapshot must not fill the disk and make the receiver read-only. Its compressed size is not
+//     known in advance, so the receiver checks the free space before each message and makes the
+//     sender back off. The exceptions are the small meta group, and a snapshot that is smaller than
+//     the replica and so frees space.
+//   - Both sides limit the number and age of the interrupted transfers that they retain, because
+//     each keeps disk space in use.
+//
+// Sending the state inside Raft's own message would be simpler. But both sides would need it in
+// memory, other messages would wait behind it, and any interruption would lose all progress.
 package snapshot
 
 import (

@@ -1,15 +1,43 @@
 // Package sweeper deletes the chunks that no value needs.
 //
+// A large value is stored as the chunks of an upload, which are spread over all shards. A reference
+// lets another upload, the referrer, use those chunks too. The overview in fsm/uploads.go describes
+// both. No transaction spans the shards, so the entry that deletes a value cannot delete its
+// chunks. The sweeper finds them later.
+//
 // Each upload has a record in the shard of its key. The record is created before any of the
 // upload's chunks and references, its state only advances, and it is never recreated once deleted.
 // Therefore:
 //
-//  1. A reference has ended if and only if a linearizable read finds its referrer retired or deleted.
-//  2. A chunk is garbage if and only if a linearizable read finds no record of its upload.
+//  1. A reference has ended if and only if a linearizable read finds its referrer retired or
+//     deleted. A retired upload is no longer a readable value, and never becomes one again.
+//  2. A chunk is garbage if and only if a linearizable read finds no record of its upload. A stale
+//     read would not do, because it could miss the record of an upload that has just begun.
 //
-// Each shard's leader advances the shard's records, and looks up the records that the shard's
-// references and chunks depend on. Because the search starts from the references and chunks, it
-// also finds those that arrived after their upload was aborted.
+// # Steps
+//
+// [Sweeper.Sweep] runs periodically on every node, and examines one page of each of the following
+// in each shard that the node leads. It continues with further pages while it finds garbage.
+//
+//  1. sweepRecords starts the grace period of replaced values, and retires the uploads whose
+//     deadlines have passed. A new leader skips this step for half a grace period, because clients
+//     could not renew their deadlines while the shard had no leader.
+//  2. sweepReferences asks the referrers' shards about their records, and drops the references that
+//     have ended. The state machine deletes a retired record along with its last reference.
+//  3. sweepChunks asks the uploads' shards about their records, and deletes the chunks that have
+//     none.
+//
+// The sweeper stores nothing, so a new leader simply starts from the first page. If a shard does
+// not answer, its uploads count as in use.
+//
+// # Example
+//
+// A writer stalls, its upload misses the deadline, and the record and the chunks are deleted. The
+// writer then wakes up and stores another chunk. The chunk's shard accepts it, since it does not
+// have the record. The writer's commit fails, and a later sweep finds the chunk and deletes it.
+//
+// This is why the search starts from the chunks and references. If the record's shard sent out
+// deletions instead, it would miss whatever arrives afterwards.
 package sweeper
 
 import (
@@ -55,7 +83,7 @@ type Sweeper struct {
 	grace   time.Duration
 
 	terms map[uint32]term
-	// Where the next page starts, by shard.
+	// These fields hold, by shard, the key at which the next page of each scan starts.
 	nextRecord, nextReference, nextChunk map[uint32][]byte
 }
 
@@ -95,8 +123,9 @@ func (s *Sweeper) Sweep(ctx context.Context) error {
 	}
 }
 
-// settled reports whether this node has led a shard long enough to enforce deadlines. While the
-// shard had no leader, writers could not renew their uploads nor readers their holds.
+// enforcesDeadlines reports whether this node has led shard n long enough to enforce the deadlines
+// of uploads. While the shard had no leader, writers could not renew their uploads nor readers
+// their holds, so they get half a grace period to catch up.
 func (s *Sweeper) enforcesDeadlines(n uint32, shard Shard) bool {
 	now := s.clock.Now()
 	if number := shard.ServedTerm(); s.terms[n].number != number {
@@ -112,7 +141,8 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 		}
 		due, next, err := shards[n].DueUploads(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
 		if err == nil && len(due) > 0 {
-			// The grace period counts from the earliest time that it may be.
+			// If the nodes' clocks disagree, the entry's timestamp may be too early. Lengthen the
+			// grace period by that uncertainty, so that it cannot end too soon.
 			uncertainty := clock.Latest(s.clock).Sub(s.clock.Now())
 			err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: (s.grace + max(uncertainty, 0)).Milliseconds()})
 			more = more || next != nil
@@ -175,7 +205,7 @@ func (s *Sweeper) sweepChunks(ctx context.Context, shards map[uint32]Shard) (mor
 type state int
 
 const (
-	inUse state = iota // or unknown
+	inUse state = iota // the upload is still needed, or its shard did not answer
 	retired
 	deleted
 )
