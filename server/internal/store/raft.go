@@ -10,6 +10,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/engine"
@@ -37,6 +38,14 @@ type raftTransport struct {
 
 func (t raftTransport) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
 	t.snapshots().SendSnapshot(to, g, m, done)
+}
+
+// snapshotReplicas adapts a replica.Manager, which returns a concrete *raft.Group, to
+// snapshot.Replicas.
+type snapshotReplicas struct{ manager *replica.Manager }
+
+func (r snapshotReplicas) Group(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) {
+	return r.manager.Group(id)
 }
 
 // groupShare divides the node's memory budget for pending Raft entries among its groups. It returns

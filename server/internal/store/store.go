@@ -196,7 +196,7 @@ func (s *Store) OpenReplicas(messages MessageSender) (err error) {
 		Engine:     s.Engine,
 		Dialer:     c.Peers,
 		Registerer: s.cfg.Metrics,
-		Lookup:     func(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) { return s.Replicas.Group(id) },
+		Replicas:   snapshotReplicas{s.Replicas},
 		Members:    c.Members,
 		Disk:       c.Disk,
 		Life:       s.cfg.Life,

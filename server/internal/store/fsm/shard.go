@@ -68,7 +68,8 @@ var _ Applier = (*Shard)(nil)
 func NewShard(cfg ShardConfig) *Shard {
 	s := &Shard{Number: cfg.Number, cfg: cfg, writers: newWriters(defaultWriterLimits)}
 	s.StateMachine = New(uint64(cfg.Number), cfg.Store, s)
-	s.Record, s.onChange = cfg.Record, cfg.OnChange
+	s.Record = cfg.Record
+	s.onChange = cfg.OnChange
 	s.spaces.Store(&map[uint32]*arena.Shard{})
 	return s
 }

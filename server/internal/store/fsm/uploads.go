@@ -439,7 +439,8 @@ func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err erro
 	m = snap.Meta()
 	err = errors.Join(subtractWrittenKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
-		m.Keys, m.Bytes = m.Keys-1, m.Bytes-size
+		m.Keys--
+		m.Bytes -= size
 		return true, nil
 	}), snap.Aux(auxUpload, func(_, _ []byte) (bool, error) {
 		hasUploads = true

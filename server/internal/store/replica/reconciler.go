@@ -8,13 +8,13 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 const (
@@ -33,24 +33,19 @@ type Placement interface {
 	Observed(shard uint32) *kvdv1.ShardReport
 }
 
-// Peers provides connections to other nodes.
-type Peers interface {
-	ConnTo(raft.NodeID) (grpc.ClientConnInterface, error)
-}
-
 // Reconciler moves the shards that this node leads toward their desired placement and removes local
 // replicas that are no longer members of their shard. Each step is derived from the current Raft
 // configuration, so a new leader continues a move where the previous one stopped.
 type Reconciler struct {
 	m         *Manager
 	placement Placement
-	peers     Peers
+	peers     peer.Dialer
 	wake      syncutil.Signal
 }
 
 // NewReconciler returns a Reconciler for the replicas of m. It checks all shards for pending moves
 // and removals periodically, and whenever wake is notified.
-func NewReconciler(m *Manager, placement Placement, peers Peers, wake syncutil.Signal) *Reconciler {
+func NewReconciler(m *Manager, placement Placement, peers peer.Dialer, wake syncutil.Signal) *Reconciler {
 	return &Reconciler{m: m, placement: placement, peers: peers, wake: wake}
 }
 

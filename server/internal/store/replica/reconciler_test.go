@@ -21,7 +21,7 @@ func (f *fixture) Node(uint64) *kvdv1.NodeRecord              { return nil }
 func (f *fixture) Nodes() ([]*kvdv1.NodeRecord, uint64)       { return f.identity.Spec.GetNodes(), 1 }
 func (f *fixture) IsMember(i *kvdv1.Identity, id uint64) bool { return i.GetNodeId() == id }
 
-// fakeCluster implements Placement and Peers with fixed responses.
+// fakeCluster implements Placement and peer.Dialer with fixed responses.
 type fakeCluster struct {
 	grpc.ClientConnInterface
 	desired  []uint64

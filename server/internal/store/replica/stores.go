@@ -12,7 +12,8 @@ import (
 // others have both a Raft log and applied state. A replica that has lost its term or vote must not
 // participate.
 func (m *Manager) initStores(groups []uint64) error {
-	e, id := m.cfg.Engine, m.cfg.Identity
+	e := m.cfg.Engine
+	id := m.cfg.Identity
 	var wrote bool
 	var empty []uint64
 	for _, group := range groups {

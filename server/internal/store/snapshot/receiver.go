@@ -110,7 +110,7 @@ func (in *incoming) save() error {
 func (r *Receiver) recoverPartial() {
 	for _, tables := range r.cfg.Engine.RecoveredIncoming() {
 		in := &incoming{tables: tables}
-		_, in.sm = r.cfg.Lookup(raft.GroupID(tables.Group()))
+		_, in.sm = r.cfg.Replicas.Group(raft.GroupID(tables.Group()))
 		if in.sm == nil || json.Unmarshal(tables.Note(), in) != nil {
 			r.discard(in)
 			continue
@@ -150,7 +150,7 @@ func (r *Receiver) SnapshotProgress(
 	if err := r.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	_, sm := r.cfg.Lookup(raft.GroupID(req.GetGroup()))
+	_, sm := r.cfg.Replicas.Group(raft.GroupID(req.GetGroup()))
 	pos := r.progress(ctx, sm, newTransferID(req.GetFrom(), req.GetSnapshotId()))
 	return &kvdv1.SnapshotProgressResponse{Items: pos.Items, LastKey: pos.Key, Sum: pos.Sum}, nil
 }
@@ -204,7 +204,7 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	if err != nil {
 		return err
 	}
-	group, sm := r.cfg.Lookup(raft.GroupID(h.GetGroup()))
+	group, sm := r.cfg.Replicas.Group(raft.GroupID(h.GetGroup()))
 	if sm == nil {
 		return errNoReplica
 	}

@@ -150,7 +150,7 @@ func resumable(err error) bool {
 // open returns the snapshot to send to a follower. It reuses the snapshot of an interrupted
 // transfer if that is still usable, and otherwise takes a new one.
 func (s *Sender) open(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
-	group, sm := s.cfg.Lookup(g)
+	group, sm := s.cfg.Replicas.Group(g)
 	if sm == nil {
 		return nil, errNoReplica
 	}

@@ -86,6 +86,12 @@ type Group interface {
 	ReleaseLog(to raft.NodeID, delivered bool)
 }
 
+// Replicas finds the node's replicas. Package store adapts replica.Manager to it.
+type Replicas interface {
+	// Group returns the local replica of a Raft group. The state machine is nil if there is none.
+	Group(raft.GroupID) (Group, *fsm.StateMachine)
+}
+
 // Members identifies this node and verifies the identity of its peers.
 type Members interface {
 	Self() *kvdv1.Identity
@@ -105,9 +111,8 @@ type Disk interface {
 type Config struct {
 	// Rate limits the node's snapshot traffic in each direction, in bytes per second. Zero or a
 	// negative value means no limit.
-	Rate int64
-	// Lookup returns the local replica of a group. The state machine is nil if there is none.
-	Lookup func(raft.GroupID) (Group, *fsm.StateMachine)
+	Rate     int64
+	Replicas Replicas
 
 	Dialer     peer.Dialer
 	Engine     *engine.Engine

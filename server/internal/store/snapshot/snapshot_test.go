@@ -90,14 +90,14 @@ func (n *testNode) start() {
 	}
 	life := lifecycle.New(log)
 	n.Manager = Open(Config{
-		Lookup:  func(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] },
-		Dialer:  peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil }),
-		Engine:  n.engine,
-		Members: n,
-		Disk:    n,
-		Life:    life,
-		Clock:   n.clock,
-		Logger:  log,
+		Replicas: n,
+		Dialer:   peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) { return n.conn, nil }),
+		Engine:   n.engine,
+		Members:  n,
+		Disk:     n,
+		Life:     life,
+		Clock:    n.clock,
+		Logger:   log,
 	})
 	n.receivedBytes = &n.received
 	life.Set(lifecycle.Hosting)
@@ -176,6 +176,8 @@ func snapMessage() *raftpb.Message {
 		Term: proto.Uint64(1),
 	}
 }
+
+func (n *testNode) Group(g raft.GroupID) (Group, *fsm.StateMachine) { return n, n.machines[g] }
 
 func (n *testNode) Status() raft.Status                                 { return n.status }
 func (n *testNode) Step(m *raftpb.Message)                              { n.stepped <- m }
