@@ -136,7 +136,7 @@ const (
 	WriteBackOp_ACTION_DISCARD       WriteBackOp_Action = 7  // The origin will not get the change. The origin state is optional.
 	WriteBackOp_ACTION_EVICT         WriteBackOp_Action = 8  // Replace a clean value by a stub.
 	WriteBackOp_ACTION_FORGET        WriteBackOp_Action = 9  // Remove a clean key's record.
-	WriteBackOp_ACTION_SEAL          WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
+	WriteBackOp_ACTION_FREEZE        WriteBackOp_Action = 10 // Merge what can be merged into the change, for the last time.
 	WriteBackOp_ACTION_ROLLBACK      WriteBackOp_Action = 11 // Discard all queued changes, if none is older than the index.
 )
 
@@ -153,7 +153,7 @@ var (
 		7:  "ACTION_DISCARD",
 		8:  "ACTION_EVICT",
 		9:  "ACTION_FORGET",
-		10: "ACTION_SEAL",
+		10: "ACTION_FREEZE",
 		11: "ACTION_ROLLBACK",
 	}
 	WriteBackOp_Action_value = map[string]int32{
@@ -167,7 +167,7 @@ var (
 		"ACTION_DISCARD":       7,
 		"ACTION_EVICT":         8,
 		"ACTION_FORGET":        9,
-		"ACTION_SEAL":          10,
+		"ACTION_FREEZE":        10,
 		"ACTION_ROLLBACK":      11,
 	}
 )
@@ -1298,7 +1298,7 @@ type Change struct {
 	Copies          []uint64 `protobuf:"varint,31,rep,packed,name=copies,proto3" json:"copies,omitempty"`
 	After           uint64   `protobuf:"varint,8,opt,name=after,proto3" json:"after,omitempty"`                                             // The changes up to this index were committed before it arrived.
 	Next            uint64   `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`                                               // The index of the key's next change, if it has one.
-	Sealed          bool     `protobuf:"varint,14,opt,name=sealed,proto3" json:"sealed,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
+	Frozen          bool     `protobuf:"varint,14,opt,name=frozen,proto3" json:"frozen,omitempty"`                                          // Its upload has begun, so nothing more is merged into it.
 	UploadId        string   `protobuf:"bytes,12,opt,name=upload_id,json=uploadId,proto3" json:"upload_id,omitempty"`                       // The multipart upload that was last created for it in the origin.
 	Attempts        uint32   `protobuf:"varint,13,opt,name=attempts,proto3" json:"attempts,omitempty"`                                      // Requests to make it visible, from the first that got no error as its answer.
 	ReplacesOutside bool     `protobuf:"varint,20,opt,name=replaces_outside,json=replacesOutside,proto3" json:"replaces_outside,omitempty"` // One of them was to replace another program's object.
@@ -1462,9 +1462,9 @@ func (x *Change) GetNext() uint64 {
 	return 0
 }
 
-func (x *Change) GetSealed() bool {
+func (x *Change) GetFrozen() bool {
 	if x != nil {
-		return x.Sealed
+		return x.Frozen
 	}
 	return false
 }
@@ -2251,7 +2251,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x06copies\x18\x1f \x03(\x04R\x06copies\x12\x14\n" +
 	"\x05after\x18\b \x01(\x04R\x05after\x12\x12\n" +
 	"\x04next\x18\t \x01(\x04R\x04next\x12\x16\n" +
-	"\x06sealed\x18\x0e \x01(\bR\x06sealed\x12\x1b\n" +
+	"\x06frozen\x18\x0e \x01(\bR\x06frozen\x12\x1b\n" +
 	"\tupload_id\x18\f \x01(\tR\buploadId\x12\x1a\n" +
 	"\battempts\x18\r \x01(\rR\battempts\x12)\n" +
 	"\x10replaces_outside\x18\x14 \x01(\bR\x0freplacesOutside\x1a;\n" +
@@ -2276,7 +2276,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x10modified_unix_ms\x18\x03 \x01(\x03R\x0emodifiedUnixMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x125\n" +
 	"\x17unsettled_until_unix_ms\x18\x05 \x01(\x03R\x14unsettledUntilUnixMs\x12\x12\n" +
-	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf6\x04\n" +
+	"\x04seen\x18\x06 \x01(\x04R\x04seen\"\xf8\x04\n" +
 	"\vWriteBackOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12&\n" +
@@ -2288,7 +2288,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12+\n" +
 	"\x06origin\x18\x04 \x01(\v2\x13.kvd.v1.OriginStateR\x06origin\x12\x1b\n" +
 	"\tupload_id\x18\x05 \x01(\tR\buploadId\x12)\n" +
-	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xfd\x01\n" +
+	"\x10replaces_outside\x18\x06 \x01(\bR\x0freplacesOutside\"\xff\x01\n" +
 	"\x06Action\x12\x16\n" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_LEARN\x10\x01\x12\x14\n" +
@@ -2299,8 +2299,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rACTION_FINISH\x10\x06\x12\x12\n" +
 	"\x0eACTION_DISCARD\x10\a\x12\x10\n" +
 	"\fACTION_EVICT\x10\b\x12\x11\n" +
-	"\rACTION_FORGET\x10\t\x12\x0f\n" +
-	"\vACTION_SEAL\x10\n" +
+	"\rACTION_FORGET\x10\t\x12\x11\n" +
+	"\rACTION_FREEZE\x10\n" +
 	"\x12\x13\n" +
 	"\x0fACTION_ROLLBACK\x10\v\"5\n" +
 	"\aArrival\x12\x12\n" +

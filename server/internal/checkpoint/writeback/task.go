@@ -94,10 +94,10 @@ func (t *task) reload(context.Context) error {
 
 // seal makes the change's value final.
 func (t *task) seal(ctx context.Context) error {
-	if t.change.Sealed || t.change.Delete {
+	if t.change.Frozen || t.change.Delete {
 		return nil
 	}
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SEAL}); err != nil {
+	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FREEZE}); err != nil {
 		return err
 	}
 	return t.reload(ctx)

@@ -124,7 +124,7 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 			return err
 		}
 	}
-	c.Sealed = true
+	c.Frozen = true
 	return s.saveChange(b, namespace, c)
 }
 
@@ -134,7 +134,7 @@ func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, e
 	// A delete or a copy of another key must wait for changes that may lie between c and next, so
 	// it cannot move to c's position. A change with a stub must keep its value, because the stubs
 	// of other keys may depend on it.
-	if c.Sealed || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
+	if c.Frozen || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
 		return false, nil
 	}
 	adjacent := true

@@ -35,7 +35,7 @@ func TestOnlyAdjacentUnsentPutsMerge(t *testing.T) {
 	require.Equal(t, []string{"k=2", "log=ab"}, r.queuedData())
 	require.Equal(t, first, r.queued()[0].Index, "a flush of the first write must still wait")
 
-	r.step(kvdv1.WriteBackOp_ACTION_SEAL, first, "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, first, "")
 	r.putWritten("k", "3")
 	r.putWritten("other", "x")
 	r.putWritten("k", "4")
@@ -67,7 +67,7 @@ func TestVersionsOfALogShareTheirBytes(t *testing.T) {
 	// Freezing takes the newest version whose preceding changes have left.
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, steps[0], "v")
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, steps[1], "v")
-	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.queued()[0].Index, "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.queued()[0].Index, "")
 	require.Equal(t, want[4:], r.queuedData())
 
 	restored := newFixture(t, defaultWriterLimits, 8<<20)

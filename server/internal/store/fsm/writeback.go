@@ -336,7 +336,7 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 	switch step.GetAction() {
 	case kvdv1.WriteBackOp_ACTION_LEARN:
 		return putRecord(b, auxOrigin, c.Key, cmp.Or(known, state))
-	case kvdv1.WriteBackOp_ACTION_SEAL:
+	case kvdv1.WriteBackOp_ACTION_FREEZE:
 		return s.freeze(b, namespace, c)
 	case kvdv1.WriteBackOp_ACTION_FINISH:
 		state.Index = c.Version

@@ -77,7 +77,7 @@ func (r *fixture) manifestAt(name string) (layout.Object, layout.Manifest) {
 
 func TestQueueKeepsReplacedValues(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.putWritten("k", "one").Version, "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putWritten("k", "one").Version, "")
 	large := r.putLarge(1, "k", "second")
 	r.deleteWritten("k", 0)
 	require.True(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000), "queued")
@@ -238,7 +238,7 @@ func TestUnindexedChangesCanBeDiscarded(t *testing.T) {
 func TestPurgeEmptiesTheQueue(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, r.putWritten("clean", "x").Version, "v")
-	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.putLarge(1, "dirty", "first"), "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putLarge(1, "dirty", "first"), "")
 	r.putWritten("dirty", "second")
 	r.applyOne(putCommand(0, put(2, "other", "value")))
 
