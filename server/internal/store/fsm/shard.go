@@ -227,12 +227,16 @@ func (s *Shard) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) 
 		if err := s.checkKey(op.Put.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.deduplicate(b, now, op.Put, func() (WriteResult, error) { return s.applyPut(b, index, now, op.Put) })
+		return s.deduplicate(b, now, op.Put, func() (WriteResult, error) {
+			return s.applyPut(b, index, now, op.Put)
+		})
 	case *kvdv1.Command_Delete:
 		if err := s.checkKey(op.Delete.GetKey()); err != nil {
 			return nil, err
 		}
-		return s.deduplicate(b, now, op.Delete, func() (WriteResult, error) { return s.delete(b, index, now, op.Delete) })
+		return s.deduplicate(b, now, op.Delete, func() (WriteResult, error) {
+			return s.delete(b, index, now, op.Delete)
+		})
 	case *kvdv1.Command_Catalog:
 		return s.replaceCatalog(b, index, now, op.Catalog)
 	case *kvdv1.Command_Upload:
