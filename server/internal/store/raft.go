@@ -10,17 +10,19 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/session"
+	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/server/internal/store/snapshot"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback it on
-// another message.
+// commitDelay is how long a leader may delay sending a new commit index, in order to piggyback it
+// on another message.
 const commitDelay = 5 * time.Millisecond
 
-// MessageSender is the part of raft.Transport that does not involve snapshots. peer.Transport implements it.
+// MessageSender is the part of raft.Transport that does not involve snapshots. peer.Transport
+// implements it.
 type MessageSender interface {
 	Send(raft.NodeID, []raft.GroupMessage)
 	SendHeartbeat(raft.NodeID, raft.NodeHeartbeat)
@@ -29,13 +31,21 @@ type MessageSender interface {
 // raftTransport implements raft.Transport.
 type raftTransport struct {
 	MessageSender
-	// snapshots returns the sender, which reads from the Raft host's groups and so is created after
-	// the host. Raft sends nothing until it is started.
+	// snapshots returns the snapshot manager. It is looked up late, because the manager needs the
+	// Raft host, which needs this transport. Raft sends nothing until both exist.
 	snapshots func() *snapshot.Manager
 }
 
 func (t raftTransport) SendSnapshot(to raft.NodeID, g raft.GroupID, m *raftpb.Message, done func(ok bool)) {
 	t.snapshots().SendSnapshot(to, g, m, done)
+}
+
+// snapshotReplicas adapts a replica.Manager, which returns a concrete *raft.Group, to
+// snapshot.Replicas.
+type snapshotReplicas struct{ manager *replica.Manager }
+
+func (r snapshotReplicas) Group(id raft.GroupID) (snapshot.Group, *fsm.StateMachine) {
+	return r.manager.Group(id)
 }
 
 // groupShare divides the node's memory budget for pending Raft entries among its groups. It returns

@@ -128,10 +128,10 @@ func (t *task) reload(context.Context) error {
 // freeze commits a step after which no later write is merged into the change, so that the value
 // cannot change during its upload.
 func (t *task) freeze(ctx context.Context) error {
-	if t.change.Sealed || t.change.Delete {
+	if t.change.Frozen || t.change.Delete {
 		return nil
 	}
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SEAL}); err != nil {
+	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FREEZE}); err != nil {
 		return err
 	}
 	return t.reload(ctx)

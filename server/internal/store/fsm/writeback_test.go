@@ -77,7 +77,7 @@ func (r *fixture) manifestAt(name string) (layout.Object, layout.Manifest) {
 
 func TestQueueKeepsReplacedValues(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.putWritten("k", "one").Version, "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putWritten("k", "one").Version, "")
 	large := r.putLarge(1, "k", "second")
 	r.deleteWritten("k", 0)
 	require.True(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000), "queued")
@@ -138,7 +138,7 @@ func TestConditionsSeeTheOrigin(t *testing.T) {
 	require.Empty(t, r.originState("new").Version, "the writer meant to replace nothing")
 }
 
-func TestStrayRequestsAreRemembered(t *testing.T) {
+func TestOutstandingRequestsAreRemembered(t *testing.T) {
 	const attempt, answered = kvdv1.WriteBackOp_ACTION_ATTEMPT, kvdv1.WriteBackOp_ACTION_ANSWERED
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	for name, test := range map[string]struct {
@@ -219,7 +219,7 @@ func TestCopyNamesItsSourceOnlyIfEqual(t *testing.T) {
 	require.Zero(t, r.queued()[2].SourceIndex)
 }
 
-func TestChangesWithoutLinksCanBeDiscarded(t *testing.T) {
+func TestUnindexedChangesCanBeDiscarded(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.putWritten("k", "x")
 	r.deleteWritten("k", 0)
@@ -238,7 +238,7 @@ func TestChangesWithoutLinksCanBeDiscarded(t *testing.T) {
 func TestPurgeEmptiesTheQueue(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	r.step(kvdv1.WriteBackOp_ACTION_FINISH, r.putWritten("clean", "x").Version, "v")
-	r.step(kvdv1.WriteBackOp_ACTION_SEAL, r.putLarge(1, "dirty", "first"), "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putLarge(1, "dirty", "first"), "")
 	r.putWritten("dirty", "second")
 	r.applyOne(putCommand(0, put(2, "other", "value")))
 

@@ -8,19 +8,19 @@ import (
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
+	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
 const (
 	reconcileInterval = 200 * time.Millisecond
 	stepTimeout       = 5 * time.Second
-	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's copy of
+	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's view of
 	// the shard map may not list the replica yet.
 	emptyGracePeriod = time.Minute
 	// removalBackoff is the delay between attempts to confirm that a replica is obsolete.
@@ -33,24 +33,19 @@ type Placement interface {
 	Observed(shard uint32) *kvdv1.ShardReport
 }
 
-// Peers provides connections to other nodes.
-type Peers interface {
-	ConnTo(raft.NodeID) (grpc.ClientConnInterface, error)
-}
-
 // Reconciler moves the shards that this node leads toward their desired placement and removes local
 // replicas that are no longer members of their shard. Each step is derived from the current Raft
 // configuration, so a new leader continues a move where the previous one stopped.
 type Reconciler struct {
 	m         *Manager
 	placement Placement
-	peers     Peers
+	peers     peer.Dialer
 	wake      syncutil.Signal
 }
 
 // NewReconciler returns a Reconciler for the replicas of m. It checks all shards for pending moves
 // and removals periodically, and whenever wake is notified.
-func NewReconciler(m *Manager, placement Placement, peers Peers, wake syncutil.Signal) *Reconciler {
+func NewReconciler(m *Manager, placement Placement, peers peer.Dialer, wake syncutil.Signal) *Reconciler {
 	return &Reconciler{m: m, placement: placement, peers: peers, wake: wake}
 }
 
@@ -125,7 +120,8 @@ func (c *Reconciler) plan(r *Replica, st raft.Status) moveStep {
 	return step
 }
 
-// timedOutLearner returns a learner that has been inactive for longer than meta.LearnerTimeout, or 0.
+// timedOutLearner returns a learner that has been inactive for longer than meta.LearnerTimeout, or
+// 0.
 func (r *Replica) timedOutLearner(st raft.Status, now time.Time) uint64 {
 	for _, f := range st.Followers {
 		if f.Active || f.Snapshot || !slices.Contains(st.Conf.GetLearners(), uint64(f.Node)) {

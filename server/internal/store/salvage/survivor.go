@@ -72,7 +72,8 @@ func (s *survivors) open(dirs []string, report *Report) error {
 
 var errNoData = errors.New("the directory contains no data")
 
-// add opens a scratch copy of path, because opening the storage engine modifies its files.
+// add opens the data directory at path and adds it to the survivors. It works on a scratch clone,
+// because opening the storage engine modifies its files.
 func (s *survivors) add(path string, report *Report) error {
 	id, err := datadir.ReadIdentity(path)
 	if id == nil {
@@ -90,7 +91,7 @@ func (s *survivors) add(path string, report *Report) error {
 		return fmt.Errorf("create a scratch directory: %w; set TMPDIR to a writable directory", err)
 	}
 	s.cleanup = append(s.cleanup, func() error { return os.RemoveAll(scratch) })
-	if err := shadow(path, scratch); err != nil {
+	if err := cloneDir(path, scratch); err != nil {
 		return err
 	}
 	cfg := engineConfig(scratch)
@@ -108,9 +109,10 @@ func (s *survivors) add(path string, report *Report) error {
 	return nil
 }
 
-// shadow makes a scratch copy of a data directory. It links to SSTables and value log segments
-// instead of copying them, because they are immutable and hold nearly all of the data.
-func shadow(from, to string) error {
+// cloneDir makes a scratch clone of a data directory. It creates symbolic links to SSTables and
+// value log segments instead of copying them, because they are immutable and hold nearly all of the
+// data.
+func cloneDir(from, to string) error {
 	from, err := filepath.Abs(from)
 	for _, root := range datadir.NodeFiles {
 		err = cmp.Or(err, fs.WalkDir(os.DirFS(from), root, func(name string, entry fs.DirEntry, err error) error {
@@ -131,7 +133,8 @@ func shadow(from, to string) error {
 	return err
 }
 
-// replica is one node's copy of a group: its applied state and the log entries that follow it.
+// replica is one node's replica of a Raft group: its applied state and the log entries that follow
+// it.
 type replica struct {
 	*survivor
 	group          uint64

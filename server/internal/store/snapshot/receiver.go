@@ -54,7 +54,7 @@ const (
 // at a time, because each snapshot needs as much disk space as the whole replica.
 //
 // Transfers belong to a state machine rather than a group ID, so that a recreated replica never
-// gets a snapshot meant for its predecessor.
+// gets a snapshot that was meant for the deleted one.
 type Receiver struct {
 	cfg           Config
 	limiter       limiter
@@ -110,7 +110,7 @@ func (in *incoming) save() error {
 func (r *Receiver) recoverPartial() {
 	for _, tables := range r.cfg.Engine.RecoveredIncoming() {
 		in := &incoming{tables: tables}
-		_, in.sm = r.cfg.Lookup(raft.GroupID(tables.Group()))
+		_, in.sm = r.cfg.Replicas.Group(raft.GroupID(tables.Group()))
 		if in.sm == nil || json.Unmarshal(tables.Note(), in) != nil {
 			r.discard(in)
 			continue
@@ -150,7 +150,7 @@ func (r *Receiver) SnapshotProgress(
 	if err := r.checkPeer(req.GetFrom(), req.GetToIncarnation()); err != nil {
 		return nil, err
 	}
-	_, sm := r.cfg.Lookup(raft.GroupID(req.GetGroup()))
+	_, sm := r.cfg.Replicas.Group(raft.GroupID(req.GetGroup()))
 	pos := r.progress(ctx, sm, newTransferID(req.GetFrom(), req.GetSnapshotId()))
 	return &kvdv1.SnapshotProgressResponse{Items: pos.Items, LastKey: pos.Key, Sum: pos.Sum}, nil
 }
@@ -192,6 +192,8 @@ func (r *Receiver) Snapshot(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 }
 
+// receive reads one snapshot stream onto disk and passes the complete snapshot to Raft. If the
+// stream is interrupted, it retains what has arrived so that the sender can resume.
 func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	first, err := rpc.Recv()
 	if err != nil {
@@ -202,7 +204,7 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	if err != nil {
 		return err
 	}
-	group, sm := r.cfg.Lookup(raft.GroupID(h.GetGroup()))
+	group, sm := r.cfg.Replicas.Group(raft.GroupID(h.GetGroup()))
 	if sm == nil {
 		return errNoReplica
 	}
