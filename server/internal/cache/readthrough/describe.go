@@ -50,7 +50,7 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 				resp.Results[i] = st.attributes(ctx, key.GetKey(), key.GetAttributes())
 				return
 			}
-			d, err := st.describe(ctx, key, opts)
+			d, err := s.describe(ctx, st, key, opts)
 			result := &kvdv1.DescribeResponse_Result{
 				Found:          err == nil,
 				Size:           d.Size,
@@ -95,8 +95,8 @@ type describeOptions struct {
 }
 
 // describe returns the description of a key. Concurrent callers share one request to the origin.
-func (st *store) describe(
-	ctx context.Context, key *kvdv1.DescribeRequest_Key, opts describeOptions,
+func (s *Service) describe(
+	ctx context.Context, st *store, key *kvdv1.DescribeRequest_Key, opts describeOptions,
 ) (layout.Description, error) {
 	invalidations := st.invalidations.Load()
 	id := st.lookupID(key.GetKey(), invalidations)
@@ -105,7 +105,7 @@ func (st *store) describe(
 		if started {
 			defer f.leave()
 			defer st.loads.end(id, f)
-			d, err := st.describeExclusively(ctx, key, invalidations, opts)
+			d, err := s.describeExclusively(ctx, st, key, invalidations, opts)
 			f.publish(ctx, blocks{}, err)
 			return d, err
 		}
@@ -125,8 +125,8 @@ func (st *store) lookupID(key []byte, invalidations uint64) layout.CacheKey {
 }
 
 // describeExclusively replaces a cached description only once the origin has answered.
-func (st *store) describeExclusively(
-	ctx context.Context, key *kvdv1.DescribeRequest_Key, invalidations uint64, opts describeOptions,
+func (s *Service) describeExclusively(
+	ctx context.Context, st *store, key *kvdv1.DescribeRequest_Key, invalidations uint64, opts describeOptions,
 ) (layout.Description, error) {
 	c := &chunk{
 		key:    layout.MakeCacheKey(st.scope.DescriptionID(key.GetKey()), 0),
@@ -142,7 +142,7 @@ func (st *store) describeExclusively(
 	}
 	switch {
 	case opts.revalidate:
-	case c.answered() && cached.Invalidations == invalidations && !st.isUnreadable(ctx, key, cached):
+	case c.answered() && cached.Invalidations == invalidations && !s.isUnreadable(ctx, st.namespace, key, cached):
 		return cached, nil
 	case !c.answered() && st.absent.contains(id):
 		return layout.Description{}, origin.ErrNotFound
@@ -173,12 +173,14 @@ func (st *store) describeExclusively(
 // isUnreadable reports whether a client has found the described version gone from the origin, and the
 // cluster cannot serve it either. The client's word is not enough, because a token that may only read
 // could otherwise change the version that all clients see.
-func (st *store) isUnreadable(ctx context.Context, key *kvdv1.DescribeRequest_Key, d layout.Description) bool {
+func (s *Service) isUnreadable(
+	ctx context.Context, namespace uint32, key *kvdv1.DescribeRequest_Key, d layout.Description,
+) bool {
 	if d.Version != string(key.GetOutdatedVersion()) {
 		return false
 	}
 	o := origin.Object{Key: string(key.GetKey()), Size: d.Size, Version: d.Version}
-	return d.Version != "" && !st.isCachedAtOwners(ctx, o)
+	return d.Version != "" && !s.isCachedAtOwners(ctx, namespace, o)
 }
 
 // lookUp makes one request to the origin. If read is set, that also fetches the object's first chunk.

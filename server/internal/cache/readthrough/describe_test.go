@@ -53,7 +53,7 @@ func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 func TestPanicEndsFlightOfDescription(t *testing.T) {
 	st := &store{} // has no tiers to read from
 	require.Panics(t, func() {
-		_, _ = st.describe(t.Context(), &kvdv1.DescribeRequest_Key{Key: []byte("key")}, describeOptions{})
+		_, _ = new(Service).describe(t.Context(), st, &kvdv1.DescribeRequest_Key{Key: []byte("key")}, describeOptions{})
 	})
 	require.Empty(t, st.loads.active)
 }

@@ -125,7 +125,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	case kvdv1.FetchRequest_MODE_READ_CACHED:
 		serve = serveStored
 	case kvdv1.FetchRequest_MODE_LOCATE:
-		resp, err := st.maintain(ctx, backing, req)
+		resp, err := s.maintain(ctx, st, backing, req)
 		if err != nil {
 			return err
 		}
@@ -147,6 +147,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 		demand:    readDemand{store: st, backing: backing, reply: r},
 		chunks:    chunks,
 		readAhead: req.GetReadAhead(),
+		limiter:   s.cfg.Limiter,
 		release:   sync.OnceFunc(release),
 	}
 	defer f.release()

@@ -84,11 +84,16 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	st.load(origin.WithPriority(ctx, origin.Warm), misses, d, func(*chunk) {})
 }
 
+func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDemand, done func(*chunk)) {
+	st.load(ctx, misses, d, done)
+}
+
 // load answers for chunks that were not in the cache, as their owner, and calls done for each,
 // concurrently. Neighbors share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk)) {
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
-		for _, neighbors := range splitRuns(st.askPredecessors(ctx, chunks, finish)) {
+		missing := st.askPredecessors(ctx, chunks, finish)
+		for _, neighbors := range splitRuns(missing) {
 			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })
 			if err == nil {
 				continue
@@ -99,7 +104,8 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(
 		}
 	}
 	keep := func(ctx context.Context, c *chunk, b blocks) { d.keep(ctx, c, b.bytes()) }
-	loader{&st.loads, fill, keep}.load(ctx, st, chunks, d, done)
+	l := loader{flights: &st.loads, fill: fill, keep: keep}
+	l.load(ctx, st, chunks, d, done)
 }
 
 // A finishFunc takes the outcome of reading a chunk. It does not take over the reference to the buffer.
@@ -185,7 +191,8 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, 
 		b, err := flights[c].wait(ctx)
 		// The other caller may not have looked for a noncurrent version.
 		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
-		if (b.buf == nil && err == nil) || (changed && c.revision != "") {
+		abandoned := b.buf == nil && err == nil
+		if abandoned || (changed && c.revision != "") {
 			again = append(again, c)
 			continue
 		}

@@ -8,8 +8,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/nodehealth"
-	"github.com/kvd-io/kvd/server/internal/access/admission"
-	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -20,14 +18,14 @@ import (
 func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
 	var resp *kvdv1.FetchResponse
 	var err error
-	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), req) })
+	WithHeartbeats(stream, nil, func() { resp, err = s.maintainHere(stream.Context(), req) })
 	if err != nil {
 		return err
 	}
 	return stream.Send(resp)
 }
 
-func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -36,18 +34,18 @@ func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1
 	if err != nil {
 		return nil, err
 	}
-	return st.maintain(ctx, st, req)
+	return s.maintain(ctx, st, st, req)
 }
 
 // maintain serves a request to locate, warm or drop chunks on this node. The response has no data.
-func (st *store) maintain(
-	ctx context.Context, backing backingStore, req *kvdv1.FetchRequest,
+func (s *Service) maintain(
+	ctx context.Context, st *store, backing backingStore, req *kvdv1.FetchRequest,
 ) (*kvdv1.FetchResponse, error) {
 	wanted, _, err := parseChunks(req, backing.identify)
 	if err != nil {
 		return nil, err
 	}
-	release, err := st.limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(0))
+	release, err := s.admit(ctx, len(wanted), 0)
 	if err != nil {
 		return nil, err
 	}
@@ -67,23 +65,12 @@ func (st *store) maintain(
 	return resp, nil
 }
 
-// A maintainFunc sends a request for Cache.Maintain to a node, which may be this one.
-type maintainFunc func(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
-
-// maintainAt is the maintainFunc of a Service.
+// maintainAt sends a request for Cache.Maintain to a node, which may be this one.
 func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	if node == s.cfg.NodeID {
-		return s.maintain(ctx, req)
+		return s.maintainHere(ctx, req)
 	}
 	return s.cfg.Chunks.MaintainAt(ctx, node, req)
-}
-
-// maintainAt is the maintainFunc for the store's own namespace.
-func (st *store) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
-	if node == st.nodeID {
-		return st.maintain(ctx, st, req)
-	}
-	return st.cluster.MaintainAt(ctx, node, req)
 }
 
 // MaintainAtOwners has the owners of a batch of chunks warm or locate them, and sets the chunks'
@@ -94,13 +81,13 @@ func (s *Service) MaintainAtOwners(
 	return s.cfg.Chunks.CallOwners(ctx, namespace, batch, func(node uint64, owned []*chunks.Chunk) {
 		req := chunks.NewRequest(namespace, mode, owned)
 		req.Revision = revision
-		askOwner(ctx, s.maintainAt, node, req, owned)
+		s.askOwner(ctx, node, req, owned)
 	})
 }
 
 // askOwner sends a request about some chunks to their owner, and sets the chunks' outcomes.
-func askOwner(ctx context.Context, send maintainFunc, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
-	resp, err := send(ctx, node, req)
+func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
+	resp, err := s.maintainAt(ctx, node, req)
 	results := resp.GetResults()
 	if err == nil && len(results) != len(owned) {
 		err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
@@ -115,11 +102,7 @@ func askOwner(ctx context.Context, send maintainFunc, node uint64, req *kvdv1.Fe
 }
 
 // isCachedAtOwners reports whether the owners have all chunks of an object.
-func (st *store) isCachedAtOwners(ctx context.Context, o origin.Object) bool {
-	locate := func(node uint64, owned []*chunks.Chunk) {
-		req := chunks.NewRequest(st.namespace, kvdv1.FetchRequest_MODE_LOCATE, owned)
-		askOwner(ctx, st.maintainAt, node, req, owned)
-	}
+func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o origin.Object) bool {
 	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
 	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
 	for first := int64(0); first < count; first += layout.MaxCacheBatch {
@@ -127,7 +110,7 @@ func (st *store) isCachedAtOwners(ctx context.Context, o origin.Object) bool {
 		for i := range batch {
 			batch[i] = &chunks.Chunk{Object: o, Index: first + int64(i)}
 		}
-		err := st.cluster.CallOwners(ctx, st.namespace, batch, locate)
+		err := s.MaintainAtOwners(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
 		if err != nil || slices.ContainsFunc(batch, isMissing) {
 			return false
 		}

@@ -25,7 +25,7 @@ func (s *Service) DescribeAtOwner(
 	if err := s.catchUp(ctx, st, invalidations); err != nil {
 		return layout.Description{}, err
 	}
-	d, err := st.describe(ctx, &kvdv1.DescribeRequest_Key{Key: []byte(key)}, describeOptions{})
+	d, err := s.describe(ctx, st, &kvdv1.DescribeRequest_Key{Key: []byte(key)}, describeOptions{})
 	if errors.Is(err, origin.ErrNotFound) {
 		return layout.Description{}, nil
 	}

@@ -89,22 +89,36 @@ func (f *futility) record(found bool) {
 	}
 }
 
-// loadThrough is like load, but gets the chunks that other nodes own from them, and keeps local copies.
-func (st *store) loadThrough(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
-	defer st.reading.add(wanted)()
+func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
+	remove := st.reading.add(wanted)
+	defer remove()
 	nodes := st.cluster.Nodes()
 	runs := splitRuns(wanted)
 	parallel(runs, len(runs), func(run []*chunk) {
-		asRelay := st.cluster.Relays(nodes, st.namespace, run[0].peerRequest())
-		st.loadCopies(ctx, run, asRelay, d, done)
+		if st.cluster.Relays(nodes, st.namespace, run[0].peerRequest()) {
+			st.loadAsRelay(ctx, run, d, done)
+		} else {
+			st.loadThroughRelays(ctx, run, d, done)
+		}
 	})
 }
 
-// loadCopies gets chunks from other nodes.
-//
-// Requests of other nodes join only the flights of this node as an owner or a relay, and those of a relay
-// wait only for owners. Nodes that disagree about these roles therefore cannot wait for each other.
-func (st *store) loadCopies(ctx context.Context, wanted []*chunk, asRelay bool, d readDemand, done func(*chunk)) {
+func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
+	st.loadCopies(ctx, &st.relayed, st.cluster.FromOwners, wanted, d, done)
+}
+
+func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
+	fromPeers := func(ctx context.Context, read chunks.Read) {
+		st.cluster.FromRelays(ctx, read)
+		st.cluster.FromOwners(ctx, read)
+	}
+	st.loadCopies(ctx, &st.copies, fromPeers, wanted, d, done)
+}
+
+func (st *store) loadCopies(
+	ctx context.Context, group *flights, fromPeers func(context.Context, chunks.Read),
+	wanted []*chunk, d readDemand, done func(*chunk),
+) {
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
 		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.reserve.serve(c, finish) })
 		if len(wanted) == 0 {
@@ -114,10 +128,7 @@ func (st *store) loadCopies(ctx context.Context, wanted []*chunk, asRelay bool, 
 			st.keepCopy(c, b) // first, so that all who wait can be sent to the copy
 			finish(c, b, err)
 		})
-		if !asRelay {
-			st.cluster.FromRelays(ctx, r.Read)
-		}
-		st.cluster.FromOwners(ctx, r.Read)
+		fromPeers(ctx, r.Read)
 		var owned []*chunk
 		for _, request := range r.Chunks {
 			switch {
@@ -128,12 +139,9 @@ func (st *store) loadCopies(ctx context.Context, wanted []*chunk, asRelay bool, 
 				owned = append(owned, r.wanted[request])
 			}
 		}
-		d.backing.load(ctx, owned, d, done)
+		d.backing.loadAsOwner(ctx, owned, d, done)
 	}
-	l := loader{flights: &st.copies, fill: fill, keep: func(context.Context, *chunk, blocks) {}}
-	if asRelay {
-		l.flights = &st.relayed
-	}
+	l := loader{flights: group, fill: fill, keep: func(context.Context, *chunk, blocks) {}}
 	l.load(ctx, st, wanted, copyDemand{d}, done)
 }
 

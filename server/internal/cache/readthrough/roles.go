@@ -7,6 +7,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -35,10 +36,13 @@ type backingStore interface {
 	locate(c *chunk) kvdv1.Tier
 	// readLocal answers for the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
-	// load answers for chunks that this node does not have, as their owner. It calls done for each
-	// chunk, possibly concurrently.
-	load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk))
+	// loadAsOwner is the loadFunc of a chunk's owner.
+	loadAsOwner(ctx context.Context, misses []*chunk, d readDemand, done func(*chunk))
 }
+
+// A loadFunc gets chunks that this node does not have, and sets their results. It calls done for each
+// chunk, possibly concurrently, and returns after the last call.
+type loadFunc func(ctx context.Context, misses []*chunk, d readDemand, done func(*chunk))
 
 // A fetch is a request for cached chunks whose hits have been answered but not yet sent.
 type fetch struct {
@@ -46,6 +50,7 @@ type fetch struct {
 	demand    readDemand
 	chunks    []*chunk
 	readAhead bool
+	limiter   *admission.Limiter
 	// release ends the request's claim on admission control, and may be called repeatedly. The claim
 	// lasts only until the hits have been sent, so that an origin that hangs cannot hold the node's
 	// resources.
@@ -59,7 +64,7 @@ func serveAsOwner(f *fetch) error {
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	l := f.startLoad(misses, d.backing.load)
+	l := f.startLoad(misses, d.backing.loadAsOwner)
 	if d.mayStage() {
 		missedBytes := 0
 		for _, c := range misses {
@@ -77,10 +82,8 @@ func serveAsHostCache(f *fetch) error {
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	load := func(ctx context.Context, misses []*chunk, _ demand, done func(*chunk)) {
-		f.demand.store.loadThrough(ctx, misses, f.demand, done)
-	}
-	return f.finishLoad(f.startLoad(misses, load))
+	l := f.startLoad(misses, f.demand.store.loadAsHostCache)
+	return f.finishLoad(l)
 }
 
 // serveAsRelay gets from their owners the misses that this node's own host needs. It declines the
@@ -98,10 +101,8 @@ func serveAsRelay(f *fetch) error {
 	if len(needed) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	load := func(ctx context.Context, misses []*chunk, _ demand, done func(*chunk)) {
-		st.loadCopies(ctx, misses, true, f.demand, done)
-	}
-	return f.finishLoad(f.startLoad(needed, load))
+	l := f.startLoad(needed, st.loadAsRelay)
+	return f.finishLoad(l)
 }
 
 // serveStored declines all misses. It is how a previous owner answers the node that has taken over its
@@ -152,7 +153,7 @@ type backgroundLoad struct {
 }
 
 // startLoad calls load for the misses in the background. The caller must call finishLoad.
-func (f *fetch) startLoad(misses []*chunk, load func(context.Context, []*chunk, demand, func(*chunk))) *backgroundLoad {
+func (f *fetch) startLoad(misses []*chunk, load loadFunc) *backgroundLoad {
 	ctx := f.stream.Context()
 	if f.readAhead {
 		ctx = origin.WithPriority(ctx, origin.ReadAhead)
@@ -166,7 +167,7 @@ func (f *fetch) startLoad(misses []*chunk, load func(context.Context, []*chunk, 
 	}
 	account := auth.FromContext(ctx).Account()
 	arrive := func(c *chunk) {
-		admitInline(f.demand.store.limiter, account, c)
+		admitInline(f.limiter, account, c)
 		l.arrivals <- c
 	}
 	go func() {

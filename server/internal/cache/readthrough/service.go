@@ -115,8 +115,12 @@ type Service struct {
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
-	s := &Service{cfg: cfg, originMemory: origin.NewMemory(int64(cfg.OriginBytes)), metrics: newMetrics(cfg.Metrics)}
-	s.shares = &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}}
+	s := &Service{
+		cfg:          cfg,
+		originMemory: origin.NewMemory(int64(cfg.OriginBytes)),
+		metrics:      newMetrics(cfg.Metrics),
+		shares:       &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
+	}
 	s.reserve.limit = int(cmp.Or(cfg.ReserveBytes, defaultReserveBytes))
 	s.backfill.load = func(key diskcache.Key) {
 		if st := s.openStore(key.Namespace); st != nil {
@@ -145,29 +149,31 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	st := s.mu.stores[namespace]
-	if st == nil {
-		o, err := s.OpenOrigin(ns)
-		if err != nil {
-			return nil, err
-		}
-		counts := s.metrics.forNamespace(ns.GetName())
-		st = &store{
-			namespace: namespace, source: &meteredOrigin{o, counts, s.cfg.Logger}, disk: s.cfg.Disk,
-			scope:    layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
-			memory:   s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-			cluster:  s.cfg.Chunks,
-			backfill: &s.backfill, counts: counts, log: s.cfg.Logger,
-		}
-		st.tagged.catalogs = s.cfg.Catalogs
-		st.nodeID = s.cfg.NodeID
-		st.limiter = s.cfg.Limiter
-		st.info = ns
-		st.hasPredecessors = s.cfg.Chunks.HasPredecessors(ns)
-		st.reserve = &s.reserve
-		s.applyQuota(ns)
-		s.mu.stores[namespace] = st
+	if st := s.mu.stores[namespace]; st != nil {
+		return st, nil
 	}
+	o, err := s.OpenOrigin(ns)
+	if err != nil {
+		return nil, err
+	}
+	counts := s.metrics.forNamespace(ns.GetName())
+	st := &store{
+		namespace:       namespace,
+		scope:           layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
+		source:          &meteredOrigin{o, counts, s.cfg.Logger},
+		cluster:         s.cfg.Chunks,
+		disk:            s.cfg.Disk,
+		memory:          s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
+		backfill:        &s.backfill,
+		counts:          counts,
+		log:             s.cfg.Logger,
+		info:            ns,
+		hasPredecessors: s.cfg.Chunks.HasPredecessors(ns),
+		reserve:         &s.reserve,
+		tagged:          taggedRevisions{catalogs: s.cfg.Catalogs},
+	}
+	s.applyQuota(ns)
+	s.mu.stores[namespace] = st
 	return st, nil
 }
 

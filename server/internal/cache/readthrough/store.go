@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/arena"
 	"github.com/kvd-io/kvd/storage/diskcache"
@@ -18,13 +17,11 @@ import (
 
 // store holds the chunks that this node caches for one namespace.
 type store struct {
-	nodeID    uint64
 	namespace uint32
 	scope     layout.CacheScope
 	source    *meteredOrigin
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
-	limiter   *admission.Limiter
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena
 	backfill  *backfill  // shared by the node's stores

@@ -142,7 +142,7 @@ func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	r.deliver(c, b)
 }
 
-func (w writtenChunks) load(ctx context.Context, wanted []*chunk, d demand, done func(*chunk)) {
+func (w writtenChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
 	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
 		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.reserve.serve(c, finish) })
@@ -158,5 +158,6 @@ func (w writtenChunks) load(ctx context.Context, wanted []*chunk, d demand, done
 		}
 	}
 	keep := func(_ context.Context, c *chunk, b blocks) { st.keepCopy(c, b) }
-	loader{&st.loads, fill, keep}.load(ctx, st, wanted, d, done)
+	l := loader{flights: &st.loads, fill: fill, keep: keep}
+	l.load(ctx, st, wanted, d, done)
 }
