@@ -189,7 +189,7 @@ func TestRanksShareOneTransfer(t *testing.T) {
 		require.Equal(t, c.remoteChunks(), peerChunks(t, c.nodes[0], "tcp"))
 		require.Zero(t, readsFrom(t, c.nodes[1], "origin"), "only the client's node counts a read")
 
-		time.Sleep(2 * time.Minute) // longer than the reserve and the links last
+		time.Sleep(2 * time.Minute) // longer than the overflow cache and the sessions last
 		require.Equal(t, client.ChunkStats{OneSided: modelChunks}, c.load(c.dial("data"), c.model), "a late rank")
 		require.Equal(t, c.remoteChunks(), peerChunks(t, c.nodes[0], "tcp"))
 		require.Zero(t, peerChunks(t, c.nodes[0], "grpc"))
@@ -454,7 +454,7 @@ func TestJoinersAskThePreviousOwners(t *testing.T) {
 		require.NoError(t, err)
 		time.Sleep(time.Second)
 		joiner := c.nodes[5]
-		require.False(t, joiner.cache.Chunks.HasPredecessors(joiner.cluster.Namespaces.ByName("later")))
+		require.False(t, joiner.cache.Chunks.HasPreviousOwners(joiner.cluster.Namespaces.ByName("later")))
 	})
 }
 

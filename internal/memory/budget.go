@@ -59,8 +59,8 @@ func (b Budget) OriginWrites() uint64 { return b.buffers() / 2 }
 // PeerReads limits the total bytes of the chunks that are being read from other nodes.
 func (b Budget) PeerReads() uint64 { return b.buffers() / 8 }
 
-// CopyReserve limits the total size of the latest such chunks, which stay on the heap.
-func (b Budget) CopyReserve() uint64 { return b.buffers() / 8 }
+// LocalCopyOverflow limits the local copies of chunks that a full arena leaves on the heap.
+func (b Budget) LocalCopyOverflow() uint64 { return b.buffers() / 8 }
 
 // PeerQueues returns the limit on the total bytes of messages queued for all peers.
 func (b Budget) PeerQueues() uint64 { return b.buffers() / 4 }

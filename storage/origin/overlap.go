@@ -6,28 +6,28 @@ import (
 	"strings"
 )
 
-// A Landmark is a hidden object whose key is unique to its origin.
-type Landmark struct {
+// A ProbeObject is a hidden object whose key is unique to its origin.
+type ProbeObject struct {
 	origin *Origin
 	key    string
 }
 
-// MarkOf returns the mark with the given ID as a landmark. It performs no I/O.
-func (o *Origin) MarkOf(id string) Landmark { return Landmark{o, markKey(id)} }
+// MarkOf returns the mark with the given ID as a probe object. It performs no I/O.
+func (o *Origin) MarkOf(id string) ProbeObject { return ProbeObject{o, markKey(id)} }
 
-// Contains reports whether a landmark can be reached through o. Unlike [Overlap], it asks the store, so it sees
+// Contains reports whether a probe object can be reached through o. Unlike [Overlap], it asks the store, so it sees
 // through symbolic links, and through two names of one bucket or file system.
 //
-// It looks under each suffix of the path of the landmark's origin. So it misses a bind mount or an export that
+// It looks under each suffix of the path of the probe object's origin. So it misses a bind mount or an export that
 // gives a new name to a directory below o.
-func (o *Origin) Contains(ctx context.Context, l Landmark) (bool, error) {
-	prefix, err := l.origin.realPath(ctx)
+func (o *Origin) Contains(ctx context.Context, probe ProbeObject) (bool, error) {
+	prefix, err := probe.origin.realPath(ctx)
 	if err != nil {
 		return false, err
 	}
 	var failure error // one path that cannot be read must not hide the others
 	for {
-		_, err := o.Stat(ctx, prefix+l.key)
+		_, err := o.Stat(ctx, prefix+probe.key)
 		if err == nil {
 			return true, nil
 		}

@@ -166,17 +166,17 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 // ProbeWrite writes and deletes a hidden object. Unlike CheckWritable, it fails if the origin's directory
 // is missing.
 func (o *Origin) ProbeWrite(ctx context.Context) error {
-	return o.WithLandmark(ctx, func(Landmark) error { return nil })
+	return o.WithProbeObject(ctx, func(ProbeObject) error { return nil })
 }
 
-// WithLandmark writes a hidden object, calls f, and deletes the object.
-func (o *Origin) WithLandmark(ctx context.Context, f func(Landmark) error) error {
+// WithProbeObject writes a hidden object, calls f, and deletes the object.
+func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error) error {
 	id := rand.Text()
 	probe, err := o.put(ctx, Write{Key: UploadDir + "/probe-" + id, ID: id}, []byte(id))
 	if err != nil {
 		return fmt.Errorf("origin %s: write a test object: %w", o.name, err)
 	}
-	err = f(Landmark{o, probe.Key})
+	err = f(ProbeObject{o, probe.Key})
 	deleteErr := o.delete(ctx, Write{Key: probe.Key, Replaces: probe.Version})
 	return cmp.Or(err, o.wrap("delete", probe.Key, deleteErr))
 }

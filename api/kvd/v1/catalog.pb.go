@@ -214,7 +214,7 @@ type Head struct {
 	// Incremented to invalidate what nodes have cached about keys that no part covers.
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
 	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
-	// It orders the copies of a catalog within one cluster.
+	// It orders the states of a catalog within one cluster, as mirrors require.
 	Edition       uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

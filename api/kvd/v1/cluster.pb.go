@@ -888,7 +888,7 @@ type StatusResponse struct {
 	WriteDrives  []*WriteDrive  `protobuf:"bytes,41,rep,name=write_drives,json=writeDrives,proto3" json:"write_drives,omitempty"`
 	OriginFaults []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	Role         Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
-	// The cache namespaces whose clients have lately asked for the node's copy of the catalog.
+	// The cache namespaces whose clients have lately read the catalog from the node's mirror.
 	ReadWithoutQuorum []string `protobuf:"bytes,42,rep,name=read_without_quorum,json=readWithoutQuorum,proto3" json:"read_without_quorum,omitempty"`
 	// If the node is out of touch with the meta group's quorum: when it stops or has stopped accepting
 	// tokens other than the root token.

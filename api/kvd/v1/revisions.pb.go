@@ -690,30 +690,30 @@ func (x *GetCatalogResponse) GetCatalog() *Catalog {
 	return nil
 }
 
-// CatalogCopies describes the copies of catalogs that a node has. Both maps are by namespace ID.
-type CatalogCopies struct {
+// CatalogExchange offers and requests catalogs for a node's mirror. Both maps are by namespace ID.
+type CatalogExchange struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Catalogs map[uint32]*Catalog    `protobuf:"bytes,1,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // The copies that the recipient may lack.
-	// In a request: the lowest edition that would be news, for each copy that the caller wants.
+	Catalogs map[uint32]*Catalog    `protobuf:"bytes,1,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // The catalogs that the recipient may lack.
+	// In a request: the lowest edition that the caller lacks, for each catalog that it wants.
 	Wanted        map[uint32]uint64 `protobuf:"bytes,2,rep,name=wanted,proto3" json:"wanted,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CatalogCopies) Reset() {
-	*x = CatalogCopies{}
+func (x *CatalogExchange) Reset() {
+	*x = CatalogExchange{}
 	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CatalogCopies) String() string {
+func (x *CatalogExchange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CatalogCopies) ProtoMessage() {}
+func (*CatalogExchange) ProtoMessage() {}
 
-func (x *CatalogCopies) ProtoReflect() protoreflect.Message {
+func (x *CatalogExchange) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_revisions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -725,19 +725,19 @@ func (x *CatalogCopies) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CatalogCopies.ProtoReflect.Descriptor instead.
-func (*CatalogCopies) Descriptor() ([]byte, []int) {
+// Deprecated: Use CatalogExchange.ProtoReflect.Descriptor instead.
+func (*CatalogExchange) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_revisions_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *CatalogCopies) GetCatalogs() map[uint32]*Catalog {
+func (x *CatalogExchange) GetCatalogs() map[uint32]*Catalog {
 	if x != nil {
 		return x.Catalogs
 	}
 	return nil
 }
 
-func (x *CatalogCopies) GetWanted() map[uint32]uint64 {
+func (x *CatalogExchange) GetWanted() map[uint32]uint64 {
 	if x != nil {
 		return x.Wanted
 	}
@@ -916,10 +916,10 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\vmin_edition\x18\x02 \x01(\x04R\n" +
 	"minEdition\"?\n" +
 	"\x12GetCatalogResponse\x12)\n" +
-	"\acatalog\x18\x01 \x01(\v2\x0f.kvd.v1.CatalogR\acatalog\"\x94\x02\n" +
-	"\rCatalogCopies\x12?\n" +
-	"\bcatalogs\x18\x01 \x03(\v2#.kvd.v1.CatalogCopies.CatalogsEntryR\bcatalogs\x129\n" +
-	"\x06wanted\x18\x02 \x03(\v2!.kvd.v1.CatalogCopies.WantedEntryR\x06wanted\x1aL\n" +
+	"\acatalog\x18\x01 \x01(\v2\x0f.kvd.v1.CatalogR\acatalog\"\x9a\x02\n" +
+	"\x0fCatalogExchange\x12A\n" +
+	"\bcatalogs\x18\x01 \x03(\v2%.kvd.v1.CatalogExchange.CatalogsEntryR\bcatalogs\x12;\n" +
+	"\x06wanted\x18\x02 \x03(\v2#.kvd.v1.CatalogExchange.WantedEntryR\x06wanted\x1aL\n" +
 	"\rCatalogsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12%\n" +
 	"\x05value\x18\x02 \x01(\v2\x0f.kvd.v1.CatalogR\x05value:\x028\x01\x1a9\n" +
@@ -934,7 +934,7 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\x11ReadIndexResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x12\n" +
-	"\x04data\x18\x03 \x01(\fR\x04data2\xba\x04\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data2\xbe\x04\n" +
 	"\tRevisions\x129\n" +
 	"\x06RunJob\x12\x15.kvd.v1.RunJobRequest\x1a\x16.kvd.v1.RunJobResponse0\x01\x12I\n" +
 	"\fFindOverlaps\x12\x1b.kvd.v1.FindOverlapsRequest\x1a\x1c.kvd.v1.FindOverlapsResponse\x12@\n" +
@@ -943,8 +943,8 @@ const file_kvd_v1_revisions_proto_rawDesc = "" +
 	"\tDeleteTag\x12\x12.kvd.v1.TagRequest\x1a\x13.kvd.v1.TagResponse\x124\n" +
 	"\x05Lease\x12\x14.kvd.v1.LeaseRequest\x1a\x15.kvd.v1.LeaseResponse\x12C\n" +
 	"\n" +
-	"GetCatalog\x12\x19.kvd.v1.GetCatalogRequest\x1a\x1a.kvd.v1.GetCatalogResponse\x12@\n" +
-	"\x10ExchangeCatalogs\x12\x15.kvd.v1.CatalogCopies\x1a\x15.kvd.v1.CatalogCopies\x12B\n" +
+	"GetCatalog\x12\x19.kvd.v1.GetCatalogRequest\x1a\x1a.kvd.v1.GetCatalogResponse\x12D\n" +
+	"\x10ExchangeCatalogs\x12\x17.kvd.v1.CatalogExchange\x1a\x17.kvd.v1.CatalogExchange\x12B\n" +
 	"\tReadIndex\x12\x18.kvd.v1.ReadIndexRequest\x1a\x19.kvd.v1.ReadIndexResponse0\x01B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
@@ -974,11 +974,11 @@ var file_kvd_v1_revisions_proto_goTypes = []any{
 	(*LeaseResponse)(nil),        // 10: kvd.v1.LeaseResponse
 	(*GetCatalogRequest)(nil),    // 11: kvd.v1.GetCatalogRequest
 	(*GetCatalogResponse)(nil),   // 12: kvd.v1.GetCatalogResponse
-	(*CatalogCopies)(nil),        // 13: kvd.v1.CatalogCopies
+	(*CatalogExchange)(nil),      // 13: kvd.v1.CatalogExchange
 	(*ReadIndexRequest)(nil),     // 14: kvd.v1.ReadIndexRequest
 	(*ReadIndexResponse)(nil),    // 15: kvd.v1.ReadIndexResponse
-	nil,                          // 16: kvd.v1.CatalogCopies.CatalogsEntry
-	nil,                          // 17: kvd.v1.CatalogCopies.WantedEntry
+	nil,                          // 16: kvd.v1.CatalogExchange.CatalogsEntry
+	nil,                          // 17: kvd.v1.CatalogExchange.WantedEntry
 	(*Job)(nil),                  // 18: kvd.v1.Job
 	(*Catalog)(nil),              // 19: kvd.v1.Catalog
 }
@@ -987,9 +987,9 @@ var file_kvd_v1_revisions_proto_depIdxs = []int32{
 	18, // 1: kvd.v1.RunJobResponse.job:type_name -> kvd.v1.Job
 	6,  // 2: kvd.v1.FindOverlapsResponse.overlaps:type_name -> kvd.v1.Overlap
 	19, // 3: kvd.v1.GetCatalogResponse.catalog:type_name -> kvd.v1.Catalog
-	16, // 4: kvd.v1.CatalogCopies.catalogs:type_name -> kvd.v1.CatalogCopies.CatalogsEntry
-	17, // 5: kvd.v1.CatalogCopies.wanted:type_name -> kvd.v1.CatalogCopies.WantedEntry
-	19, // 6: kvd.v1.CatalogCopies.CatalogsEntry.value:type_name -> kvd.v1.Catalog
+	16, // 4: kvd.v1.CatalogExchange.catalogs:type_name -> kvd.v1.CatalogExchange.CatalogsEntry
+	17, // 5: kvd.v1.CatalogExchange.wanted:type_name -> kvd.v1.CatalogExchange.WantedEntry
+	19, // 6: kvd.v1.CatalogExchange.CatalogsEntry.value:type_name -> kvd.v1.Catalog
 	0,  // 7: kvd.v1.Revisions.RunJob:input_type -> kvd.v1.RunJobRequest
 	4,  // 8: kvd.v1.Revisions.FindOverlaps:input_type -> kvd.v1.FindOverlapsRequest
 	2,  // 9: kvd.v1.Revisions.CancelJob:input_type -> kvd.v1.CancelJobRequest
@@ -997,7 +997,7 @@ var file_kvd_v1_revisions_proto_depIdxs = []int32{
 	7,  // 11: kvd.v1.Revisions.DeleteTag:input_type -> kvd.v1.TagRequest
 	9,  // 12: kvd.v1.Revisions.Lease:input_type -> kvd.v1.LeaseRequest
 	11, // 13: kvd.v1.Revisions.GetCatalog:input_type -> kvd.v1.GetCatalogRequest
-	13, // 14: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogCopies
+	13, // 14: kvd.v1.Revisions.ExchangeCatalogs:input_type -> kvd.v1.CatalogExchange
 	14, // 15: kvd.v1.Revisions.ReadIndex:input_type -> kvd.v1.ReadIndexRequest
 	1,  // 16: kvd.v1.Revisions.RunJob:output_type -> kvd.v1.RunJobResponse
 	5,  // 17: kvd.v1.Revisions.FindOverlaps:output_type -> kvd.v1.FindOverlapsResponse
@@ -1006,7 +1006,7 @@ var file_kvd_v1_revisions_proto_depIdxs = []int32{
 	8,  // 20: kvd.v1.Revisions.DeleteTag:output_type -> kvd.v1.TagResponse
 	10, // 21: kvd.v1.Revisions.Lease:output_type -> kvd.v1.LeaseResponse
 	12, // 22: kvd.v1.Revisions.GetCatalog:output_type -> kvd.v1.GetCatalogResponse
-	13, // 23: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogCopies
+	13, // 23: kvd.v1.Revisions.ExchangeCatalogs:output_type -> kvd.v1.CatalogExchange
 	15, // 24: kvd.v1.Revisions.ReadIndex:output_type -> kvd.v1.ReadIndexResponse
 	16, // [16:25] is the sub-list for method output_type
 	7,  // [7:16] is the sub-list for method input_type

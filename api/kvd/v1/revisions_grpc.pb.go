@@ -51,10 +51,10 @@ type RevisionsClient interface {
 	DeleteTag(ctx context.Context, in *TagRequest, opts ...grpc.CallOption) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
-	// GetCatalog returns the node's copy of a catalog, which may be outdated. It needs no quorum.
+	// GetCatalog returns a catalog from the node's mirror, which may be outdated. It needs no quorum.
 	GetCatalog(ctx context.Context, in *GetCatalogRequest, opts ...grpc.CallOption) (*GetCatalogResponse, error)
-	// ExchangeCatalogs leaves both nodes with the newer of their copies. Only nodes may call it.
-	ExchangeCatalogs(ctx context.Context, in *CatalogCopies, opts ...grpc.CallOption) (*CatalogCopies, error)
+	// ExchangeCatalogs leaves both nodes with the newer edition in their mirrors. Only nodes may call it.
+	ExchangeCatalogs(ctx context.Context, in *CatalogExchange, opts ...grpc.CallOption) (*CatalogExchange, error)
 	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
 	// needs no quorum, and sends heartbeats as the methods of Cache do.
 	ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadIndexResponse], error)
@@ -147,9 +147,9 @@ func (c *revisionsClient) GetCatalog(ctx context.Context, in *GetCatalogRequest,
 	return out, nil
 }
 
-func (c *revisionsClient) ExchangeCatalogs(ctx context.Context, in *CatalogCopies, opts ...grpc.CallOption) (*CatalogCopies, error) {
+func (c *revisionsClient) ExchangeCatalogs(ctx context.Context, in *CatalogExchange, opts ...grpc.CallOption) (*CatalogExchange, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(CatalogCopies)
+	out := new(CatalogExchange)
 	err := c.cc.Invoke(ctx, Revisions_ExchangeCatalogs_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -197,10 +197,10 @@ type RevisionsServer interface {
 	DeleteTag(context.Context, *TagRequest) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
-	// GetCatalog returns the node's copy of a catalog, which may be outdated. It needs no quorum.
+	// GetCatalog returns a catalog from the node's mirror, which may be outdated. It needs no quorum.
 	GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error)
-	// ExchangeCatalogs leaves both nodes with the newer of their copies. Only nodes may call it.
-	ExchangeCatalogs(context.Context, *CatalogCopies) (*CatalogCopies, error)
+	// ExchangeCatalogs leaves both nodes with the newer edition in their mirrors. Only nodes may call it.
+	ExchangeCatalogs(context.Context, *CatalogExchange) (*CatalogExchange, error)
 	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
 	// needs no quorum, and sends heartbeats as the methods of Cache do.
 	ReadIndex(*ReadIndexRequest, grpc.ServerStreamingServer[ReadIndexResponse]) error
@@ -235,7 +235,7 @@ func (UnimplementedRevisionsServer) Lease(context.Context, *LeaseRequest) (*Leas
 func (UnimplementedRevisionsServer) GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetCatalog not implemented")
 }
-func (UnimplementedRevisionsServer) ExchangeCatalogs(context.Context, *CatalogCopies) (*CatalogCopies, error) {
+func (UnimplementedRevisionsServer) ExchangeCatalogs(context.Context, *CatalogExchange) (*CatalogExchange, error) {
 	return nil, status.Error(codes.Unimplemented, "method ExchangeCatalogs not implemented")
 }
 func (UnimplementedRevisionsServer) ReadIndex(*ReadIndexRequest, grpc.ServerStreamingServer[ReadIndexResponse]) error {
@@ -382,7 +382,7 @@ func _Revisions_GetCatalog_Handler(srv interface{}, ctx context.Context, dec fun
 }
 
 func _Revisions_ExchangeCatalogs_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(CatalogCopies)
+	in := new(CatalogExchange)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -394,7 +394,7 @@ func _Revisions_ExchangeCatalogs_Handler(srv interface{}, ctx context.Context, d
 		FullMethod: Revisions_ExchangeCatalogs_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RevisionsServer).ExchangeCatalogs(ctx, req.(*CatalogCopies))
+		return srv.(RevisionsServer).ExchangeCatalogs(ctx, req.(*CatalogExchange))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -96,7 +96,7 @@ func Open(cfg Config) *Cache {
 		Chunks:    c.Chunks,
 		Archive:   cfg.Archive,
 		UploadTTL: cfg.ChunkGrace,
-		Copies: catalog.OpenCopies(catalog.CopiesConfig{
+		Mirror: catalog.OpenMirror(catalog.MirrorConfig{
 			FS:         cfg.FS,
 			Dir:        cfg.DataDir,
 			ClusterID:  members.ClusterID(),
@@ -117,7 +117,7 @@ func Open(cfg Config) *Cache {
 		Disk:           cfg.Disk,
 		Members:        members,
 		Chunks:         c.Chunks,
-		ReserveBytes:   cfg.Memory.CopyReserve(),
+		OverflowBytes:  cfg.Memory.LocalCopyOverflow(),
 		FollowsOrigins: cfg.FollowsOrigins,
 		Limiter:        cfg.Limiter,
 		Logger:         cfg.Logger,

@@ -370,7 +370,7 @@ func (t *tenure) readCatalog(ctx context.Context, namespace uint32, demanded boo
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
 	if saved := t.saver.saved.GetCatalogs()[namespace]; !demanded {
-		if c, err := t.cfg.Catalogs.Peek(ctx, namespace); err == nil && proto.Equal(c.Lasting(), saved) {
+		if c, err := t.cfg.Catalogs.Peek(ctx, namespace); err == nil && proto.Equal(c.Portable(), saved) {
 			return saved, nil
 		}
 	}
@@ -378,7 +378,7 @@ func (t *tenure) readCatalog(ctx context.Context, namespace uint32, demanded boo
 	if err != nil {
 		return nil, err
 	}
-	return c.Lasting(), nil
+	return c.Portable(), nil
 }
 
 // uploadIndexes starts to upload the indexes of a catalog that the state lacks. It returns one that is not

@@ -158,17 +158,17 @@ func TestDirectoryWrites(t *testing.T) {
 	require.ErrorIs(t, err, origin.ErrConflict, "a file that was overwritten in place is no longer ours")
 }
 
-func TestLandmarkIsFoundUnderAnotherNameOfItsBucket(t *testing.T) {
+func TestProbeObjectIsFoundUnderAnotherNameOfItsBucket(t *testing.T) {
 	bucket := &s3test.Memory{}
 	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket, "alias": bucket, "other": &s3test.Memory{}})
 	t.Cleanup(server.Close)
 	at := func(name, path string) *origin.Origin { return openWritableAt(t, server.BucketURL(name), "test"+path) }
-	err := at("bucket", "/team/runs").WithLandmark(t.Context(), func(l origin.Landmark) error {
+	err := at("bucket", "/team/runs").WithProbeObject(t.Context(), func(probe origin.ProbeObject) error {
 		for o, want := range map[*origin.Origin]bool{
 			at("alias", ""): true, at("alias", "/team"): true, at("alias", "/team/runs"): true,
 			at("alias", "/team/runs/1"): false, at("alias", "/runs"): false, at("other", "/team/runs"): false,
 		} {
-			found, err := o.Contains(t.Context(), l)
+			found, err := o.Contains(t.Context(), probe)
 			require.NoError(t, err)
 			require.Equal(t, want, found, o.Name())
 		}

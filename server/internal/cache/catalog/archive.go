@@ -9,12 +9,12 @@ import (
 )
 
 const (
-	// replicaPatience is how long the replicas of an index may take before the archive is asked, and
-	// archivePatience how long that may take before they get the rest of the time.
-	replicaPatience = 2 * time.Second
-	archivePatience = 10 * time.Second
-	// detourTime is how long the archive is asked first after it has stood in for the replicas.
-	detourTime = 30 * time.Second
+	// replicaTimeout is how long the replicas of an index may take before the archive is asked, and
+	// archiveTimeout how long that may take before they get the rest of the time.
+	replicaTimeout = 2 * time.Second
+	archiveTimeout = 10 * time.Second
+	// preferArchiveFor is how long the archive is asked first after it has stood in for the replicas.
+	preferArchiveFor = 30 * time.Second
 )
 
 // Archive has copies of indexes outside the cluster. state.Archive implements it.
@@ -25,20 +25,20 @@ type Archive interface {
 
 // A detour is a time during which a node reads indexes from the archive. All its files share it, because
 // each page that a client asks for opens another one.
-type detour struct {
+type archivePreference struct {
 	began atomic.Pointer[time.Time] // nil if there is none
 }
 
-func (d *detour) active() bool {
-	began := d.began.Load()
-	return began != nil && time.Since(*began) < detourTime
+func (p *archivePreference) active() bool {
+	began := p.began.Load()
+	return began != nil && time.Since(*began) < preferArchiveFor
 }
 
 // archivedFile reads an index from its replicas, and from the archive once they have failed.
 type archivedFile struct {
-	replicas index.File
-	archive  index.File
-	detour   *detour
+	replicas   index.File
+	archive    index.File
+	preference *archivePreference
 }
 
 func (f archivedFile) Size(ctx context.Context) (size int64, err error) {
@@ -60,16 +60,16 @@ func (f archivedFile) try(ctx context.Context, read func(context.Context, index.
 		defer cancel()
 		return read(ctx, file) == nil
 	}
-	detouring := f.detour.active()
-	if !detouring && succeeds(f.replicas, replicaPatience) {
+	preferred := f.preference.active()
+	if !preferred && succeeds(f.replicas, replicaTimeout) {
 		return nil
 	}
-	if !succeeds(f.archive, archivePatience) {
-		f.detour.began.Store(nil)
+	if !succeeds(f.archive, archiveTimeout) {
+		f.preference.began.Store(nil)
 		return read(ctx, f.replicas)
 	}
-	if !detouring {
-		f.detour.began.Store(new(time.Now()))
+	if !preferred {
+		f.preference.began.Store(new(time.Now()))
 	}
 	return nil
 }

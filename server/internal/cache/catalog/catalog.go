@@ -279,8 +279,8 @@ func (c Catalog) Running() []*kvdv1.Job {
 	return slices.DeleteFunc(slices.Clone(c.Jobs), func(j *kvdv1.Job) bool { return j.FinishedUnixMs != 0 })
 }
 
-// claimWatermarks records which cluster has added watermarks. They all come from jobs.
-func (c Catalog) claimWatermarks(cluster string) {
+// recordWatermarkCluster records which cluster has added watermarks. They all come from jobs.
+func (c Catalog) recordWatermarkCluster(cluster string) {
 	if slices.ContainsFunc(c.Jobs, func(j *kvdv1.Job) bool { return j.Watermark != 0 }) {
 		c.WatermarkClusterId = cluster
 	}

@@ -107,7 +107,7 @@ func TestWatermarksDoNotSurviveARestore(t *testing.T) {
 	c := New()
 	c.Jobs = []*kvdv1.Job{{Watermark: 7}}
 	c.Listings = []*kvdv1.Listing{{Watermark: 7}}
-	c.claimWatermarks("old")
+	c.recordWatermarkCluster("old")
 	c.dropForeignWatermarks("old")
 	require.EqualValues(t, 7, c.Listings[0].Watermark)
 	c.dropForeignWatermarks("new")

@@ -96,7 +96,7 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
 	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id}
 	if archived := s.Archive.OpenIndex(id); archived != nil {
-		return archivedFile{replicas: replicas, archive: archived, detour: &s.detour}
+		return archivedFile{replicas: replicas, archive: archived, preference: &s.preferArchive}
 	}
 	return replicas
 }

@@ -100,9 +100,9 @@ func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 // Skipped returns the number of names that the latest listing that covers a prefix has skipped.
 func (c Catalog) Skipped(prefix []byte) int64 { return Longest(c.Listings, prefix).GetSkipped() }
 
-// NoteFailedRefresh records an error on the listings that a refresh would have replaced. It stays
+// RecordFailedRefresh records an error on the listings that a refresh would have replaced. It stays
 // until another refresh replaces them.
-func (c Catalog) NoteFailedRefresh(j *kvdv1.Job) {
+func (c Catalog) RecordFailedRefresh(j *kvdv1.Job) {
 	for _, l := range c.Listings {
 		if l.Order < j.Order && bytes.HasPrefix(l.Prefix, j.Prefix) {
 			l.RefreshError = j.GetError().GetMessage()

@@ -16,17 +16,17 @@ import (
 // cluster have descriptions from counts that it has not saved.
 const restoredInvalidations = 1 << 20
 
-// Lasting returns a copy of the catalog without what concerns only this cluster.
-func (c Catalog) Lasting() *kvdv1.Catalog {
-	lasting := proto.CloneOf(c.Catalog)
-	lasting.Jobs = nil
-	lasting.Restored = 0
-	lasting.IncomingIndexes = nil
-	lasting.WatermarkClusterId = ""
-	for _, l := range lasting.Listings {
+// Portable returns a copy of the catalog without what concerns only this cluster.
+func (c Catalog) Portable() *kvdv1.Catalog {
+	portable := proto.CloneOf(c.Catalog)
+	portable.Jobs = nil
+	portable.Restored = 0
+	portable.IncomingIndexes = nil
+	portable.WatermarkClusterId = ""
+	for _, l := range portable.Listings {
 		l.Watermark = 0
 	}
-	return lasting
+	return portable
 }
 
 // Restore gives a namespace the head and tags of a catalog that another cluster has saved, which may be

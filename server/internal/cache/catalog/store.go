@@ -42,9 +42,9 @@ type Store struct {
 	Archive   Archive
 	// UploadTTL is how long an upload stays open without being renewed.
 	UploadTTL time.Duration
-	Copies    *Copies
+	Mirror    *Mirror
 
-	detour detour
+	preferArchive archivePreference
 }
 
 // Leads reports whether this node leads the shard of a namespace's catalog.
@@ -90,18 +90,18 @@ func decode(stored []byte) (Catalog, error) {
 // Search returns a catalog that has what the caller is looking for, or else the current one. It needs a
 // quorum only if this node's copy will not do. The caller must not modify the result, which may lack jobs.
 func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) bool) (Catalog, error) {
-	if c, ok := s.Copies.Get(namespace); ok && has(c) {
+	if c, ok := s.Mirror.Get(namespace); ok && has(c) {
 		return c, nil
 	}
 	return s.Read(ctx, namespace)
 }
 
-// SyncCopies brings this node's copies of the catalogs up to date, as far as a local replica and one
+// SyncMirror brings this node's copies of the catalogs up to date, as far as a local replica and one
 // other node allow, and saves them. Calls must not overlap.
-func (s *Store) SyncCopies(ctx context.Context, namespaces []uint32) error {
+func (s *Store) SyncMirror(ctx context.Context, namespaces []uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
 	defer cancel()
-	s.Copies.pull(ctx, namespaces)
+	s.Mirror.pull(ctx, namespaces)
 	for _, namespace := range namespaces {
 		req := &kvdv1.GetRequest{
 			NamespaceId: namespace,
@@ -109,17 +109,17 @@ func (s *Store) SyncCopies(ctx context.Context, namespaces []uint32) error {
 			Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
 		}
 		stored, err := s.Local.ReadRecord(context.WithoutCancel(ctx), req)
-		if _, known := s.Copies.Get(namespace); err != nil && !known {
+		if _, known := s.Mirror.Get(namespace); err != nil && !known {
 			stored, err = s.get(ctx, req)
 		}
 		if err != nil {
 			continue
 		}
 		if c, err := decode(stored.GetValue()); err == nil {
-			s.Copies.adopt(namespace, c)
+			s.Mirror.adopt(namespace, c)
 		}
 	}
-	return s.Copies.save()
+	return s.Mirror.save()
 }
 
 // New returns the catalog of a new namespace.
@@ -143,7 +143,7 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 		if err := change(c); err != nil {
 			return Catalog{}, err
 		}
-		c.claimWatermarks(s.ClusterID)
+		c.recordWatermarkCluster(s.ClusterID)
 		newEdition := !proto.Equal(before, c.forReaders())
 		if newEdition {
 			c.Head.Edition++
@@ -165,7 +165,7 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 		}
 		if outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 			if newEdition {
-				s.Copies.Spread(ctx, namespace, c)
+				s.Mirror.Broadcast(ctx, namespace, c)
 			}
 			return c, nil
 		}

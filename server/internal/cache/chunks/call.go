@@ -34,10 +34,10 @@ const (
 var errHung = errors.New("it does not respond")
 
 // An exchange talks to another node. It calls progress whenever something arrives.
-type exchange func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error
+type callFunc func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error
 
 // call runs an exchange with another node, ends it if the node hangs, and records the node's health.
-func (r *Reader) call(ctx context.Context, node uint64, f exchange) error {
+func (r *Reader) call(ctx context.Context, node uint64, f callFunc) error {
 	conn, err := r.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err == nil {
 		err = r.watch(ctx, node, func(ctx context.Context, progress func()) error { return f(ctx, conn, progress) })
@@ -95,7 +95,7 @@ func (r *Reader) hangs(node uint64) bool {
 		return false
 	}
 	// A full link can lose heartbeats while it delivers the data that fills it.
-	silence = min(silence, time.Since(r.links.active(node)))
+	silence = min(silence, time.Since(r.sessions.lastActive(node)))
 	var others []time.Duration
 	members, _ := r.cfg.Members.Members()
 	for _, m := range members {
@@ -117,24 +117,24 @@ const (
 )
 
 // lateness counts each node's late responses in a row.
-type lateness struct {
-	mu   sync.Mutex
-	runs map[uint64]int
+type lateResponses struct {
+	mu     sync.Mutex
+	counts map[uint64]int
 }
 
 // observe records the time until a first response, and reports whether the node is slow.
-func (l *lateness) observe(node uint64, latency time.Duration) (slow bool) {
+func (l *lateResponses) observe(node uint64, latency time.Duration) (slow bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if latency < lateAfter {
-		delete(l.runs, node)
+		delete(l.counts, node)
 		return false
 	}
-	if l.runs == nil {
-		l.runs = map[uint64]int{}
+	if l.counts == nil {
+		l.counts = map[uint64]int{}
 	}
-	l.runs[node]++
-	return l.runs[node] >= lateCalls
+	l.counts[node]++
+	return l.counts[node] >= lateCalls
 }
 
 // lastResponse skips a stream's heartbeats and returns the response that ends it.

@@ -36,8 +36,8 @@ func newWatchingReader(silence time.Duration) *Reader {
 func TestWaitForMemoryIsNotAStall(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		reserve := func(r *Reader) error {
-			require.True(t, r.reading.TryAcquire(r.cfg.ReadBytes))
-			others := time.AfterFunc(3*maxStall, func() { r.reading.Release(r.cfg.ReadBytes) })
+			require.True(t, r.readMemory.TryAcquire(r.cfg.ReadBytes))
+			others := time.AfterFunc(3*maxStall, func() { r.readMemory.Release(r.cfg.ReadBytes) })
 			defer others.Stop()
 			return r.watch(t.Context(), 2, func(ctx context.Context, progress func()) error {
 				return (&transfer{reader: r, progress: progress}).reserve(ctx, 1)
@@ -63,9 +63,9 @@ func TestNodeThatDeliversDataDoesNotHang(t *testing.T) {
 		r := newWatchingReader(2 * hungAfter)
 		require.True(t, r.hangs(2))
 
-		l := &link{opened: make(chan struct{}), conn: meteredConn{active: time.Now()}}
-		close(l.opened)
-		r.links.all[linkKey{node: 2}] = l
+		s := &session{opened: make(chan struct{}), conn: meteredConn{active: time.Now()}}
+		close(s.opened)
+		r.sessions.all[sessionKey{node: 2}] = s
 		require.False(t, r.hangs(2))
 
 		time.Sleep(hungAfter)

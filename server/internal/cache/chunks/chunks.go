@@ -59,18 +59,18 @@ type Config struct {
 
 // Reader reads the chunks of all namespaces. It is safe for concurrent use.
 type Reader struct {
-	cfg      Config
-	links    *links
-	reading  *semaphore.Weighted // in bytes
-	lateness lateness
-	bytes    *prometheus.CounterVec
+	cfg        Config
+	sessions   *sessionPool
+	readMemory *semaphore.Weighted // in bytes
+	late       lateResponses
+	bytes      *prometheus.CounterVec
 }
 
 // NewReader returns a Reader, which the caller must close.
 func NewReader(cfg Config) *Reader {
 	cfg.ReadBytes = cmp.Or(cfg.ReadBytes, 64<<20)
-	r := &Reader{cfg: cfg, reading: semaphore.NewWeighted(cfg.ReadBytes)}
-	r.links = newLinks(&r.cfg)
+	r := &Reader{cfg: cfg, readMemory: semaphore.NewWeighted(cfg.ReadBytes)}
+	r.sessions = newSessionPool(&r.cfg)
 	r.bytes = promauto.With(cfg.Metrics).NewCounterVec(prometheus.CounterOpts{
 		Name: "kvd_cache_peer_bytes_total",
 		Help: "Bytes of cached chunks that this node has read from other nodes, by transport.",
@@ -79,4 +79,4 @@ func NewReader(cfg Config) *Reader {
 }
 
 // Close ends the sessions with other nodes. No call may be running.
-func (r *Reader) Close() error { return r.links.close() }
+func (r *Reader) Close() error { return r.sessions.close() }

@@ -46,8 +46,8 @@ func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	}) // each unfinished chunk has the error too
 }
 
-// HasPredecessors reports whether other nodes have owned this node's chunks of a namespace.
-func (r *Reader) HasPredecessors(ns *kvdv1.NamespaceInfo) bool {
+// HasPreviousOwners reports whether other nodes have owned this node's chunks of a namespace.
+func (r *Reader) HasPreviousOwners(ns *kvdv1.NamespaceInfo) bool {
 	return r.joinedLater(r.cfg.NodeID, ns)
 }
 
@@ -56,12 +56,12 @@ func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
 	return joined != 0 && joined >= ns.GetCreatedUnixMs()
 }
 
-// FromPredecessors reads those chunks that the nodes which owned them before this one still have.
+// FromPreviousOwners reads those chunks that the nodes which owned them before this one still have.
 // It never waits for the origin, and asks no node twice.
 //
 // IDs grow in the order in which nodes join, so a node's predecessor is the best among those with a
 // lower ID. If several have joined, the predecessor's own predecessor may have the chunk.
-func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
+func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 	pending := slices.Clone(read.Chunks)
 	for _, c := range pending {
 		c.Node = Node{ID: r.cfg.NodeID}
@@ -72,7 +72,7 @@ func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
 			if c.Used || !r.joinedLater(c.Node.ID, read.Namespace) {
 				return true
 			}
-			c.Node = predecessor(nodes, c.Node.ID, r.placement(read.Namespace.GetId(), c.Object.Key, c.Index))
+			c.Node = previousOwner(nodes, c.Node.ID, r.placement(read.Namespace.GetId(), c.Object.Key, c.Index))
 			return c.Node.ID == 0
 		})
 		byNode(pending, func(node uint64, batch []*Chunk) {
@@ -82,7 +82,7 @@ func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
 }
 
 // predecessor returns the best healthy node that joined before another, or the zero Node.
-func predecessor(nodes []Node, successor uint64, placement layout.KeyHash) Node {
+func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Node {
 	return failover.Best(nodes, func(n Node) float64 {
 		if n.ID >= successor || n.Health() != nodehealth.Healthy {
 			return 0
@@ -99,8 +99,8 @@ func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest
 		t.client = kvdv1.NewCacheClient(conn)
 		t.progress = progress
 		unread := batch
-		if l := r.links.get(ctx, node, read.Namespace); l != nil {
-			if unread, err = t.request(ctx, unread, l); err != nil || len(unread) == 0 {
+		if s := r.sessions.get(ctx, node, read.Namespace); s != nil {
+			if unread, err = t.request(ctx, unread, s); err != nil || len(unread) == 0 {
 				return err
 			}
 		}
@@ -115,7 +115,7 @@ func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest
 			c.Err = err
 		}
 	}
-	if err == nil && r.lateness.observe(node, t.latency) {
+	if err == nil && r.late.observe(node, t.latency) {
 		r.cfg.Health.Of(node).Late()
 	}
 }
@@ -132,13 +132,13 @@ type transfer struct {
 	latency time.Duration // until the first response, which does not wait for the origin
 }
 
-// request sends one request. If l is not nil, the node may answer with addresses. It returns the
+// request sends one request. If s is not nil, the node may answer with addresses. It returns the
 // chunks that were offered but could not be read or verified.
-func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread []*Chunk, err error) {
+func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unread []*Chunk, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // which releases the node's slots
 	req := NewRequest(t.read.Namespace.GetId(), t.mode, batch)
-	req.OneSided = l != nil
+	req.OneSided = s != nil
 	req.Revision = t.read.Revision
 	req.ReadAhead = t.read.ReadAhead
 	sent := time.Now()
@@ -172,7 +172,7 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread
 			answered[i] = unanswered[position]
 			unanswered[position] = nil
 		}
-		unread = append(unread, t.collect(ctx, l, answered, resp.GetResults(), inline)...)
+		unread = append(unread, t.collect(ctx, s, answered, resp.GetResults(), inline)...)
 		if !resp.GetDone() {
 			continue
 		}
@@ -192,7 +192,7 @@ func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 
 // collect applies the results of one response to their chunks, and returns those that it could not read.
 func (t *transfer) collect(
-	ctx context.Context, l *link, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
+	ctx context.Context, s *session, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
 ) (unread []*Chunk) {
 	// Memory is reserved only now, so that an origin that hangs holds none, and for the whole response, so
 	// that requests end one after another instead of all holding a part.
@@ -206,7 +206,7 @@ func (t *transfer) collect(
 		if t.reserve(ctx, size) != nil {
 			return answered
 		}
-		defer t.reader.reading.Release(size)
+		defer t.reader.readMemory.Release(size)
 	}
 	for i, c := range answered {
 		result := results[i]
@@ -220,7 +220,7 @@ func (t *transfer) collect(
 			t.accept(c, result, inlineTransport, copyOf(inline[:n]))
 			inline = inline[n:]
 		case kvdv1.FetchResponse_DELIVERY_SLOT:
-			t.readSlot(ctx, l, c, result)
+			t.readSlot(ctx, s, c, result)
 		}
 		if !c.Used {
 			unread = append(unread, c)
@@ -232,7 +232,7 @@ func (t *transfer) collect(
 // reserve waits for room among the READs in flight. The wait is this node's own, so it must not end the
 // call as a stall of the other.
 func (t *transfer) reserve(ctx context.Context, size int64) error {
-	if t.reader.reading.TryAcquire(size) {
+	if t.reader.readMemory.TryAcquire(size) {
 		return nil
 	}
 	waiting, stop := context.WithCancel(ctx)
@@ -243,7 +243,7 @@ func (t *transfer) reserve(ctx context.Context, size int64) error {
 		}
 	}()
 	defer t.progress()
-	return t.reader.reading.Acquire(ctx, size)
+	return t.reader.readMemory.Acquire(ctx, size)
 }
 
 func (t *transfer) malformed() error {
@@ -268,18 +268,18 @@ func copyOf(data []byte) *[]byte {
 	return buf
 }
 
-// readSlot reads a chunk at the address in a result, if it can. l may be nil.
-func (t *transfer) readSlot(ctx context.Context, l *link, c *Chunk, result *kvdv1.FetchResponse_Result) {
-	if l == nil || ctx.Err() != nil {
+// readSlot reads a chunk at the address in a result, if it can. s may be nil.
+func (t *transfer) readSlot(ctx context.Context, s *session, c *Chunk, result *kvdv1.FetchResponse_Result) {
+	if s == nil || ctx.Err() != nil {
 		return
 	}
 	data := protoalias.Buffers.Get(c.Size())
 	read := rdma.Read{Region: rdma.RegionID(result.GetRegion()), Offset: result.GetOffset(), Dst: *data}
-	if err := l.read(ctx, read); err != nil {
+	if err := s.read(ctx, read); err != nil {
 		protoalias.Buffers.Put(data)
 		return
 	}
-	t.accept(c, result, l.transport, data)
+	t.accept(c, result, s.transport, data)
 }
 
 // accept passes a chunk on if it is intact. It takes over the buffer.

@@ -68,9 +68,9 @@ func (r *Reader) Call(
 
 // Connect starts opening the connection that ReadMemory needs, unless it is open.
 func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
-	impatient, cancel := context.WithCancel(context.Background())
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
-	r.links.get(impatient, node, ns)
+	r.sessions.get(canceled, node, ns)
 }
 
 // ReadMemory executes READs of one region of another node's memory, and returns the name of the transport.
@@ -78,9 +78,9 @@ func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
 func (r *Reader) ReadMemory(
 	ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo, reads []rdma.Read,
 ) (transport string, err error) {
-	l := r.links.get(ctx, node, ns)
-	if l == nil {
+	s := r.sessions.get(ctx, node, ns)
+	if s == nil {
 		return "", fmt.Errorf("no connection can read the memory of node %d", node)
 	}
-	return l.transport, l.read(ctx, reads...)
+	return s.transport, s.read(ctx, reads...)
 }

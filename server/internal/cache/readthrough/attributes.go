@@ -15,50 +15,50 @@ import (
 // the origin, it keeps a note of those that came with other responses. See docs/adr/0034-attributes.md.
 
 const (
-	// maxNotedBytes limits a namespace's notedAttributes. It is enough for 250,000 similar objects.
-	maxNotedBytes = 16 << 20
-	bytesPerNote  = 64
+	// maxAttributeBytes limits a namespace's attributeCache. It is enough for 250,000 similar objects.
+	maxAttributeBytes = 16 << 20
+	bytesPerEntry     = 64
 )
 
-// notedAttributes holds encoded attributes by layout.CacheScope.AttributesID. It forgets all when it is
+// attributeCache holds encoded attributes by layout.CacheScope.AttributesID. It forgets all when it is
 // full.
-type notedAttributes struct {
+type attributeCache struct {
 	mu       sync.Mutex
 	byID     map[layout.ValueID]string
 	distinct map[string]string // the samples of a dataset usually have the same attributes
 	bytes    int
 }
 
-func (n *notedAttributes) add(id layout.ValueID, attributes string) {
+func (n *attributeCache) add(id layout.ValueID, attributes string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.byID == nil || n.bytes >= maxNotedBytes {
+	if n.byID == nil || n.bytes >= maxAttributeBytes {
 		n.byID = map[layout.ValueID]string{}
 		n.distinct = map[string]string{}
 		n.bytes = 0
 	}
 	if _, ok := n.distinct[attributes]; !ok {
 		n.distinct[attributes] = attributes
-		n.bytes += bytesPerNote + len(attributes)
+		n.bytes += bytesPerEntry + len(attributes)
 	}
 	if _, ok := n.byID[id]; !ok {
-		n.bytes += bytesPerNote
+		n.bytes += bytesPerEntry
 	}
 	n.byID[id] = n.distinct[attributes]
 }
 
-func (n *notedAttributes) get(id layout.ValueID) (attributes string, ok bool) {
+func (n *attributeCache) get(id layout.ValueID) (attributes string, ok bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	attributes, ok = n.byID[id]
 	return attributes, ok
 }
 
-// noteAttributes remembers the attributes in a response of the origin, if it had all of them.
-func (st *store) noteAttributes(o origin.Object) {
+// rememberAttributes remembers the attributes in a response of the origin, if it had all of them.
+func (st *store) rememberAttributes(o origin.Object) {
 	if !o.Partial {
 		m := st.scope.Manifest([]byte(o.Key), o.Version, o.Size)
-		st.noted.add(st.scope.AttributesID(m.ID, ModTime(o)), o.Attributes)
+		st.seenAttributes.add(st.scope.AttributesID(m.ID, ModTime(o)), o.Attributes)
 	}
 }
 
@@ -69,12 +69,12 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 	attributes, cached := record.load(ctx)
 	known := cached
 	if !cached {
-		attributes, known = st.noted.get(record.id)
+		attributes, known = st.seenAttributes.get(record.id)
 	}
 	verified := false
 	outdated := false
 	if !known || q.GetVerify() {
-		current, err := st.source.stat(ctx, record.key)
+		current, err := st.origin.stat(ctx, record.key)
 		sameContent := layout.ContentVersion(current.Version) == layout.ContentVersion(m.OriginVersion)
 		verified = err == nil && sameContent && current.Size == m.Size
 		switch {
@@ -96,7 +96,7 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 		}
 	}
 	if outdated {
-		st.noted.add(record.id, attributes)
+		st.seenAttributes.add(record.id, attributes)
 	}
 	if !cached || outdated {
 		record.store(attributes)

@@ -32,7 +32,7 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 	if err != nil {
 		return nil, err
 	}
-	return st.source, nil
+	return st.origin, nil
 }
 
 // Browse implements kvdv1.CacheServer.
@@ -46,9 +46,9 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	WithHeartbeats(shared, nil, func() {
 		// Charge the origin instead of the node, because the request may wait for a long time.
 		var release func()
-		if release, err = st.source.reserve(ctx, 2*browseBytes); err == nil {
+		if release, err = st.origin.reserve(ctx, 2*browseBytes); err == nil {
 			defer release()
-			err = browse(ctx, st.source, req, shared.Send)
+			err = browse(ctx, st.origin, req, shared.Send)
 		}
 	})
 	return ToStatus(err)
@@ -69,14 +69,14 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 // browse sends a listing in byte order, on which clients rely to resume it and to merge it with
 // written keys.
 func browse(
-	ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
+	ctx context.Context, store *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
 ) error {
 	prefix := string(req.GetPrefix())
 	delimiter := string(req.GetDelimiter())
 	last := string(req.GetStartAfter())
-	list := source.list
+	list := store.list
 	if delimiter == "/" {
-		list = source.listDir
+		list = store.listDir
 	}
 	resp := &kvdv1.BrowseResponse{}
 	var items uint32

@@ -41,7 +41,7 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	}
 	opts := describeOptions{read: req.GetRead(), revalidate: req.GetRevalidate() && s.cfg.FollowsOrigins}
 	WithHeartbeats(stream, nil, func() {
-		if err = s.catchUp(ctx, st, req.GetInvalidations()); err != nil {
+		if err = s.syncInvalidations(ctx, st, req.GetInvalidations()); err != nil {
 			return
 		}
 		parallel(positions, maxOriginRequests, func(i int) {
@@ -69,9 +69,9 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	return stream.Send(resp)
 }
 
-// catchUp reads the count of invalidations from the catalog if a client has seen a higher one. It
+// syncInvalidations reads the count of invalidations from the catalog if a client has seen a higher one. It
 // never adopts the client's, which could make later invalidations ineffective.
-func (s *Service) catchUp(ctx context.Context, st *store, claimed uint64) error {
+func (s *Service) syncInvalidations(ctx context.Context, st *store, claimed uint64) error {
 	if claimed <= st.invalidations.Load() {
 		return nil
 	}
@@ -101,10 +101,10 @@ func (s *Service) describe(
 	invalidations := st.invalidations.Load()
 	id := st.lookupID(key.GetKey(), invalidations)
 	for {
-		f, started := st.loads.join(id)
+		f, started := st.ownerFlights.join(id)
 		if started {
 			defer f.leave()
-			defer st.loads.end(id, f)
+			defer st.ownerFlights.end(id, f)
 			d, err := s.describeExclusively(ctx, st, key, invalidations, opts)
 			f.publish(ctx, blocks{}, err)
 			return d, err
@@ -157,7 +157,7 @@ func (s *Service) describeExclusively(
 	if err != nil {
 		return layout.Description{}, err
 	}
-	st.noteAttributes(o)
+	st.rememberAttributes(o)
 	d := layout.Description{Size: o.Size, ModTime: ModTime(o), Version: o.Version, Invalidations: invalidations}
 	if d == cached {
 		return d, nil
@@ -186,15 +186,15 @@ func (s *Service) isUnreadable(
 // lookUp makes one request to the origin. If read is set, that also fetches the object's first chunk.
 func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Object, error) {
 	if !read {
-		return st.source.stat(ctx, key)
+		return st.origin.stat(ctx, key)
 	}
-	release, err := st.source.reserve(ctx, st.firstChunks.estimate())
+	release, err := st.origin.reserve(ctx, st.firstChunks.estimate())
 	if err != nil {
 		return origin.Object{}, err
 	}
 	defer release()
 	var first *buffer
-	o, _, err := st.source.readFirst(ctx, key, layout.ChunkSize, func(size int) []byte {
+	o, _, err := st.origin.readFirst(ctx, key, layout.ChunkSize, func(size int) []byte {
 		st.firstChunks.observe(size)
 		first = newHeapBuffer(size)
 		return first.data
@@ -202,7 +202,7 @@ func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Obje
 	if first != nil {
 		defer first.release()
 		if err == nil {
-			st.expectRead(ctx, o, first)
+			st.addPrefetched(ctx, o, first)
 		}
 	}
 	return o, err
@@ -222,13 +222,13 @@ func (e *sizeEstimator) observe(size int) {
 	e.margin.Store(int64(layout.ChunkSize - estimate))
 }
 
-// absentKeys remembers the keys that the origin has recently lacked. It forgets all when it is full.
-type absentKeys struct {
+// negativeCache remembers the keys that the origin has recently lacked. It forgets all when it is full.
+type negativeCache struct {
 	mu    sync.Mutex
 	since map[layout.CacheKey]time.Time
 }
 
-func (a *absentKeys) add(key layout.CacheKey) {
+func (a *negativeCache) add(key layout.CacheKey) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.since == nil || len(a.since) == maxAbsent {
@@ -237,7 +237,7 @@ func (a *absentKeys) add(key layout.CacheKey) {
 	a.since[key] = time.Now()
 }
 
-func (a *absentKeys) contains(key layout.CacheKey) bool {
+func (a *negativeCache) contains(key layout.CacheKey) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	since, ok := a.since[key]

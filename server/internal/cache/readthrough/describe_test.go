@@ -38,7 +38,7 @@ func TestFirstChunksCountTowardOriginMemory(t *testing.T) {
 		o, err := origin.Open(stores, "s", origin.NewMemory(8*layout.ChunkSize))
 		require.NoError(t, err)
 		defer o.Close()
-		st := &store{source: &meteredOrigin{origin: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}
+		st := &store{origin: &meteredOrigin{raw: o, counts: newMetrics(prometheus.NewRegistry()).forNamespace("data")}}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
 		defer cancel()
 		var lookups sync.WaitGroup
@@ -55,5 +55,5 @@ func TestPanicEndsFlightOfDescription(t *testing.T) {
 	require.Panics(t, func() {
 		_, _ = new(Service).describe(t.Context(), st, &kvdv1.DescribeRequest_Key{Key: []byte("key")}, describeOptions{})
 	})
-	require.Empty(t, st.loads.active)
+	require.Empty(t, st.ownerFlights.active)
 }

@@ -69,7 +69,7 @@ func NewServer(s *Service, replicas Replicas, pieces Pieces) *Server {
 
 // Fetch implements kvdv1.CacheServer.
 func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
-	held := &heldSlots{shares: s.shares, token: auth.FromContext(stream.Context()).Account().TokenID}
+	held := &heldSlots{quotas: s.slotQuotas, token: auth.FromContext(stream.Context()).Account().TokenID}
 	held.peer = auth.ClaimsPeer(stream.Context()) && held.token == ""
 	defer held.release()
 	for first := true; ; first = false {
@@ -144,7 +144,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	}
 	f := &fetch{
 		stream:    stream,
-		demand:    readDemand{store: st, backing: backing, reply: r},
+		dest:      readDestination{store: st, backing: backing, reply: r},
 		chunks:    chunks,
 		readAhead: req.GetReadAhead(),
 		limiter:   s.cfg.Limiter,

@@ -46,7 +46,7 @@ func (st *store) readVersion(
 		if err := st.requireTagged(ctx, revision, obj, err); err != nil {
 			return err
 		}
-		obj, err = st.source.findVersion(ctx, obj)
+		obj, err = st.origin.findVersion(ctx, obj)
 		if err == nil {
 			err = read(obj)
 		}
@@ -112,9 +112,9 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 // noncurrentAttributes returns the attributes of a version that has been replaced or deleted. They are
 // empty if the node cannot get that version.
 func (st *store) noncurrentAttributes(ctx context.Context, obj origin.Object) (string, error) {
-	obj, err := st.source.findVersion(ctx, obj)
+	obj, err := st.origin.findVersion(ctx, obj)
 	if err == nil {
-		obj, err = st.source.statVersion(ctx, obj)
+		obj, err = st.origin.statVersion(ctx, obj)
 	}
 	if errors.Is(err, origin.ErrChanged) || errors.Is(err, origin.ErrDenied) {
 		return "", nil
@@ -124,14 +124,14 @@ func (st *store) noncurrentAttributes(ctx context.Context, obj origin.Object) (s
 
 func (s *meteredOrigin) findVersion(ctx context.Context, obj origin.Object) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	obj, err := s.origin.FindVersion(ctx, obj)
-	return obj, s.noteFailure(ctx, err)
+	obj, err := s.raw.FindVersion(ctx, obj)
+	return obj, s.recordFailure(ctx, err)
 }
 
 func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	obj, err := s.origin.StatVersion(ctx, obj)
-	return obj, s.noteFailure(ctx, err)
+	obj, err := s.raw.StatVersion(ctx, obj)
+	return obj, s.recordFailure(ctx, err)
 }
 
 // taggedRevisions holds the entries of the revisions that the node has found to have a tag, so that
@@ -211,7 +211,7 @@ func (s *Service) GetVersioning(req *kvdv1.GetVersioningRequest, stream kvdv1.Ca
 	ctx, cancel := context.WithTimeout(stream.Context(), versioningTimeout)
 	defer cancel()
 	resp := &kvdv1.GetVersioningResponse{Done: true}
-	WithHeartbeats(stream, nil, func() { resp.Enabled, err = st.source.origin.KeepsVersions(ctx) })
+	WithHeartbeats(stream, nil, func() { resp.Enabled, err = st.origin.raw.KeepsVersions(ctx) })
 	if err != nil {
 		resp.Doubt = ItemError(err).GetMessage()
 	}

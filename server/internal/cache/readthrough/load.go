@@ -14,7 +14,7 @@ import (
 )
 
 // A demand is the reason for loading chunks: a client's read or a warm-up.
-type demand interface {
+type destination interface {
 	// cached answers for a chunk if the node has it.
 	cached(ctx context.Context, c *chunk) bool
 	newBuffer(size int) *buffer
@@ -24,42 +24,42 @@ type demand interface {
 	deliver(c *chunk, b blocks)
 }
 
-type readDemand struct {
+type readDestination struct {
 	store   *store
 	backing backingStore
 	*reply
 }
 
-func (d readDemand) cached(ctx context.Context, c *chunk) bool {
+func (d readDestination) cached(ctx context.Context, c *chunk) bool {
 	d.backing.readLocal(ctx, []*chunk{c}, d.reply)
 	return c.answered()
 }
 
-func (d readDemand) newBuffer(size int) *buffer {
+func (d readDestination) newBuffer(size int) *buffer {
 	if slot := d.newSlot(size); slot != nil {
 		return slot
 	}
 	return newHeapBuffer(size)
 }
 
-func (d readDemand) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
+func (d readDestination) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
 
-type warmDemand struct{ store *store }
+type warmDestination struct{ store *store }
 
-func (d warmDemand) cached(_ context.Context, c *chunk) bool {
+func (d warmDestination) cached(_ context.Context, c *chunk) bool {
 	c.result.Tier = d.store.locate(c)
 	return c.result.GetTier() != kvdv1.Tier_TIER_ORIGIN
 }
 
-func (warmDemand) newBuffer(size int) *buffer { return newHeapBuffer(size) }
+func (warmDestination) newBuffer(size int) *buffer { return newHeapBuffer(size) }
 
 // keep waits for the disk. A failure is not the chunk's: the job counts what is cached at its end.
-func (d warmDemand) keep(ctx context.Context, c *chunk, data []byte) {
+func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 	d.store.admit(c, data)
 	_ = d.store.disk.Store(ctx, d.store.diskKey(c), data)
 }
 
-func (warmDemand) deliver(_ *chunk, b blocks) { b.buf.release() }
+func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
 // warm makes sure that located chunks are on disk. One that is in memory may not be, because a reader
 // does not wait for the disk.
@@ -73,7 +73,7 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 			resident = append(resident, c)
 		}
 	}
-	d := warmDemand{st}
+	d := warmDestination{st}
 	parallel(resident, maxDiskReads, func(c *chunk) {
 		buf := d.newBuffer(c.size)
 		defer buf.release()
@@ -84,15 +84,15 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	st.load(origin.WithPriority(ctx, origin.Warm), misses, d, func(*chunk) {})
 }
 
-func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDemand, done func(*chunk)) {
+func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk)) {
 	st.load(ctx, misses, d, done)
 }
 
 // load answers for chunks that were not in the cache, as their owner, and calls done for each,
 // concurrently. Neighbors share one request to the origin, and so do concurrent callers.
-func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk)) {
+func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
-		missing := st.askPredecessors(ctx, chunks, finish)
+		missing := st.askPreviousOwners(ctx, chunks, finish)
 		for _, neighbors := range splitRuns(missing) {
 			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })
 			if err == nil {
@@ -104,7 +104,7 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(
 		}
 	}
 	keep := func(ctx context.Context, c *chunk, b blocks) { d.keep(ctx, c, b.bytes()) }
-	l := loader{flights: &st.loads, fill: fill, keep: keep}
+	l := loader{flights: &st.ownerFlights, fill: fill, keep: keep}
 	l.load(ctx, st, chunks, d, done)
 }
 
@@ -120,7 +120,7 @@ type loader struct {
 	keep func(context.Context, *chunk, blocks)
 }
 
-func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d demand, done func(*chunk)) {
+func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d destination, done func(*chunk)) {
 	runs := splitRuns(chunks)
 	parallel(runs, len(runs), func(run []*chunk) {
 		for len(run) > 0 {
@@ -147,7 +147,7 @@ func (c *chunk) follows(previous *chunk) bool {
 
 // loadRun reads the chunks that no other caller is reading, and then waits for the rest. It returns
 // those that the other caller gave up on.
-func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, done func(*chunk)) (again []*chunk) {
+func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d destination, done func(*chunk)) (again []*chunk) {
 	flights := make(map[*chunk]*flight, len(run))
 	var own, shared []*chunk
 	for _, c := range run {
@@ -196,97 +196,97 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, 
 			again = append(again, c)
 			continue
 		}
-		st.claim(ctx, c.key, d)
+		st.cachePrefetched(ctx, c.key, d)
 		answer(c, b, err)
 	}
 	return again
 }
 
 const (
-	// claimTime is how long the first chunk of an unlisted object waits for its reader, at least.
-	claimTime = time.Second
-	// maxUnclaimedBytes limits the total size of such chunks in a namespace.
-	maxUnclaimedBytes = 64 << 20
+	// prefetchTTL is how long the first chunk of an unlisted object waits for its reader, at least.
+	prefetchTTL = time.Second
+	// maxPrefetchedBytes limits the total size of such chunks in a namespace.
+	maxPrefetchedBytes = 64 << 20
 )
 
-// unclaimedChunks holds the chunks that came with a description. Their flights last until the client
+// prefetchedChunks holds the chunks that came with a description. Their flights last until the client
 // fetches them, so that it gets them even if both tiers are full, and counts them as misses.
-type unclaimedChunks struct {
+type prefetchedChunks struct {
 	mu     sync.Mutex
-	chunks map[layout.CacheKey]unclaimedChunk
+	chunks map[layout.CacheKey]prefetchedChunk
 	bytes  int
 }
 
-type unclaimedChunk struct {
+type prefetchedChunk struct {
 	chunk  *chunk
 	flight *flight
 	since  time.Time
 }
 
 // add reports whether the chunks are still within their limit.
-func (u *unclaimedChunks) add(c *chunk, f *flight) bool {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.chunks == nil {
-		u.chunks = map[layout.CacheKey]unclaimedChunk{}
+func (p *prefetchedChunks) add(c *chunk, f *flight) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.chunks == nil {
+		p.chunks = map[layout.CacheKey]prefetchedChunk{}
 	}
-	u.chunks[c.key] = unclaimedChunk{c, f, time.Now()}
-	u.bytes += c.size
-	return u.bytes <= maxUnclaimedBytes
+	p.chunks[c.key] = prefetchedChunk{c, f, time.Now()}
+	p.bytes += c.size
+	return p.bytes <= maxPrefetchedBytes
 }
 
-func (u *unclaimedChunks) take(key layout.CacheKey) (unclaimedChunk, bool) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	found, ok := u.chunks[key]
+func (p *prefetchedChunks) take(key layout.CacheKey) (prefetchedChunk, bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	found, ok := p.chunks[key]
 	if ok {
-		delete(u.chunks, key)
-		u.bytes -= found.chunk.size
+		delete(p.chunks, key)
+		p.bytes -= found.chunk.size
 	}
 	return found, ok
 }
 
-func (u *unclaimedChunks) overdue() (keys []layout.CacheKey) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	for key, c := range u.chunks {
-		if time.Since(c.since) >= claimTime {
+func (p *prefetchedChunks) expired() (keys []layout.CacheKey) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for key, c := range p.chunks {
+		if time.Since(c.since) >= prefetchTTL {
 			keys = append(keys, key)
 		}
 	}
 	return keys
 }
 
-// expectRead holds the first chunk of an object, which a client is about to fetch.
-func (st *store) expectRead(ctx context.Context, o origin.Object, buf *buffer) {
+// addPrefetched holds the first chunk of an object, which a client is about to fetch.
+func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer) {
 	c := &chunk{}
 	wanted := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size}
 	if !st.identify(c, wanted) || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
 		return
 	}
-	f, started := st.loads.join(c.key)
+	f, started := st.ownerFlights.join(c.key)
 	if !started {
 		f.leave()
 		return
 	}
 	f.publish(ctx, hashChunk(buf, 0, c.size), nil)
-	if !st.unclaimed.add(c, f) {
-		st.claim(ctx, c.key, readDemand{store: st})
+	if !st.prefetched.add(c, f) {
+		st.cachePrefetched(ctx, c.key, readDestination{store: st})
 	}
 }
 
 // claim caches a chunk and ends its flight, if it is unclaimed.
-func (st *store) claim(ctx context.Context, key layout.CacheKey, d demand) {
-	if u, ok := st.unclaimed.take(key); ok {
-		defer u.flight.leave()
-		defer st.loads.end(key, u.flight)
-		d.keep(ctx, u.chunk, u.flight.chunk.bytes())
+func (st *store) cachePrefetched(ctx context.Context, key layout.CacheKey, d destination) {
+	if p, ok := st.prefetched.take(key); ok {
+		defer p.flight.leave()
+		defer st.ownerFlights.end(key, p.flight)
+		d.keep(ctx, p.chunk, p.flight.chunk.bytes())
 	}
 }
 
-// keepUnclaimed caches the chunks whose readers have not come.
-func (st *store) keepUnclaimed() {
-	for _, key := range st.unclaimed.overdue() {
-		st.claim(context.Background(), key, readDemand{store: st})
+// cacheExpiredPrefetches caches the chunks whose readers have not come.
+func (st *store) cacheExpiredPrefetches() {
+	for _, key := range st.prefetched.expired() {
+		st.cachePrefetched(context.Background(), key, readDestination{store: st})
 	}
 }

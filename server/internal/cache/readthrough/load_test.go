@@ -19,20 +19,20 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// hookedDemand caches nothing. It records its buffers, and calls a hook at each step of a load.
-type hookedDemand struct {
+// hookedDestination caches nothing. It records its buffers, and calls a hook at each step of a load.
+type hookedDestination struct {
 	hook func(step string)
 
 	mu      sync.Mutex
 	buffers []*buffer
 }
 
-func (d *hookedDemand) cached(context.Context, *chunk) bool {
+func (d *hookedDestination) cached(context.Context, *chunk) bool {
 	d.hook("cached")
 	return false
 }
 
-func (d *hookedDemand) newBuffer(size int) *buffer {
+func (d *hookedDestination) newBuffer(size int) *buffer {
 	d.hook("newBuffer")
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -41,12 +41,12 @@ func (d *hookedDemand) newBuffer(size int) *buffer {
 	return b
 }
 
-func (d *hookedDemand) keep(context.Context, *chunk, []byte) { d.hook("keep") }
+func (d *hookedDestination) keep(context.Context, *chunk, []byte) { d.hook("keep") }
 
-func (*hookedDemand) deliver(_ *chunk, b blocks) { b.buf.release() }
+func (*hookedDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
 // buffersInUse returns the number of buffers that have not been freed.
-func (d *hookedDemand) buffersInUse() (n int) {
+func (d *hookedDestination) buffersInUse() (n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, b := range d.buffers {
@@ -75,12 +75,12 @@ func newLoadFixture(t *testing.T) *loadFixture {
 	require.NoError(t, err)
 	counts := newMetrics(prometheus.NewRegistry()).forNamespace("data")
 	return &loadFixture{
-		t, &store{source: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}, backfill: &backfill{}}, object,
+		t, &store{origin: &meteredOrigin{o, counts, slog.New(slog.DiscardHandler)}, backfill: &backfill{}}, object,
 	}
 }
 
 // load loads some chunks of the object, and returns the number that were answered with data.
-func (f *loadFixture) load(d demand, indexes ...int64) int {
+func (f *loadFixture) load(d destination, indexes ...int64) int {
 	var chunks []*chunk
 	for _, i := range indexes {
 		c := &chunk{}
@@ -105,7 +105,7 @@ func TestLoadsWaitForSlowTiers(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
 		f := newLoadFixture(t)
 		resume := make(chan struct{})
-		d := &hookedDemand{hook: func(step string) {
+		d := &hookedDestination{hook: func(step string) {
 			if step == "keep" {
 				<-resume
 			}
@@ -128,14 +128,14 @@ func TestPanicEndsFlights(t *testing.T) {
 		t.Run(failing, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
 				f := newLoadFixture(t)
-				buggy := &hookedDemand{hook: func(step string) {
+				buggy := &hookedDestination{hook: func(step string) {
 					if step == failing {
 						panic("bug")
 					}
 				}}
 				require.Panics(t, func() { f.load(buggy, 0, 1) })
 				require.Zero(t, buggy.buffersInUse())
-				require.Equal(t, 2, f.load(&hookedDemand{hook: func(string) {}}, 0, 1))
+				require.Equal(t, 2, f.load(&hookedDestination{hook: func(string) {}}, 0, 1))
 			})
 		})
 	}

@@ -31,12 +31,12 @@ func (s *Service) FindAlias(
 		return nil, nil
 	}
 	err = s.check(ctx, ns, func(ctx context.Context, o *origin.Origin) error {
-		return o.WithLandmark(ctx, func(landmark origin.Landmark) error {
+		return o.WithProbeObject(ctx, func(probe origin.ProbeObject) error {
 			overlaps := make([]bool, len(candidates))
 			errs := make([]error, len(candidates))
 			var wg sync.WaitGroup
 			for i, other := range candidates {
-				wg.Go(func() { overlaps[i], errs[i] = s.overlaps(ctx, o, landmark, other) })
+				wg.Go(func() { overlaps[i], errs[i] = s.overlaps(ctx, o, probe, other) })
 			}
 			wg.Wait()
 			if i := slices.Index(overlaps, true); i >= 0 {
@@ -51,10 +51,10 @@ func (s *Service) FindAlias(
 	return nil, err
 }
 
-// overlaps reports whether o, which has the given landmark, overlaps the origin of a writable namespace. If that
+// overlaps reports whether o, which has the given probe, overlaps the origin of a writable namespace. If that
 // origin fails and o shows no sign of it, they count as apart, so that an outage does not spread to other stores.
 func (s *Service) overlaps(
-	ctx context.Context, o *origin.Origin, landmark origin.Landmark, ns *kvdv1.NamespaceInfo,
+	ctx context.Context, o *origin.Origin, probe origin.ProbeObject, ns *kvdv1.NamespaceInfo,
 ) (bool, error) {
 	other, err := s.OpenOrigin(ns)
 	if err != nil {
@@ -66,22 +66,22 @@ func (s *Service) overlaps(
 	defer cancel()
 	marked, markErr := o.Contains(searching, other.MarkOf(s.MarkID(ns)))
 	if !marked {
-		inside, err := other.Contains(searching, landmark)
+		inside, err := other.Contains(searching, probe)
 		if err := cmp.Or(markErr, err); err != nil && !inside {
 			s.warnUncompared(o, ns, err)
 		}
 		return inside, nil
 	}
 	// The mark spares most origins a write. It proves nothing, because a copy of the origin has it too.
-	around := false
-	err = other.WithLandmark(ctx, func(l origin.Landmark) (err error) {
-		around, err = o.Contains(ctx, l)
+	containsOther := false
+	err = other.WithProbeObject(ctx, func(l origin.ProbeObject) (err error) {
+		containsOther, err = o.Contains(ctx, l)
 		return err
 	})
-	if around || err != nil {
-		return around, err
+	if containsOther || err != nil {
+		return containsOther, err
 	}
-	return other.Contains(ctx, landmark)
+	return other.Contains(ctx, probe)
 }
 
 func (s *Service) warnUncompared(o *origin.Origin, other *kvdv1.NamespaceInfo, err error) {

@@ -22,7 +22,7 @@ func (s *Service) DescribeAtOwner(
 	if d, ok := s.cfg.Chunks.Describe(ctx, ns.GetId(), key, invalidations); ok {
 		return d, nil
 	}
-	if err := s.catchUp(ctx, st, invalidations); err != nil {
+	if err := s.syncInvalidations(ctx, st, invalidations); err != nil {
 		return layout.Description{}, err
 	}
 	d, err := s.describe(ctx, st, &kvdv1.DescribeRequest_Key{Key: []byte(key)}, describeOptions{})

@@ -51,46 +51,46 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	return r
 }
 
-// askPredecessors finishes the chunks that their previous owners have, and returns the others.
-func (st *store) askPredecessors(ctx context.Context, wanted []*chunk, finish finishFunc) (missing []*chunk) {
-	if !st.hasPredecessors || len(wanted) == 0 || !st.predecessors.worthAsking() {
+// askPreviousOwners finishes the chunks that their previous owners have, and returns the others.
+func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish finishFunc) (missing []*chunk) {
+	if !st.hasPreviousOwners || len(wanted) == 0 || !st.previousOwners.allow() {
 		return wanted
 	}
 	r := st.newPeerRead(wanted, finish)
-	st.cluster.FromPredecessors(ctx, r.Read)
+	st.cluster.FromPreviousOwners(ctx, r.Read)
 	for _, request := range r.Chunks {
 		if !request.Used {
 			missing = append(missing, r.wanted[request])
 		}
 	}
-	st.predecessors.record(len(missing) < len(wanted))
+	st.previousOwners.record(len(missing) < len(wanted))
 	return missing
 }
 
 const (
-	// After maxFutileAsks misses in a row that no predecessor had, only one in sampledAsks asks them.
+	// After maxConsecutiveMisses misses in a row that no predecessor had, only one in probeEvery asks them.
 	// That soon notices when jobs turn to data that was cached before this node joined.
-	maxFutileAsks = 64
-	sampledAsks   = 16
+	maxConsecutiveMisses = 64
+	probeEvery           = 16
 )
 
-// A futility counts the misses since a predecessor last had a chunk.
-type futility struct{ asked, skipped atomic.Int64 }
+// A circuitBreaker counts the misses since a predecessor last had a chunk.
+type circuitBreaker struct{ misses, skipped atomic.Int64 }
 
-func (f *futility) worthAsking() bool {
-	return f.asked.Load() < maxFutileAsks || f.skipped.Add(1)%sampledAsks == 0
+func (b *circuitBreaker) allow() bool {
+	return b.misses.Load() < maxConsecutiveMisses || b.skipped.Add(1)%probeEvery == 0
 }
 
-func (f *futility) record(found bool) {
+func (b *circuitBreaker) record(found bool) {
 	if found {
-		f.asked.Store(0)
+		b.misses.Store(0)
 	} else {
-		f.asked.Add(1)
+		b.misses.Add(1)
 	}
 }
 
-func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
-	remove := st.reading.add(wanted)
+func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
+	remove := st.hostReads.add(wanted)
 	defer remove()
 	nodes := st.cluster.Nodes()
 	runs := splitRuns(wanted)
@@ -103,29 +103,29 @@ func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDem
 	})
 }
 
-func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
-	st.loadCopies(ctx, &st.relayed, st.cluster.FromOwners, wanted, d, done)
+func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
+	st.loadLocalCopies(ctx, &st.relayFlights, st.cluster.FromOwners, wanted, d, done)
 }
 
-func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
+func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	fromPeers := func(ctx context.Context, read chunks.Read) {
 		st.cluster.FromRelays(ctx, read)
 		st.cluster.FromOwners(ctx, read)
 	}
-	st.loadCopies(ctx, &st.copies, fromPeers, wanted, d, done)
+	st.loadLocalCopies(ctx, &st.hostFlights, fromPeers, wanted, d, done)
 }
 
-func (st *store) loadCopies(
+func (st *store) loadLocalCopies(
 	ctx context.Context, group *flights, fromPeers func(context.Context, chunks.Read),
-	wanted []*chunk, d readDemand, done func(*chunk),
+	wanted []*chunk, d readDestination, done func(*chunk),
 ) {
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
-		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.reserve.serve(c, finish) })
+		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.overflow.serve(c, finish) })
 		if len(wanted) == 0 {
 			return
 		}
 		r := st.newPeerRead(wanted, func(c *chunk, b blocks, err error) {
-			st.keepCopy(c, b) // first, so that all who wait can be sent to the copy
+			st.keepLocalCopy(c, b) // first, so that all who wait can be sent to the copy
 			finish(c, b, err)
 		})
 		fromPeers(ctx, r.Read)
@@ -142,28 +142,28 @@ func (st *store) loadCopies(
 		d.backing.loadAsOwner(ctx, owned, d, done)
 	}
 	l := loader{flights: group, fill: fill, keep: func(context.Context, *chunk, blocks) {}}
-	l.load(ctx, st, wanted, copyDemand{d}, done)
+	l.load(ctx, st, wanted, localCopyDestination{d}, done)
 }
 
-// keepCopy keeps a local copy in the arena, and in the reserve too unless there is memory to spare.
-func (st *store) keepCopy(c *chunk, b blocks) {
-	resident := st.admitCopy(c, b)
+// keepLocalCopy keeps a local copy in the arena, and in the reserve too unless there is memory to spare.
+func (st *store) keepLocalCopy(c *chunk, b blocks) {
+	resident := st.admitLocalCopy(c, b)
 	if !resident || !st.memory.HasSpareMemory() {
-		st.reserve.add(c.key, b)
+		st.overflow.add(c.key, b)
 	}
 }
 
-func (st *store) admitCopy(c *chunk, b blocks) (resident bool) {
+func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
 
-// A copyDemand answers with the address of the local copy, which saves a slot for each rank. In a full
+// A localCopyDestination answers with the address of the local copy, which saves a slot for each rank. In a full
 // arena, the next copy might replace it before it is read.
-type copyDemand struct{ readDemand }
+type localCopyDestination struct{ readDestination }
 
-func (d copyDemand) deliver(c *chunk, b blocks) {
+func (d localCopyDestination) deliver(c *chunk, b blocks) {
 	if d.oneSided && d.store.memory.HasSpareMemory() && d.store.readMemory(c, d.reply) {
 		b.buf.release()
 		return
@@ -171,18 +171,18 @@ func (d copyDemand) deliver(c *chunk, b blocks) {
 	d.reply.deliver(c, b)
 }
 
-// relayReach is how many chunks beyond one that it reads ahead a host is expected to need.
-const relayReach = 16 * layout.RunChunks
+// relayLookahead is how many chunks beyond one that it reads ahead a host is expected to need.
+const relayLookahead = 16 * layout.RunChunks
 
 // reading holds what the clients on this node's host are waiting for. As a relay, the node fetches only
 // that and what follows it, so that no chunk crosses its link just for others.
-type reading struct {
+type hostReads struct {
 	mu     sync.Mutex
 	values map[valueKey][]*chunk
 }
 
 // add records a request until the result is called.
-func (r *reading) add(wanted []*chunk) (remove func()) {
+func (r *hostReads) add(wanted []*chunk) (remove func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.values == nil {
@@ -204,35 +204,35 @@ func (r *reading) add(wanted []*chunk) (remove func()) {
 }
 
 // expects reports whether the host needs a chunk now or soon.
-func (r *reading) expects(c *chunk) bool {
+func (r *hostReads) expects(c *chunk) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.ContainsFunc(r.values[c.value()], func(own *chunk) bool {
 		distance := c.index - own.index
-		return distance == 0 || (own.readAhead && distance > 0 && distance <= relayReach)
+		return distance == 0 || (own.readAhead && distance > 0 && distance <= relayLookahead)
 	})
 }
 
-// reserveTime is how long the reserve keeps a copy, at most.
-const reserveTime = 30 * time.Second
+// overflowTTL is how long the reserve keeps a copy, at most.
+const overflowTTL = 30 * time.Second
 
 // A reserve keeps a node's latest local copies on the heap. The ranks of a host thus share transfers
 // even if the arena is full of chunks that the node owns, as long as they are not far apart.
-type reserve struct {
+type overflowCache struct {
 	limit int // in bytes
 
 	mu     sync.Mutex
 	bytes  int
 	copies map[layout.CacheKey]blocks // each holds a reference
-	order  []reserved                 // oldest first
+	order  []overflowEntry            // oldest first
 }
 
-type reserved struct {
+type overflowEntry struct {
 	key   layout.CacheKey
 	added time.Time
 }
 
-func (r *reserve) add(key layout.CacheKey, b blocks) {
+func (r *overflowCache) add(key layout.CacheKey, b blocks) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if _, ok := r.copies[key]; ok {
@@ -244,7 +244,7 @@ func (r *reserve) add(key layout.CacheKey, b blocks) {
 	b.buf.retain()
 	b.tier = kvdv1.Tier_TIER_MEMORY
 	r.copies[key] = b
-	r.order = append(r.order, reserved{key, time.Now()})
+	r.order = append(r.order, overflowEntry{key, time.Now()})
 	r.bytes += cap(b.buf.data)
 	for r.bytes > r.limit {
 		r.dropLocked(0)
@@ -252,7 +252,7 @@ func (r *reserve) add(key layout.CacheKey, b blocks) {
 }
 
 // serve finishes a chunk if the reserve has it, and reports whether it did.
-func (r *reserve) serve(c *chunk, finish finishFunc) bool {
+func (r *overflowCache) serve(c *chunk, finish finishFunc) bool {
 	r.mu.Lock()
 	b, ok := r.copies[c.key]
 	if ok {
@@ -266,33 +266,33 @@ func (r *reserve) serve(c *chunk, finish finishFunc) bool {
 	return ok
 }
 
-func (r *reserve) has(key layout.CacheKey) bool {
+func (r *overflowCache) has(key layout.CacheKey) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	_, ok := r.copies[key]
 	return ok
 }
 
-// expire drops the copies that are older than reserveTime.
-func (r *reserve) expire() {
+// expire drops the copies that are older than overflowTTL.
+func (r *overflowCache) expire() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for len(r.order) > 0 && time.Since(r.order[0].added) > reserveTime {
+	for len(r.order) > 0 && time.Since(r.order[0].added) > overflowTTL {
 		r.dropLocked(0)
 	}
 }
 
 // drop removes the copy of a chunk, if there is one.
-func (r *reserve) drop(key layout.CacheKey) {
+func (r *overflowCache) drop(key layout.CacheKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if _, ok := r.copies[key]; ok {
-		r.dropLocked(slices.IndexFunc(r.order, func(e reserved) bool { return e.key == key }))
+		r.dropLocked(slices.IndexFunc(r.order, func(e overflowEntry) bool { return e.key == key }))
 	}
 }
 
 // dropLocked removes the copy at a position in r.order.
-func (r *reserve) dropLocked(i int) {
+func (r *overflowCache) dropLocked(i int) {
 	key := r.order[i].key
 	r.order = slices.Delete(r.order, i, i+1)
 	buf := r.copies[key].buf

@@ -9,31 +9,31 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-func TestPredecessorsAreSeldomAskedInVain(t *testing.T) {
-	var f futility
+func TestBreakerLimitsRequestsToPreviousOwners(t *testing.T) {
+	var f circuitBreaker
 	miss := func(times int, found bool) (asked int) {
 		for range times {
-			if f.worthAsking() {
+			if f.allow() {
 				asked++
 				f.record(found)
 			}
 		}
 		return asked
 	}
-	require.Equal(t, maxFutileAsks+100, miss(maxFutileAsks+100*sampledAsks, false))
-	require.Greater(t, miss(1000, true), 1000-sampledAsks, "data that was cached before the node joined")
+	require.Equal(t, maxConsecutiveMisses+100, miss(maxConsecutiveMisses+100*probeEvery, false))
+	require.Greater(t, miss(1000, true), 1000-probeEvery, "data that was cached before the node joined")
 }
 
-func TestReadingExpectsOnlyWhatFollowsReadAhead(t *testing.T) {
+func TestHostReadsExpectOnlyWhatFollowsReadAhead(t *testing.T) {
 	at := func(key string, index int64) *chunk { return &chunk{object: origin.Object{Key: key}, index: index} }
 	ahead := at("stream", 100)
 	ahead.readAhead = true
-	var r reading
+	var r hostReads
 	remove := r.add([]*chunk{ahead, at("range", 100)})
-	for _, c := range []*chunk{at("range", 100), at("stream", 100), at("stream", 100+relayReach)} {
+	for _, c := range []*chunk{at("range", 100), at("stream", 100), at("stream", 100+relayLookahead)} {
 		require.True(t, r.expects(c), "%s %d", c.object.Key, c.index)
 	}
-	for _, c := range []*chunk{at("range", 101), at("stream", 99), at("stream", 101+relayReach), at("other", 100)} {
+	for _, c := range []*chunk{at("range", 101), at("stream", 99), at("stream", 101+relayLookahead), at("other", 100)} {
 		require.False(t, r.expects(c), "%s %d", c.object.Key, c.index)
 	}
 	remove()

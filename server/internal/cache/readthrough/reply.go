@@ -23,16 +23,16 @@ const (
 	peerHoldTime = 30 * time.Second
 )
 
-// slotShares limits the slots that are kept for each token, as admission control does for other
+// slotQuotas limits the slots that are kept for each token, as admission control does for other
 // resources. Callers without a token have no limit.
-type slotShares struct {
+type slotQuotas struct {
 	limit int // in bytes
 
 	mu   sync.Mutex
 	held map[string]int
 }
 
-func (s *slotShares) exceeded(token string) bool {
+func (s *slotQuotas) exceeded(token string) bool {
 	if token == "" {
 		return false
 	}
@@ -41,7 +41,7 @@ func (s *slotShares) exceeded(token string) bool {
 	return s.held[token] >= s.limit
 }
 
-func (s *slotShares) add(token string, bytes int) {
+func (s *slotQuotas) add(token string, bytes int) {
 	if token == "" {
 		return
 	}
@@ -55,7 +55,7 @@ func (s *slotShares) add(token string, bytes int) {
 
 // heldSlots keeps the slots whose addresses were sent on one stream.
 type heldSlots struct {
-	shares *slotShares
+	quotas *slotQuotas
 	token  string
 	peer   bool // the stream is that of a node
 
@@ -80,7 +80,7 @@ func (h *heldSlots) add(b blocks) {
 	}
 	h.buffers = append(h.buffers, b.buf)
 	h.bytes += b.length
-	h.shares.add(h.token, b.length)
+	h.quotas.add(h.token, b.length)
 }
 
 // renew keeps the slots for another holdTime.
@@ -104,7 +104,7 @@ func (h *heldSlots) release() {
 	}
 	clear(h.buffers)
 	h.buffers = h.buffers[:0]
-	h.shares.add(h.token, -h.bytes)
+	h.quotas.add(h.token, -h.bytes)
 	h.bytes = 0
 }
 
@@ -127,7 +127,7 @@ func (r *reply) newSlot(size int) *buffer {
 	return newSlotBuffer(r.memory, size)
 }
 
-func (r *reply) mayStage() bool { return r.oneSided && !r.held.shares.exceeded(r.held.token) }
+func (r *reply) mayStage() bool { return r.oneSided && !r.held.quotas.exceeded(r.held.token) }
 
 // deliverObject answers with the address of the chunk's object.
 func (*reply) deliverObject(c *chunk, at layout.Place) {

@@ -19,10 +19,10 @@ func TestTokensShareSlots(t *testing.T) {
 		a, err := arena.New(arena.Config{Shards: 1, LimitBytes: 16 << 20, StagingBytes: slots * size})
 		require.NoError(t, err)
 		defer func() { require.NoError(t, a.Close()) }()
-		shares := &slotShares{limit: slots * size / 2, held: map[string]int{}}
+		shares := &slotQuotas{limit: slots * size / 2, held: map[string]int{}}
 		// stage counts the chunks that a client gets in slots if it never releases them.
 		stage := func(token string) (n int) {
-			r := &reply{memory: a.OpenNamespace(1), oneSided: true, held: &heldSlots{shares: shares, token: token}}
+			r := &reply{memory: a.OpenNamespace(1), oneSided: true, held: &heldSlots{quotas: shares, token: token}}
 			for range slots {
 				c := &chunk{size: size, length: size}
 				r.deliver(c, hashChunk(newHeapBuffer(size), 0, size))
@@ -49,7 +49,7 @@ func withReply(t *testing.T, f func(*testing.T, *reply)) {
 		a, err := arena.New(arena.Config{Shards: 1, LimitBytes: 16 << 20, StagingBytes: 2 * layout.ChunkSize})
 		require.NoError(t, err)
 		defer func() { require.NoError(t, a.Close()) }()
-		held := &heldSlots{shares: &slotShares{limit: layout.ChunkSize, held: map[string]int{}}, token: "token"}
+		held := &heldSlots{quotas: &slotQuotas{limit: layout.ChunkSize, held: map[string]int{}}, token: "token"}
 		defer held.release()
 		f(t, &reply{memory: a.OpenNamespace(1), oneSided: true, held: held})
 	})

@@ -37,17 +37,17 @@ type backingStore interface {
 	// readLocal answers for the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
 	// loadAsOwner is the loadFunc of a chunk's owner.
-	loadAsOwner(ctx context.Context, misses []*chunk, d readDemand, done func(*chunk))
+	loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 }
 
 // A loadFunc gets chunks that this node does not have, and sets their results. It calls done for each
 // chunk, possibly concurrently, and returns after the last call.
-type loadFunc func(ctx context.Context, misses []*chunk, d readDemand, done func(*chunk))
+type loadFunc func(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 
 // A fetch is a request for cached chunks whose hits have been answered but not yet sent.
 type fetch struct {
 	stream    kvdv1.Cache_FetchServer
-	demand    readDemand
+	dest      readDestination
 	chunks    []*chunk
 	readAhead bool
 	limiter   *admission.Limiter
@@ -59,7 +59,7 @@ type fetch struct {
 
 // serveAsOwner loads the misses from their backing store.
 func serveAsOwner(f *fetch) error {
-	d := f.demand
+	d := f.dest
 	misses := f.misses()
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
@@ -82,17 +82,17 @@ func serveAsHostCache(f *fetch) error {
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	l := f.startLoad(misses, f.demand.store.loadAsHostCache)
+	l := f.startLoad(misses, f.dest.store.loadAsHostCache)
 	return f.finishLoad(l)
 }
 
 // serveAsRelay gets from their owners the misses that this node's own host needs. It declines the
 // others, so that no chunk crosses the host's link only for the sake of another host.
 func serveAsRelay(f *fetch) error {
-	st := f.demand.store
+	st := f.dest.store
 	var needed []*chunk
 	for _, c := range f.misses() {
-		if st.reserve.has(c.key) || st.reading.expects(c) {
+		if st.overflow.has(c.key) || st.hostReads.expects(c) {
 			needed = append(needed, c)
 		} else {
 			c.decline()
@@ -130,9 +130,9 @@ func (f *fetch) misses() (misses []*chunk) {
 // respond sends the answers for some chunks. done marks the request's last response.
 func (f *fetch) respond(chunks []*chunk, done bool) error {
 	defer f.release() // The stream makes its own reservation for the data that it queues.
-	st := f.demand.store
+	st := f.dest.store
 	for _, c := range chunks {
-		if !f.demand.peer { // Another node counts the reads of its own clients.
+		if !f.dest.peer { // Another node counts the reads of its own clients.
 			st.counts.countRead(c)
 		}
 		if c.release != nil {
@@ -173,7 +173,7 @@ func (f *fetch) startLoad(misses []*chunk, load loadFunc) *backgroundLoad {
 	go func() {
 		defer close(l.finished)
 		l.panicked = syncutil.Catch(func() error {
-			load(ctx, misses, f.demand, arrive)
+			load(ctx, misses, f.dest, arrive)
 			return nil
 		})
 	}()

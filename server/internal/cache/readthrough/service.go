@@ -64,8 +64,8 @@ const maxOriginRequests = 128
 
 // The defaults of Config, for a node without a memory budget.
 const (
-	defaultOriginBytes  = 256 << 20
-	defaultReserveBytes = 32 << 20
+	defaultOriginBytes   = 256 << 20
+	defaultOverflowBytes = 32 << 20
 )
 
 // Members lists the cluster's nodes. membership.Manager implements it.
@@ -87,8 +87,8 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
-	// ReserveBytes limits the local copies that are kept outside the arena.
-	ReserveBytes uint64
+	// OverflowBytes limits the local copies that are kept outside the arena.
+	OverflowBytes uint64
 	// FollowsOrigins lets clients have descriptions revalidated.
 	FollowsOrigins bool
 	Logger         *slog.Logger
@@ -101,9 +101,9 @@ type Service struct {
 	cfg          Config
 	originMemory *origin.Memory
 	metrics      *metrics
-	shares       *slotShares
+	slotQuotas   *slotQuotas
 	backfill     backfill
-	reserve      reserve
+	overflow     overflowCache
 
 	mu struct {
 		sync.Mutex
@@ -119,9 +119,9 @@ func New(cfg Config) *Service {
 		cfg:          cfg,
 		originMemory: origin.NewMemory(int64(cfg.OriginBytes)),
 		metrics:      newMetrics(cfg.Metrics),
-		shares:       &slotShares{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
+		slotQuotas:   &slotQuotas{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
 	}
-	s.reserve.limit = int(cmp.Or(cfg.ReserveBytes, defaultReserveBytes))
+	s.overflow.limit = int(cmp.Or(cfg.OverflowBytes, defaultOverflowBytes))
 	s.backfill.load = func(key diskcache.Key) {
 		if st := s.openStore(key.Namespace); st != nil {
 			st.fillSpareMemory(key)
@@ -158,19 +158,19 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	}
 	counts := s.metrics.forNamespace(ns.GetName())
 	st := &store{
-		namespace:       namespace,
-		scope:           layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
-		source:          &meteredOrigin{o, counts, s.cfg.Logger},
-		cluster:         s.cfg.Chunks,
-		disk:            s.cfg.Disk,
-		memory:          s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
-		backfill:        &s.backfill,
-		counts:          counts,
-		log:             s.cfg.Logger,
-		info:            ns,
-		hasPredecessors: s.cfg.Chunks.HasPredecessors(ns),
-		reserve:         &s.reserve,
-		tagged:          taggedRevisions{catalogs: s.cfg.Catalogs},
+		namespace:         namespace,
+		scope:             layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
+		origin:            &meteredOrigin{o, counts, s.cfg.Logger},
+		cluster:           s.cfg.Chunks,
+		disk:              s.cfg.Disk,
+		memory:            s.cfg.Arena.OpenNamespace(namespace).OpenLocal(),
+		backfill:          &s.backfill,
+		counts:            counts,
+		log:               s.cfg.Logger,
+		info:              ns,
+		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
+		overflow:          &s.overflow,
+		tagged:            taggedRevisions{catalogs: s.cfg.Catalogs},
 	}
 	s.applyQuota(ns)
 	s.mu.stores[namespace] = st
@@ -227,7 +227,7 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 // Reconcile applies the namespaces' storage quotas and frees the chunks of dropped namespaces. Call
 // it periodically.
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
-	s.reserve.expire()
+	s.overflow.expire()
 	if s.cfg.Disk == nil {
 		return
 	}
@@ -239,7 +239,7 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 		}
 	}
 	for _, st := range s.closeDropped(namespaces) {
-		st.keepUnclaimed() // without s.mu, which every request needs, because the arena may have to grow
+		st.cacheExpiredPrefetches() // without s.mu, which every request needs, because the arena may have to grow
 	}
 }
 
@@ -253,7 +253,7 @@ func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 			continue
 		}
 		st.close()
-		st.source.origin.Close()
+		st.origin.raw.Close()
 		delete(s.mu.stores, id)
 	}
 	return open

@@ -19,7 +19,7 @@ import (
 type store struct {
 	namespace uint32
 	scope     layout.CacheScope
-	source    *meteredOrigin
+	origin    *meteredOrigin
 	cluster   *chunks.Reader
 	disk      *diskcache.Cache
 	memory    *arena.Shard
@@ -28,24 +28,24 @@ type store struct {
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
-	info            *kvdv1.NamespaceInfo // only its immutable fields are current
-	hasPredecessors bool                 // see chunks.Reader.HasPredecessors
-	predecessors    futility
-	reserve         *reserve // shared by the node's stores
+	info              *kvdv1.NamespaceInfo // only its immutable fields are current
+	hasPreviousOwners bool                 // see chunks.Reader.HasPreviousOwners
+	previousOwners    circuitBreaker
+	overflow          *overflowCache // shared by the node's stores
 
-	loads        flights // as the owner
-	relayed      flights // as the relay
-	copies       flights // as neither
-	reading      reading
-	unclaimed    unclaimedChunks
+	ownerFlights flights // as the owner
+	relayFlights flights // as the relay
+	hostFlights  flights // as neither
+	hostReads    hostReads
+	prefetched   prefetchedChunks
 	firstChunks  sizeEstimator
 	awaitedBytes atomic.Int64 // of the misses whose clients can read slots
 
-	invalidations atomic.Uint64 // the highest count that this node has seen in the catalog
-	absent        absentKeys
-	noted         notedAttributes
-	tagged        taggedRevisions
-	versionIDs    versionIDs
+	invalidations  atomic.Uint64 // the highest count that this node has seen in the catalog
+	absent         negativeCache
+	seenAttributes attributeCache
+	tagged         taggedRevisions
+	versionIDs     versionIDs
 }
 
 // identify derives a chunk's key from a request, so that a client cannot make the node cache one
@@ -194,10 +194,10 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 
 // readOrigin reads neighboring chunks with one request, into a slot if possible, and passes each to
 // use. Their buffer counts toward the origin's share of memory until the last call has returned.
-func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, use func(*chunk, blocks)) error {
+func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destination, use func(*chunk, blocks)) error {
 	first := neighbors[0]
 	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
-	release, err := st.source.reserve(ctx, size)
+	release, err := st.origin.reserve(ctx, size)
 	if err != nil {
 		return err
 	}
@@ -207,7 +207,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 	st.backfill.expected.Add(int64(size))
 	alloc := func(o origin.Object) []byte {
 		if first.index == 0 {
-			st.noteAttributes(o)
+			st.rememberAttributes(o)
 		}
 		if buf == nil { // an attempt at the current version may have begun
 			buf = d.newBuffer(size)
@@ -215,7 +215,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d demand, u
 		return buf.data
 	}
 	err = st.readVersion(ctx, first.object, first.revision, func(o origin.Object) error {
-		return st.source.readRange(ctx, o, first.index*layout.ChunkSize, size, alloc)
+		return st.origin.readRange(ctx, o, first.index*layout.ChunkSize, size, alloc)
 	})
 	st.backfill.expected.Add(-int64(size))
 	if buf != nil {
@@ -265,7 +265,7 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 
 // drop removes a chunk from both tiers and the reserve.
 func (st *store) drop(c *chunk) {
-	st.reserve.drop(c.key)
+	st.overflow.drop(c.key)
 	st.disk.Delete(st.diskKey(c))
 	st.dropFromMemory(c)
 }

@@ -134,7 +134,7 @@ func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	// A sequential reader asks for a chunk in several ranges. Only the last one counts as a read.
 	reachesEnd := c.skip+c.length == c.size
 	if keep {
-		w.store.admitCopy(c, b)
+		w.store.admitLocalCopy(c, b)
 	} else if !r.peer && reachesEnd {
 		own.MarkRead()
 	}
@@ -142,10 +142,10 @@ func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	r.deliver(c, b)
 }
 
-func (w writtenChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDemand, done func(*chunk)) {
+func (w writtenChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
-		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.reserve.serve(c, finish) })
+		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.overflow.serve(c, finish) })
 		if len(wanted) == 0 {
 			return
 		}
@@ -157,7 +157,7 @@ func (w writtenChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readD
 			}
 		}
 	}
-	keep := func(_ context.Context, c *chunk, b blocks) { st.keepCopy(c, b) }
-	l := loader{flights: &st.loads, fill: fill, keep: keep}
+	keep := func(_ context.Context, c *chunk, b blocks) { st.keepLocalCopy(c, b) }
+	l := loader{flights: &st.ownerFlights, fill: fill, keep: keep}
 	l.load(ctx, st, wanted, d, done)
 }

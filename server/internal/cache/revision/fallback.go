@@ -22,17 +22,17 @@ import (
 
 const (
 	syncInterval = time.Second
-	// copyReadsWindow is how long a namespace counts as being read without a quorum after a client has
+	// mirrorReadsWindow is how long a namespace counts as being read without a quorum after a client has
 	// asked for its catalog. Such a client asks some node every few seconds.
-	copyReadsWindow = 15 * time.Second
+	mirrorReadsWindow = 15 * time.Second
 	// maxPages keeps 16 MiB on each node. Clients spread the pages over the nodes, and cache them too.
 	maxPages = 64
 	// pageTimeout limits the read of a page, which several clients may be waiting for.
 	pageTimeout = 30 * time.Second
 )
 
-// syncCopies keeps this node's copies of the catalogs current until ctx is done.
-func (s *Service) syncCopies(ctx context.Context) {
+// syncMirror keeps this node's copies of the catalogs current until ctx is done.
+func (s *Service) syncMirror(ctx context.Context) {
 	for running := true; running; {
 		var ids []uint32
 		for _, ns := range s.cfg.Namespaces.List() {
@@ -40,16 +40,16 @@ func (s *Service) syncCopies(ctx context.Context) {
 				ids = append(ids, ns.GetId())
 			}
 		}
-		if err := s.cfg.Catalogs.SyncCopies(ctx, ids); err != nil {
-			s.cfg.Logger.Warn("failed to save the copies of catalogs; will retry", "err", err)
+		if err := s.cfg.Catalogs.SyncMirror(ctx, ids); err != nil {
+			s.cfg.Logger.Warn("failed to save the mirror of catalogs; will retry", "err", err)
 		}
 		running = syncutil.Sleep(ctx, syncInterval)
 	}
 }
 
 // ExchangeCatalogs implements kvdv1.RevisionsServer.
-func (s *Service) ExchangeCatalogs(_ context.Context, req *kvdv1.CatalogCopies) (*kvdv1.CatalogCopies, error) {
-	return s.cfg.Catalogs.Copies.Exchange(req), nil
+func (s *Service) ExchangeCatalogs(_ context.Context, req *kvdv1.CatalogExchange) (*kvdv1.CatalogExchange, error) {
+	return s.cfg.Catalogs.Mirror.Exchange(req), nil
 }
 
 // GetCatalog implements kvdv1.RevisionsServer.
@@ -58,12 +58,12 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 	if err != nil {
 		return nil, err
 	}
-	c, ok := s.cfg.Catalogs.Copies.Get(ns.GetId())
+	c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId())
 	if !ok {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-			"the node has no copy of the catalog of namespace %s; see kvctl cluster health", ns.GetName())
+			"the node has not yet received the catalog of namespace %s; see kvctl cluster health", ns.GetName())
 	}
-	s.copyReads.note(ns.GetName())
+	s.mirrorReads.record(ns.GetName())
 	if c.Head.Edition < req.GetMinEdition() {
 		return &kvdv1.GetCatalogResponse{}, nil
 	}
@@ -71,15 +71,15 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 }
 
 // ReadWithoutQuorum returns the names of the namespaces whose clients use this node's copy of the catalog.
-func (s *Service) ReadWithoutQuorum() []string { return s.copyReads.recent() }
+func (s *Service) ReadWithoutQuorum() []string { return s.mirrorReads.recent() }
 
-// copyReads records when a client last asked for each namespace's catalog.
-type copyReads struct {
+// mirrorReads records when a client last asked for each namespace's catalog.
+type mirrorReads struct {
 	mu   sync.Mutex
 	last map[string]time.Time
 }
 
-func (r *copyReads) note(namespace string) {
+func (r *mirrorReads) record(namespace string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.last == nil {
@@ -88,10 +88,10 @@ func (r *copyReads) note(namespace string) {
 	r.last[namespace] = time.Now()
 }
 
-func (r *copyReads) recent() []string {
+func (r *mirrorReads) recent() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	maps.DeleteFunc(r.last, func(_ string, last time.Time) bool { return time.Since(last) > copyReadsWindow })
+	maps.DeleteFunc(r.last, func(_ string, last time.Time) bool { return time.Since(last) > mirrorReadsWindow })
 	return slices.Sorted(maps.Keys(r.last))
 }
 

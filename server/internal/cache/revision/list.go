@@ -89,7 +89,7 @@ func scratchError(err error) error {
 }
 
 func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io.SectionReader, error) {
-	source, err := s.cfg.Cache.Origin(r.ns)
+	store, err := s.cfg.Cache.Origin(r.ns)
 	if err != nil {
 		return nil, err
 	}
@@ -97,19 +97,19 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	// Wait out an outage for as long as it would take to list everything again. Then the client
 	// tries another node. A rate limit gets longer, because starting again would only use it up again.
 	start := time.Now()
-	var invested atomic.Int64
+	var elapsed atomic.Int64
 	ctx = origin.WithPatience(ctx, func(failing time.Duration, err error) bool {
 		if errors.Is(err, origin.ErrRateLimited) {
 			return failing < maxOutage
 		}
-		return failing < min(time.Duration(invested.Load()), maxOutage)
+		return failing < min(time.Duration(elapsed.Load()), maxOutage)
 	})
 	visit := func(objects []origin.Object) error {
-		invested.Store(int64(time.Since(start)))
+		elapsed.Store(int64(time.Since(start)))
 		var listed index.Summary
 		for _, o := range objects {
 			if o.Err != nil {
-				r.note(func(p *kvdv1.JobProgress) {
+				r.updateProgress(func(p *kvdv1.JobProgress) {
 					p.Skipped++
 					p.SkippedExample = shorten(o.Err.Error())
 				})
@@ -124,15 +124,15 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 				listed.Bytes += o.Size
 			}
 		}
-		r.note(func(p *kvdv1.JobProgress) {
+		r.updateProgress(func(p *kvdv1.JobProgress) {
 			p.Objects += listed.Objects
 			p.Bytes += listed.Bytes
 		})
 		return nil
 	}
 	// The sorter drops repeated keys, so only the counts start again.
-	restart := func() { r.note((*kvdv1.JobProgress).Reset) }
-	if err := walk(ctx, source, string(r.job.Prefix), visit, restart); err != nil {
+	restart := func() { r.updateProgress((*kvdv1.JobProgress).Reset) }
+	if err := walk(ctx, store, string(r.job.Prefix), visit, restart); err != nil {
 		return nil, err
 	}
 	built, err := sorter.Finish(ctx)
@@ -159,7 +159,7 @@ type publication struct {
 // prepare updates the listings in c and returns the revision to publish, or nil if there is none.
 func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Revision, []*kvdv1.IndexPart, error) {
 	job := p.run.job
-	p.run.note(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
+	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
 	listed, err := p.indexes.summarize(ctx, &kvdv1.IndexPart{Index: job.Attempt})
 	if err != nil {
 		return nil, nil, err
@@ -202,7 +202,7 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		return nil, nil, err
 	}
 	c.Listings = listings
-	p.run.note(func(progress *kvdv1.JobProgress) {
+	p.run.updateProgress(func(progress *kvdv1.JobProgress) {
 		progress.Revision = revision.Id
 		progress.Objects = listed.Objects
 		progress.Bytes = listed.Bytes
@@ -233,7 +233,7 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 	if err != nil {
 		return err
 	}
-	p.run.note(func(progress *kvdv1.JobProgress) {
+	p.run.updateProgress(func(progress *kvdv1.JobProgress) {
 		progress.Added = n.added
 		progress.Changed = n.changed
 		progress.Removed = n.removed

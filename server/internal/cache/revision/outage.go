@@ -23,24 +23,24 @@ func originUnavailable(c *chunk) bool {
 }
 
 // deliver sets the chunks' outcomes. It waits out an outage of the origin, unless that lasts too long.
-func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
+func (d *dispatcher) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()
-	fetches := f.fetches.Load()
+	fetches := d.fetches.Load()
 	delays := backoff.Backoff{Min: time.Second, Max: 10 * time.Second}
 	for rounds := 0; rounds < maxRounds; {
-		if err := f.cache.MaintainAtOwners(ctx, f.namespace, f.revision, mode, requests(chunks)); err != nil {
+		if err := d.cache.MaintainAtOwners(ctx, d.namespace, d.revision, mode, requests(chunks)); err != nil {
 			return err
 		}
 		for _, c := range chunks {
 			if c.Err == nil && c.Tier == kvdv1.Tier_TIER_ORIGIN {
-				f.fetches.Add(1)
+				d.fetches.Add(1)
 			}
 		}
 		chunks = slices.DeleteFunc(slices.Clone(chunks), func(c *chunk) bool { return !originUnavailable(c) })
 		if len(chunks) == 0 {
 			break
 		}
-		if n := f.fetches.Load(); n != fetches {
+		if n := d.fetches.Load(); n != fetches {
 			fetches = n
 			lastFetch = time.Now()
 			delays.Reset()

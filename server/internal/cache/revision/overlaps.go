@@ -47,7 +47,7 @@ func (s *Service) hasRevision(ctx context.Context, ns *kvdv1.NamespaceInfo, name
 	if name == "" || !auth.FromContext(ctx).Allows(meta.RightRead, ns.GetName()) {
 		return false
 	}
-	c, ok := s.cfg.Catalogs.Copies.Get(ns.GetId())
+	c, ok := s.cfg.Catalogs.Mirror.Get(ns.GetId())
 	if !ok {
 		return false
 	}

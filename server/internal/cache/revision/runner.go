@@ -75,12 +75,12 @@ func (s *Service) finished(attempt uint64) <-chan struct{} {
 
 // start records a job and runs it on this node, unless an existing one serves the request.
 func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job) (*kvdv1.Job, error) {
-	source, err := s.cfg.Cache.Origin(ns)
+	store, err := s.cfg.Cache.Origin(ns)
 	if err != nil {
 		return nil, err
 	}
 	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
-	if lists && source.HasSnapshots() {
+	if lists && store.HasSnapshots() {
 		want = proto.CloneOf(want)
 		want.Prefix = nil // see invariant 4
 	}
@@ -96,8 +96,8 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 		if j != nil {
 			return nil
 		}
-		rivals := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
-		if len(rivals) >= maxRunningJobs {
+		sameRight := slices.DeleteFunc(c.Running(), func(j *kvdv1.Job) bool { return rightFor(j) != rightFor(want) })
+		if len(sameRight) >= maxRunningJobs {
 			return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, time.Second,
 				"namespace %s is running its limit of %d jobs; see kvctl jobs", ns.GetName(), maxRunningJobs)
 		}
@@ -210,7 +210,7 @@ type run struct {
 }
 
 // note changes the run's progress.
-func (r *run) note(change func(*kvdv1.JobProgress)) {
+func (r *run) updateProgress(change func(*kvdv1.JobProgress)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	change(r.progress)
@@ -223,7 +223,7 @@ func (r *run) snapshot() *kvdv1.JobProgress {
 }
 
 // claim returns the run's job in c, or errReplaced.
-func (r *run) claim(c catalog.Catalog) (*kvdv1.Job, error) {
+func (r *run) currentJob(c catalog.Catalog) (*kvdv1.Job, error) {
 	j := c.Job(r.job.Id)
 	if j.GetAttempt() != r.job.Attempt || j.FinishedUnixMs != 0 {
 		return nil, errReplaced
@@ -290,7 +290,7 @@ func (s *Service) sendHeartbeats(ctx context.Context) {
 		var wg sync.WaitGroup
 		for namespace, runs := range s.runsByNamespace() {
 			wg.Go(func() {
-				for _, r := range s.beat(ctx, namespace, runs) {
+				for _, r := range s.recordHeartbeats(ctx, namespace, runs) {
 					r.stop()
 				}
 			})
@@ -310,7 +310,7 @@ func (s *Service) runsByNamespace() map[uint32][]*run {
 }
 
 // beat records a heartbeat and the progress of each run, and returns those that must stop.
-func (s *Service) beat(ctx context.Context, namespace uint32, runs []*run) (obsolete []*run) {
+func (s *Service) recordHeartbeats(ctx context.Context, namespace uint32, runs []*run) (obsolete []*run) {
 	if s.cfg.Namespaces.Dropped(namespace) {
 		return runs
 	}
@@ -318,7 +318,7 @@ func (s *Service) beat(ctx context.Context, namespace uint32, runs []*run) (obso
 	_, _ = s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
 		obsolete = nil
 		for _, r := range runs {
-			j, err := r.claim(c)
+			j, err := r.currentJob(c)
 			if err != nil {
 				obsolete = append(obsolete, r)
 				continue
@@ -335,7 +335,7 @@ func (s *Service) beat(ctx context.Context, namespace uint32, runs []*run) (obso
 // update.
 func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func(catalog.Catalog) error) error {
 	_, err := s.cfg.Catalogs.Update(ctx, r.ns.GetId(), func(c catalog.Catalog) error {
-		j, err := r.claim(c)
+		j, err := r.currentJob(c)
 		if err != nil {
 			return err
 		}
@@ -347,7 +347,7 @@ func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func
 		j.Progress = r.snapshot()
 		s.end(c, j, outcome)
 		if outcome != nil && j.Kind == kvdv1.Job_KIND_REFRESH {
-			c.NoteFailedRefresh(j)
+			c.RecordFailedRefresh(j)
 		}
 		return nil
 	})

@@ -107,8 +107,8 @@ type Service struct {
 	}
 	running sync.WaitGroup
 
-	pages     indexPages
-	copyReads copyReads
+	pages       indexPages
+	mirrorReads mirrorReads
 }
 
 // New returns a Service. The caller must call Run.

@@ -28,8 +28,8 @@ const (
 // this node to stop.
 func (s *Service) Run(ctx context.Context) {
 	s.running.Go(func() { s.sendHeartbeats(ctx) })
-	s.running.Go(func() { s.syncCopies(ctx) })
-	var seen sightings
+	s.running.Go(func() { s.syncMirror(ctx) })
+	var seen heartbeatTimes
 	swept := time.Now()
 	for syncutil.Sleep(ctx, superviseInterval) {
 		namespaces := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
@@ -54,15 +54,15 @@ func (s *Service) Run(ctx context.Context) {
 
 // sightings records when this node first saw each running job's latest heartbeat. It uses only this
 // node's monotonic clock.
-type sightings map[heartbeat]time.Time
+type heartbeatTimes map[heartbeat]time.Time
 
 type heartbeat struct{ attempt, number uint64 }
 
 func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
 
 // superviseAll maintains the catalogs whose shards this node leads, and returns the new sightings.
-func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous sightings) sightings {
-	seen := sightings{}
+func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous heartbeatTimes) heartbeatTimes {
+	seen := heartbeatTimes{}
 	for _, ns := range namespaces {
 		if !s.cfg.Catalogs.Leads(ns.GetId()) {
 			s.ages.DeleteLabelValues(ns.GetName())
@@ -89,7 +89,7 @@ func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.Namespac
 }
 
 func (s *Service) supervise(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen sightings,
+	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen heartbeatTimes,
 ) error {
 	attempts := map[uint64]bool{}
 	newAttempt := func() uint64 {
@@ -149,11 +149,11 @@ func (s *Service) isRefreshDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool 
 func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	source, err := s.cfg.Cache.Origin(ns)
+	store, err := s.cfg.Cache.Origin(ns)
 	if err != nil {
 		return false
 	}
-	for _, err := range source.Scan(ctx, "", true) {
+	for _, err := range store.Scan(ctx, "", true) {
 		if err != nil {
 			s.cfg.Logger.Warn("the origin does not answer; unlisted keys keep their versions until the next refresh",
 				"namespace", ns.GetName(), "err", err)

@@ -32,11 +32,11 @@ type walker struct {
 	group  *errgroup.Group // nil if the walker does not split
 	stop   context.CancelFunc
 
-	mu       sync.Mutex // also serializes calls to visit
-	visit    func([]origin.Object) error
-	objects  int
-	dirs     int
-	wasteful bool // the walker has stopped because its directories are too small
+	mu      sync.Mutex // also serializes calls to visit
+	visit   func([]origin.Object) error
+	objects int
+	dirs    int
+	gaveUp  bool // the walker has stopped because its directories are too small
 }
 
 // walk passes every object with the prefix to visit, in batches and in no particular order.
@@ -54,7 +54,7 @@ func walk(
 	parallel := &walker{origin: o, group: group, stop: stop, visit: visit}
 	group.Go(parallel.task(parallelCtx, prefix))
 	err := group.Wait()
-	if !parallel.wasteful {
+	if !parallel.gaveUp {
 		return err
 	}
 	restart()
@@ -82,10 +82,10 @@ func (w *walker) admitDir() bool {
 	defer w.mu.Unlock()
 	w.dirs++
 	if w.dirs > spareDirs+w.objects*maxSampledDirs/sampleSize {
-		w.wasteful = true
+		w.gaveUp = true
 		w.stop()
 	}
-	return !w.wasteful
+	return !w.gaveUp
 }
 
 // list lists a prefix sequentially, unless its first page shows that it is worth splitting.

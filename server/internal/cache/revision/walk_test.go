@@ -67,7 +67,7 @@ func TestWalk(t *testing.T) {
 		"tiny ones after a large one": {slices.Concat(dirs("a", 1, 1500), dirs("b", 20_000, 1)), 3, 2 * spareDirs},
 	} {
 		t.Run(name, func(t *testing.T) {
-			source := &sortedKeys{keys: c.keys}
+			store := &sortedKeys{keys: c.keys}
 			visits := map[string]int{}
 			visit := func(objects []origin.Object) error {
 				for _, o := range objects {
@@ -75,11 +75,11 @@ func TestWalk(t *testing.T) {
 				}
 				return nil
 			}
-			require.NoError(t, walk(t.Context(), source, "", visit, func() { clear(visits) }))
+			require.NoError(t, walk(t.Context(), store, "", visit, func() { clear(visits) }))
 			require.Equal(t, c.keys, slices.Sorted(maps.Keys(visits)))
 			require.Equal(t, 1, slices.Max(slices.Collect(maps.Values(visits))))
-			require.GreaterOrEqual(t, source.listings.Load(), c.minListings)
-			require.LessOrEqual(t, source.listings.Load(), c.maxListings)
+			require.GreaterOrEqual(t, store.listings.Load(), c.minListings)
+			require.LessOrEqual(t, store.listings.Load(), c.maxListings)
 		})
 	}
 }

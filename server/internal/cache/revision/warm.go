@@ -15,9 +15,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// maxFailureRun is the number of chunks in a row that the origin may fail to serve, other than by
+// maxConsecutiveFailures is the number of chunks in a row that the origin may fail to serve, other than by
 // having changed, before a warm-up gives up on it.
-const maxFailureRun = 2048
+const maxConsecutiveFailures = 2048
 
 // warmedRevision returns the revision of a warm-up: the one that its client chose, or with which an
 // attempt began. It returns "" if the job will use the current one, as all other kinds do.
@@ -40,21 +40,21 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	if err != nil {
 		return err
 	}
-	fleet := s.newFleet(r)
+	d := s.newDispatcher(r)
 	w := &warmer{run: r}
 	if r.job.Kind == kvdv1.Job_KIND_WARM {
 		maxBytes := int64(layout.MaxFetchBytes)
 		if rate := r.job.BytesPerSecond; rate > 0 { // keep a quarter of a second's worth in flight
-			maxBytes = min(maxBytes, rate/int64(4*fleet.parallelism()))
+			maxBytes = min(maxBytes, rate/int64(4*d.parallelism()))
 		}
-		if err := fleet.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
+		if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
 			return err
 		}
 	}
-	if err := fleet.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, math.MaxInt64, w.located); err != nil {
+	if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, math.MaxInt64, w.located); err != nil {
 		return err
 	}
-	r.note(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
+	r.updateProgress(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
 
@@ -62,7 +62,7 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 func (s *Service) awaitListing(ctx context.Context, r *run) error {
 	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
 	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
-		r.note(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
+		r.updateProgress(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
 	})
 	if err != nil {
 		return err
@@ -84,7 +84,7 @@ func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	}
 	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(revision)).Prefix(string(r.job.Prefix))
 	array, err := view.Array(ctx)
-	r.note(func(p *kvdv1.JobProgress) {
+	r.updateProgress(func(p *kvdv1.JobProgress) {
 		p.Revision = revision.GetId()
 		p.TotalObjects = array.Summary.Objects
 		p.TotalBytes = array.Summary.Bytes
@@ -98,19 +98,19 @@ type warmer struct {
 	run *run
 
 	// Guarded by run.mu.
-	firstFailure error
-	failureRun   int
-	paidAt       time.Time // when the rate limit allows the next fetch
+	firstFailure        error
+	consecutiveFailures int
+	nextFetch           time.Time // when the rate limit allows the next fetch
 }
 
 func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 	var pause time.Duration
 	var fatal error
-	w.run.note(func(p *kvdv1.JobProgress) {
+	w.run.updateProgress(func(p *kvdv1.JobProgress) {
 		before := p.FetchedBytes
 		for _, c := range chunks {
 			w.count(p, c)
-			if w.failureRun >= maxFailureRun {
+			if w.consecutiveFailures >= maxConsecutiveFailures {
 				fatal = c.Err
 			}
 		}
@@ -128,7 +128,7 @@ func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 	c.object.pending--
 	if c.Err == nil {
-		w.failureRun = 0
+		w.consecutiveFailures = 0
 		p.Bytes += c.size
 		if c.Tier == kvdv1.Tier_TIER_ORIGIN {
 			p.FetchedBytes += c.size
@@ -141,7 +141,7 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 	switch rpcerr.ReasonOf(c.Err) {
 	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED: // only this object
 	default:
-		w.failureRun++
+		w.consecutiveFailures++
 	}
 	if w.firstFailure == nil {
 		w.firstFailure = c.Err
@@ -158,15 +158,15 @@ func (w *warmer) charge(bytes int64) time.Duration {
 	if rate == 0 {
 		return 0
 	}
-	if now := time.Now(); w.paidAt.Before(now) {
-		w.paidAt = now
+	if now := time.Now(); w.nextFetch.Before(now) {
+		w.nextFetch = now
 	}
-	w.paidAt = w.paidAt.Add(time.Duration(bytes) * time.Second / time.Duration(rate))
-	return time.Until(w.paidAt)
+	w.nextFetch = w.nextFetch.Add(time.Duration(bytes) * time.Second / time.Duration(rate))
+	return time.Until(w.nextFetch)
 }
 
 func (w *warmer) located(_ context.Context, chunks []*chunk) error {
-	w.run.note(func(p *kvdv1.JobProgress) {
+	w.run.updateProgress(func(p *kvdv1.JobProgress) {
 		for _, c := range chunks {
 			if c.Err == nil && c.Tier != kvdv1.Tier_TIER_ORIGIN {
 				p.CachedBytes += c.size
@@ -183,7 +183,7 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 func (s *Service) evict(ctx context.Context, r *run) error {
 	view, dropErr := s.openPrefix(ctx, r)
 	if dropErr == nil {
-		dropErr = s.newFleet(r).dropEverywhere(ctx, view)
+		dropErr = s.newDispatcher(r).dropEverywhere(ctx, view)
 	}
 	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
 		return dropErr
@@ -205,7 +205,7 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 		c.Invalidate() // descriptions from before the listings would be used again
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
-		r.note(func(p *kvdv1.JobProgress) {
+		r.updateProgress(func(p *kvdv1.JobProgress) {
 			p.Revision = revision.Id
 			p.Objects = p.TotalObjects
 			p.Bytes = p.TotalBytes

@@ -40,7 +40,7 @@ func requests(batch []*chunk) []*chunks.Chunk {
 }
 
 // fleet divides the chunks of a job into requests to the nodes. It is safe for concurrent use.
-type fleet struct {
+type dispatcher struct {
 	reader    *chunks.Reader
 	cache     Cache
 	namespace uint32
@@ -49,12 +49,12 @@ type fleet struct {
 	fetches atomic.Int64 // chunks read from the origin
 }
 
-// newFleet returns the fleet of a run that has opened its revision.
-func (s *Service) newFleet(r *run) *fleet {
-	return &fleet{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
+// newDispatcher returns the fleet of a run that has opened its revision.
+func (s *Service) newDispatcher(r *run) *dispatcher {
+	return &dispatcher{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
 }
 
-func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.reader.Nodes()), 1) }
+func (d *dispatcher) parallelism() int { return requestsPerNode * max(len(d.reader.Nodes()), 1) }
 
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 	return func(yield func(*chunk, error) bool) {
@@ -68,10 +68,10 @@ func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 			}
 			m := layout.Manifest{Size: e.Size, ChunkSize: layout.ChunkSize}
 			o := &object{Entry: e, pending: m.Chunks()}
-			source := origin.Object{Key: e.Key, Size: e.Size, Version: e.Version}
+			listed := origin.Object{Key: e.Key, Size: e.Size, Version: e.Version}
 			for i := range m.Chunks() {
 				c := &chunk{
-					Chunk:  chunks.Chunk{Object: source, Index: i},
+					Chunk:  chunks.Chunk{Object: listed, Index: i},
 					object: o,
 					size:   int64(m.ChunkLen(i)),
 				}
@@ -106,30 +106,30 @@ func (b *batch) add(c *chunk) {
 
 // sendToOwners sends every chunk of the view to its owner, in key order and in batches of at most
 // maxBytes. It passes the finished batches to done, concurrently, and stops if that fails.
-func (f *fleet) sendToOwners(
+func (d *dispatcher) sendToOwners(
 	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64,
 	done func(context.Context, []*chunk) error,
 ) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(f.parallelism())
+	group.SetLimit(d.parallelism())
 	flush := func(b *batch) {
 		chunks := b.chunks
 		*b = batch{}
 		group.Go(func() error {
-			if err := f.deliver(ctx, mode, chunks); err != nil {
+			if err := d.send(ctx, mode, chunks); err != nil {
 				return err
 			}
 			return done(ctx, chunks)
 		})
 	}
-	nodes := f.reader.Nodes()
+	nodes := d.reader.Nodes()
 	open := map[uint64]*batch{}
 	for c, err := range chunksOf(ctx, view) {
 		if err != nil {
 			group.Go(func() error { return err })
 			break
 		}
-		node := f.reader.Owner(nodes, f.namespace, c.Object.Key, c.Index)
+		node := d.reader.Owner(nodes, d.namespace, c.Object.Key, c.Index)
 		if open[node] == nil {
 			open[node] = &batch{}
 		}
@@ -145,10 +145,10 @@ func (f *fleet) sendToOwners(
 }
 
 // dropEverywhere removes the view's chunks from all nodes.
-func (f *fleet) dropEverywhere(ctx context.Context, view index.View) error {
+func (d *dispatcher) dropEverywhere(ctx context.Context, view index.View) error {
 	var b batch
 	flush := func() {
-		f.cache.DropEverywhere(ctx, f.namespace, requests(b.chunks))
+		d.cache.DropEverywhere(ctx, d.namespace, requests(b.chunks))
 		b = batch{}
 	}
 	for c, err := range chunksOf(ctx, view) {

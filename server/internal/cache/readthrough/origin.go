@@ -33,7 +33,7 @@ func checkTime(ctx context.Context, ns *kvdv1.NamespaceInfo) time.Duration {
 // meteredOrigin is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
 // its own limits and outages.
 type meteredOrigin struct {
-	origin *origin.Origin
+	raw    *origin.Origin
 	counts *namespaceMetrics
 	log    *slog.Logger
 }
@@ -41,13 +41,13 @@ type meteredOrigin struct {
 // reserve waits until the origin may have n more bytes in flight.
 func (s *meteredOrigin) reserve(ctx context.Context, n int) (release func(), err error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	return s.origin.Reserve(ctx, n)
+	return s.raw.Reserve(ctx, n)
 }
 
 func (s *meteredOrigin) stat(ctx context.Context, key string) (origin.Object, error) {
 	defer s.counts.pending.begin(s.counts.name)()
-	obj, err := s.origin.Stat(ctx, key)
-	return obj, s.noteFailure(ctx, err)
+	obj, err := s.raw.Stat(ctx, key)
+	return obj, s.recordFailure(ctx, err)
 }
 
 func (s *meteredOrigin) readRange(
@@ -55,8 +55,8 @@ func (s *meteredOrigin) readRange(
 ) error {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
-	if err := s.origin.ReadRange(ctx, obj, off, n, alloc); err != nil {
-		return s.noteFailure(ctx, err)
+	if err := s.raw.ReadRange(ctx, obj, off, n, alloc); err != nil {
+		return s.recordFailure(ctx, err)
 	}
 	s.countRead(start, n)
 	return nil
@@ -67,9 +67,9 @@ func (s *meteredOrigin) readFirst(
 ) (origin.Object, []byte, error) {
 	defer s.counts.pending.begin(s.counts.name)()
 	start := time.Now()
-	obj, data, err := s.origin.ReadFirst(ctx, key, n, alloc)
+	obj, data, err := s.raw.ReadFirst(ctx, key, n, alloc)
 	if err != nil {
-		return origin.Object{}, nil, s.noteFailure(ctx, err)
+		return origin.Object{}, nil, s.recordFailure(ctx, err)
 	}
 	s.countRead(start, len(data))
 	return obj, data, nil
@@ -77,18 +77,18 @@ func (s *meteredOrigin) readFirst(
 
 // Scan implements Scanner.
 func (s *meteredOrigin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error] {
-	return s.observe(ctx, s.origin.Scan(ctx, prefix, shallow))
+	return s.observe(ctx, s.raw.Scan(ctx, prefix, shallow))
 }
 
 // HasSnapshots implements origin.Snapshotter.
-func (s *meteredOrigin) HasSnapshots() bool { return s.origin.HasSnapshots() }
+func (s *meteredOrigin) HasSnapshots() bool { return s.raw.HasSnapshots() }
 
 func (s *meteredOrigin) list(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return s.observe(ctx, s.origin.List(ctx, prefix, after))
+	return s.observe(ctx, s.raw.List(ctx, prefix, after))
 }
 
 func (s *meteredOrigin) listDir(ctx context.Context, prefix, after string) iter.Seq2[origin.Object, error] {
-	return s.observe(ctx, s.origin.ListDir(ctx, prefix, after))
+	return s.observe(ctx, s.raw.ListDir(ctx, prefix, after))
 }
 
 func (s *meteredOrigin) observe(
@@ -96,7 +96,7 @@ func (s *meteredOrigin) observe(
 ) iter.Seq2[origin.Object, error] {
 	return func(yield func(origin.Object, error) bool) {
 		watched := s.counts.pending.watch(s.counts.name, objects)
-		watched(func(o origin.Object, err error) bool { return yield(o, s.noteFailure(ctx, err)) })
+		watched(func(o origin.Object, err error) bool { return yield(o, s.recordFailure(ctx, err)) })
 	}
 }
 
@@ -105,8 +105,8 @@ func (s *meteredOrigin) countRead(start time.Time, bytes int) {
 	s.counts.originBytes.Add(float64(bytes))
 }
 
-// noteFailure counts and logs err if the origin caused it. It always returns err.
-func (s *meteredOrigin) noteFailure(ctx context.Context, err error) error {
+// recordFailure counts and logs err if the origin caused it. It always returns err.
+func (s *meteredOrigin) recordFailure(ctx context.Context, err error) error {
 	if err == nil || ctx.Err() != nil || !origin.IsFault(err) {
 		return err
 	}
@@ -193,9 +193,9 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 	defer s.mu.Unlock()
 	var faults []*kvdv1.OriginFault
 	for _, st := range s.mu.stores {
-		if f := st.source.origin.Fault(); f != nil {
+		if f := st.origin.raw.Fault(); f != nil {
 			faults = append(faults, &kvdv1.OriginFault{
-				Namespace: st.source.counts.name, Origin: st.source.origin.Name(),
+				Namespace: st.origin.counts.name, Origin: st.origin.raw.Name(),
 				Cause: ItemError(f.Err).GetMessage(), DurationMs: uint64(f.Duration.Milliseconds()),
 			})
 		}
@@ -210,6 +210,6 @@ func (s *Service) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, st := range s.mu.stores {
-		st.source.origin.Close()
+		st.origin.raw.Close()
 	}
 }

@@ -18,9 +18,9 @@ import (
 )
 
 // A firewall that drops packets makes every attempt to connect time out.
-func TestReadsWaitOnceForLinkThatNeverOpens(t *testing.T) {
+func TestReadsWaitOnceForSessionThatNeverOpens(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		ls := newLinks(&Config{
+		pool := newSessionPool(&Config{
 			Providers: []rdma.Provider{tcp.Provider{}},
 			Logger:    slog.New(slog.DiscardHandler),
 			Dialer: peer.DialerFunc(func(raft.NodeID) (grpc.ClientConnInterface, error) {
@@ -31,11 +31,11 @@ func TestReadsWaitOnceForLinkThatNeverOpens(t *testing.T) {
 		var waited time.Duration
 		for range 60 {
 			start := time.Now()
-			require.Nil(t, ls.get(t.Context(), 2, &kvdv1.NamespaceInfo{OneSided: true}))
+			require.Nil(t, pool.get(t.Context(), 2, &kvdv1.NamespaceInfo{OneSided: true}))
 			waited += time.Since(start)
 			time.Sleep(time.Second)
 		}
-		require.NoError(t, ls.close())
-		require.Equal(t, maxLinkWait, waited)
+		require.NoError(t, pool.close())
+		require.Equal(t, maxOpenWait, waited)
 	})
 }

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	copiesFile = "catalogs.json"
+	mirrorFile = "catalogs.json"
 	// exchangeTimeout is how long a node that hangs delays a change of a catalog.
 	exchangeTimeout = time.Second
 	// maxExchangeBytes is the size from which a response takes no further catalog.
@@ -37,8 +37,8 @@ type Members interface {
 	ConnectedPeers() []uint64
 }
 
-// CopiesConfig configures Copies. All fields are required.
-type CopiesConfig struct {
+// MirrorConfig configures Copies. All fields are required.
+type MirrorConfig struct {
 	FS         vfs.FS
 	Dir        string
 	ClusterID  string
@@ -53,38 +53,38 @@ type CopiesConfig struct {
 //
 // The node that commits an edition sends it to all others. A node that misses it catches up by
 // anti-entropy (Demers et al., 1987): it regularly asks a random peer. Copies is safe for concurrent use.
-type Copies struct {
-	cfg CopiesConfig
+type Mirror struct {
+	cfg MirrorConfig
 
 	mu       sync.Mutex
 	catalogs map[uint32]*kvdv1.Catalog // by namespace ID; the values are immutable
 	unsaved  bool
 }
 
-// savedCopies is the content of copiesFile.
-type savedCopies struct {
+// savedMirror is the content of mirrorFile.
+type savedMirror struct {
 	ClusterID string `json:"cluster_id"` // editions of different clusters cannot be compared
-	Copies    []byte `json:"copies"`     // a kvdv1.CatalogCopies
+	Catalogs  []byte `json:"copies"`     // a kvdv1.CatalogExchange
 }
 
-// OpenCopies returns the copies that the node has saved. If they are damaged, it starts without any.
-func OpenCopies(cfg CopiesConfig) *Copies {
-	cs := &Copies{cfg: cfg, catalogs: map[uint32]*kvdv1.Catalog{}}
-	var saved savedCopies
-	var copies kvdv1.CatalogCopies
-	err := datadir.ReadRecord(cfg.FS, cs.path(), &saved)
+// OpenMirror returns the copies that the node has saved. If they are damaged, it starts without any.
+func OpenMirror(cfg MirrorConfig) *Mirror {
+	m := &Mirror{cfg: cfg, catalogs: map[uint32]*kvdv1.Catalog{}}
+	var saved savedMirror
+	var catalogs kvdv1.CatalogExchange
+	err := datadir.ReadRecord(cfg.FS, m.path(), &saved)
 	if err == nil && saved.ClusterID == cfg.ClusterID {
-		err = proto.Unmarshal(saved.Copies, &copies)
+		err = proto.Unmarshal(saved.Catalogs, &catalogs)
 	}
 	if err != nil {
-		cfg.Logger.Warn("failed to load the saved copies of catalogs; getting them from other nodes", "err", err)
-		return cs
+		cfg.Logger.Warn("failed to load the mirror of catalogs; getting them from other nodes", "err", err)
+		return m
 	}
-	maps.Copy(cs.catalogs, copies.GetCatalogs())
-	return cs
+	maps.Copy(m.catalogs, catalogs.GetCatalogs())
+	return m
 }
 
-func (cs *Copies) path() string { return cs.cfg.FS.PathJoin(cs.cfg.Dir, copiesFile) }
+func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, mirrorFile) }
 
 // forReaders returns a deep copy of the part of the catalog that its edition stands for.
 func (c Catalog) forReaders() *kvdv1.Catalog {
@@ -102,40 +102,40 @@ func (c Catalog) forReaders() *kvdv1.Catalog {
 }
 
 // Get returns the copy of a namespace's catalog, if there is one. The caller must not modify it.
-func (cs *Copies) Get(namespace uint32) (_ Catalog, ok bool) {
-	cs.mu.Lock()
-	defer cs.mu.Unlock()
-	c, ok := cs.catalogs[namespace]
+func (m *Mirror) Get(namespace uint32) (_ Catalog, ok bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	c, ok := m.catalogs[namespace]
 	return Catalog{c}, ok
 }
 
 // adopt makes a committed catalog the copy, if it is news.
-func (cs *Copies) adopt(namespace uint32, c Catalog) {
-	cs.mu.Lock()
-	defer cs.mu.Unlock()
-	if c.GetHead() != nil && c.Head.Edition >= cs.wantedLocked(namespace) {
-		cs.catalogs[namespace] = c.forReaders()
-		cs.unsaved = true
+func (m *Mirror) adopt(namespace uint32, c Catalog) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if c.GetHead() != nil && c.Head.Edition >= m.wantedLocked(namespace) {
+		m.catalogs[namespace] = c.forReaders()
+		m.unsaved = true
 	}
 }
 
 // wantedLocked returns the lowest edition of a catalog that would be news.
-func (cs *Copies) wantedLocked(namespace uint32) uint64 {
-	if c, ok := cs.catalogs[namespace]; ok {
+func (m *Mirror) wantedLocked(namespace uint32) uint64 {
+	if c, ok := m.catalogs[namespace]; ok {
 		return c.GetHead().GetEdition() + 1
 	}
 	return 0
 }
 
 // Exchange adopts the catalogs of a peer's request, and returns the copies that it wants.
-func (cs *Copies) Exchange(req *kvdv1.CatalogCopies) *kvdv1.CatalogCopies {
+func (m *Mirror) Exchange(req *kvdv1.CatalogExchange) *kvdv1.CatalogExchange {
 	for namespace, c := range req.GetCatalogs() {
-		cs.adopt(namespace, Catalog{c})
+		m.adopt(namespace, Catalog{c})
 	}
-	resp := &kvdv1.CatalogCopies{Catalogs: map[uint32]*kvdv1.Catalog{}}
+	resp := &kvdv1.CatalogExchange{Catalogs: map[uint32]*kvdv1.Catalog{}}
 	size := 0
 	for namespace, edition := range req.GetWanted() {
-		if c, ok := cs.Get(namespace); ok && c.Head.Edition >= edition && size < maxExchangeBytes {
+		if c, ok := m.Get(namespace); ok && c.Head.Edition >= edition && size < maxExchangeBytes {
 			resp.Catalogs[namespace] = c.Catalog
 			size += proto.Size(c.Catalog)
 		}
@@ -144,66 +144,66 @@ func (cs *Copies) Exchange(req *kvdv1.CatalogCopies) *kvdv1.CatalogCopies {
 }
 
 // Spread gives a committed catalog to this node and to the peers that answer in time.
-func (cs *Copies) Spread(ctx context.Context, namespace uint32, c Catalog) {
-	cs.adopt(namespace, c)
+func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
+	m.adopt(namespace, c)
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), exchangeTimeout)
 	defer cancel()
-	req := &kvdv1.CatalogCopies{Catalogs: map[uint32]*kvdv1.Catalog{namespace: c.forReaders()}}
+	req := &kvdv1.CatalogExchange{Catalogs: map[uint32]*kvdv1.Catalog{namespace: c.forReaders()}}
 	var calls sync.WaitGroup
-	for _, peer := range cs.cfg.Members.ConnectedPeers() {
-		calls.Go(func() { cs.call(ctx, peer, req) })
+	for _, peer := range m.cfg.Members.ConnectedPeers() {
+		calls.Go(func() { m.call(ctx, peer, req) })
 	}
 	calls.Wait()
 }
 
 // pull asks a random peer for newer copies.
-func (cs *Copies) pull(ctx context.Context, namespaces []uint32) {
-	peers := cs.cfg.Members.ConnectedPeers()
+func (m *Mirror) pull(ctx context.Context, namespaces []uint32) {
+	peers := m.cfg.Members.ConnectedPeers()
 	if len(peers) == 0 || len(namespaces) == 0 {
 		return
 	}
-	req := &kvdv1.CatalogCopies{Wanted: map[uint32]uint64{}}
-	cs.mu.Lock()
+	req := &kvdv1.CatalogExchange{Wanted: map[uint32]uint64{}}
+	m.mu.Lock()
 	for _, namespace := range namespaces {
-		req.Wanted[namespace] = cs.wantedLocked(namespace)
+		req.Wanted[namespace] = m.wantedLocked(namespace)
 	}
-	cs.mu.Unlock()
-	cs.call(ctx, peers[rand.N(len(peers))], req)
+	m.mu.Unlock()
+	m.call(ctx, peers[rand.N(len(peers))], req)
 }
 
 // call exchanges copies with a peer. Later calls make up for a failure.
-func (cs *Copies) call(ctx context.Context, peer uint64, req *kvdv1.CatalogCopies) {
-	conn, err := cs.cfg.Dialer.ConnTo(raft.NodeID(peer))
+func (m *Mirror) call(ctx context.Context, peer uint64, req *kvdv1.CatalogExchange) {
+	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(peer))
 	if err != nil {
 		return
 	}
 	if resp, err := kvdv1.NewRevisionsClient(conn).ExchangeCatalogs(ctx, req); err == nil {
-		cs.Exchange(resp)
+		m.Exchange(resp)
 	}
 }
 
 // save deletes the copies of dropped namespaces, and writes the others to disk if they have changed.
-func (cs *Copies) save() error {
-	cs.mu.Lock()
-	before := len(cs.catalogs)
-	maps.DeleteFunc(cs.catalogs, func(namespace uint32, _ *kvdv1.Catalog) bool {
-		return cs.cfg.Namespaces.Dropped(namespace)
+func (m *Mirror) save() error {
+	m.mu.Lock()
+	before := len(m.catalogs)
+	maps.DeleteFunc(m.catalogs, func(namespace uint32, _ *kvdv1.Catalog) bool {
+		return m.cfg.Namespaces.Dropped(namespace)
 	})
-	changed := cs.unsaved || len(cs.catalogs) < before
-	copies := &kvdv1.CatalogCopies{Catalogs: maps.Clone(cs.catalogs)}
-	cs.unsaved = false
-	cs.mu.Unlock()
+	changed := m.unsaved || len(m.catalogs) < before
+	catalogs := &kvdv1.CatalogExchange{Catalogs: maps.Clone(m.catalogs)}
+	m.unsaved = false
+	m.mu.Unlock()
 	if !changed {
 		return nil
 	}
-	encoded, err := proto.Marshal(copies)
+	encoded, err := proto.Marshal(catalogs)
 	if err == nil {
-		err = datadir.WriteRecord(cs.cfg.FS, cs.path(), savedCopies{cs.cfg.ClusterID, encoded})
+		err = datadir.WriteRecord(m.cfg.FS, m.path(), savedMirror{m.cfg.ClusterID, encoded})
 	}
 	if err != nil {
-		cs.mu.Lock()
-		cs.unsaved = true
-		cs.mu.Unlock()
+		m.mu.Lock()
+		m.unsaved = true
+		m.mu.Unlock()
 	}
 	return err
 }
