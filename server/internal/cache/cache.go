@@ -1,5 +1,5 @@
 // Package cache serves the objects of origins, such as buckets, from the memory and drives of all nodes.
-// What it holds can be lost, so none of it goes through Raft, except for the listings.
+// Cached data can be fetched again, so only the listings of origins are replicated through Raft.
 //
 //   - Package readthrough keeps the chunks that this node owns, and fetches misses from the origin.
 //   - Package chunks reads chunks from other nodes.
@@ -36,7 +36,7 @@ type Config struct {
 	Limiter *admission.Limiter
 	// Disk is the disk tier, or nil if the node has no stores. The Cache closes it.
 	Disk *diskcache.Cache
-	// Archive has copies of the indexes outside the cluster.
+	// Archive stores the indexes of revisions outside the cluster.
 	Archive catalog.Archive
 
 	Stores []origin.Store
@@ -57,7 +57,8 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// A Cache holds the components of this group.
+// A Cache holds the components that make up a node's cache. They are created in two steps, [Open]
+// and [Cache.OpenServices].
 type Cache struct {
 	cfg Config
 
@@ -72,7 +73,8 @@ type Cache struct {
 	Revisions *revision.Service
 }
 
-// Open returns a Cache with the components that the rest of the node builds on.
+// Open creates the components that the rest of the node builds on. The caller must call
+// OpenServices before the node serves requests.
 func Open(cfg Config) *Cache {
 	members := cfg.Cluster.Members
 	c := &Cache{cfg: cfg, Disk: cfg.Disk}
@@ -127,8 +129,9 @@ func Open(cfg Config) *Cache {
 	return c
 }
 
-// OpenServices creates the services that clients call. They come last, because they also serve the chunks
-// of replicated values and of pieces, and wait for the cluster's state to save a changed catalog.
+// OpenServices creates the gRPC services of the cache. They are separate from [Open] because they
+// need components that depend on the cache: the readers of replicated values and of pieces, and the
+// service that saves catalogs outside the cluster.
 func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state revision.State) {
 	cfg := c.cfg
 	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)

@@ -15,20 +15,21 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// minCacheID is above all node IDs, which name the shares of servers.
+// minCacheID is the lowest share ID of a cache node. A share ID is the input with which rendezvous
+// hashing assigns chunks to a node. Servers use node IDs for that, which are all lower.
 const minCacheID = 1 << 62
 
-// ShareID returns the ID of the share of chunks that a cache node asks for. It depends on neither the data
-// directory nor the cluster, so a host keeps owning what is on its drives. Two nodes on one host differ in
-// where they listen.
+// ShareID returns the ID under which a cache node asks to take part in rendezvous hashing. The ID
+// depends on neither the data directory nor the cluster, so a host keeps owning the chunks that are
+// on its drives. The listen address distinguishes two nodes on one host.
 func ShareID(host, listenAddr string) uint64 {
 	return xxh3.HashString(host+" "+listenAddr)>>2 | minCacheID
 }
 
 // DiskConfig configures the disk tier.
 type DiskConfig struct {
-	// Config holds the node's settings. Its Dirs, which may be empty, are those that the operator has
-	// named. OpenDisk supplies Owned.
+	// Config holds the node's settings. Config.Dirs lists the directories that the operator has
+	// named, and may be empty. OpenDisk sets Config.Owned.
 	diskcache.Config
 	// DataDir holds the disk tier if Dirs is empty.
 	DataDir string
@@ -46,19 +47,21 @@ func OpenDisk(cfg DiskConfig) *diskcache.Cache {
 	return diskcache.Open(settings)
 }
 
-// ownDirs returns the directories that only this node uses.
+// ownDirs returns the directories of this node's disk tier, which no other node uses.
 func (cfg DiskConfig) ownDirs() []string {
 	if len(cfg.Dirs) == 0 {
 		return []string{filepath.Join(cfg.DataDir, "cache")}
 	}
-	// The directories are not locked and may be shared by several nodes, so each node uses its own
-	// subdirectory. A rebuilt node inherits its predecessor's, along with the chunks in it. So does a
-	// server of a successor, which has the same hash seed, and a cache node of any cluster.
+	// The configured directories are not locked and may be shared by several nodes, so each node
+	// uses a subdirectory that is named after its share of the chunks. A node that replaces another
+	// takes over its share, and thus finds its chunks. A server's subdirectory also includes the
+	// hash seed, which a cluster that is restored from saved state keeps.
 	nodes, _ := cfg.Members.Nodes()
 	id := cmp.Or(meta.CacheShares(nodes)[cfg.Members.NodeID()].ID, cfg.Members.NodeID())
 	name := fmt.Sprintf("%016x-%d", cfg.Members.Spec().GetHashSeed(), id)
 	if cfg.ShareID != 0 && cfg.Members.Node(cfg.Members.NodeID()) == nil {
-		id = cfg.ShareID // the node was forgotten, and is about to ask for this share
+		// The cluster has forgotten this cache node, which is about to ask for its share again.
+		id = cfg.ShareID
 	}
 	if id >= minCacheID {
 		name = fmt.Sprintf("cache-%016x", id)
@@ -71,8 +74,9 @@ func (cfg DiskConfig) ownDirs() []string {
 	return slices.Compact(dirs)
 }
 
-// OwnedChunks returns a function that reports whether this node owns a chunk. While another node
-// is down, that includes a part of its share.
+// OwnedChunks returns a function that reports whether this node owns the chunk with a given
+// placement hash. Only connected nodes compete, so while another node is down, this node owns a
+// part of that node's chunks.
 func OwnedChunks(members *membership.Manager) func(layout.KeyHash) bool {
 	nodes, _ := members.Nodes()
 	shares := meta.CacheShares(nodes)

@@ -9,24 +9,29 @@ import (
 )
 
 const (
-	// replicaTimeout is how long the replicas of an index may take before the archive is asked, and
-	// archiveTimeout how long that may take before they get the rest of the time.
+	// replicaTimeout is how long a read of an index waits for the replicas before it tries the
+	// archive.
 	replicaTimeout = 2 * time.Second
+	// archiveTimeout is how long a read waits for the archive before it returns to the replicas.
 	archiveTimeout = 10 * time.Second
-	// preferArchiveFor is how long the archive is asked first after it has stood in for the replicas.
+	// preferArchiveFor is how long reads go to the archive first, after it has served a read that
+	// the replicas could not.
 	preferArchiveFor = 30 * time.Second
 )
 
-// Archive has copies of indexes outside the cluster. state.Archive implements it.
+// An Archive stores indexes outside the cluster, with the cluster's saved state. state.Archive
+// implements it.
 type Archive interface {
-	// OpenIndex returns nil if the cluster keeps no such copies.
+	// OpenIndex returns the archived index with an ID, or nil if the cluster has no archive.
 	OpenIndex(id uint64) index.File
 }
 
-// A detour is a time during which a node reads indexes from the archive. All its files share it, because
-// each page that a client asks for opens another one.
+// An archivePreference records that the replicas of indexes have recently failed, so that reads go
+// to the archive first instead of each waiting for a timeout. All of a node's index files share it,
+// because the node opens a new file for each page that a client asks for.
 type archivePreference struct {
-	began atomic.Pointer[time.Time] // nil if there is none
+	// began is when the replicas failed, or nil if the archive is not preferred.
+	began atomic.Pointer[time.Time]
 }
 
 func (p *archivePreference) active() bool {
@@ -34,7 +39,7 @@ func (p *archivePreference) active() bool {
 	return began != nil && time.Since(*began) < preferArchiveFor
 }
 
-// archivedFile reads an index from its replicas, and from the archive once they have failed.
+// archivedFile reads an index from its replicas, or from the archive if they fail.
 type archivedFile struct {
 	replicas   index.File
 	archive    index.File
@@ -53,7 +58,9 @@ func (f archivedFile) Read(ctx context.Context, reads []index.Read) error {
 	return f.try(ctx, func(ctx context.Context, file index.File) error { return file.Read(ctx, reads) })
 }
 
-// try returns the error of the replicas if both fail.
+// try calls read with the replicas, unless the archive is preferred, and then with the archive. If
+// neither succeeds in time, it returns the result of a last attempt at the replicas, which only ctx
+// limits.
 func (f archivedFile) try(ctx context.Context, read func(context.Context, index.File) error) error {
 	succeeds := func(file index.File, limit time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, limit)

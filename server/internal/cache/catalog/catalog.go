@@ -1,17 +1,3 @@
-// Package catalog keeps the replicated state of cache namespaces.
-//
-// A namespace's catalog holds its head, revisions, tags, leases and jobs. It is one value, which
-// any node replaces by compare-and-swap, so the log of one shard orders all changes. Its revisions
-// refer to indexes, which are immutable chunked values. This file has the rules for changing a
-// catalog; store.go and indexes.go read and write the values. Every node also keeps a copy of each
-// catalog (copies.go), so that reading needs no quorum.
-//
-// # Invariants
-//
-//  1. An index is named by a running job before it is written, and by a revision before that job
-//     ends. An index that a later linearizable read finds named by neither is garbage.
-//  2. The entries of a revision never change. Its parts are replaced only by equivalent ones.
-//  3. The revisions of the head, of tags and of unexpired leases are never collected.
 package catalog
 
 import (
@@ -28,21 +14,23 @@ import (
 const (
 	// MaxParts limits the parts of a revision, because every read of the head transfers them.
 	MaxParts = 320
-	// MaxFirstListedParts is the limit for first listings, which any reader can cause. The rest is
-	// reserved for refreshes.
+	// MaxFirstListedParts limits the parts of a revision that a first listing publishes. It is
+	// below MaxParts because any reader can cause first listings, and must not be able to block
+	// refreshes.
 	MaxFirstListedParts = 256
 	maxTags             = 1000
 
-	// Retention is how long a revision is kept after it was last the head's.
+	// Retention is how long a revision is kept after it has stopped being the current one.
 	Retention = 30 * 24 * time.Hour
-	// The revisions that only Retention keeps may add up to maxRetainedIndexes indexes. Their size
-	// is limited to retainedFactor times that of the head's, or minRetainedBytes if that is more.
+	// Old revisions without a tag or lease may together keep maxRetainedIndexes indexes. The total
+	// size of those is limited to retainedFactor times the size of the current revision's indexes,
+	// or to minRetainedBytes if that is more.
 	maxRetainedIndexes = 256
 	retainedFactor     = 4
 	minRetainedBytes   = 1 << 30
 
-	// LeaseDuration is how long a lease lasts. It is extended only once half of it has passed, so
-	// that the ranks of a job cause one write between them.
+	// LeaseDuration is how long a lease keeps a revision. A lease is extended only once half of it
+	// has passed, so that all the ranks of a training job together cause a single write.
 	LeaseDuration = 24 * time.Hour
 )
 
@@ -51,7 +39,8 @@ type Catalog struct {
 	*kvdv1.Catalog
 }
 
-// Next returns a number greater than all that it has returned before.
+// Next advances the catalog's sequence, and returns a number greater than all that it has returned
+// before.
 func (c Catalog) Next() uint64 {
 	c.Sequence++
 	return c.Sequence
@@ -69,10 +58,10 @@ func (c Catalog) Revision(id string) *kvdv1.Revision {
 	return c.Revisions[i]
 }
 
-// Current returns the head's revision, or nil if nothing is listed.
+// Current returns the current revision, which the head names, or nil if nothing is listed.
 func (c Catalog) Current() *kvdv1.Revision { return c.Revision(c.Head.Revision) }
 
-// PartsOf returns the parts of a revision, which may be nil.
+// PartsOf returns the parts of a revision. A nil revision has none.
 func (c Catalog) PartsOf(r *kvdv1.Revision) []*kvdv1.IndexPart {
 	var parts []*kvdv1.IndexPart
 	for _, number := range r.GetParts() {
@@ -81,7 +70,7 @@ func (c Catalog) PartsOf(r *kvdv1.Revision) []*kvdv1.IndexPart {
 	return parts
 }
 
-// Resolve returns the revision with an ID or tag, or the head's if the name is empty.
+// Resolve returns the revision with an ID or tag, or the current revision if the name is empty.
 func (c Catalog) Resolve(name string) (*kvdv1.Revision, error) {
 	id := name
 	if name == "" {
@@ -118,7 +107,8 @@ func checkTagName(name string) error {
 	return nil
 }
 
-// Tag names a revision and returns its ID.
+// Tag creates a tag with the given name for a revision, and returns the revision's ID. The revision
+// argument is interpreted by [Catalog.Resolve].
 func (c Catalog) Tag(name, revision string) (string, error) {
 	if err := checkTagName(name); err != nil {
 		return "", err
@@ -145,7 +135,7 @@ func (c Catalog) Tagged(id string) bool {
 	return slices.Contains(slices.Collect(maps.Values(c.Tags)), id)
 }
 
-// DeleteTag removes a name and returns the ID that it had.
+// DeleteTag removes a tag, and returns the ID of the revision that it named.
 func (c Catalog) DeleteTag(name string) (string, error) {
 	if err := checkTagName(name); err != nil {
 		return "", err
@@ -170,9 +160,9 @@ func (c Catalog) Lease(revision string, now time.Time) error {
 	return nil
 }
 
-// Publish makes a revision the head's. Of r it uses the ID and the totals. If a revision with that
-// ID exists, it gets the given parts, which must have the same entries. An empty ID means that
-// nothing is listed.
+// Publish makes the revision with r's ID and totals the current one, with the given parts. If the
+// catalog already has a revision with that ID, the parts replace its old ones, and must have the
+// same entries. An empty ID means that nothing is listed.
 func (c Catalog) Publish(r *kvdv1.Revision, parts []*kvdv1.IndexPart, now time.Time) {
 	if previous := c.Current(); previous != nil {
 		previous.RetiredUnixMs = now.UnixMilli()
@@ -208,10 +198,11 @@ func (c Catalog) partNumber(p *kvdv1.IndexPart) uint64 {
 	return number
 }
 
-// Collect removes the revisions that are past their retention or over its limits, oldest first.
+// Collect removes old revisions that have neither a tag nor a lease, if they are older than
+// Retention or their indexes exceed the limits on retained data. Newer revisions have priority.
 //
 // A revision is charged only for the indexes that no newer or protected revision uses. A first
-// listing adds an index to the head and removes none, so it never displaces a revision.
+// listing adds an index to the current revision and removes none, so it never displaces a revision.
 func (c Catalog) Collect(now time.Time) {
 	tagged := slices.Collect(maps.Values(c.Tags))
 	protected := func(r *kvdv1.Revision) bool {
@@ -279,15 +270,17 @@ func (c Catalog) Running() []*kvdv1.Job {
 	return slices.DeleteFunc(slices.Clone(c.Jobs), func(j *kvdv1.Job) bool { return j.FinishedUnixMs != 0 })
 }
 
-// recordWatermarkCluster records which cluster has added watermarks. They all come from jobs.
+// recordWatermarkCluster records which cluster's log the catalog's watermarks refer to. It checks
+// only the jobs, because listings get their watermarks from jobs.
 func (c Catalog) recordWatermarkCluster(cluster string) {
 	if slices.ContainsFunc(c.Jobs, func(j *kvdv1.Job) bool { return j.Watermark != 0 }) {
 		c.WatermarkClusterId = cluster
 	}
 }
 
-// dropForeignWatermarks resets the watermarks from before a restore or a recovery. The log has restarted
-// since, so they would claim that the listings reflect writes that are newer than they are.
+// dropForeignWatermarks resets the catalog's watermarks if another cluster recorded them, as is the
+// case after a restore or a recovery. Watermarks are log indexes, and the log has restarted since.
+// They would therefore claim that old listings include new writes.
 func (c Catalog) dropForeignWatermarks(cluster string) {
 	if c.WatermarkClusterId == cluster {
 		return
@@ -300,7 +293,7 @@ func (c Catalog) dropForeignWatermarks(cluster string) {
 	}
 }
 
-// uses reports whether a revision, a restore or a running job names an index.
+// uses reports whether a revision, a restore in progress or a running job refers to an index.
 func (c Catalog) uses(index uint64) bool {
 	for _, p := range c.Parts {
 		if p.Index == index {

@@ -27,7 +27,8 @@ const (
 	recentChunks = 4
 )
 
-// PutIndex stores an index as a chunked value. A running job or a restore must name its ID.
+// PutIndex stores an index as a chunked value. A running job or a restore in the catalog must
+// already refer to the ID, or [Store.Sweep] may delete the index.
 func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data *io.SectionReader) error {
 	key := layout.IndexKey(namespace, id)
 	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
@@ -76,7 +77,9 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 	if _, err := put(&kvdv1.PutOp{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true}); err != nil {
 		return err
 	}
-	// A commit that is repeated finds its upload closed, as does one that comes too late.
+	// The outcome of writing the manifest is ambiguous. It reports a closed upload both if the
+	// upload had expired and if a retry followed a successful write. So check whether the index
+	// exists.
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key})
 	if err == nil && !stored.GetFound() {
 		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil)
@@ -101,7 +104,8 @@ func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
 	return replicas
 }
 
-// indexFile reads whole chunks, since a node mostly scans indexes.
+// indexFile reads an index from its replicas. It fetches whole chunks and keeps the last few,
+// because a node mostly reads indexes sequentially.
 type indexFile struct {
 	chunks    *chunks.Reader
 	namespace uint32
@@ -198,7 +202,8 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 	if err != nil {
 		return err
 	}
-	// The first read usually shows that there is nothing to do, without waking the catalog's shard.
+	// A stale read of the catalog usually shows that all indexes are in use, and does not wake the
+	// catalog's Raft group. Only a linearizable read can prove that an index is garbage.
 	for _, read := range []func(context.Context, uint32) (Catalog, error){s.Peek, s.Read} {
 		if len(garbage) == 0 {
 			return nil
@@ -207,7 +212,9 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return err
 		}
-		if c.Sequence == 0 { // no job has run, so a restore wrote the indexes and may yet write the catalog
+		// No job has ever run, so the indexes come from a restore, which may not have written the
+		// catalog yet.
+		if c.Sequence == 0 {
 			return nil
 		}
 		garbage = slices.DeleteFunc(garbage, c.uses)

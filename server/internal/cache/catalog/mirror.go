@@ -17,11 +17,62 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
 )
 
+// Reading without a quorum
+//
+// Cached chunks do not depend on Raft, but a client also needs a namespace's head and indexes,
+// which are replicated. If those required a quorum, losing a few hosts would stop training jobs
+// although the bucket and most of the cache were fine. So every node keeps a mirror: a read-only
+// duplicate of all catalogs, in memory and on its disk. A counter in the head, the edition, orders
+// the states of a catalog. It grows with each change that matters to readers, which excludes
+// changes of jobs and leases.
+//
+// Mirrors stay current in two ways:
+//
+//  1. The node that commits a new edition sends it to all connected nodes before Store.Update
+//     returns, and waits up to a second for them (Mirror.Broadcast).
+//  2. Every second, each node asks one random peer for newer editions, consults its own replica if
+//     it has one, and saves the result (Store.SyncMirror). This is anti-entropy (Demers et al.,
+//     1987), and repairs whatever a broadcast has missed.
+//
+// A client uses them as follows:
+//
+//  1. It tries a linearizable read of the head. If that gets no answer in time, the client asks a
+//     few nodes for their mirrors (revision.Service.GetCatalog), and uses the newest edition that
+//     it has seen. It keeps probing for the quorum in the background.
+//  2. If it can reach no replica of an index, it reads pages of the index through a node
+//     (revision.Service.ReadIndex), which caches them.
+//  3. If that node can reach no replica either, it reads the index from the archive, which is the
+//     cluster's saved state in a bucket (archive.go). Clients thus need no credentials for that
+//     bucket.
+//
+// Suppose that a refresh commits edition 8 while node C is cut off, and that the catalog's shard
+// then loses its quorum. A client that can reach only C reads edition 7, which is outdated but is a
+// complete version of the dataset. Once C reaches any peer, it pulls edition 8, and the client gets
+// that with its next request. Refreshes, tags and first listings change the catalog, so they need
+// the quorum to return.
+//
+// These rules make a mirror safe to read:
+//
+//   - A mirror holds only committed catalogs. A reader may get an old revision, but never one that
+//     Raft later discards.
+//   - A catalog in a mirror is replaced only by a higher edition, so delayed messages cannot take a
+//     node back in time.
+//   - A saved mirror is used only in the cluster that wrote it, because the editions of different
+//     clusters cannot be compared.
+//
+// The price is that a read that falls back to a mirror can miss a recent refresh. A program that
+// cannot accept this asks for linearizable consistency.
+//
+// The rejected alternative is to store the heads in the meta group, whose state all nodes mirror
+// anyway. That would put every refresh and lease of every namespace on a single Raft log.
+
 const (
 	mirrorFile = "catalogs.json"
-	// exchangeTimeout is how long a node that hangs delays a change of a catalog.
+	// exchangeTimeout limits an exchange of catalogs with another node. It is thus how long a node
+	// that hangs can delay a change of a catalog.
 	exchangeTimeout = time.Second
-	// maxExchangeBytes is the size from which a response takes no further catalog.
+	// maxExchangeBytes limits a response to another node: once it has this size, no further catalog
+	// is added.
 	maxExchangeBytes = maxCatalogBytes
 )
 
@@ -37,7 +88,7 @@ type Members interface {
 	ConnectedPeers() []uint64
 }
 
-// MirrorConfig configures Copies. All fields are required.
+// MirrorConfig configures a Mirror. All fields are required.
 type MirrorConfig struct {
 	FS         vfs.FS
 	Dir        string
@@ -48,11 +99,9 @@ type MirrorConfig struct {
 	Logger     *slog.Logger
 }
 
-// Copies holds this node's copy of each catalog, so that reads need no quorum. A copy is a committed
-// state without jobs or leases, and is replaced only by a later edition.
-//
-// The node that commits an edition sends it to all others. A node that misses it catches up by
-// anti-entropy (Demers et al., 1987): it regularly asks a random peer. Copies is safe for concurrent use.
+// A Mirror is this node's read-only duplicate of all catalogs, which lets clients read without a
+// quorum. Each of its catalogs is a committed state without jobs or leases, and may be outdated. A
+// Mirror is safe for concurrent use.
 type Mirror struct {
 	cfg MirrorConfig
 
@@ -63,11 +112,14 @@ type Mirror struct {
 
 // savedMirror is the content of mirrorFile.
 type savedMirror struct {
-	ClusterID string `json:"cluster_id"` // editions of different clusters cannot be compared
-	Catalogs  []byte `json:"copies"`     // a kvdv1.CatalogExchange
+	// ClusterID identifies the cluster that wrote the file. The editions of different clusters
+	// cannot be compared.
+	ClusterID string `json:"cluster_id"`
+	Catalogs  []byte `json:"copies"` // a kvdv1.CatalogExchange
 }
 
-// OpenMirror returns the copies that the node has saved. If they are damaged, it starts without any.
+// OpenMirror loads the mirror that the node has saved. If the file is damaged or belongs to another
+// cluster, the mirror starts empty.
 func OpenMirror(cfg MirrorConfig) *Mirror {
 	m := &Mirror{cfg: cfg, catalogs: map[uint32]*kvdv1.Catalog{}}
 	var saved savedMirror
@@ -86,7 +138,8 @@ func OpenMirror(cfg MirrorConfig) *Mirror {
 
 func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, mirrorFile) }
 
-// forReaders returns a deep copy of the part of the catalog that its edition stands for.
+// forReaders returns a deep clone of the part of the catalog that readers need, which excludes jobs
+// and leases. Mirrors hold this part, and the catalog's edition grows whenever it changes.
 func (c Catalog) forReaders() *kvdv1.Catalog {
 	part := proto.CloneOf(&kvdv1.Catalog{
 		Head:      c.Head,
@@ -101,7 +154,7 @@ func (c Catalog) forReaders() *kvdv1.Catalog {
 	return part
 }
 
-// Get returns the copy of a namespace's catalog, if there is one. The caller must not modify it.
+// Get returns a namespace's catalog, if the mirror has it. The caller must not modify it.
 func (m *Mirror) Get(namespace uint32) (_ Catalog, ok bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -109,7 +162,8 @@ func (m *Mirror) Get(namespace uint32) (_ Catalog, ok bool) {
 	return Catalog{c}, ok
 }
 
-// adopt makes a committed catalog the copy, if it is news.
+// adopt stores a committed catalog in the mirror, unless the mirror has the same or a later
+// edition.
 func (m *Mirror) adopt(namespace uint32, c Catalog) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -119,7 +173,8 @@ func (m *Mirror) adopt(namespace uint32, c Catalog) {
 	}
 }
 
-// wantedLocked returns the lowest edition of a catalog that would be news.
+// wantedLocked returns the lowest edition of a namespace's catalog that would be newer than the
+// mirror's.
 func (m *Mirror) wantedLocked(namespace uint32) uint64 {
 	if c, ok := m.catalogs[namespace]; ok {
 		return c.GetHead().GetEdition() + 1
@@ -127,7 +182,8 @@ func (m *Mirror) wantedLocked(namespace uint32) uint64 {
 	return 0
 }
 
-// Exchange adopts the catalogs of a peer's request, and returns the copies that it wants.
+// Exchange handles a message from another node's mirror. It adopts the newer catalogs in the
+// message, and returns those that the other node has asked for.
 func (m *Mirror) Exchange(req *kvdv1.CatalogExchange) *kvdv1.CatalogExchange {
 	for namespace, c := range req.GetCatalogs() {
 		m.adopt(namespace, Catalog{c})
@@ -143,7 +199,8 @@ func (m *Mirror) Exchange(req *kvdv1.CatalogExchange) *kvdv1.CatalogExchange {
 	return resp
 }
 
-// Spread gives a committed catalog to this node and to the peers that answer in time.
+// Broadcast stores a committed catalog in this mirror, and sends it to all connected nodes. It
+// waits for them for at most exchangeTimeout.
 func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
 	m.adopt(namespace, c)
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), exchangeTimeout)
@@ -156,7 +213,7 @@ func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
 	calls.Wait()
 }
 
-// pull asks a random peer for newer copies.
+// pull asks a random peer for newer editions of the given namespaces' catalogs.
 func (m *Mirror) pull(ctx context.Context, namespaces []uint32) {
 	peers := m.cfg.Members.ConnectedPeers()
 	if len(peers) == 0 || len(namespaces) == 0 {
@@ -171,7 +228,8 @@ func (m *Mirror) pull(ctx context.Context, namespaces []uint32) {
 	m.call(ctx, peers[rand.N(len(peers))], req)
 }
 
-// call exchanges copies with a peer. Later calls make up for a failure.
+// call exchanges catalogs with a peer. It ignores failures, because every node pulls from its peers
+// regularly.
 func (m *Mirror) call(ctx context.Context, peer uint64, req *kvdv1.CatalogExchange) {
 	conn, err := m.cfg.Dialer.ConnTo(raft.NodeID(peer))
 	if err != nil {
@@ -182,7 +240,7 @@ func (m *Mirror) call(ctx context.Context, peer uint64, req *kvdv1.CatalogExchan
 	}
 }
 
-// save deletes the copies of dropped namespaces, and writes the others to disk if they have changed.
+// save removes the catalogs of dropped namespaces, and writes the mirror to disk if it has changed.
 func (m *Mirror) save() error {
 	m.mu.Lock()
 	before := len(m.catalogs)

@@ -13,8 +13,8 @@ type prefixed interface {
 	GetPrefix() []byte
 }
 
-// Longest returns the element with the longest prefix that key begins with, or nil. The elements
-// must be in order of their prefixes.
+// Longest returns the element whose prefix is the longest one that key begins with, or nil. The
+// elements must be sorted by prefix.
 func Longest[T prefixed](sorted []T, key []byte) (longest T) {
 	for _, element := range sorted {
 		if bytes.HasPrefix(key, element.GetPrefix()) {
@@ -24,8 +24,8 @@ func Longest[T prefixed](sorted []T, key []byte) (longest T) {
 	return longest
 }
 
-// Roots returns the elements whose prefixes do not begin with that of another. The elements must be
-// in order of their prefixes.
+// Roots returns the outermost elements: those whose prefixes do not begin with the prefix of
+// another. The elements must be sorted by prefix.
 func Roots[T prefixed](sorted []T) []T {
 	var roots []T
 	for _, element := range sorted {
@@ -37,13 +37,14 @@ func Roots[T prefixed](sorted []T) []T {
 }
 
 // Overlay returns the listings and parts that result from adding a finished listing, whose entries
-// are in the given index, to the head. New parts have only their prefix and index set.
+// are in the given index, to the current revision. New parts have only their prefix and index set.
 //
-// A refresh replaces whatever an earlier job listed, and yields to what a later one did. A first
-// listing replaces nothing, so that it cannot change a dataset that is in use.
+// A refresh replaces what jobs with a lower order have listed, and leaves what later jobs have
+// listed. A first listing replaces nothing, so that it cannot change a dataset that is in use.
 func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	current := c.PartsOf(c.Current())
-	// The answer can change only at these prefixes.
+	// Which listing and index apply to a key can change only at the prefix of a listing or a part,
+	// so it is enough to decide for each of those prefixes.
 	boundaries := [][]byte{finished.Prefix}
 	for _, l := range c.Listings {
 		boundaries = append(boundaries, l.Prefix)
@@ -84,8 +85,9 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 	return listings, parts
 }
 
-// Without returns the head's listings and parts other than those at or under a prefix. If a shorter
-// prefix is listed, it removes none, because that would bring back older entries.
+// Without returns the current listings and parts, except for those at or under a prefix. If a
+// shorter prefix is listed too, it removes none, because that listing's older entries would
+// reappear.
 func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	listings := slices.Clone(c.Listings)
 	parts := c.PartsOf(c.Current())
@@ -97,11 +99,12 @@ func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	return listings, parts
 }
 
-// Skipped returns the number of names that the latest listing that covers a prefix has skipped.
+// Skipped returns how many names the listing that covers a prefix has left out because they are not
+// valid keys.
 func (c Catalog) Skipped(prefix []byte) int64 { return Longest(c.Listings, prefix).GetSkipped() }
 
-// RecordFailedRefresh records an error on the listings that a refresh would have replaced. It stays
-// until another refresh replaces them.
+// RecordFailedRefresh stores the error of a failed refresh job in the listings that it would have
+// replaced. The error stays until another refresh replaces those listings.
 func (c Catalog) RecordFailedRefresh(j *kvdv1.Job) {
 	for _, l := range c.Listings {
 		if l.Order < j.Order && bytes.HasPrefix(l.Prefix, j.Prefix) {

@@ -12,11 +12,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// restoredInvalidations is added to the count of invalidations by each restore. Nodes that outlive a
-// cluster have descriptions from counts that it has not saved.
+// restoredInvalidations is added to a namespace's count of invalidations by each restore. The
+// previous cluster may have raised the count after it last saved the catalog, and surviving nodes
+// may have cached descriptions under those higher counts. The jump invalidates them all.
 const restoredInvalidations = 1 << 20
 
-// Portable returns a copy of the catalog without what concerns only this cluster.
+// Portable returns a clone of the catalog for another cluster to restore. It omits what has a
+// meaning only in this cluster, such as jobs and log indexes.
 func (c Catalog) Portable() *kvdv1.Catalog {
 	portable := proto.CloneOf(c.Catalog)
 	portable.Jobs = nil
@@ -29,9 +31,12 @@ func (c Catalog) Portable() *kvdv1.Catalog {
 	return portable
 }
 
-// Restore gives a namespace the head and tags of a catalog that another cluster has saved, which may be
-// nil. It adds that catalog's revisions to those that readers may be using. It does nothing if a restore
-// with the same or a higher order has happened. It calls putIndex to store each index that is missing.
+// Restore gives a namespace the head and tags of a catalog that another cluster has saved, which
+// may be nil. It keeps the existing revisions, which readers may be using, and adds the saved ones.
+// It calls putIndex to store each index that is missing.
+//
+// order makes restores idempotent: Restore does nothing if one with the same or a higher order has
+// completed.
 func (s *Store) Restore(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, saved *kvdv1.Catalog, order uint64, putIndex func(id uint64) error,
 ) error {
@@ -76,8 +81,9 @@ func (s *Store) Restore(
 
 // restore merges a saved catalog into c.
 //
-// A writable namespace is left with nothing listed. Its listings lack what was uploaded after them, and the
-// records that made up for that are gone, so a job would resume from an old checkpoint.
+// A writable namespace is left with nothing listed. Its saved listings lack the objects that were
+// uploaded later, and the replicated records of those writes were lost with the old cluster. A
+// training job that trusted the listings would resume from an old checkpoint.
 func (c Catalog) restore(saved Catalog, writable bool, now time.Time) {
 	c.Sequence = max(c.Sequence, saved.Sequence)
 	c.PeriodicRefreshUnixMs = saved.PeriodicRefreshUnixMs

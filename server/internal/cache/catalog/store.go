@@ -56,7 +56,8 @@ func (s *Store) Read(ctx context.Context, namespace uint32) (Catalog, error) {
 	return c, err
 }
 
-// Peek is like Read, but the catalog may be outdated. It does not wake an idle shard.
+// Peek returns a namespace's catalog from any replica, so the result may be outdated. Unlike
+// [Store.Read], it does not wake an idle Raft group.
 func (s *Store) Peek(ctx context.Context, namespace uint32) (Catalog, error) {
 	c, _, err := s.read(ctx, namespace, kvdv1.Consistency_CONSISTENCY_STALE)
 	return c, err
@@ -87,8 +88,9 @@ func decode(stored []byte) (Catalog, error) {
 	return c, nil
 }
 
-// Search returns a catalog that has what the caller is looking for, or else the current one. It needs a
-// quorum only if this node's copy will not do. The caller must not modify the result, which may lack jobs.
+// Search returns a namespace's catalog from this node's mirror if has reports true for it.
+// Otherwise it reads the current catalog, which needs a quorum. The caller must not modify the
+// result, which may lack jobs and leases.
 func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) bool) (Catalog, error) {
 	if c, ok := s.Mirror.Get(namespace); ok && has(c) {
 		return c, nil
@@ -96,8 +98,9 @@ func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) 
 	return s.Read(ctx, namespace)
 }
 
-// SyncMirror brings this node's copies of the catalogs up to date, as far as a local replica and one
-// other node allow, and saves them. Calls must not overlap.
+// SyncMirror updates this node's mirror of the given namespaces' catalogs from one random peer and
+// from the local replicas, and saves it to disk. A catalog that is still unknown is read from
+// another node's replica. Calls must not overlap.
 func (s *Store) SyncMirror(ctx context.Context, namespaces []uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
 	defer cancel()
@@ -128,10 +131,11 @@ func New() Catalog {
 }
 
 // Update applies change to a namespace's catalog atomically, and returns the result. It writes
-// nothing if change fails or changes nothing. Before it returns, it gives a new edition to all nodes.
+// nothing if change fails or changes nothing. If the change is visible to readers, Update sends the
+// new catalog to the mirrors of all nodes before it returns.
 //
-// change is called again, with a new catalog, after a concurrent update or a write whose outcome is
-// unknown. It must therefore recognize a catalog that already has its effect.
+// change is called again, with a freshly read catalog, after a concurrent update or a write whose
+// outcome is unknown. It must therefore recognize a catalog that already has its effect.
 func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalog) error) (Catalog, error) {
 	encoding := proto.MarshalOptions{Deterministic: true}
 	for {
@@ -173,8 +177,9 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 	}
 }
 
-// CheckSize returns an error if the catalog has no room for more revisions or jobs. Other changes
-// are small, and must remain possible so that room can be made.
+// CheckSize returns an error if the catalog has grown too large. It applies only to updates that
+// publish a listing. Other changes are small, and must remain possible so that a user can make
+// room.
 func (c Catalog) CheckSize() error {
 	if proto.Size(c.Catalog) > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
@@ -183,7 +188,8 @@ func (c Catalog) CheckSize() error {
 	return nil
 }
 
-// Watermark returns the log index up to which the origin has a namespace's writes, or zero if it takes none.
+// Watermark returns the log index up to which the origin has a namespace's writes, or zero if the
+// namespace is not writable.
 func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
 	if !ns.GetWritable() {
 		return 0, nil
@@ -206,7 +212,7 @@ func (s *Store) get(ctx context.Context, req *kvdv1.GetRequest) (*kvdv1.GetRespo
 	return router.Call(ctx, s.Router, route, kvdv1.Peer_ReadRecord_FullMethodName, req, s.Local.ReadRecord)
 }
 
-// write commits a command in the shard of a key. It may commit it more than once.
+// write commits a command in the shard of a key. Retries can commit the command more than once.
 func (s *Store) write(ctx context.Context, key []byte, cmd *kvdv1.Command) (kvdv1.WriteOutcome, error) {
 	route := router.Route{Shard: s.Local.ShardOf(key)}
 	req := &kvdv1.WriteRecordRequest{Shard: route.Shard, Command: cmd}

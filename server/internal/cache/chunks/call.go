@@ -18,25 +18,30 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// A call has no deadline, because its duration depends on the origin and on who else uses the links.
-// It ends when the other node stops sending the heartbeats that all nodes exchange anyway.
+// A call to another node has no deadline, because its duration depends on the origin and on the
+// load of the network. Instead, the call is canceled when that node stops sending the heartbeats
+// that all nodes exchange anyway.
 const (
-	// checkInterval is how long a call goes without progress before the heartbeats are consulted.
+	// checkInterval is how long a call may go without progress before the other node's heartbeats
+	// are checked.
 	checkInterval = 300 * time.Millisecond
-	// A node hangs if it has been silent for hungAfter plus hungFactor times as long as another. The
-	// comparison keeps a node that was paused, or whose own link is full, from blaming the others.
+	// A node counts as hung if it has been silent for hungAfter, plus hungFactor times the silence
+	// of the node that was heard most recently. The comparison keeps a node that was itself paused,
+	// or whose own link is full, from blaming the others.
 	hungAfter  = time.Second
 	hungFactor = 4
-	// maxStall ends a call to a node that sends heartbeats but does not serve it.
+	// maxStall is how long a call may go without progress even if the other node sends heartbeats.
 	maxStall = 30 * time.Second
 )
 
 var errHung = errors.New("it does not respond")
 
-// An exchange talks to another node. It calls progress whenever something arrives.
+// A callFunc makes a request to another node over conn. It must call progress whenever something
+// arrives.
 type callFunc func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error
 
-// call runs an exchange with another node, ends it if the node hangs, and records the node's health.
+// call runs f with a connection to another node, cancels it if the node hangs, and records the
+// outcome in the node's health.
 func (r *Reader) call(ctx context.Context, node uint64, f callFunc) error {
 	conn, err := r.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err == nil {
@@ -94,7 +99,8 @@ func (r *Reader) hangs(node uint64) bool {
 	if silence < hungAfter {
 		return false
 	}
-	// A full link can lose heartbeats while it delivers the data that fills it.
+	// A full network link can lose heartbeats while it delivers data, so data that has arrived also
+	// counts as a sign of life.
 	silence = min(silence, time.Since(r.sessions.lastActive(node)))
 	var others []time.Duration
 	members, _ := r.cfg.Members.Members()
@@ -116,7 +122,8 @@ const (
 	lateCalls = 3
 )
 
-// lateness counts each node's late responses in a row.
+// lateResponses counts, for each node, the consecutive calls whose first response took longer than
+// lateAfter.
 type lateResponses struct {
 	mu     sync.Mutex
 	counts map[uint64]int
@@ -148,7 +155,8 @@ func lastResponse[R interface{ GetDone() bool }](receive func() (R, error), prog
 	}
 }
 
-// classify says what the failure of a request, or of one of its chunks, means for the next attempt.
+// classify tells the failover loop what kind of failure an error is, which decides whether and
+// where the request is tried again.
 func classify(err error) failover.Class {
 	switch rpcerr.ReasonOf(err) {
 	case kvdv1.ErrorDetail_REASON_EXHAUSTED:
@@ -162,7 +170,9 @@ func classify(err error) failover.Class {
 	case kvdv1.ErrorDetail_REASON_NOT_READY, kvdv1.ErrorDetail_REASON_DENIED:
 		return failover.NodeFailed
 	case kvdv1.ErrorDetail_REASON_UNSPECIFIED:
-		if s, isStatus := status.FromError(err); !isStatus || s.Code() != codes.Unknown { // not a handler's answer
+		// A handler's plain error arrives with codes.Unknown. Any other error without a reason
+		// means that the node or the connection has failed.
+		if s, isStatus := status.FromError(err); !isStatus || s.Code() != codes.Unknown {
 			return failover.NodeFailed
 		}
 	}

@@ -1,15 +1,37 @@
-// Package chunks is how a node reaches chunks that may be on other nodes: replicated chunks at their
-// replicas (replicated.go), cached chunks at their owners (owners.go), and written chunks at the holders
-// of their pieces (holders.go). It ranks nodes and fails over between them as clients do, so both ask
-// the same node for a chunk. The data of all but replicated chunks (fetch.go) travels in one-sided READs
-// (link.go) where possible. The package performs no authorization.
+// Package chunks is the client with which a node reads chunks from other nodes. It performs no
+// authorization. There are three kinds of chunks:
+//
+//   - A cached chunk is part of an origin's object. It is read from its owner (owners.go), a relay
+//     (relay.go) or a previous owner. Package readthrough explains those roles.
+//   - A written chunk is part of a piece, and is read from the piece's holders (written.go).
+//   - A replicated chunk is read from a replica of its Raft group (replicated.go).
+//
+// The package shares its ranking of nodes and its failover with the client library, so both ask the
+// same node for a chunk. It is otherwise much smaller, because it reads only whole chunks, at
+// addresses that a response supplies.
+//
+// # Reading a cached or written chunk
+//
+//  1. Reader.fetch gets a session with the other node, which provides a connection for one-sided
+//     READs (session.go).
+//  2. transfer.request sends a Fetch request. For each chunk, the response has a checksum and
+//     either an address or the data.
+//  3. transfer.collect READs the addresses, verifies the data, and passes it to the caller.
+//  4. If a chunk could not be read or verified, for example because the other node has reused the
+//     memory, Reader.fetch asks once more, for the data itself.
+//
+// A call has no deadline, so that a slow origin or a full link is not mistaken for a failure. It
+// ends when the other node stops sending heartbeats while the rest of the cluster continues
+// (call.go).
 //
 // # Invariants
 //
-//  1. A chunk's data is passed on only if it matches the checksum in the other node's response.
-//  2. Requests form no cycle. A node that reads through asks a relay or an owner, a relay asks an
-//     owner, and an owner asks its predecessors, or the holders, only for what they have.
-//  3. No READ writes to a buffer after the call that posted it has returned.
+//  1. A chunk's data is passed on only if it matches the checksum in the other node's response,
+//     because that node may overwrite the memory at any time.
+//  2. Requests form no cycle, which could deadlock. A host cache asks a relay or an owner, and a
+//     relay asks an owner. An owner asks previous owners or holders, and only for what they have.
+//  3. No READ writes to a buffer after the call that posted it has returned, because the caller may
+//     then reuse the buffer for another chunk.
 package chunks
 
 import (
@@ -59,9 +81,10 @@ type Config struct {
 
 // Reader reads the chunks of all namespaces. It is safe for concurrent use.
 type Reader struct {
-	cfg        Config
-	sessions   *sessionPool
-	readMemory *semaphore.Weighted // in bytes
+	cfg      Config
+	sessions *sessionPool
+	// readMemory limits the total bytes of the READs in flight.
+	readMemory *semaphore.Weighted
 	late       lateResponses
 	bytes      *prometheus.CounterVec
 }

@@ -20,14 +20,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// inlineTransport labels the bytes that gRPC has carried.
+// inlineTransport is the transport label, in metrics, of data that has arrived over gRPC.
 const inlineTransport = "grpc"
 
 // A Read is a request for the data of some chunks, which add up to at most layout.MaxFetchBytes.
 type Read struct {
 	Namespace *kvdv1.NamespaceInfo
 	Chunks    []*Chunk
-	// ReadAhead and Revision are passed on; see kvdv1.FetchRequest.
+	// ReadAhead and Revision set the fields of kvdv1.FetchRequest with the same names.
 	ReadAhead bool
 	Revision  string
 	// Use receives each chunk that arrives, after it has been verified, and takes over the buffer,
@@ -35,18 +35,21 @@ type Read struct {
 	Use func(c *Chunk, data *[]byte)
 }
 
-// FromOwners reads chunks from their owners, which go to the origin if necessary. Afterwards, a chunk
-// has been used, has an Err, or is one for which this node is the best that works.
+// FromOwners reads the chunks that are not yet Used from their owners, which load them from the
+// origin if necessary. Afterwards, a chunk that is neither Used nor has an Err is one that this
+// node must load itself, because it is the owner or all better nodes have failed.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
+	// The error can be ignored, because it is also stored in each unfinished chunk.
 	_ = r.CallOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
 		if node != r.cfg.NodeID {
 			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)
 		}
-	}) // each unfinished chunk has the error too
+	})
 }
 
-// HasPreviousOwners reports whether other nodes have owned this node's chunks of a namespace.
+// HasPreviousOwners reports whether this node joined the cluster after a namespace was created.
+// Only then can other nodes have cached the chunks that it now owns.
 func (r *Reader) HasPreviousOwners(ns *kvdv1.NamespaceInfo) bool {
 	return r.joinedLater(r.cfg.NodeID, ns)
 }
@@ -56,11 +59,12 @@ func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
 	return joined != 0 && joined >= ns.GetCreatedUnixMs()
 }
 
-// FromPreviousOwners reads those chunks that the nodes which owned them before this one still have.
-// It never waits for the origin, and asks no node twice.
+// FromPreviousOwners reads chunks from the nodes that owned them before this node joined, if those
+// still have them. It never waits for the origin, and asks no node twice for a chunk.
 //
-// IDs grow in the order in which nodes join, so a node's predecessor is the best among those with a
-// lower ID. If several have joined, the predecessor's own predecessor may have the chunk.
+// Node IDs grow in the order in which nodes join, so the previous owner is the best node among
+// those with a lower ID. If that node also joined after the namespace was created, its own previous
+// owner is asked next.
 func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 	pending := slices.Clone(read.Chunks)
 	for _, c := range pending {
@@ -81,7 +85,8 @@ func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 	}
 }
 
-// predecessor returns the best healthy node that joined before another, or the zero Node.
+// previousOwner returns the best healthy node for a chunk among those that joined before successor,
+// or the zero Node.
 func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Node {
 	return failover.Best(nodes, func(n Node) float64 {
 		if n.ID >= successor || n.Health() != nodehealth.Healthy {
@@ -91,8 +96,9 @@ func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Nod
 	})
 }
 
-// fetch makes one attempt at reading some chunks from another node, and sets their outcomes. It asks
-// for addresses if it can. Whatever goes wrong with those, it asks once more, for the data itself.
+// fetch makes one attempt at reading some chunks from another node, and sets their outcomes. It
+// uses one-sided READs if it has a session. For the chunks that it cannot read or verify that way,
+// it sends a second request that asks for the data over gRPC.
 func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest_Mode, read Read, batch []*Chunk) {
 	t := &transfer{reader: r, node: node, mode: mode, read: read}
 	err := r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) (err error) {
@@ -129,14 +135,18 @@ type transfer struct {
 	client   kvdv1.CacheClient
 	progress func()
 
-	latency time.Duration // until the first response, which does not wait for the origin
+	// latency is the time until the first response. It measures the other node alone, because the
+	// first response does not wait for the origin.
+	latency time.Duration
 }
 
-// request sends one request. If s is not nil, the node may answer with addresses. It returns the
-// chunks that were offered but could not be read or verified.
+// request sends one Fetch request and reads the chunks in its responses. If s is not nil, the node
+// may answer with addresses. request returns the chunks that were offered but could not be read or
+// verified.
 func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unread []*Chunk, err error) {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // which releases the node's slots
+	// Ending the stream makes the other node release its slots.
+	defer cancel()
 	req := NewRequest(t.read.Namespace.GetId(), t.mode, batch)
 	req.OneSided = s != nil
 	req.Revision = t.read.Revision
@@ -146,7 +156,8 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unr
 	if err != nil {
 		return nil, err
 	}
-	if err := stream.Send(req); err != nil && !errors.Is(err, io.EOF) { // after io.EOF, Recv has the reason
+	// If Send returns io.EOF, the stream has ended, and Recv below returns the reason.
+	if err := stream.Send(req); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
 	}
 	unanswered := slices.Clone(batch)
@@ -183,7 +194,8 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unr
 	}
 }
 
-// valid reports whether a result has the data or a reason for lacking it.
+// valid reports whether a result is well-formed. It must have data or an error, unless the
+// request's mode allows the node to decline the chunk.
 func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 	hasData := result.GetDelivery() != kvdv1.FetchResponse_DELIVERY_UNSPECIFIED
 	mayLack := t.mode == kvdv1.FetchRequest_MODE_READ_CACHED || t.mode == kvdv1.FetchRequest_MODE_RELAY
@@ -194,8 +206,9 @@ func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 func (t *transfer) collect(
 	ctx context.Context, s *session, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
 ) (unread []*Chunk) {
-	// Memory is reserved only now, so that an origin that hangs holds none, and for the whole response, so
-	// that requests end one after another instead of all holding a part.
+	// Memory is reserved only once the response has arrived, so that an origin that hangs ties up
+	// none. It is reserved for the whole response at once, so that requests finish one after
+	// another instead of each holding a part of what it needs.
 	var size int64
 	for i, c := range answered {
 		if results[i].GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT {
@@ -229,8 +242,8 @@ func (t *transfer) collect(
 	return unread
 }
 
-// reserve waits for room among the READs in flight. The wait is this node's own, so it must not end the
-// call as a stall of the other.
+// reserve waits until size more bytes of READs may be in flight. It reports progress meanwhile,
+// because this wait is not the other node's fault and must not cancel the call as stalled.
 func (t *transfer) reserve(ctx context.Context, size int64) error {
 	if t.reader.readMemory.TryAcquire(size) {
 		return nil
@@ -268,7 +281,8 @@ func copyOf(data []byte) *[]byte {
 	return buf
 }
 
-// readSlot reads a chunk at the address in a result, if it can. s may be nil.
+// readSlot reads a chunk from the address in a result, and passes it on if it is intact. If s is
+// nil or the read fails, the chunk is not marked as Used.
 func (t *transfer) readSlot(ctx context.Context, s *session, c *Chunk, result *kvdv1.FetchResponse_Result) {
 	if s == nil || ctx.Err() != nil {
 		return
@@ -282,7 +296,8 @@ func (t *transfer) readSlot(ctx context.Context, s *session, c *Chunk, result *k
 	t.accept(c, result, s.transport, data)
 }
 
-// accept passes a chunk on if it is intact. It takes over the buffer.
+// accept passes a chunk's data to Read.Use if it has the right size and checksum. It takes over the
+// buffer.
 func (t *transfer) accept(c *Chunk, result *kvdv1.FetchResponse_Result, transport string, data *[]byte) {
 	t.progress()
 	t.reader.bytes.WithLabelValues(t.read.Namespace.GetName(), transport).Add(float64(len(*data)))

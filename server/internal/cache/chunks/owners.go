@@ -50,15 +50,17 @@ func (r *Reader) Nodes() []Node {
 	return nodes
 }
 
-// A Chunk is a request about one chunk of an origin object or a piece. Its outcome is in Err and Tier.
+// A Chunk is a request for one chunk of an origin object or of a piece. Its outcome is in Err, Tier
+// and Used.
 type Chunk struct {
 	failover.State[Node]
 	Object origin.Object
-	Upload layout.ValueID // zero for an origin object; see WrittenChunk
+	// Upload is set for a chunk in a piece (see [WrittenChunk]), and is zero for an origin object.
+	Upload layout.ValueID
 	Index  int64
 	// Tier is where the chunk was found.
 	Tier kvdv1.Tier
-	// Used reports whether its data has been passed to Read.Use.
+	// Used reports whether the chunk's data has been passed to Read.Use.
 	Used bool
 }
 
@@ -91,9 +93,10 @@ func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
 	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
 }
 
-// CallOwners passes some chunks to attempt, which sets their outcomes, together with their owners or,
-// if those fail, the next best nodes. It does not wait out an outage of the origin. It returns an
-// error only if ctx is done.
+// CallOwners groups chunks by their owners, and calls attempt for each group, concurrently. attempt
+// must set the Err of each chunk that fails. Such chunks are tried again, at the next best node if
+// necessary, but an outage of the origin is not waited out. CallOwners returns an error only if ctx
+// is done.
 func (r *Reader) CallOwners(
 	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
 ) error {
@@ -117,8 +120,8 @@ func (r *Reader) CallOwners(
 	return call.Run(ctx, slices.Clone(chunks))
 }
 
-// byNode calls attempt for the chunks of each Node, concurrently. If attempt panics, byNode does so on
-// the caller's goroutine, where that fails only one request.
+// byNode groups chunks by their Node field, and calls attempt for each group, concurrently. If
+// attempt panics, byNode panics on the caller's goroutine, where that fails only one request.
 func byNode(chunks []*Chunk, attempt func(node uint64, batch []*Chunk)) {
 	batches := map[uint64][]*Chunk{}
 	for _, c := range chunks {
@@ -170,8 +173,8 @@ func (r *Reader) MaintainAt(
 	return resp, err
 }
 
-// Describe asks the owner of an unlisted key's first chunk for its description. It returns false if
-// this node is the owner, or if the owner fails.
+// Describe gets the size and version of an object that no listing covers, from the owner of its
+// first chunk. It returns false if this node is the owner, or if the owner fails.
 func (r *Reader) Describe(
 	ctx context.Context, namespace uint32, key string, invalidations uint64,
 ) (layout.Description, bool) {

@@ -9,12 +9,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// When all hosts load a file, they wait for the node that happens to own the most of it: of 24 runs on 8
-// nodes, typically 5 or 6. So the nodes take turns as the relay of an object's runs. A relay whose own host
-// needs the run gets it from the owner and passes it on to the others. Relays keep nothing that anybody
-// depends on, so unlike owners they can all change when a node joins.
+// Hashing spreads the runs of a single file unevenly: of 24 runs on 8 nodes, one node typically
+// owns 5 or 6. When all hosts load that file, they would all wait for that node's link. So the
+// nodes take turns as the relay of an object's runs. A relay whose own host needs a run gets it
+// from the owner, and passes it on to the other hosts. Nothing depends on what a relay has cached,
+// so unlike the owners, all relays may change when a node joins.
 
-// relay returns the relay of a chunk among some nodes, or the zero Node if that is not healthy.
+// relay returns the node whose turn it is to relay a chunk's run, or the zero Node if that node is
+// not healthy.
 func (r *Reader) relay(nodes []Node, namespace uint32, c *Chunk) Node {
 	if len(nodes) == 0 {
 		return Node{}
@@ -32,8 +34,9 @@ func (r *Reader) Relays(nodes []Node, namespace uint32, c *Chunk) bool {
 	return r.relay(nodes, namespace, c).ID == r.cfg.NodeID
 }
 
-// FromRelays reads those chunks that their relays have or need anyway. It asks no node twice, and
-// leaves it to the owners to report errors.
+// FromRelays reads chunks from their relays, which supply those that they have or that their own
+// hosts need too. It makes a single attempt. The caller should pass the remaining chunks to
+// [Reader.FromOwners], which reports any errors.
 func (r *Reader) FromRelays(ctx context.Context, read Read) {
 	nodes := r.Nodes()
 	namespace := read.Namespace.GetId()

@@ -16,24 +16,30 @@ import (
 )
 
 const (
-	// connectTimeout limits each step of opening a link. Reads wait for only the first maxOpenWait of
-	// that, and not at all if the previous attempt has failed. They use gRPC meanwhile.
+	// connectTimeout limits each step of opening a session.
 	connectTimeout = 10 * time.Second
-	maxOpenWait    = 2 * time.Second
-	// reopenDelay is how long reads use gRPC after a link has failed.
+	// maxOpenWait is how long reads wait for a session to open before they use gRPC instead. They
+	// do not wait at all if the previous attempt to open it failed.
+	maxOpenWait = 2 * time.Second
+	// reopenDelay is how long reads use gRPC after a session has failed.
 	reopenDelay = 5 * time.Second
-	// sessionIdleTime is how long an unused link stays open, at least.
+	// sessionIdleTime is how long an unused session stays open, at least.
 	sessionIdleTime = time.Minute
-	// maxReadSilence is how long a connection may deliver nothing while its node sends heartbeats.
+	// maxReadSilence is how long a READ may deliver nothing before its connection is closed, even
+	// though the other node still sends heartbeats.
 	maxReadSilence = 5 * time.Second
 )
 
-// A link is a session with another node, as a client would open it, and a connection that reads one
-// namespace's memory there.
+// A session lets this node read one namespace's memory on another node with one-sided READs. It is
+// the same kind of session that a client opens, together with its connection.
 type session struct {
-	awaitedUntil time.Time     // when reads stop waiting for it to open
-	used         bool          // recently; guarded by links.mu
-	opened       chan struct{} // closed once the fields below are set, or opening has failed
+	// awaitedUntil is when reads stop waiting for the session to open.
+	awaitedUntil time.Time
+	// used means that the session was requested since the last check for idleness. It is guarded by
+	// sessionPool.mu.
+	used bool
+	// opened is closed once the fields below are set, or opening has failed.
+	opened chan struct{}
 
 	access    kvdv1.AccessClient
 	id        []byte
@@ -41,7 +47,7 @@ type session struct {
 	conn      rdma.Conn // nil if opening has failed
 }
 
-// works reports whether the link has opened and has not failed since.
+// works reports whether the session has opened and has not failed since.
 func (s *session) works() bool {
 	select {
 	case <-s.opened:
@@ -56,16 +62,18 @@ type sessionKey struct {
 	namespace uint32
 }
 
-// links opens a node's links on demand, and closes them when they fail or fall out of use.
+// A sessionPool opens sessions with other nodes on demand, and closes them when they fail or become
+// idle.
 type sessionPool struct {
 	cfg     *Config
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
-	mu          sync.Mutex
-	all         map[sessionKey]*session
-	unreachable map[sessionKey]bool // the latest attempt to open the link has failed
+	mu  sync.Mutex
+	all map[sessionKey]*session
+	// unreachable is true for the sessions whose latest attempt to open has failed.
+	unreachable map[sessionKey]bool
 
 	initiatorMu sync.Mutex
 	initiators  map[string]rdma.Initiator // by transport
@@ -82,7 +90,8 @@ func newSessionPool(cfg *Config) *sessionPool {
 	return pool
 }
 
-// get returns a link that works, or nil if the data must travel over gRPC.
+// get returns a working session for a node and namespace, and starts opening one if necessary. It
+// returns nil if the data must travel over gRPC for now.
 func (pool *sessionPool) get(ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo) *session {
 	if len(pool.cfg.Providers) == 0 || !ns.GetOneSided() {
 		return nil
@@ -112,7 +121,8 @@ func (pool *sessionPool) get(ctx context.Context, node uint64, ns *kvdv1.Namespa
 	return s
 }
 
-// active returns when data last arrived over a link to a node, or the zero time if that is unknown.
+// lastActive returns when data last arrived in any session with a node, or the zero time if that is
+// unknown.
 func (pool *sessionPool) lastActive(node uint64) (latest time.Time) {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
@@ -129,7 +139,8 @@ func (pool *sessionPool) lastActive(node uint64) (latest time.Time) {
 	return latest
 }
 
-// run opens a link, and closes it at the end of its life.
+// run opens a session, waits until it fails or becomes idle, and removes it from the pool. A failed
+// session stays in the pool for reopenDelay, which keeps reads from opening another.
 func (pool *sessionPool) run(key sessionKey, namespace string, s *session) {
 	ctx, endSession := context.WithCancel(pool.ctx)
 	err := pool.open(ctx, endSession, key.node, namespace, s)
@@ -174,7 +185,8 @@ func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint6
 	}
 	timeout.Stop()
 	pool.running.Go(func() {
-		_, _ = stream.Recv() // the only other event is the end
+		// After the first event, the other node sends only the end of the session.
+		_, _ = stream.Recv()
 		endSession()
 	})
 
@@ -224,7 +236,8 @@ func (pool *sessionPool) initiator(p rdma.Provider) (rdma.Initiator, error) {
 	return initiator, err
 }
 
-// awaitEnd returns why a link has failed, or nil once it has fallen out of use.
+// awaitEnd waits until a session fails, and returns the reason, or until it is idle, and returns
+// nil. ctx is the session's context.
 func (pool *sessionPool) awaitEnd(ctx context.Context, s *session) error {
 	for used := true; used; {
 		select {
@@ -242,7 +255,7 @@ func (pool *sessionPool) awaitEnd(ctx context.Context, s *session) error {
 	return nil
 }
 
-// close closes all links. No read may be running.
+// close closes all sessions. No read may be running.
 func (pool *sessionPool) close() (err error) {
 	pool.cancel()
 	pool.running.Wait()
@@ -261,8 +274,9 @@ func (s *session) read(ctx context.Context, reads ...rdma.Read) error {
 	b.Reset()
 	s.conn.Post(b)
 	done := b.Wait(ctx, maxReadSilence)
-	// Only closing the connection cancels a READ. That would fail the reads of others, who may also
-	// want this chunk, so the caller's giving up is no reason.
+	// The only way to cancel a READ is to close the connection, which would also fail the reads of
+	// other callers. So if this caller has merely given up, and the node does not hang, the READ
+	// gets time to finish.
 	if !done && ctx.Err() != nil && !errors.Is(context.Cause(ctx), errHung) {
 		done = b.Wait(context.Background(), maxReadSilence)
 	}
@@ -273,7 +287,8 @@ func (s *session) read(ctx context.Context, reads ...rdma.Read) error {
 	return b.Err()
 }
 
-// addRegion makes a region readable. It fails while the node is still registering it.
+// addRegion makes a region of the other node's memory readable over the session's connection. It
+// fails while that node is still registering the region.
 func (s *session) addRegion(ctx context.Context, id uint32) error {
 	if s.conn.HasRegion(rdma.RegionID(id)) {
 		return nil

@@ -23,11 +23,12 @@ func WrittenChunk(upload layout.ValueID, index int64, size int) *Chunk {
 	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
 }
 
-// RankHolders returns those of the given nodes that are members, other than this node, in the order in
-// which to ask them for a written chunk. synced has an entry for each node with a copy of the chunk's piece,
-// which is true if the copy is known to be complete.
+// RankHolders returns the holders of a written chunk's piece in the order in which to ask them,
+// omitting this node and nodes that are not members. synced has an entry for each holder, which is
+// true if its copy is known to be complete. Those holders come first.
 func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
-	// Runs alternate between the holders, so that a reader of one piece uses the links of both.
+	// The order differs for each run of chunks, so that a reader of one piece uses the network
+	// links of all its holders.
 	run := r.placement(namespace, string(c.Upload[:]), c.Index)
 	nodes := r.Nodes()
 	for {
@@ -66,7 +67,8 @@ func (r *Reader) Call(
 	})
 }
 
-// Connect starts opening the connection that ReadMemory needs, unless it is open.
+// Connect starts opening the session that [Reader.ReadMemory] needs, unless it is open. It does not
+// wait.
 func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel()

@@ -10,22 +10,27 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Listings do not have an object's attributes, and most readers do not want them. So the owner of the
-// first chunk caches them like a chunk only once a client has asked. To answer that first request without
-// the origin, it keeps a note of those that came with other responses. See docs/adr/0034-attributes.md.
+// An object's attributes are the metadata that the origin stores with it. Listings do not include
+// them, and most readers do not want them. The owner of the object's first chunk therefore stores
+// them in its tiers only once a client has asked. To answer that first request without going to the
+// origin, the owner also keeps on the heap the attributes that came with earlier responses.
 
 const (
-	// maxAttributeBytes limits a namespace's attributeCache. It is enough for 250,000 similar objects.
+	// maxAttributeBytes limits a namespace's attributeCache. It is enough for 250,000 objects with
+	// the same attributes.
 	maxAttributeBytes = 16 << 20
-	bytesPerEntry     = 64
+	// bytesPerEntry is the estimated overhead of one map entry.
+	bytesPerEntry = 64
 )
 
-// attributeCache holds encoded attributes by layout.CacheScope.AttributesID. It forgets all when it is
-// full.
+// An attributeCache holds the encoded attributes that came with the origin's responses, by
+// layout.CacheScope.AttributesID. It is cleared when it is full.
 type attributeCache struct {
-	mu       sync.Mutex
-	byID     map[layout.ValueID]string
-	distinct map[string]string // the samples of a dataset usually have the same attributes
+	mu   sync.Mutex
+	byID map[layout.ValueID]string
+	// distinct interns the values, because the objects of a dataset usually have the same
+	// attributes.
+	distinct map[string]string
 	bytes    int
 }
 
@@ -54,7 +59,8 @@ func (n *attributeCache) get(id layout.ValueID) (attributes string, ok bool) {
 	return attributes, ok
 }
 
-// rememberAttributes remembers the attributes in a response of the origin, if it had all of them.
+// rememberAttributes keeps the attributes that came with a response of the origin, unless the
+// response had only some of them.
 func (st *store) rememberAttributes(o origin.Object) {
 	if !o.Partial {
 		m := st.scope.Manifest([]byte(o.Key), o.Version, o.Size)
@@ -62,7 +68,9 @@ func (st *store) rememberAttributes(o origin.Object) {
 	}
 }
 
-// attributes answers a query about one version of an object.
+// attributes returns the attributes of one version of an object. It looks in the tiers, then among
+// the attributes that came with earlier responses, and then asks the origin. If the query asks for
+// verification, it always asks the origin.
 func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.AttributesQuery) *kvdv1.DescribeResponse_Result {
 	m := st.scope.Manifest(key, string(q.GetVersion()), q.GetSize())
 	record := attributesRecord{st, string(key), st.scope.AttributesID(m.ID, q.GetModifiedUnixMs())}
@@ -85,7 +93,9 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 		case err != nil && !errors.Is(err, origin.ErrNotFound):
 			return &kvdv1.DescribeResponse_Result{Error: ItemError(err)}
 		case q.GetVerify():
-			// The version is gone. What the client writes will replace its successor.
+			// A client asks for verification before it writes the key. The requested version is
+			// gone, so the write will replace the current version, whose attributes are therefore
+			// the answer.
 			return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(current.Attributes)}
 		default:
 			attributes, err = st.noncurrentAttributes(ctx,
@@ -104,7 +114,9 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 	return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(attributes), Verified: verified}
 }
 
-// An attributesRecord is the place of an object's attributes in both tiers. See layout.AttributesHeadSize.
+// An attributesRecord stores an object's attributes in both tiers, as up to two chunks. Chunk 0 has
+// a fixed size, and holds the length and the beginning of the attributes. If they do not fit there,
+// chunk 1 holds all of them.
 type attributesRecord struct {
 	tiers *store
 	key   string

@@ -11,15 +11,18 @@ import (
 const (
 	// burstGap is the time without misses that ends a burst.
 	burstGap = 500 * time.Millisecond
-	// eagerBytes is how much of a burst enters memory at once. None does if it is known to be larger.
+	// eagerBytes is how much of a burst of misses enters memory immediately. If the burst is known
+	// to be larger from the start, all of it is postponed.
 	eagerBytes = 16 << 20
-	// maxBackfill bounds the postponed chunks. Others enter memory when they are read again.
+	// maxBackfill limits the number of postponed chunks. Further chunks enter memory only when they
+	// are read again.
 	maxBackfill = 1 << 17
 )
 
-// A backfill keeps the growth of the arena out of the way of cold reads. Faulting in memory can be
-// slower than the origin, above all in a virtual machine. So most chunks of a burst of misses go only to
-// the disk tier, and are loaded from there when the node has no misses to serve.
+// A backfill postpones putting loaded chunks in memory, so that growing the arena does not slow
+// down cold reads. Faulting in memory can be slower than reading the origin, above all in a virtual
+// machine. So most chunks of a burst of misses go only to the disk tier, and the backfill loads
+// them from there once the burst has ended.
 type backfill struct {
 	// load copies a chunk from the disk tier to memory.
 	load    func(diskcache.Key)
@@ -29,10 +32,12 @@ type backfill struct {
 
 	mu       sync.Mutex
 	lastMiss time.Time
-	burst    int // bytes, or more than eagerBytes once the burst is known to get that large
-	pending  []diskcache.Key
-	timer    *time.Timer // set while chunks are pending or being loaded
-	closed   bool
+	// burst is the size of the current burst in bytes. It is raised above eagerBytes as soon as the
+	// burst is known to get that large.
+	burst   int
+	pending []diskcache.Key
+	timer   *time.Timer // set while chunks are pending or being loaded
+	closed  bool
 }
 
 // postpone records a miss that the disk tier has accepted, and reports whether the caller should leave
@@ -75,7 +80,8 @@ func (b *backfill) loadNext() bool {
 	return ok
 }
 
-// next removes the oldest pending chunk. During a burst it returns none, and sets the timer.
+// next removes and returns the oldest pending chunk. During a large burst, it instead returns false
+// and sets the timer to try again.
 func (b *backfill) next() (diskcache.Key, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -84,7 +90,8 @@ func (b *backfill) next() (diskcache.Key, bool) {
 		b.timer = nil
 		return diskcache.Key{}, false
 	}
-	if b.burst > eagerBytes && b.expected.Load() > 0 { // a slow origin does not end the burst
+	// A burst continues while data is expected from an origin, however slow that origin is.
+	if b.burst > eagerBytes && b.expected.Load() > 0 {
 		b.lastMiss = time.Now()
 	}
 	if wait := burstGap - time.Since(b.lastMiss); wait > 0 && b.burst > eagerBytes {

@@ -35,7 +35,8 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 	return st.origin, nil
 }
 
-// Browse implements kvdv1.CacheServer.
+// Browse implements kvdv1.CacheServer. It lists the origin directly, without using or creating a
+// revision.
 func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer) error {
 	ctx := stream.Context()
 	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
@@ -44,7 +45,8 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	}
 	shared := &sharedStream{Cache_BrowseServer: stream}
 	WithHeartbeats(shared, nil, func() {
-		// Charge the origin instead of the node, because the request may wait for a long time.
+		// The listing's buffers count against the origin's memory limit instead of the node's
+		// admission limits, because the request may wait for the origin for a long time.
 		var release func()
 		if release, err = st.origin.reserve(ctx, 2*browseBytes); err == nil {
 			defer release()
@@ -66,8 +68,8 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 	return s.Cache_BrowseServer.Send(resp)
 }
 
-// browse sends a listing in byte order, on which clients rely to resume it and to merge it with
-// written keys.
+// browse lists an origin and sends the results in batches. They are in byte order, on which clients
+// rely to resume a listing and to merge it with written keys.
 func browse(
 	ctx context.Context, store *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
 ) error {

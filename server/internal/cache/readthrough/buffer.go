@@ -9,8 +9,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// StagingBytes returns how much of an arena of the given size to set aside for slots. A slot is in
-// use for about 20 ms, so the maximum sustains 50 GB/s.
+// StagingBytes returns how much of an arena of the given size to set aside for slots, the temporary
+// buffers from which clients read chunks that are not cached in memory. The memory is set aside
+// because it is needed most when the arena is full. A slot is in use for about 20 ms, so the
+// maximum of 1 GiB sustains 50 GB/s.
 func StagingBytes(arenaBytes uint64) uint64 {
 	const least, enough, most = 2 << 20, 64 << 20, 1 << 30
 	size := min(max(arenaBytes/64, min(arenaBytes/8, enough)), most)
@@ -45,7 +47,8 @@ func newSlotBuffer(memory *arena.Namespace, size int) *buffer {
 
 func newHeapBuffer(size int) *buffer { return newPooledBuffer(protoalias.Buffers.Get(size)) }
 
-// newPooledBuffer takes over memory from protoalias.Buffers.
+// newPooledBuffer wraps memory from protoalias.Buffers, and returns it to that pool with the last
+// release.
 func newPooledBuffer(pooled *[]byte) *buffer {
 	b := newBuffer(*pooled)
 	b.pooled = pooled
@@ -64,7 +67,8 @@ func (b *buffer) release() {
 	}
 }
 
-// blocks is a range of whole blocks of a chunk, in a buffer.
+// blocks describes a range of a chunk that is in a buffer. The range consists of whole blocks,
+// which are the units of layout.BlockSize bytes that have their own checksums.
 type blocks struct {
 	buf    *buffer
 	at     int // position in buf
@@ -76,7 +80,8 @@ type blocks struct {
 	tier      kvdv1.Tier // where a loaded chunk came from, unless that is the origin
 }
 
-// hashChunk returns the blocks of the whole chunk at the given position in buf.
+// hashChunk computes the checksums of a whole chunk that is at the given position in buf, and
+// returns its blocks.
 func hashChunk(buf *buffer, at, size int) blocks {
 	b := blocks{buf: buf, at: at, length: size, blockSums: make([]byte, layout.BlockSumsSize(size))}
 	b.checksum = layout.PutBlockSums(b.blockSums, b.bytes())
@@ -85,7 +90,7 @@ func hashChunk(buf *buffer, at, size int) blocks {
 
 func (b blocks) bytes() []byte { return b.buf.data[b.at:][:b.length] }
 
-// narrow returns the blocks that hold the range that c asks for.
+// narrow returns the subset of b's blocks that covers the byte range requested in c.
 func (b blocks) narrow(c *chunk) blocks {
 	start, end := layout.BlockRange(c.size, c.skip, c.length)
 	b.at += start - b.start

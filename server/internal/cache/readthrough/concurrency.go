@@ -72,9 +72,10 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	}
 }
 
-// growStack gives a new goroutine the stack that a request to an origin needs. Growing it on demand
-// takes several steps, each of which has to adjust every frame. The frame is only reserved, because
-// clearing it costs as much again, so use is always false.
+// growStack grows a new goroutine's stack in one step to the size that a request to an origin needs.
+// Growing it on demand takes several steps, each of which has to adjust every frame. Callers always
+// pass false: the runtime then still makes room for the large frame, but does not spend time on
+// clearing it.
 //
 //go:noinline
 func growStack(use bool) {

@@ -16,10 +16,59 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+// Describing unlisted keys
+//
+// To read an object, a client needs its description: its size, version and modification time. The
+// description normally comes from the index of a revision (see package catalog). A key that no
+// listing covers is called unlisted. Only the origin can describe it, but asking the origin for
+// every read would be slow, and readers would see different versions of an object that is being
+// replaced. So one node asks once, and caches the answer like a small chunk.
+//
+//  1. The client sends Describe to the owner of the object's first chunk. Ownership depends on the
+//     key but not on the version, so the client can find that node before it knows the version.
+//  2. The request includes the count of invalidations that the client has seen in the namespace's
+//     catalog. If that exceeds the node's own count, the node reads the count from the catalog
+//     (syncInvalidations).
+//  3. Concurrent requests for a key under the same count share one lookup (describe).
+//  4. The node returns its cached description if that is stamped with the current count. It also
+//     remembers for five seconds that a key does not exist (describeExclusively).
+//  5. Otherwise the node makes one request to the origin (lookUp). If the client is about to read
+//     an object that was not described before, the request is a ranged read, which returns the
+//     first chunk along with the description. That chunk waits in prefetchedChunks for the client's
+//     fetch, so a small object costs a single request to the origin.
+//  6. The node stamps the description with the count from before step 5, and stores it in both
+//     tiers.
+//
+// A description does not expire. The node asks the origin again in three cases:
+//
+//   - The catalog's count of invalidations has grown, which outdates all of a namespace's
+//     descriptions at once without a message to any node. Refreshes and evictions increment the
+//     count where necessary; see the callers of catalog.Catalog.Invalidate.
+//   - A client reports that the described version is gone from the origin, and the node confirms
+//     that the cluster does not have all of its chunks either (isUnreadable).
+//   - The node is configured to follow its origins, and the client asks it to revalidate.
+//
+// Suppose that the count is 7 when a lookup begins, and that the origin's answer is delayed.
+// Meanwhile a user overwrites the object and runs a refresh, which raises the count to 8. The
+// delayed answer describes the old version, but it is stamped 7. A client that has seen the refresh
+// sends 8, so it neither joins that lookup nor accepts its result, and gets the new version. This
+// is invariant 4 of the package.
+//
+// Two further rules limit what a client with only read permission can do to others. The node never
+// adopts a client's count, because a huge one would make all later invalidations ineffective. And a
+// client's report alone does not replace a description, because that would change the version that
+// all other clients read.
+//
+// The rejected alternative is to replicate a record per object through Raft. All clients would then
+// agree on a version, whereas now two clients that choose different owners can disagree. But the
+// first read of each key would cost a stat, a commit and a read, and would need a quorum. Programs
+// that need agreement list their prefix and read a revision.
+
 const (
 	// absenceTTL is how long a node remembers that the origin lacks a key.
 	absenceTTL = 5 * time.Second
-	maxAbsent  = 1 << 14
+	// maxAbsent limits the number of absent keys that a node remembers for a namespace.
+	maxAbsent = 1 << 14
 )
 
 // Describe implements kvdv1.CacheServer.
@@ -33,7 +82,9 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	if err != nil {
 		return err
 	}
-	release() // an origin that hangs must not hold the node's resources
+	// The reservation is released at once, because an origin that hangs must not tie up the node's
+	// resources.
+	release()
 	resp := &kvdv1.DescribeResponse{Done: true, Results: make([]*kvdv1.DescribeResponse_Result, len(req.GetKeys()))}
 	positions := make([]int, len(req.GetKeys()))
 	for i := range positions {
@@ -69,8 +120,9 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	return stream.Send(resp)
 }
 
-// syncInvalidations reads the count of invalidations from the catalog if a client has seen a higher one. It
-// never adopts the client's, which could make later invalidations ineffective.
+// syncInvalidations updates the node's count of a namespace's invalidations from the catalog, if a
+// client claims to have seen a higher count. It never adopts the client's count, because a false
+// one could make later invalidations ineffective.
 func (s *Service) syncInvalidations(ctx context.Context, st *store, claimed uint64) error {
 	if claimed <= st.invalidations.Load() {
 		return nil
@@ -111,7 +163,8 @@ func (s *Service) describe(
 		}
 		_, err := f.wait(ctx)
 		f.leave()
-		// The other request may have begun before the key was written.
+		// The shared lookup may have begun before the key was written, so a caller that revalidates
+		// cannot trust its "not found".
 		askAgain := opts.revalidate && errors.Is(err, origin.ErrNotFound)
 		if err != nil && !askAgain {
 			return layout.Description{}, err
@@ -119,12 +172,16 @@ func (s *Service) describe(
 	}
 }
 
-// lookupID names the lookups of a key that can share an answer.
+// lookupID returns the key of the flight that describes an object. It includes the count of
+// invalidations, so that a lookup from before an invalidation does not answer a request from after
+// it.
 func (st *store) lookupID(key []byte, invalidations uint64) layout.CacheKey {
 	return layout.MakeCacheKey(st.scope.DescriptionID(key), int64(invalidations))
 }
 
-// describeExclusively replaces a cached description only once the origin has answered.
+// describeExclusively returns the description of a key from the cache if that is still valid, and
+// otherwise from the origin. The caller must have started the key's flight. A cached description is
+// replaced only once the origin has answered, so it survives an outage.
 func (s *Service) describeExclusively(
 	ctx context.Context, st *store, key *kvdv1.DescribeRequest_Key, invalidations uint64, opts describeOptions,
 ) (layout.Description, error) {
@@ -148,7 +205,8 @@ func (s *Service) describeExclusively(
 		return layout.Description{}, origin.ErrNotFound
 	}
 
-	// An object that was described before is probably unchanged and cached, so do not read it.
+	// If the object was described before, it is probably unchanged and cached, so its first chunk
+	// is not read.
 	o, err := st.lookUp(ctx, c.object.Key, opts.read && !c.answered())
 	if errors.Is(err, origin.ErrNotFound) {
 		st.drop(c)
@@ -170,9 +228,9 @@ func (s *Service) describeExclusively(
 	return d, nil
 }
 
-// isUnreadable reports whether a client has found the described version gone from the origin, and the
-// cluster cannot serve it either. The client's word is not enough, because a token that may only read
-// could otherwise change the version that all clients see.
+// isUnreadable reports whether a client has found the described version gone from the origin, and
+// the cluster cannot serve it from its caches either. The client's report is not enough, because a
+// token that may only read could otherwise change the version that all clients see.
 func (s *Service) isUnreadable(
 	ctx context.Context, namespace uint32, key *kvdv1.DescribeRequest_Key, d layout.Description,
 ) bool {
@@ -183,7 +241,8 @@ func (s *Service) isUnreadable(
 	return d.Version != "" && !s.isCachedAtOwners(ctx, namespace, o)
 }
 
-// lookUp makes one request to the origin. If read is set, that also fetches the object's first chunk.
+// lookUp gets an object's size and version with one request to the origin. If read is set, the same
+// request also prefetches the object's first chunk.
 func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Object, error) {
 	if !read {
 		return st.origin.stat(ctx, key)
@@ -208,11 +267,13 @@ func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Obje
 	return o, err
 }
 
-// A sizeEstimator predicts the size of an object's first chunk, for which memory must be reserved
-// before it is known. Reserving a whole chunk would leave few requests for small samples in flight.
-// The estimate starts at a whole chunk, falls slowly and rises at once.
+// A sizeEstimator predicts the size of an object's first chunk, because memory must be reserved
+// before the origin reveals the size. Always reserving a whole chunk would allow too few concurrent
+// requests for small objects. The estimate starts at a whole chunk, falls slowly and rises at once.
 type sizeEstimator struct {
-	margin atomic.Int64 // by which the estimate is below layout.ChunkSize
+	// margin is layout.ChunkSize minus the estimate, so that the zero value estimates a whole
+	// chunk.
+	margin atomic.Int64
 }
 
 func (e *sizeEstimator) estimate() int { return layout.ChunkSize - int(e.margin.Load()) }
@@ -222,7 +283,8 @@ func (e *sizeEstimator) observe(size int) {
 	e.margin.Store(int64(layout.ChunkSize - estimate))
 }
 
-// negativeCache remembers the keys that the origin has recently lacked. It forgets all when it is full.
+// A negativeCache remembers the keys that the origin has recently reported as absent. It is cleared
+// when it is full.
 type negativeCache struct {
 	mu    sync.Mutex
 	since map[layout.CacheKey]time.Time

@@ -8,15 +8,17 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
-// diskKey returns the key of a chunk in the disk tier. A description is a chunk of an object that
-// has a key but no version.
+// diskKey returns the key of a chunk in the disk tier. Descriptions and attributes are stored as
+// chunks of an object that has a key but no version.
 func (st *store) diskKey(c *chunk) diskcache.Key {
 	k := diskcache.Key{
 		Namespace: st.namespace, ID: c.key, Size: c.size,
 		Placement: st.scope.Placement([]byte(c.object.Key), c.index), Index: c.index,
 	}
 	if c.object.Version == "" {
-		k.Index = -1 // otherwise it would count as a version of the first chunk
+		// With an index of 0, the disk tier would take this record for another version of the
+		// object's first chunk.
+		k.Index = -1
 	}
 	return k
 }

@@ -18,25 +18,33 @@ import (
 const (
 	// maxDiskReads limits the concurrent disk reads of one request.
 	maxDiskReads = 32
-	// gatherTime is how long hits wait for the misses of their request.
+	// gatherTime is how long a request's hits are held back in the hope that its misses can be sent
+	// in the same response.
 	gatherTime = 5 * time.Millisecond
 )
 
-// A chunk is one item of a FetchRequest.
+// A chunk is one item of a FetchRequest, together with its result.
 type chunk struct {
-	key          layout.CacheKey
-	object       origin.Object
-	upload       layout.ValueID // instead of object, if the chunk is in a piece
-	revision     string         // see kvdv1.FetchRequest
-	index        int64
-	size         int
-	skip, length int  // the requested range
-	readAhead    bool // see kvdv1.FetchRequest
-	copyTried    bool // the node's own copy of its piece has been tried
+	key    layout.CacheKey
+	object origin.Object
+	// upload is set instead of object if the chunk is in a piece.
+	upload layout.ValueID
+	// revision is the ID of the revision that the client has opened, if any.
+	revision string
+	index    int64
+	size     int
+	// skip and length are the offset and size of the requested range within the chunk.
+	skip, length int
+	// readAhead means that no caller is waiting for the chunk yet.
+	readAhead bool
+	// copyTried means that the node has already tried to read its own copy of the chunk's piece.
+	copyTried bool
 
-	result  kvdv1.FetchResponse_Result
-	inline  *[]byte // the range, from protoalias.Buffers, if the delivery is inline
-	release func()  // if set, returns the inline bytes to admission control
+	result kvdv1.FetchResponse_Result
+	// inline holds the requested range if it is sent over gRPC. It is from protoalias.Buffers.
+	inline *[]byte
+	// release, if set, returns the reservation for inline to admission control.
+	release func()
 }
 
 // A valueKey identifies what a chunk is a part of: a version of an origin object, or an upload.
@@ -67,7 +75,8 @@ func NewServer(s *Service, replicas Replicas, pieces Pieces) *Server {
 	return &Server{Service: s, replicas: replicas, pieces: pieces}
 }
 
-// Fetch implements kvdv1.CacheServer.
+// Fetch implements kvdv1.CacheServer. A stream carries one request at a time and is reused, like an
+// HTTP/1.1 connection. Each request releases the slots of the previous one.
 func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
 	held := &heldSlots{quotas: s.slotQuotas, token: auth.FromContext(stream.Context()).Account().TokenID}
 	held.peer = auth.ClaimsPeer(stream.Context()) && held.token == ""
@@ -81,7 +90,8 @@ func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
 			return err
 		}
 		if !first && req.GetMode() == kvdv1.FetchRequest_MODE_UNSPECIFIED && len(req.GetChunks()) == 0 {
-			held.renew() // the client is still reading
+			// An empty request means that the client is still reading the previous request's slots.
+			held.renew()
 			continue
 		}
 		held.release()
@@ -163,8 +173,9 @@ func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	return st
 }
 
-// expectSlots uses the wait for some misses to fault in the memory for their slots and those of other
-// requests. Call done when they have been answered.
+// expectSlots faults in enough staging memory for misses of the given total size, plus those of
+// other waiting requests. Doing so while the origin is being read hides the page faults, and doing
+// it at startup would cost idle nodes the memory. Call done when the misses have been answered.
 func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
 	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
 	return func() { st.awaitedBytes.Add(-int64(size)) }
@@ -198,7 +209,8 @@ func parseChunks(
 			c.length = int(part.GetLength())
 		}
 		if mode := req.GetMode(); mode != kvdv1.FetchRequest_MODE_LOCATE && mode != kvdv1.FetchRequest_MODE_DROP {
-			size += c.size // even a small range may require loading the whole chunk
+			// Even a small range may require loading the whole chunk.
+			size += c.size
 		}
 		chunks[i] = c
 	}

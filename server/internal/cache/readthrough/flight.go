@@ -8,26 +8,27 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// flights lets concurrent requests for a chunk or a description share one read of the origin. Unlike
-// with package singleflight, canceling the caller that reads does not fail those that wait.
+// flights lets concurrent requests for a chunk or a description share one read. Unlike with package
+// singleflight, canceling the caller that reads does not fail the callers that wait.
 type flights struct {
 	mu     sync.Mutex
 	active map[layout.CacheKey]*flight
 }
 
-// A flight is a read of the origin. If it has neither a chunk nor an error once it is done, those who
-// waited must try again.
+// A flight is a read in progress, from the origin or another node. If it is done but has neither a
+// chunk nor an error, the callers that waited for it must try again.
 type flight struct {
 	done  chan struct{}
 	chunk blocks // holds a reference to its buffer, if any, until the last user leaves
 	err   error
 	users atomic.Int32
 
-	published, ended bool // used only by the caller that has started the flight
+	// Only the caller that started the flight uses published and ended, so they need no lock.
+	published, ended bool
 }
 
-// join returns the flight for a key, and whether the caller has just started it. If so, it must call
-// end. In either case it must call leave last.
+// join returns the flight for a key, and starts one if there is none. A caller that has started the
+// flight must perform the read and call end. Every caller must finally call leave.
 func (g *flights) join(key layout.CacheKey) (f *flight, started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -44,8 +45,8 @@ func (g *flights) join(key layout.CacheKey) (f *flight, started bool) {
 	return f, started
 }
 
-// publish gives the outcome to all who join before the flight ends. It withholds an error that ctx,
-// the context of the read, may have caused.
+// publish gives the outcome of the read to every caller that joins before the flight ends. If ctx,
+// the context of the read, is done, the error is withheld so that the other callers try again.
 func (f *flight) publish(ctx context.Context, chunk blocks, err error) {
 	if chunk.buf != nil {
 		chunk.buf.retain()
@@ -58,8 +59,9 @@ func (f *flight) publish(ctx context.Context, chunk blocks, err error) {
 	close(f.done)
 }
 
-// end makes later callers start a new flight. If no outcome was published, those who wait try again.
-// Further calls do nothing, so one can be deferred in case of a panic.
+// end removes a flight, so that later callers start a new one. If no outcome was published, the
+// waiting callers try again. Calling end again does nothing, so it can also be deferred in case of
+// a panic.
 func (g *flights) end(key layout.CacheKey, f *flight) {
 	if f.ended {
 		return
@@ -73,7 +75,8 @@ func (g *flights) end(key layout.CacheKey, f *flight) {
 	}
 }
 
-// wait returns the outcome. The chunk is valid until the caller leaves.
+// wait returns the flight's outcome once there is one. The blocks are valid until the caller calls
+// leave.
 func (f *flight) wait(ctx context.Context) (blocks, error) {
 	select {
 	case <-f.done:

@@ -16,21 +16,62 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A bucket with versioning keeps the versions that are replaced or deleted. A node reads such a
-// noncurrent version only for a client that has opened a tagged revision that lists it. All others get
-// ErrChanged, which is how they learn that the listing is out of date. See
-// docs/adr/0044-tags-keep-their-bytes.md.
+// Reading the old versions of a tagged revision
+//
+// A revision lists the key, size and version (an ETag, for example) of each object, and a tag gives
+// a revision a permanent name. That alone does not make a training run repeatable: once an object
+// has been overwritten and its chunks have been evicted, a read of the listed version fails with
+// origin.ErrChanged. However, a bucket with versioning keeps the versions that were replaced or
+// deleted, which S3 calls noncurrent. A node reads those for the clients of tagged revisions.
+//
+//  1. A client sends the ID of the revision that it has opened with each fetch. A warm-up job does
+//     the same for the revision that it works on.
+//  2. On a miss, readVersion reads the object in the usual way. This nearly always succeeds, and
+//     then nothing below happens.
+//  3. If the origin reports that the object has changed, requireTagged checks that the revision has
+//     a tag, and that its index lists exactly this key, size and version. The node consults its
+//     mirror of the catalog first, and needs a quorum only if the mirror shows no such tag. Because
+//     the request names the revision and not the tag, a tag that is added later helps a job that is
+//     already running.
+//  4. origin.Origin.FindVersion finds the noncurrent version. In S3, it lists the key's versions
+//     and matches the ETag and size.
+//  5. The node reads that version and caches the chunk under its usual key. It remembers the
+//     version's ID (versionIDs), so the object's other chunks cost one request each.
+//
+// Suppose that a lifecycle rule of the bucket expires the noncurrent version in the middle of a
+// job. The next read with the remembered ID fails with ErrChanged. The node forgets the ID and
+// repeats steps 3 and 4, because another version may have the same bytes. If there is none, the
+// client gets an error that names the revision and says that the origin did not keep the version.
+//
+// These rules apply:
+//
+//   - Only the clients of a tagged revision get noncurrent versions from the origin. For all
+//     others, ErrChanged is the signal that their listing is out of date.
+//   - The revision must list the requested version. Clients supply the version, so a single tag
+//     would otherwise expose the bucket's whole history. A client that already knows an old version
+//     and size can still get its attributes, and its bytes while they are cached.
+//   - A request with a revision does not accept ErrChanged from a flight that another request
+//     started (loader.loadRun), because that request may not have looked for a noncurrent version.
+//
+// If the current revision has a tag, its readers no longer notice that the origin has changed. Only
+// a warning in the node's log and the metric kvd_origin_noncurrent_reads_total show it.
+//
+// The rejected alternative is to record version IDs in the index. That would save steps 2 to 4, but
+// every refresh would need a slower kind of listing and another permission, and a revision's ID
+// would depend on the bucket's history instead of only on its contents.
 
 const (
 	maxVersionIDs     = 1 << 14
 	versioningTimeout = 5 * time.Second
-	// maxTaggedViews is small because each open index holds a few of its chunks.
+	// maxTaggedViews limits the tagged revisions that a node keeps open for a namespace. It is
+	// small because each open index keeps a few of its chunks in memory.
 	maxTaggedViews   = 16
 	taggedBlockBytes = 2 << 20
 )
 
-// readVersion calls read with obj. If that is no longer current, and the revision has a tag and lists
-// it, it calls read again with the noncurrent version.
+// readVersion calls read with obj. If the origin reports that obj has changed, and the given
+// revision has a tag and lists obj, readVersion finds the noncurrent version and calls read again
+// with that. The revision may be empty.
 func (st *store) readVersion(
 	ctx context.Context, obj origin.Object, revision string, read func(origin.Object) error,
 ) error {
@@ -41,7 +82,8 @@ func (st *store) readVersion(
 	obj.VersionID = st.versionIDs.get(listed)
 	err := read(obj)
 	if errors.Is(err, origin.ErrChanged) {
-		// Even if the known version has expired, another may have the same bytes.
+		// If the read used a remembered version ID, that version has expired. The search is
+		// repeated, because another version may have the same bytes.
 		st.versionIDs.forget(listed)
 		if err := st.requireTagged(ctx, revision, obj, err); err != nil {
 			return err
@@ -65,8 +107,9 @@ func (st *store) readVersion(
 	return err
 }
 
-// requireTagged returns nil if a revision has a tag and lists obj, and otherwise adds a remedy to
-// changed. Clients supply versions, so one tag would otherwise expose the bucket's whole history.
+// requireTagged returns nil if a revision has a tag and lists obj. Otherwise it returns changed,
+// the origin's error, with a remedy added. Clients supply the version, so without the second check
+// a single tag would expose the bucket's whole history.
 func (st *store) requireTagged(ctx context.Context, revision string, obj origin.Object, changed error) error {
 	entry, tagged, err := st.findTagged(ctx, revision, obj.Key)
 	switch {
@@ -84,7 +127,8 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 	return nil
 }
 
-// findTagged returns the entry of a key in a revision, or the zero Entry, if the revision has a tag.
+// findTagged reports whether a revision has a tag. If so, it also returns the revision's entry for
+// a key, or the zero Entry if the key is not listed.
 func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.Entry, tagged bool, _ error) {
 	find := func(view index.View) (index.Entry, bool, error) {
 		entries, err := view.Find(ctx, []string{key})
@@ -96,7 +140,9 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
 		}
-		suffices = func(catalog.Catalog) bool { return false } // a refresh may have replaced the indexes
+		// A refresh may have replaced the damaged index, so bypass the mirror and read the current
+		// catalog.
+		suffices = func(catalog.Catalog) bool { return false }
 	}
 	c, err := st.tagged.catalogs.Search(ctx, st.namespace, suffices)
 	if err != nil || !c.Tagged(revision) {
@@ -134,8 +180,8 @@ func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (ori
 	return obj, s.recordFailure(ctx, err)
 }
 
-// taggedRevisions holds the entries of the revisions that the node has found to have a tag, so that
-// it need not read the catalog for each object. It forgets all when it is full.
+// taggedRevisions keeps open the indexes of the revisions that the node has found to have a tag, so
+// that it need not read the catalog for each object. It is cleared when it is full.
 type taggedRevisions struct {
 	catalogs *catalog.Store
 
@@ -174,8 +220,9 @@ type listedVersion struct {
 	value    layout.ValueID
 }
 
-// versionIDs holds the origin.Object.VersionID of versions that have passed requireTagged. It saves
-// their later chunks that check and the search. It forgets all when it is full.
+// versionIDs remembers the origin's IDs of the noncurrent versions that the node has read for
+// tagged revisions. An object's later chunks then need neither the check of the tag nor the search
+// for the version. It is cleared when it is full.
 type versionIDs struct {
 	mu  sync.Mutex
 	ids map[listedVersion]string

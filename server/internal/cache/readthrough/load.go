@@ -13,17 +13,21 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A demand is the reason for loading chunks: a client's read or a warm-up.
+// A destination is what chunks are loaded for: a client's read or a warm-up. It decides which
+// memory they are read into, and how they are cached and delivered.
 type destination interface {
-	// cached answers for a chunk if the node has it.
+	// cached sets a chunk's result and returns true if the node already has the chunk.
 	cached(ctx context.Context, c *chunk) bool
+	// newBuffer returns the memory into which to read from the origin.
 	newBuffer(size int) *buffer
 	// keep caches a chunk that has been read from the origin.
 	keep(ctx context.Context, c *chunk, data []byte)
-	// deliver answers for a chunk, and takes over a reference to its buffer.
+	// deliver hands a loaded chunk to whoever asked for it. It takes over a reference to b's
+	// buffer.
 	deliver(c *chunk, b blocks)
 }
 
+// A readDestination sends loaded chunks to a client, and does not wait for the disk to cache them.
 type readDestination struct {
 	store   *store
 	backing backingStore
@@ -44,6 +48,7 @@ func (d readDestination) newBuffer(size int) *buffer {
 
 func (d readDestination) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
 
+// A warmDestination stores loaded chunks for a warm-up job, and sends them nowhere.
 type warmDestination struct{ store *store }
 
 func (d warmDestination) cached(_ context.Context, c *chunk) bool {
@@ -53,7 +58,8 @@ func (d warmDestination) cached(_ context.Context, c *chunk) bool {
 
 func (warmDestination) newBuffer(size int) *buffer { return newHeapBuffer(size) }
 
-// keep waits for the disk. A failure is not the chunk's: the job counts what is cached at its end.
+// keep waits until the chunk is on disk. It ignores a failure of the disk, because the warm-up job
+// ends by counting what is actually cached.
 func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 	d.store.admit(c, data)
 	_ = d.store.disk.Store(ctx, d.store.diskKey(c), data)
@@ -61,8 +67,9 @@ func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 
 func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
-// warm makes sure that located chunks are on disk. One that is in memory may not be, because a reader
-// does not wait for the disk.
+// warm makes sure that chunks are in the disk tier. Their results must already say in which tier
+// they are. A chunk that is in memory may be missing from the disk, because reads drop their disk
+// writes if the drive cannot keep up.
 func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	var misses, resident []*chunk
 	for _, c := range chunks {
@@ -88,8 +95,9 @@ func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestina
 	st.load(ctx, misses, d, done)
 }
 
-// load answers for chunks that were not in the cache, as their owner, and calls done for each,
-// concurrently. Neighbors share one request to the origin, and so do concurrent callers.
+// load gets chunks that this node owns but does not have, from their previous owners or else from
+// the origin. It sets each chunk's result and calls done for it, possibly concurrently. Neighboring
+// chunks share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		missing := st.askPreviousOwners(ctx, chunks, finish)
@@ -108,18 +116,22 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done 
 	l.load(ctx, st, chunks, d, done)
 }
 
-// A finishFunc takes the outcome of reading a chunk. It does not take over the reference to the buffer.
+// A finishFunc receives the data of a chunk that has been read, or the error. The caller keeps its
+// reference to the buffer.
 type finishFunc func(*chunk, blocks, error)
 
-// A loader lets concurrent requests share the reads of their misses.
+// A loader makes concurrent requests that miss the same chunk share one read of it.
 type loader struct {
 	flights *flights
-	// fill reads chunks that no other caller is reading. It must finish or answer for each of them.
+	// fill reads chunks that no other caller is reading. For each chunk, it must either call
+	// finish, or set the result and report the chunk as done by itself.
 	fill func(ctx context.Context, chunks []*chunk, finish finishFunc)
 	// keep caches a chunk that has been read.
 	keep func(context.Context, *chunk, blocks)
 }
 
+// load loads each sequence of consecutive chunks on its own goroutine, and calls done for every
+// chunk.
 func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d destination, done func(*chunk)) {
 	runs := splitRuns(chunks)
 	parallel(runs, len(runs), func(run []*chunk) {
@@ -129,7 +141,7 @@ func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d destinat
 	})
 }
 
-// splitRuns divides chunks wherever one does not follow its predecessor in the same object.
+// splitRuns divides chunks into sequences of consecutive chunks of one object or upload.
 func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 	first := 0
 	for i, c := range chunks {
@@ -145,8 +157,9 @@ func (c *chunk) follows(previous *chunk) bool {
 	return c.index == previous.index+1 && c.value() == previous.value()
 }
 
-// loadRun reads the chunks that no other caller is reading, and then waits for the rest. It returns
-// those that the other caller gave up on.
+// loadRun reads those of some consecutive chunks that no other caller is reading, and then waits
+// for the flights of the rest. It returns the chunks that must be tried again, because the caller
+// that was reading them produced no usable outcome.
 func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d destination, done func(*chunk)) (again []*chunk) {
 	flights := make(map[*chunk]*flight, len(run))
 	var own, shared []*chunk
@@ -159,7 +172,8 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d destinat
 			continue
 		}
 		defer l.flights.end(c.key, f)
-		if d.cached(ctx, c) { // a flight has ended since the caller looked
+		// Another flight may have cached the chunk and ended since this request missed it.
+		if d.cached(ctx, c) {
 			l.flights.end(c.key, f)
 			done(c)
 		} else {
@@ -184,12 +198,15 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d destinat
 		l.flights.end(c.key, flights[c])
 		answer(c, b, err)
 	})
-	for _, c := range own { // before this caller waits for others
+	// End all of this caller's flights before waiting for those of others. Otherwise two callers
+	// could wait for each other.
+	for _, c := range own {
 		l.flights.end(c.key, flights[c])
 	}
 	for _, c := range shared {
 		b, err := flights[c].wait(ctx)
-		// The other caller may not have looked for a noncurrent version.
+		// A request that names a revision may be allowed to read an old version of a changed
+		// object. The caller that started the flight may not have looked for one.
 		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
 		abandoned := b.buf == nil && err == nil
 		if abandoned || (changed && c.revision != "") {
@@ -203,14 +220,17 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d destinat
 }
 
 const (
-	// prefetchTTL is how long the first chunk of an unlisted object waits for its reader, at least.
+	// prefetchTTL is how long a chunk that was read along with its object's description waits for a
+	// client to fetch it, at least.
 	prefetchTTL = time.Second
-	// maxPrefetchedBytes limits the total size of such chunks in a namespace.
+	// maxPrefetchedBytes limits the total size of the prefetched chunks that wait in a namespace.
 	maxPrefetchedBytes = 64 << 20
 )
 
-// prefetchedChunks holds the chunks that came with a description. Their flights last until the client
-// fetches them, so that it gets them even if both tiers are full, and counts them as misses.
+// prefetchedChunks holds the first chunks of objects, which the origin returned along with their
+// descriptions. Each chunk's flight stays open until a client fetches it. The client thus gets the
+// chunk without a second request to the origin even if both tiers are full, and the read is counted
+// as a miss.
 type prefetchedChunks struct {
 	mu     sync.Mutex
 	chunks map[layout.CacheKey]prefetchedChunk
@@ -223,7 +243,7 @@ type prefetchedChunk struct {
 	since  time.Time
 }
 
-// add reports whether the chunks are still within their limit.
+// add records a prefetched chunk, and reports whether the total is still within maxPrefetchedBytes.
 func (p *prefetchedChunks) add(c *chunk, f *flight) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -246,6 +266,7 @@ func (p *prefetchedChunks) take(key layout.CacheKey) (prefetchedChunk, bool) {
 	return found, ok
 }
 
+// expired returns the keys of the chunks that no client has fetched within prefetchTTL.
 func (p *prefetchedChunks) expired() (keys []layout.CacheKey) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -257,7 +278,8 @@ func (p *prefetchedChunks) expired() (keys []layout.CacheKey) {
 	return keys
 }
 
-// addPrefetched holds the first chunk of an object, which a client is about to fetch.
+// addPrefetched keeps the first chunk of an object, which is in buf, for the client that is about
+// to fetch it. It does nothing if the chunk is already cached or being loaded.
 func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer) {
 	c := &chunk{}
 	wanted := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size}
@@ -275,7 +297,8 @@ func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer
 	}
 }
 
-// claim caches a chunk and ends its flight, if it is unclaimed.
+// cachePrefetched moves a prefetched chunk to the tiers and ends its flight. It does nothing if the
+// key is not that of a prefetched chunk.
 func (st *store) cachePrefetched(ctx context.Context, key layout.CacheKey, d destination) {
 	if p, ok := st.prefetched.take(key); ok {
 		defer p.flight.leave()
@@ -284,7 +307,8 @@ func (st *store) cachePrefetched(ctx context.Context, key layout.CacheKey, d des
 	}
 }
 
-// cacheExpiredPrefetches caches the chunks whose readers have not come.
+// cacheExpiredPrefetches moves the prefetched chunks that no client has fetched in time to the
+// tiers.
 func (st *store) cacheExpiredPrefetches() {
 	for _, key := range st.prefetched.expired() {
 		st.cachePrefetched(context.Background(), key, readDestination{store: st})

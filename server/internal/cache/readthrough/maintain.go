@@ -14,7 +14,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Maintain implements kvdv1.CacheServer.
+// Maintain implements kvdv1.CacheServer. Other nodes call it to locate, warm or drop chunks on this
+// node.
 func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
 	var resp *kvdv1.FetchResponse
 	var err error
@@ -25,6 +26,7 @@ func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainS
 	return stream.Send(resp)
 }
 
+// maintainHere serves a request for Cache.Maintain on this node. It performs no authorization.
 func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
@@ -73,8 +75,9 @@ func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchR
 	return s.cfg.Chunks.MaintainAt(ctx, node, req)
 }
 
-// MaintainAtOwners has the owners of a batch of chunks warm or locate them, and sets the chunks'
-// outcomes. It returns an error only if ctx is done. The revision may be empty; see kvdv1.FetchRequest.
+// MaintainAtOwners makes the owners of a batch of chunks warm or locate them, and sets each chunk's
+// Tier and Err. It returns an error only if ctx is done. If revision is the ID of a tagged
+// revision, the owners may load versions that are no longer current. It may be empty.
 func (s *Service) MaintainAtOwners(
 	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 ) error {
@@ -85,7 +88,8 @@ func (s *Service) MaintainAtOwners(
 	})
 }
 
-// askOwner sends a request about some chunks to their owner, and sets the chunks' outcomes.
+// askOwner sends a maintenance request about some chunks to their owner, and sets each chunk's Tier
+// and Err.
 func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
 	resp, err := s.maintainAt(ctx, node, req)
 	results := resp.GetResults()
@@ -101,7 +105,7 @@ func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchReq
 	}
 }
 
-// isCachedAtOwners reports whether the owners have all chunks of an object.
+// isCachedAtOwners reports whether every chunk of an object is cached by its owner.
 func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o origin.Object) bool {
 	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
 	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
@@ -118,8 +122,8 @@ func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o orig
 	return true
 }
 
-// DropEverywhere removes a batch of chunks from all nodes, since any node may have cached one. It
-// skips the nodes that fail. Newer data eventually replaces the chunks there.
+// DropEverywhere removes a batch of chunks from all nodes, because any node may have cached one. It
+// ignores nodes that fail, where newer data eventually displaces the chunks.
 func (s *Service) DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk) {
 	req := chunks.NewRequest(namespace, kvdv1.FetchRequest_MODE_DROP, batch)
 	var wg sync.WaitGroup

@@ -17,11 +17,13 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// checkTimeout limits CheckOrigin, so that its error reaches a caller that waits for meta.Timeout.
+// checkTimeout limits the check of a new namespace's origin. It is shorter than meta.Timeout, for
+// which the caller waits, so that the caller learns the cause of a failure.
 const checkTimeout = 4 * time.Second
 
-// checkTime returns how long a new namespace's origin gets. The first write to a store can take long, for
-// example to allocate a volume, so it gets the caller's time, less a second for the answer.
+// checkTime returns the timeout for checking the origin of a new namespace. The first write to a
+// store can take long, for example to allocate a volume, so a writable origin gets all of the
+// caller's time except for a second in which to answer.
 func checkTime(ctx context.Context, ns *kvdv1.NamespaceInfo) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok || !ns.GetWritable() {
@@ -30,8 +32,8 @@ func checkTime(ctx context.Context, ns *kvdv1.NamespaceInfo) time.Duration {
 	return max(checkTimeout, time.Until(deadline)-time.Second)
 }
 
-// meteredOrigin is a namespace's origin, with metrics and logs. Namespaces never share one, so that each has
-// its own limits and outages.
+// meteredOrigin wraps a namespace's origin with metrics and logs. Namespaces never share one, so
+// that the limits and outages of one namespace do not affect another.
 type meteredOrigin struct {
 	raw    *origin.Origin
 	counts *namespaceMetrics
@@ -91,6 +93,7 @@ func (s *meteredOrigin) listDir(ctx context.Context, prefix, after string) iter.
 	return s.observe(ctx, s.raw.ListDir(ctx, prefix, after))
 }
 
+// observe wraps a listing so that its waits and failures appear in the metrics and the log.
 func (s *meteredOrigin) observe(
 	ctx context.Context, objects iter.Seq2[origin.Object, error],
 ) iter.Seq2[origin.Object, error] {
@@ -146,7 +149,8 @@ func (s *Service) check(
 	case err == nil:
 		return nil
 	case errors.Is(err, origin.ErrRateLimited):
-		// Callers cannot wait that long, but readers do, and then learn of any mistake.
+		// A rate limit can last longer than the creation of a namespace may take. Reads do wait it
+		// out, and will report any mistake in the origin's configuration.
 		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
 		return nil
 	case errors.Is(err, origin.ErrDenied):
@@ -154,7 +158,8 @@ func (s *Service) check(
 	case errors.Is(err, origin.ErrFull):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "node %d: %v", s.cfg.NodeID, err)
 	case origin.IsFault(err):
-		// Not REASON_ORIGIN_UNAVAILABLE: callers would retry, and a wrong endpoint looks the same.
+		// An outage looks the same as a wrong endpoint. The error is therefore not
+		// REASON_ORIGIN_UNAVAILABLE, which callers would keep retrying.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED, "node %d: %v", s.cfg.NodeID, err)
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED,
@@ -162,15 +167,16 @@ func (s *Service) check(
 		s.cfg.NodeID, ns.GetOrigin(), timeout.Round(time.Second))
 }
 
-// MarkOrigin makes the place that this node sees the origin of a writable namespace that has just been
-// created. Only one node may call it. It returns a status error.
+// MarkOrigin writes the mark, a hidden object, to the origin of a writable namespace that has just
+// been created. Uploads later check for the mark, so that a node that sees another directory under
+// the same path does not write there. Only one node may call MarkOrigin. It returns a status error.
 func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	o, err := s.OpenOrigin(ns)
 	if err != nil {
 		return err
 	}
 	defer o.Close()
-	// The namespace exists even if the caller has given up.
+	// The namespace already exists and needs its mark, even if the caller has given up.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
 	defer cancel()
 	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {
@@ -181,7 +187,8 @@ func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error
 	return nil
 }
 
-// MarkID returns the ID of the mark in a writable namespace's origin. Hashing keeps the seed secret.
+// MarkID returns the ID of the hidden object that marks the origin of a writable namespace. The ID
+// is derived from the cluster's hash seed, and is hashed so that it does not reveal the seed.
 func (s *Service) MarkID(ns *kvdv1.NamespaceInfo) string {
 	sum := sha256.Sum256(fmt.Append(nil, "mark ", s.cfg.Cluster.GetHashSeed(), ns.GetId()))
 	return fmt.Sprintf("%s-%x", ns.GetName(), sum[:8])

@@ -10,18 +10,22 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// compareTimeout is how long the origins of other namespaces can delay the creation of one.
+// compareTimeout is how long the origin of an existing namespace can delay the creation of a new
+// namespace, whose origin is compared with it.
 const compareTimeout = checkTimeout / 2
 
-// FindAlias returns a writable namespace whose origin overlaps that of a new one, although their names need not
-// show it, or nil. It returns a status error.
+// FindAlias returns a writable namespace among all whose origin overlaps that of the new namespace
+// ns, or nil if there is none. It detects overlaps that the origins' names do not show, such as
+// through symbolic links, by writing a probe object to one origin and looking for it in the other.
+// Its errors are status errors.
 func (s *Service) FindAlias(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, all []*kvdv1.NamespaceInfo,
 ) (alias *kvdv1.NamespaceInfo, err error) {
 	bucket := origin.Locate(s.cfg.Stores, ns.GetOrigin()).Bucket
 	var candidates []*kvdv1.NamespaceInfo
 	for _, other := range all {
-		// A bucket has no links, so within it the names suffice.
+		// A bucket has no symbolic links, so two origins in the same bucket overlap only if their
+		// names show it.
 		sameBucket := bucket != "" && bucket == origin.Locate(s.cfg.Stores, other.GetOrigin()).Bucket
 		if other.GetWritable() && other.GetName() != ns.GetName() && !sameBucket {
 			candidates = append(candidates, other)
@@ -51,8 +55,10 @@ func (s *Service) FindAlias(
 	return nil, err
 }
 
-// overlaps reports whether o, which has the given probe, overlaps the origin of a writable namespace. If that
-// origin fails and o shows no sign of it, they count as apart, so that an outage does not spread to other stores.
+// overlaps reports whether the origin o, which contains the given probe object, overlaps the origin
+// of the writable namespace ns. If the origin of ns fails, and its mark is not visible in o, the
+// two count as separate. Otherwise an outage of one store would prevent the creation of namespaces
+// in all others.
 func (s *Service) overlaps(
 	ctx context.Context, o *origin.Origin, probe origin.ProbeObject, ns *kvdv1.NamespaceInfo,
 ) (bool, error) {
@@ -72,7 +78,9 @@ func (s *Service) overlaps(
 		}
 		return inside, nil
 	}
-	// The mark spares most origins a write. It proves nothing, because a copy of the origin has it too.
+	// The other origin's mark is visible in o. That is no proof of an overlap, because a backup of
+	// that origin has the mark too, so confirm it with a new probe object. Looking for the mark
+	// first spares most origins this write.
 	containsOther := false
 	err = other.WithProbeObject(ctx, func(l origin.ProbeObject) (err error) {
 		containsOther, err = o.Contains(ctx, l)

@@ -13,13 +13,64 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A peerRead is a read of some chunks from other nodes.
+// Filling misses from other nodes
+//
+// If clients read only from owners, and owners only from the origin, three things go wrong. A model
+// that all ranks (processes) of a training job load crosses each host's network link once per rank.
+// All hosts wait for the node that happens to own the largest part of that model. And a node that
+// joins the cluster loads its share from the origin, although other nodes still have it. Chunks are
+// immutable and checksummed, so a node can solve all three by reading from another node.
+//
+// A read of a large object takes these steps. Each ends the read if it finds the chunk.
+//
+//  1. The client asks the node on its own host, the host cache, with MODE_READ_THROUGH. The client
+//     makes this choice, because only it knows its transports, and whether it is reading a whole
+//     file or a small sample.
+//  2. The host cache (loadAsHostCache) asks the relay of the chunk's run, with MODE_RELAY. The
+//     members take turns as the relay of an object's runs, which spreads the load evenly even if
+//     the owners are uneven. A host cache skips this step if it is the relay or the owner itself,
+//     or if the relay is the owner.
+//  3. The relay (serveAsRelay) declines, unless it has the chunk or its own host is reading or
+//     approaching it (hostReads). In that case it gets the chunk from the owner (loadAsRelay). A
+//     file that only one host reads therefore costs an extra request per run, but no extra bytes.
+//  4. If the relay declines or fails, the host cache asks the owner, with MODE_READ.
+//  5. If the owner joined the cluster after the namespace was created, it asks the chunk's previous
+//     owners, with MODE_READ_CACHED (askPreviousOwners). They answer only from their own tiers. A
+//     circuitBreaker skips most of these requests once they have stopped finding anything.
+//  6. The owner reads the origin.
+//
+// The host cache and the relay keep the chunk as a local copy (keepLocalCopy), and send the ranks
+// of their host its address. A local copy uses only spare memory in the arena, and is evicted
+// first. If the arena is full, the latest local copies also stay in a small overflowCache on the
+// heap. Ranks that are further apart than that cache reaches each cause a transfer.
+//
+// Suppose that a relay's host loses power while node A waits for it. The transfer has no deadline,
+// because a busy link can be arbitrarily slow. However, A notices that the relay's heartbeats have
+// stopped while those of other nodes continue. It cancels the call, marks the relay as failed, and
+// goes on to step 4. The ranks on A's host see only a delay.
+//
+// Two rules keep this safe, besides invariant 9 of the package:
+//
+//   - A role asks only roles that come later in the order host cache, relay, owner, previous owner.
+//     The mode of a request says which role to play, so a request cannot travel in a circle, even
+//     if the nodes disagree about the membership.
+//   - The host cache, the relay and the owner each have their own flights. Suppose that they shared
+//     them, and that A and B each took the other for a chunk's owner. A's request would then join
+//     the flight in which B waits for A, and neither would end.
+//
+// Two simpler designs were rejected. Letting the owners take turns would make relays unnecessary,
+// but every join would then move nearly the whole cache. Marking a request as "forwarded", instead
+// of giving it a mode, would prevent cycles too, but a new owner could not ask the previous one
+// whenever the request had come through a host cache.
+
+// A peerRead is a read of some chunks from other nodes. wanted maps each request of the Read to the
+// chunk that it is for.
 type peerRead struct {
 	chunks.Read
 	wanted map[*chunks.Chunk]*chunk
 }
 
-// peerRequest returns a request for the chunk to other nodes.
+// peerRequest returns the form in which package chunks requests the chunk from other nodes.
 func (c *chunk) peerRequest() *chunks.Chunk {
 	if c.written() {
 		return chunks.WrittenChunk(c.upload, c.index, c.size)
@@ -43,7 +94,8 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 		defer buf.release()
 		b := hashChunk(buf, 0, len(*data))
 		b.tier = kvdv1.Tier_TIER_PEER
-		if request.Tier == kvdv1.Tier_TIER_ORIGIN { // the client has waited for the origin all the same
+		// If the other node had to read the origin, the client has waited for the origin too.
+		if request.Tier == kvdv1.Tier_TIER_ORIGIN {
 			b.tier = kvdv1.Tier_TIER_ORIGIN
 		}
 		finish(r.wanted[request], b, nil)
@@ -51,7 +103,8 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	return r
 }
 
-// askPreviousOwners finishes the chunks that their previous owners have, and returns the others.
+// askPreviousOwners tries to read chunks from the nodes that owned them before this node joined. It
+// calls finish for the chunks that it gets, and returns the others.
 func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish finishFunc) (missing []*chunk) {
 	if !st.hasPreviousOwners || len(wanted) == 0 || !st.previousOwners.allow() {
 		return wanted
@@ -68,13 +121,15 @@ func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish 
 }
 
 const (
-	// After maxConsecutiveMisses misses in a row that no predecessor had, only one in probeEvery asks them.
-	// That soon notices when jobs turn to data that was cached before this node joined.
+	// Once the previous owners have had nothing for maxConsecutiveMisses loads in a row, only one
+	// load in probeEvery asks them. Those probes soon notice when jobs turn to data that was cached
+	// before this node joined.
 	maxConsecutiveMisses = 64
 	probeEvery           = 16
 )
 
-// A circuitBreaker counts the misses since a predecessor last had a chunk.
+// A circuitBreaker suppresses most requests to previous owners while such requests find nothing.
+// misses counts the requests since one last found a chunk.
 type circuitBreaker struct{ misses, skipped atomic.Int64 }
 
 func (b *circuitBreaker) allow() bool {
@@ -89,6 +144,9 @@ func (b *circuitBreaker) record(found bool) {
 	}
 }
 
+// loadAsHostCache is the loadFunc for clients on this node's host. It gets chunks from their relays
+// or owners, and keeps local copies. While it runs, the chunks count as needed by this host, so the
+// node also relays them to other hosts.
 func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	remove := st.hostReads.add(wanted)
 	defer remove()
@@ -103,10 +161,13 @@ func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDes
 	})
 }
 
+// loadAsRelay is the loadFunc for chunks whose relay is this node. It asks only their owners.
 func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st.loadLocalCopies(ctx, &st.relayFlights, st.cluster.FromOwners, wanted, d, done)
 }
 
+// loadThroughRelays is the loadFunc for chunks whose relay is another node. It asks the relay, and
+// then the owner for whatever the relay has declined.
 func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	fromPeers := func(ctx context.Context, read chunks.Read) {
 		st.cluster.FromRelays(ctx, read)
@@ -115,6 +176,9 @@ func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readD
 	st.loadLocalCopies(ctx, &st.hostFlights, fromPeers, wanted, d, done)
 }
 
+// loadLocalCopies gets chunks from the overflow cache or else by calling fromPeers, and keeps local
+// copies of them. Concurrent callers with the same group of flights share a transfer. If this node
+// turns out to be a chunk's owner, it loads the chunk from the backing store.
 func (st *store) loadLocalCopies(
 	ctx context.Context, group *flights, fromPeers func(context.Context, chunks.Read),
 	wanted []*chunk, d readDestination, done func(*chunk),
@@ -125,7 +189,8 @@ func (st *store) loadLocalCopies(
 			return
 		}
 		r := st.newPeerRead(wanted, func(c *chunk, b blocks, err error) {
-			st.keepLocalCopy(c, b) // first, so that all who wait can be sent to the copy
+			// Store the local copy first, so that all waiting clients can be given its address.
+			st.keepLocalCopy(c, b)
 			finish(c, b, err)
 		})
 		fromPeers(ctx, r.Read)
@@ -145,7 +210,8 @@ func (st *store) loadLocalCopies(
 	l.load(ctx, st, wanted, localCopyDestination{d}, done)
 }
 
-// keepLocalCopy keeps a local copy in the arena, and in the reserve too unless there is memory to spare.
+// keepLocalCopy offers a local copy to the arena. If the arena has no memory to spare, it rejects
+// the chunk or soon replaces it, so the overflow cache gets the chunk too.
 func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	resident := st.admitLocalCopy(c, b)
 	if !resident || !st.memory.HasSpareMemory() {
@@ -153,14 +219,16 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	}
 }
 
+// admitLocalCopy offers a local copy to the arena, and reports whether the chunk is now there.
 func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
 
-// A localCopyDestination answers with the address of the local copy, which saves a slot for each rank. In a full
-// arena, the next copy might replace it before it is read.
+// A localCopyDestination answers with the address of a chunk's local copy in the arena, which saves
+// a slot for each client on the host. It does so only while the arena has spare memory, because in
+// a full arena the next local copy might replace this one before the client has read it.
 type localCopyDestination struct{ readDestination }
 
 func (d localCopyDestination) deliver(c *chunk, b blocks) {
@@ -171,17 +239,19 @@ func (d localCopyDestination) deliver(c *chunk, b blocks) {
 	d.reply.deliver(c, b)
 }
 
-// relayLookahead is how many chunks beyond one that it reads ahead a host is expected to need.
+// relayLookahead is the number of chunks that a host is expected to need soon, beyond a chunk that
+// one of its clients is reading ahead.
 const relayLookahead = 16 * layout.RunChunks
 
-// reading holds what the clients on this node's host are waiting for. As a relay, the node fetches only
-// that and what follows it, so that no chunk crosses its link just for others.
+// hostReads records the chunks that the clients on this node's host are waiting for. As a relay,
+// the node fetches only those chunks and the ones that follow a read-ahead, so that no chunk
+// crosses its link just for other hosts.
 type hostReads struct {
 	mu     sync.Mutex
 	values map[valueKey][]*chunk
 }
 
-// add records a request until the result is called.
+// add records that a client is waiting for some chunks, until remove is called.
 func (r *hostReads) add(wanted []*chunk) (remove func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -213,18 +283,20 @@ func (r *hostReads) expects(c *chunk) bool {
 	})
 }
 
-// overflowTTL is how long the reserve keeps a copy, at most.
+// overflowTTL is how long the overflow cache keeps a local copy, at most.
 const overflowTTL = 30 * time.Second
 
-// A reserve keeps a node's latest local copies on the heap. The ranks of a host thus share transfers
-// even if the arena is full of chunks that the node owns, as long as they are not far apart.
+// An overflowCache keeps a node's latest local copies on the heap, and evicts the oldest first. It
+// lets the clients on a host share transfers even if the arena is full of chunks that the node
+// owns, as long as they read each chunk at about the same time.
 type overflowCache struct {
 	limit int // in bytes
 
-	mu     sync.Mutex
-	bytes  int
-	copies map[layout.CacheKey]blocks // each holds a reference
-	order  []overflowEntry            // oldest first
+	mu    sync.Mutex
+	bytes int
+	// Each entry of copies holds a reference to its buffer.
+	copies map[layout.CacheKey]blocks
+	order  []overflowEntry // oldest first
 }
 
 type overflowEntry struct {
@@ -251,7 +323,7 @@ func (r *overflowCache) add(key layout.CacheKey, b blocks) {
 	}
 }
 
-// serve finishes a chunk if the reserve has it, and reports whether it did.
+// serve calls finish for a chunk if the cache has it, and reports whether it did.
 func (r *overflowCache) serve(c *chunk, finish finishFunc) bool {
 	r.mu.Lock()
 	b, ok := r.copies[c.key]
@@ -273,7 +345,7 @@ func (r *overflowCache) has(key layout.CacheKey) bool {
 	return ok
 }
 
-// expire drops the copies that are older than overflowTTL.
+// expire drops the local copies that are older than overflowTTL.
 func (r *overflowCache) expire() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -282,7 +354,7 @@ func (r *overflowCache) expire() {
 	}
 }
 
-// drop removes the copy of a chunk, if there is one.
+// drop removes the local copy of a chunk, if there is one.
 func (r *overflowCache) drop(key layout.CacheKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -291,7 +363,7 @@ func (r *overflowCache) drop(key layout.CacheKey) {
 	}
 }
 
-// dropLocked removes the copy at a position in r.order.
+// dropLocked removes the local copy at position i of r.order.
 func (r *overflowCache) dropLocked(i int) {
 	key := r.order[i].key
 	r.order = slices.Delete(r.order, i, i+1)

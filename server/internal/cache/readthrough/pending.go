@@ -33,7 +33,8 @@ func (p *pendingRequests) begin(namespace string) (done func()) {
 	return func() { p.requests.Delete(r) }
 }
 
-// watch returns listing, and records a request whenever its consumer is waiting for an object.
+// watch wraps a listing so that it counts as a pending request whenever its consumer is waiting for
+// the next object.
 func (p *pendingRequests) watch(
 	namespace string, listing iter.Seq2[origin.Object, error],
 ) iter.Seq2[origin.Object, error] {

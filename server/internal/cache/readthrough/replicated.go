@@ -15,7 +15,7 @@ type Replicas interface {
 	StageChunk(ctx context.Context, ns *kvdv1.NamespaceInfo, key, dst []byte) (hash uint64, ok bool)
 }
 
-// fetchReplicated serves a request with MODE_READ_REPLICATED.
+// fetchReplicated serves a request for the chunks of replicated values from this node's replicas.
 func (s *Server) fetchReplicated(
 	stream kvdv1.Cache_FetchServer, ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest, r *reply,
 ) error {
@@ -44,11 +44,13 @@ func (s *Server) fetchReplicated(
 	return send(stream, &kvdv1.FetchResponse{Done: true}, chunks)
 }
 
-// stageReplicated reads a chunk from the value log straight into a slot, if the client wants all of it.
-// A client that finds it damaged gets it from the replica, which then notices the damage.
+// stageReplicated reads a chunk from the value log straight into a slot without verifying it, and
+// reports whether it did. A client that finds the chunk damaged asks again for inline data, and the
+// replica then notices the damage.
 func (s *Server) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, c *chunk, r *reply) bool {
+	// The value log has no block checksums, so the client can verify only a whole chunk.
 	if c.length < c.size {
-		return false // the value log has no block checksums
+		return false
 	}
 	slot := r.newSlot(c.size)
 	if slot == nil {
@@ -65,8 +67,9 @@ func (s *Server) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, k
 	return true
 }
 
-// readReplicated reads and verifies a chunk of the node's replica, however stale, because chunks
-// never change. Only the leader can confirm that one is missing.
+// readReplicated reads and verifies a chunk of a replicated value. Chunks never change, so even a
+// stale replica's answer is correct. Only a chunk that seems to be missing needs a linearizable
+// read.
 func (s *Server) readReplicated(ctx context.Context, namespace uint32, key []byte, c *chunk, r *reply) error {
 	req := &kvdv1.GetRequest{
 		NamespaceId: namespace,

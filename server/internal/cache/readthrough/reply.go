@@ -16,15 +16,17 @@ import (
 const (
 	// fetchDataField is the field number of FetchResponse.data.
 	fetchDataField = 5
-	// holdTime is how long a request's slots are kept after the latest was filled, if the client does
-	// not release them. A client that reads one later finds a wrong checksum and asks again.
+	// holdTime is how long a request's slots are kept after the last one was filled, unless the
+	// client releases or renews them. A client that reads a slot too late finds a wrong checksum
+	// and asks again.
 	holdTime = time.Second
-	// peerHoldTime replaces it for nodes, which close their streams when they give up.
+	// peerHoldTime is how long slots are kept for another node. It can be long, because a node
+	// closes its stream when it gives up.
 	peerHoldTime = 30 * time.Second
 )
 
-// slotQuotas limits the slots that are kept for each token, as admission control does for other
-// resources. Callers without a token have no limit.
+// slotQuotas limits the total size of the slots that are kept for each access token, so that one
+// tenant cannot take all staging memory. Callers without a token have no limit.
 type slotQuotas struct {
 	limit int // in bytes
 
@@ -53,11 +55,12 @@ func (s *slotQuotas) add(token string, bytes int) {
 	}
 }
 
-// heldSlots keeps the slots whose addresses were sent on one stream.
+// heldSlots keeps the slots whose addresses were sent on one Fetch stream from being reused, until
+// the client has read them or a timer expires.
 type heldSlots struct {
 	quotas *slotQuotas
 	token  string
-	peer   bool // the stream is that of a node
+	peer   bool // the client is another node
 
 	mu      sync.Mutex
 	buffers []*buffer
@@ -65,7 +68,8 @@ type heldSlots struct {
 	expiry  *time.Timer
 }
 
-// add takes over the caller's reference to the blocks' buffer.
+// add keeps the slot that holds b, and restarts the timer. It takes over the caller's reference to
+// b's buffer.
 func (h *heldSlots) add(b blocks) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -114,7 +118,7 @@ type reply struct {
 	memory   *arena.Namespace
 	oneSided bool // the client can and may use one-sided READs
 	peer     bool // the client is a node, which reads whole chunks and needs a checksum for each
-	// cachedOnly means that the node must not look elsewhere; see MODE_READ_CACHED.
+	// cachedOnly means that the client wants only the chunks that this node already has.
 	cachedOnly bool
 	held       *heldSlots
 }
@@ -127,9 +131,11 @@ func (r *reply) newSlot(size int) *buffer {
 	return newSlotBuffer(r.memory, size)
 }
 
+// mayStage reports whether chunks may reach the client through slots.
 func (r *reply) mayStage() bool { return r.oneSided && !r.held.quotas.exceeded(r.held.token) }
 
-// deliverObject answers with the address of the chunk's object.
+// deliverObject answers with the address of the arena object that holds the chunk. Such an object
+// has a header with which the client verifies it.
 func (*reply) deliverObject(c *chunk, at layout.Place) {
 	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_OBJECT
 	c.result.Region = at.Region
@@ -143,10 +149,12 @@ func (*reply) deliverAddress(c *chunk, at layout.Place) {
 	c.result.Offset = at.Offset
 }
 
-// deliverSlot answers with the address of blocks in a slot, which need not be verified. It takes over
-// the caller's reference.
+// deliverSlot answers with the address of blocks that are in a slot. The client verifies them, so
+// the caller need not. deliverSlot takes over the caller's reference to the slot.
 func (r *reply) deliverSlot(c *chunk, b blocks) {
-	held := b // the slot also keeps the blocks that the client has not asked for
+	// The whole slot counts toward the token's quota, including blocks that the client has not
+	// asked for.
+	held := b
 	b = b.narrow(c)
 	place := b.buf.slot.Place()
 	place.Offset += uint64(b.at)
@@ -158,7 +166,8 @@ func (r *reply) deliverSlot(c *chunk, b blocks) {
 	r.held.add(held)
 }
 
-// deliverInline answers with the bytes that fill stores, unless it returns false.
+// deliverInline calls fill with a buffer for the requested range, and answers with those bytes over
+// gRPC. If fill returns false, so does deliverInline, and the chunk has no delivery.
 func (r *reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
 	data := protoalias.Buffers.Get(c.length)
 	if !fill(*data) {
@@ -173,7 +182,8 @@ func (r *reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
 	return true
 }
 
-// deliver answers with verified blocks in the cheapest way. It takes over the caller's reference.
+// deliver answers with verified blocks, through a slot if possible and otherwise inline. It takes
+// over the caller's reference to their buffer.
 func (r *reply) deliver(c *chunk, b blocks) {
 	if b.buf.slot != nil && r.mayStage() {
 		r.deliverSlot(c, b)
@@ -213,8 +223,9 @@ func send(stream kvdv1.Cache_FetchServer, resp *kvdv1.FetchResponse, chunks []*c
 	return stream.SendMsg(protoalias.AppendField(nil, fetchDataField, data))
 }
 
-// admitInline charges the inline data of a chunk that has come from the origin, which no admission
-// has covered. If the node is overloaded, the client is told to ask again.
+// admitInline reserves memory from admission control for a loaded chunk that will be sent inline.
+// The request gave up its own reservation while it waited for the load. If the node is overloaded,
+// the chunk fails with an error that makes the client ask again.
 func admitInline(limiter *admission.Limiter, account admission.Account, c *chunk) {
 	if c.inline == nil {
 		return

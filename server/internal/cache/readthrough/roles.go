@@ -12,31 +12,31 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A node serves a request for cached chunks in one of four roles, which the caller chooses. All of
-// them first answer for the chunks that the node has in memory or on its drives. They differ in what
-// they do about the misses:
+// A node serves a request for cached chunks in one of four roles, which the request's mode selects.
+// Every role first answers for the chunks that the node has in memory or on its drives. The roles
+// differ in what they do about the misses:
 //
 //   - The owner of a chunk loads it from its backing store, and caches it for the cluster.
-//   - The host cache, which is the node on the client's own host, gets it from a relay or the owner
-//     and keeps a local copy, so that the chunk crosses the host's link once for all ranks.
-//   - A relay passes on the chunks that its own host needs too, which spreads the load of an object
-//     that all hosts read at once. It asks only owners.
+//   - The host cache, which is the node on the client's own host, gets the chunk from a relay or
+//     the owner, and keeps a local copy for the other clients on that host.
+//   - A relay gets the chunk from the owner and passes it on, but only if its own host needs it
+//     too.
 //   - A previous owner, or a holder of a piece, loads nothing.
 //
-// Each role asks only roles that come later in the order host cache, relay, owner, previous owner.
-// Requests therefore cannot wait for each other in a cycle, even if nodes disagree about who owns a
-// chunk.
+// The overview in peers.go explains how the roles work together.
 
-// A backingStore is where one kind of chunk comes from when no node has it cached. [store] implements
-// it for the objects of an origin, and [writtenChunks] for the values that are in pieces.
+// A backingStore is where one kind of chunk comes from when no node has it cached. [store]
+// implements it for the objects of an origin, and [writtenChunks] for the values that are stored in
+// pieces.
 type backingStore interface {
-	// identify sets a chunk's size and cache key from a request, or returns false if that is invalid.
+	// identify sets a chunk's size and cache key from a request. It returns false if the request is
+	// invalid.
 	identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool
 	// locate returns the tier of this node that would serve a chunk.
 	locate(c *chunk) kvdv1.Tier
-	// readLocal answers for the chunks that are in this node's memory or on its drives.
+	// readLocal sets the results of the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
-	// loadAsOwner is the loadFunc of a chunk's owner.
+	// loadAsOwner gets chunks from the backing store itself. It is a [loadFunc].
 	loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 }
 
@@ -44,20 +44,22 @@ type backingStore interface {
 // chunk, possibly concurrently, and returns after the last call.
 type loadFunc func(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 
-// A fetch is a request for cached chunks whose hits have been answered but not yet sent.
+// A fetch is a request for cached chunks that is being served. When a role receives it, the hits
+// have their results, but nothing has been sent.
 type fetch struct {
 	stream    kvdv1.Cache_FetchServer
 	dest      readDestination
 	chunks    []*chunk
 	readAhead bool
 	limiter   *admission.Limiter
-	// release ends the request's claim on admission control, and may be called repeatedly. The claim
-	// lasts only until the hits have been sent, so that an origin that hangs cannot hold the node's
-	// resources.
+	// release returns the request's reservation to admission control, and may be called repeatedly.
+	// The reservation lasts only until the hits have been sent, so that an origin that hangs cannot
+	// tie up the node's resources.
 	release func()
 }
 
-// serveAsOwner loads the misses from their backing store.
+// serveAsOwner completes a fetch by loading its misses from the origin or, for written chunks, from
+// the holders of their pieces.
 func serveAsOwner(f *fetch) error {
 	d := f.dest
 	misses := f.misses()
@@ -76,7 +78,8 @@ func serveAsOwner(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveAsHostCache gets the misses from other nodes, and keeps local copies of them.
+// serveAsHostCache completes a fetch by getting its misses from other nodes, and keeps local copies
+// of them for the other clients on this host.
 func serveAsHostCache(f *fetch) error {
 	misses := f.misses()
 	if len(misses) == 0 {
@@ -86,8 +89,9 @@ func serveAsHostCache(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveAsRelay gets from their owners the misses that this node's own host needs. It declines the
-// others, so that no chunk crosses the host's link only for the sake of another host.
+// serveAsRelay completes a fetch from another host. It gets the misses that this node's own host
+// needs too, and declines the others, so that no chunk crosses this host's link only for the sake
+// of another host.
 func serveAsRelay(f *fetch) error {
 	st := f.dest.store
 	var needed []*chunk
@@ -105,8 +109,8 @@ func serveAsRelay(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveStored declines all misses. It is how a previous owner answers the node that has taken over its
-// chunks, and how a holder answers a node that reads a piece.
+// serveStored completes a fetch by declining all its misses. It is how a previous owner answers the
+// node that has taken over its chunks, and how a holder answers a read of a piece.
 func serveStored(f *fetch) error {
 	for _, c := range f.misses() {
 		c.decline()
@@ -129,10 +133,14 @@ func (f *fetch) misses() (misses []*chunk) {
 
 // respond sends the answers for some chunks. done marks the request's last response.
 func (f *fetch) respond(chunks []*chunk, done bool) error {
-	defer f.release() // The stream makes its own reservation for the data that it queues.
+	// Admission control need not cover the request after its first response, because the stream
+	// makes its own reservation for the data that it queues.
+	defer f.release()
 	st := f.dest.store
 	for _, c := range chunks {
-		if !f.dest.peer { // Another node counts the reads of its own clients.
+		// A read by another node is not counted here, because that node counts it when it serves
+		// its own client.
+		if !f.dest.peer {
 			st.counts.countRead(c)
 		}
 		if c.release != nil {
@@ -185,7 +193,9 @@ func (f *fetch) finishLoad(l *backgroundLoad) error {
 	defer l.cancel()
 	return gather(l.hits, l.arrivals, l.finished, func(chunks []*chunk, done bool) error {
 		if done && l.panicked != nil {
-			panic(l.panicked) // On the handler's goroutine, a panic fails only this request.
+			// The load's panic is raised again on the handler's goroutine, where it fails only this
+			// request.
+			panic(l.panicked)
 		}
 		err := f.respond(chunks, done)
 		if err != nil {
@@ -195,12 +205,13 @@ func (f *fetch) finishLoad(l *backgroundLoad) error {
 	})
 }
 
-// gather passes the ready chunks, and those that arrive until loaded is closed, to respond. It
-// returns the first error only at the end, so that no work outlives the request.
+// gather calls respond with batches of answered chunks: first the ready ones, and then those from
+// arrivals, until loaded is closed. It returns the first error of respond only at the end, so that
+// no work outlives the request.
 //
-// The first response tells the client that the node is waiting for the origin. Later arrivals travel
-// with the heartbeats or the last response: the client waits for all of them anyway, and a response
-// costs both sides about as much CPU time as a sample.
+// The first response tells the client that the node is waiting for the origin. Later arrivals are
+// not sent at once, but with the next heartbeat or the last response. The client waits for all of
+// them anyway, and a response costs about as much CPU time as reading a small object.
 func gather(
 	ready []*chunk, arrivals <-chan *chunk, loaded <-chan struct{}, respond func(chunks []*chunk, done bool) error,
 ) (err error) {

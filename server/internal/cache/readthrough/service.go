@@ -1,37 +1,3 @@
-// Package readthrough serves namespaces that cache an origin, such as an S3 bucket or a directory.
-//
-// Chunks bypass Raft: a node keeps those that clients request from it in its arena and disk tier
-// (fetch.go, store.go). Clients choose that node by rendezvous hashing. They learn an object's size
-// and version from a revision's index or, if no listing covers the key, from the owner of its first
-// chunk (describe.go).
-//
-// A chunk that is not in the arena reaches the client through a slot of registered memory, which the
-// client reads with a one-sided READ (reply.go). That includes replicated chunks (replicated.go).
-//
-// A node also fills misses from other nodes (peers.go). If it has joined recently, it asks a chunk's
-// previous owner before the origin. For the clients on its own host, it reads the chunks of large objects
-// from their owners and keeps local copies.
-//
-// The large values of writable namespaces are read in the same way, from the node's own copies of their
-// pieces or from their holders (written.go).
-//
-// # Invariants
-//
-//  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
-//  2. A chunk's key is derived here from everything that determines its contents, so it never names
-//     two byte strings, and any copy that passes its checksum is correct.
-//  3. A chunk is cached only under the size and version that the origin served it with, and only
-//     if it is complete. A request with invented ones fails and caches nothing.
-//  4. A description is valid under a count of invalidations that the catalog had reached before
-//     the origin was contacted. Otherwise a slow lookup could undo a refresh.
-//  5. Nothing here changes a catalog, and fetching a chunk consults one only if its version is no
-//     longer current (history.go).
-//  6. A slot is never reused during disk or origin I/O. At any other time that is safe, because the
-//     client takes the checksum from the response and not from the slot.
-//  7. Bytes from the disk tier are verified before they enter the arena or a response.
-//  8. A request holds nothing of the node's admission limits but its stream while it waits for an
-//     origin.
-//  9. A local copy never goes to the disk tier, and takes no memory from a chunk that the node owns.
 package readthrough
 
 import (
@@ -59,7 +25,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// maxOriginRequests limits the goroutines of one request.
+// maxOriginRequests limits the keys of one Describe request that are looked up at once.
 const maxOriginRequests = 128
 
 // The defaults of Config, for a node without a memory budget.
@@ -87,9 +53,11 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
-	// OverflowBytes limits the local copies that are kept outside the arena.
+	// OverflowBytes limits the local copies of chunks that are kept on the heap when the arena is
+	// full.
 	OverflowBytes uint64
-	// FollowsOrigins lets clients have descriptions revalidated.
+	// FollowsOrigins lets a client make the node ask the origin about a key even though its
+	// description is cached.
 	FollowsOrigins bool
 	Logger         *slog.Logger
 	Metrics        prometheus.Registerer
@@ -141,7 +109,7 @@ func (s *Service) open(ctx context.Context, want meta.Right, namespace uint32) (
 	return s.store(ns)
 }
 
-// store returns this node's chunk store for a cache namespace.
+// store returns this node's chunk store for a cache namespace, and opens it on first use.
 func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	namespace := ns.GetId()
 	if ns.GetOrigin() == "" {
@@ -177,11 +145,12 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	return st, nil
 }
 
-// Open opens a cache namespace's chunk store, if it can. The namespace is then in use as far as the arena
-// is concerned, until it is dropped.
+// Open opens a cache namespace's chunk store ahead of the first request, so that the arena counts
+// the namespace as in use until it is dropped. It ignores errors, which requests will report.
 func (s *Service) Open(ns *kvdv1.NamespaceInfo) { _, _ = s.store(ns) }
 
-// Table returns the index of the chunks that this node has in memory for a namespace, or nil.
+// Table returns the location of the hash index in which clients look up a namespace's chunks in
+// this node's arena, or nil if there is none yet.
 func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
 	st := s.openStore(namespace)
 	if st == nil {
@@ -203,7 +172,8 @@ func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	return s.OpenOriginWith(ns, s.originMemory)
 }
 
-// OpenOriginWith is like OpenOrigin for a connection that does not use the memory of reads.
+// OpenOriginWith is like [Service.OpenOrigin], but the connection's data in flight counts against
+// the given memory limit instead of the one that the cache's reads share.
 func (s *Service) OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
 	open := origin.Open
 	if ns.GetWritable() {
@@ -224,8 +194,8 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 	return s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(bytes))
 }
 
-// Reconcile applies the namespaces' storage quotas and frees the chunks of dropped namespaces. Call
-// it periodically.
+// Reconcile applies the namespaces' storage quotas, frees the chunks of dropped namespaces, and
+// expires the chunks that are kept on the heap. Call it periodically.
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	s.overflow.expire()
 	if s.cfg.Disk == nil {
@@ -239,7 +209,9 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 		}
 	}
 	for _, st := range s.closeDropped(namespaces) {
-		st.cacheExpiredPrefetches() // without s.mu, which every request needs, because the arena may have to grow
+		// This call may have to grow the arena, which is slow. It therefore runs without s.mu,
+		// which every request needs.
+		st.cacheExpiredPrefetches()
 	}
 }
 
@@ -298,7 +270,8 @@ var originReasons = map[error]kvdv1.ErrorDetail_Reason{
 // ToStatus converts an origin error to a status error and returns other errors unchanged.
 func ToStatus(err error) error {
 	if errors.Is(err, origin.ErrUnavailable) {
-		// Requests fail at once during an outage, so prompt retries would keep the nodes busy.
+		// Requests to an origin fail at once during its outage, so clients must pause between
+		// retries, or they would keep the nodes busy.
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, time.Second, "%v", err)
 	}
 	for class, reason := range originReasons {
@@ -309,5 +282,6 @@ func ToStatus(err error) error {
 	return err
 }
 
-// ItemError converts a status error or an error from an origin.
+// ItemError converts a status error, or an error from an origin, to the form in which a response
+// reports the failure of a single item.
 func ItemError(err error) *kvdv1.ItemError { return rpcerr.Item(ToStatus(err)) }

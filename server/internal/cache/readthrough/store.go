@@ -28,18 +28,24 @@ type store struct {
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
-	info              *kvdv1.NamespaceInfo // only its immutable fields are current
-	hasPreviousOwners bool                 // see chunks.Reader.HasPreviousOwners
+	// info is the namespace's record from when the store was opened. Only its immutable fields are
+	// still reliable.
+	info *kvdv1.NamespaceInfo
+	// hasPreviousOwners means that this node joined the cluster after the namespace was created.
+	hasPreviousOwners bool
 	previousOwners    circuitBreaker
 	overflow          *overflowCache // shared by the node's stores
 
-	ownerFlights flights // as the owner
-	relayFlights flights // as the relay
-	hostFlights  flights // as neither
+	// Each role has its own flights, so that nodes that disagree about their roles cannot wait for
+	// each other. Lookups of descriptions use ownerFlights.
+	ownerFlights flights
+	relayFlights flights
+	hostFlights  flights
 	hostReads    hostReads
 	prefetched   prefetchedChunks
 	firstChunks  sizeEstimator
-	awaitedBytes atomic.Int64 // of the misses whose clients can read slots
+	// awaitedBytes is the total size of the misses that are being loaded and will need slots.
+	awaitedBytes atomic.Int64
 
 	invalidations  atomic.Uint64 // the highest count that this node has seen in the catalog
 	absent         negativeCache
@@ -76,7 +82,8 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 	return kvdv1.Tier_TIER_ORIGIN
 }
 
-// readLocal answers for the chunks that are in memory or on disk.
+// readLocal sets the results of the chunks that are in memory or on disk, and leaves the others
+// unanswered.
 func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
 	var staged []stagedRead
 	var reads []func()
@@ -103,14 +110,16 @@ func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
 	parallel(reads, maxDiskReads, func(read func()) { read() })
 }
 
+// readMemory delivers a chunk from the arena, and reports whether the chunk was there.
 func (st *store) readMemory(c *chunk, r *reply) bool {
 	switch {
 	case !r.oneSided:
 		_, ok := st.memory.Lookup(c.key[:])
 		return ok && r.deliverInline(c, func(dst []byte) bool { return st.copyFromMemory(c, dst, c.skip) })
 	case r.peer:
-		// With the checksum from the time at which the chunk was stored, the other node need not
-		// understand objects, and caches no damage.
+		// Another node gets the address of the bare bytes, so that it need not parse arena objects.
+		// The checksum dates from when the chunk was stored, so that node also detects later
+		// damage.
 		at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
 		if ok {
 			r.deliverAddress(c, at)
@@ -120,13 +129,16 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 	default:
 		at, ok := st.memory.Lookup(c.key[:])
 		if ok {
-			r.deliverObject(c, at.Place) // the client will report the read
+			// The arena is not told about this read here, because the client reports its one-sided
+			// reads itself.
+			r.deliverObject(c, at.Place)
 		}
 		return ok
 	}
 }
 
-// copyFromMemory fills dst with a chunk's bytes at offset off. A damaged chunk is a miss.
+// copyFromMemory fills dst with a chunk's bytes at offset off. It returns false if the chunk is not
+// in the arena or is damaged.
 func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	found, err := st.memory.ReadAt(c.key[:], c.size, dst, off)
 	if err != nil {
@@ -142,11 +154,14 @@ type stagedRead struct {
 	slot  *buffer
 }
 
-// stage reads chunks into their slots, without verifying them. It takes over the references to those.
+// stage reads chunks from the disk tier into their slots, and answers with the slots' addresses. It
+// leaves verification to the client. It takes over the references to the slots.
 func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 	reads := make([]diskcache.Read, len(staged))
 	for i, s := range staged {
-		s.slot.retain() // for the drive, which may write to it after ReadMany has given up
+		// The drive gets its own reference, because it may still write to the slot after ReadMany
+		// has given up.
+		s.slot.retain()
 		reads[i] = diskcache.Read{
 			Key:     s.key,
 			Offset:  s.chunk.skip,
@@ -192,8 +207,9 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 	}
 }
 
-// readOrigin reads neighboring chunks with one request, into a slot if possible, and passes each to
-// use. Their buffer counts toward the origin's share of memory until the last call has returned.
+// readOrigin reads neighboring chunks from the origin with one request, into a slot if possible,
+// and passes each chunk to use. The buffer counts against the origin's memory limit until the last
+// call of use has returned.
 func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destination, use func(*chunk, blocks)) error {
 	first := neighbors[0]
 	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
@@ -202,14 +218,17 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 		return err
 	}
 	defer release()
-	// Slots are scarce, so an origin that is slow to answer must not hold any.
+	// The buffer is allocated only once the origin has begun to answer. Slots are scarce, so a slow
+	// origin must not tie them up.
 	var buf *buffer
 	st.backfill.expected.Add(int64(size))
 	alloc := func(o origin.Object) []byte {
 		if first.index == 0 {
 			st.rememberAttributes(o)
 		}
-		if buf == nil { // an attempt at the current version may have begun
+		// The buffer already exists if an earlier attempt failed after the origin had begun to
+		// answer.
+		if buf == nil {
 			buf = d.newBuffer(size)
 		}
 		return buf.data
@@ -230,8 +249,8 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	return nil
 }
 
-// keep offers a whole chunk to both tiers. It does not wait for the disk, and may leave it to the
-// backfill to fill spare memory.
+// keep offers a whole chunk to both tiers, without waiting for the disk. During a burst of misses,
+// it skips the arena, and the backfill later loads the chunk from disk.
 func (st *store) keep(c *chunk, data []byte) {
 	key := st.diskKey(c)
 	queued := st.disk.Put(key, data)
@@ -240,7 +259,8 @@ func (st *store) keep(c *chunk, data []byte) {
 	}
 }
 
-// fillSpareMemory copies a chunk from the disk tier to the arena, unless that has become full.
+// fillSpareMemory copies a chunk from the disk tier to the arena, unless the arena has it already
+// or has become full.
 func (st *store) fillSpareMemory(key diskcache.Key) {
 	if _, ok := st.memory.Lookup(key.ID[:]); ok || !st.memory.HasSpareMemory() {
 		return
@@ -263,7 +283,7 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	return at.Place, ok
 }
 
-// drop removes a chunk from both tiers and the reserve.
+// drop removes a chunk from both tiers and from the overflow cache.
 func (st *store) drop(c *chunk) {
 	st.overflow.drop(c.key)
 	st.disk.Delete(st.diskKey(c))

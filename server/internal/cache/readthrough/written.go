@@ -21,7 +21,7 @@ type Pieces interface {
 	FromHolders(context.Context, chunks.Read)
 }
 
-// A Copy is one written chunk on this node's drives.
+// A Copy gives access to one chunk in this node's copy of a piece.
 type Copy interface {
 	// Exists reports whether this node has the chunk. It does no I/O.
 	Exists() bool
@@ -50,8 +50,9 @@ func (b sharedBuffer) Bytes() []byte { return b.buf.data }
 func (b sharedBuffer) Retain()       { b.buf.retain() }
 func (b sharedBuffer) Release()      { b.buf.release() }
 
-// writtenChunks implements backingStore for the chunks that are in pieces. They are cached only as
-// local copies, so a checkpoint never displaces a dataset.
+// writtenChunks implements backingStore for written chunks, which are the chunks of values that are
+// stored in pieces. They are cached only as local copies in spare memory, so a checkpoint never
+// displaces a dataset.
 type writtenChunks struct {
 	store  *store
 	pieces Pieces
@@ -59,7 +60,8 @@ type writtenChunks struct {
 
 func (c *chunk) written() bool { return c.upload.InPieces() }
 
-// identify can trust the size and index in the request, because wrong ones find no chunk in any piece.
+// identify implements backingStore. It can trust the size and index in the request, because wrong
+// ones match no chunk of any piece.
 func (w writtenChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
@@ -95,13 +97,15 @@ func (w writtenChunks) readLocal(ctx context.Context, wanted []*chunk, r *reply)
 	parallel(onDisk, maxDiskReads, func(c *chunk) { w.readCopy(ctx, c, r) })
 }
 
-// readCopy answers for a written chunk if the node has a copy of its piece.
+// readCopy sets the result of a written chunk if this node has a copy of the chunk's piece.
 func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	if c.copyTried {
 		return
 	}
 	c.copyTried = true
-	if !r.cachedOnly || !r.peer { // If this drive is slow, another holder can answer instead.
+	// If this node's drive is slow, another holder can answer instead, so the read gets a timeout.
+	// The exception is a request from a node that is itself trying one holder after another.
+	if !r.cachedOnly || !r.peer {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, chunks.OwnCopyTimeout)
 		defer cancel()
@@ -124,7 +128,8 @@ func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	e, found, err := own.Read(ctx, off, n, sharedBuffer{buf})
 	if !found {
 		buf.release()
-		// If a holder merely declined the chunk, the caller could conclude that the value is lost.
+		// The copy may exist but be unreadable for now. The caller must get an error, because if
+		// all holders merely declined the chunk, it would conclude that the value is lost.
 		if err != nil && r.cachedOnly {
 			c.fail(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "%v", err))
 		}
@@ -142,6 +147,8 @@ func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	r.deliver(c, b)
 }
 
+// loadAsOwner implements backingStore. It reads the chunks from the holders of their pieces, and
+// keeps local copies.
 func (w writtenChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {

@@ -14,12 +14,14 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+// requestsPerNode is how many requests a job has in flight for each node of the cluster.
 const requestsPerNode = 4
 
 // object is a listed object whose chunks are being processed.
 type object struct {
 	index.Entry
-	pending int64 // chunks
+	// pending is the number of the object's chunks that have no outcome yet.
+	pending int64
 	failed  bool
 }
 
@@ -30,7 +32,7 @@ type chunk struct {
 	size   int64
 }
 
-// requests returns the requests for some chunks.
+// requests returns the chunks.Chunk that each chunk of a batch embeds.
 func requests(batch []*chunk) []*chunks.Chunk {
 	all := make([]*chunks.Chunk, len(batch))
 	for i, c := range batch {
@@ -39,7 +41,8 @@ func requests(batch []*chunk) []*chunks.Chunk {
 	return all
 }
 
-// fleet divides the chunks of a job into requests to the nodes. It is safe for concurrent use.
+// A dispatcher groups the chunks of a job into batches, and sends them to the nodes that must warm,
+// locate or drop them. It is safe for concurrent use.
 type dispatcher struct {
 	reader    *chunks.Reader
 	cache     Cache
@@ -49,13 +52,14 @@ type dispatcher struct {
 	fetches atomic.Int64 // chunks read from the origin
 }
 
-// newDispatcher returns the fleet of a run that has opened its revision.
+// newDispatcher returns a dispatcher for a run. The run's progress must already name its revision.
 func (s *Service) newDispatcher(r *run) *dispatcher {
 	return &dispatcher{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
 }
 
 func (d *dispatcher) parallelism() int { return requestsPerNode * max(len(d.reader.Nodes()), 1) }
 
+// chunksOf yields every chunk of every object in a view, in key order.
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 	return func(yield func(*chunk, error) bool) {
 		for e, err := range view.All(ctx) {

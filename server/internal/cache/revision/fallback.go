@@ -22,8 +22,8 @@ import (
 
 const (
 	syncInterval = time.Second
-	// mirrorReadsWindow is how long a namespace counts as being read without a quorum after a client has
-	// asked for its catalog. Such a client asks some node every few seconds.
+	// mirrorReadsWindow is how long a namespace counts as being read without a quorum after a
+	// client has asked for its catalog. Such a client asks some node every few seconds.
 	mirrorReadsWindow = 15 * time.Second
 	// maxPages keeps 16 MiB on each node. Clients spread the pages over the nodes, and cache them too.
 	maxPages = 64
@@ -31,7 +31,7 @@ const (
 	pageTimeout = 30 * time.Second
 )
 
-// syncMirror keeps this node's copies of the catalogs current until ctx is done.
+// syncMirror keeps this node's mirror of the catalogs current until ctx is done.
 func (s *Service) syncMirror(ctx context.Context) {
 	for running := true; running; {
 		var ids []uint32
@@ -52,7 +52,8 @@ func (s *Service) ExchangeCatalogs(_ context.Context, req *kvdv1.CatalogExchange
 	return s.cfg.Catalogs.Mirror.Exchange(req), nil
 }
 
-// GetCatalog implements kvdv1.RevisionsServer.
+// GetCatalog implements kvdv1.RevisionsServer. It answers from this node's mirror, for clients that
+// find no quorum.
 func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) (*kvdv1.GetCatalogResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
@@ -70,7 +71,8 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 	return &kvdv1.GetCatalogResponse{Catalog: c.Catalog}, nil
 }
 
-// ReadWithoutQuorum returns the names of the namespaces whose clients use this node's copy of the catalog.
+// ReadWithoutQuorum returns the names of the namespaces whose clients have recently read the
+// catalog from this node's mirror.
 func (s *Service) ReadWithoutQuorum() []string { return s.mirrorReads.recent() }
 
 // mirrorReads records when a client last asked for each namespace's catalog.
@@ -115,7 +117,8 @@ func (s *Service) ReadIndex(req *kvdv1.ReadIndexRequest, stream kvdv1.Revisions_
 	switch {
 	case errors.Is(err, index.ErrDamaged):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX, "%v", err)
-	case err != nil: // another node may reach a replica or the bucket
+	case err != nil:
+		// The error lets the client try another node, which may reach a replica or the archive.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"read an index: %s; start a server that has a replica, or see kvctl cluster health", rpcerr.Item(err).GetMessage())
 	}

@@ -51,7 +51,8 @@ func (x *indexes) summarize(ctx context.Context, parts ...*kvdv1.IndexPart) (ind
 	return array.Summary, err
 }
 
-// complete fills in the parts that have only a prefix and an index.
+// complete fills in the sizes, totals and hashes of the parts that have only a prefix and an index
+// so far.
 func (x *indexes) complete(ctx context.Context, parts []*kvdv1.IndexPart) error {
 	for _, p := range parts {
 		if p.IndexBytes > 0 {

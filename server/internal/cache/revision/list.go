@@ -22,7 +22,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// sortMemory is the size of the entries that a job sorts in memory.
+// sortMemory is how many bytes of entries a listing job sorts in memory before it spills them to a
+// file.
 const sortMemory = 8 << 20
 
 // list lists the origin into a local index, and then publishes it.
@@ -37,7 +38,8 @@ func (s *Service) list(ctx context.Context, r *run) error {
 		return scratchError(err)
 	}
 	defer scratch.Close()
-	if err := os.Remove(scratch.Name()); err != nil { // so that a crash leaves nothing behind
+	// The file is unlinked at once, so that a crash leaves nothing behind.
+	if err := os.Remove(scratch.Name()); err != nil {
 		return scratchError(err)
 	}
 	built, err := s.build(ctx, r, scratch)
@@ -54,7 +56,9 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	p.indexes.add(r.job.Attempt, index.Section(built))
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		revision, parts, err := p.prepare(ctx, c)
-		// Otherwise the revision answers for the prefix, and what nodes know of its keys is not used.
+		// A refresh must invalidate the descriptions that nodes have cached if clients will keep
+		// using them. That is so if it publishes no revision, or if reads ignore the current
+		// revision.
 		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (revision == nil || s.cfg.FollowsOrigins) {
 			c.Invalidate()
 		}
@@ -67,8 +71,9 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	})
 }
 
-// A listingQueue names the jobs that wait for each other. Namespaces do not, because an origin may hang.
-// Refreshes do not wait for first listings, which any reader can start.
+// A listingQueue identifies the listing jobs that share a limit on their concurrency. Each
+// namespace has its own, because an origin may hang. Refreshes are separate from first listings,
+// which any reader can start.
 type listingQueue struct {
 	namespace uint32
 	kind      kvdv1.Job_Kind
@@ -88,14 +93,17 @@ func scratchError(err error) error {
 		"sort the listing: %v; check the volume of the node's disk cache", err)
 }
 
+// build lists the job's prefix in the origin, and returns the sorted index, which it writes to
+// scratch.
 func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io.SectionReader, error) {
 	store, err := s.cfg.Cache.Origin(r.ns)
 	if err != nil {
 		return nil, err
 	}
 	sorter := index.NewSorter(scratch, sortMemory)
-	// Wait out an outage for as long as it would take to list everything again. Then the client
-	// tries another node. A rate limit gets longer, because starting again would only use it up again.
+	// The job waits out an outage of the origin for as long as it has been listing, which is what
+	// starting again would cost. After that it fails, and the client tries another node. It waits
+	// longer for a rate limit, because starting again would only exhaust the limit again.
 	start := time.Now()
 	var elapsed atomic.Int64
 	ctx = origin.WithPatience(ctx, func(failing time.Duration, err error) bool {
@@ -130,7 +138,8 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		})
 		return nil
 	}
-	// The sorter drops repeated keys, so only the counts start again.
+	// If the walk starts again, only the counts must be reset, because the sorter drops repeated
+	// keys.
 	restart := func() { r.updateProgress((*kvdv1.JobProgress).Reset) }
 	if err := walk(ctx, store, string(r.job.Prefix), visit, restart); err != nil {
 		return nil, err
@@ -142,9 +151,9 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	return built, nil
 }
 
-// publication adds a finished listing to a catalog. It may have to do so several times, as other
-// jobs change the catalog, so it remembers the results of the steps whose cost depends on the size
-// of the listing.
+// A publication adds a finished listing to a catalog. The update is retried whenever another job
+// changes the catalog first, so the publication remembers the results of the steps whose cost grows
+// with the size of the listing.
 type publication struct {
 	run     *run
 	store   *catalog.Store
@@ -156,7 +165,8 @@ type publication struct {
 	readable map[uint64]bool // by index
 }
 
-// prepare updates the listings in c and returns the revision to publish, or nil if there is none.
+// prepare updates the listings in c, stores the new index if it is needed, and returns the revision
+// to publish and its parts. The revision is nil if there is nothing to publish.
 func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Revision, []*kvdv1.IndexPart, error) {
 	job := p.run.job
 	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
@@ -165,10 +175,13 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		return nil, nil, err
 	}
 	current := c.PartsOf(c.Current())
-	// A writable origin usually starts empty, and knowing that lets clients work while it is down.
+	// An empty listing is normally not published. A writable origin is the exception: it usually
+	// starts empty, and knowing that lets clients work while the origin is down.
 	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && p.run.ns.GetWritable()
 	if listed.Objects == 0 && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
-		return nil, nil, nil // the dataset may not have been uploaded yet
+		// The dataset may not have been uploaded yet, and an empty listing would hide it once it
+		// is.
+		return nil, nil, nil
 	}
 	finished := &kvdv1.Listing{
 		Prefix:        job.Prefix,
@@ -210,7 +223,9 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 	return revision, parts, nil
 }
 
-// compare counts the changes, and rejects a refresh that removes most objects.
+// compare records how many objects the listing adds, changes and removes. Unless the job is forced,
+// it rejects a listing that removes more than half of the objects, because that usually means that
+// a file system is not mounted.
 func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) error {
 	if p.compared {
 		return nil
@@ -220,7 +235,8 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 	after := p.indexes.view(to).Prefix(string(prefix))
 	n, err := countChanges(ctx, before, after)
 	if errors.Is(err, index.ErrDamaged) {
-		// A refresh is the remedy for a damaged index, so make do with the recorded totals.
+		// The old index is damaged. A refresh is the remedy for that and must succeed, so estimate
+		// the changes from the totals in the catalog.
 		n, err = countChanges(ctx, index.View{}, after)
 		for _, root := range catalog.Roots(from) {
 			if bytes.HasPrefix(root.Prefix, prefix) {
@@ -255,8 +271,8 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 	return nil
 }
 
-// countDeleted counts the removed objects that were deleted through the namespace. They are no sign of a
-// missing mount.
+// countDeleted counts the objects that are missing from the new listing because clients deleted
+// them through the namespace. Such removals are no sign of a missing mount.
 func (p *publication) countDeleted(ctx context.Context, before, after index.View) (n int64, err error) {
 	for change, err := range index.Diff(ctx, before, after) {
 		if err != nil {
@@ -276,7 +292,8 @@ func (p *publication) countDeleted(ctx context.Context, before, after index.View
 	return n, nil
 }
 
-// changes holds numbers of objects.
+// changes holds the number of objects before a listing, and the numbers that it adds, changes and
+// removes.
 type changes struct{ before, added, changed, removed int64 }
 
 func countChanges(ctx context.Context, before, after index.View) (changes, error) {
@@ -304,8 +321,10 @@ func countChanges(ctx context.Context, before, after index.View) (changes, error
 	return n, nil
 }
 
-// reuseOrUpload returns the parts under which to publish a revision. If the revision exists, it keeps
-// its parts unless they are damaged, or so many that they would soon prevent further listings.
+// reuseOrUpload returns the parts under which to publish a revision. existing holds the revision's
+// parts if the catalog already has it. Those are reused, unless they are damaged or so many that
+// they would soon prevent further listings. Otherwise reuseOrUpload stores the job's index and
+// returns fresh.
 func (p *publication) reuseOrUpload(
 	ctx context.Context, existing, fresh []*kvdv1.IndexPart,
 ) ([]*kvdv1.IndexPart, error) {
@@ -334,7 +353,8 @@ func readAll(ctx context.Context, view index.View) error {
 	return nil
 }
 
-// verify reports whether all entries of the parts that have the job's prefix can be read.
+// verify reports whether the given parts are intact, by reading all their entries under the job's
+// prefix.
 func (p *publication) verify(ctx context.Context, parts []*kvdv1.IndexPart) (bool, error) {
 	for _, part := range parts {
 		if _, known := p.readable[part.Index]; !known {

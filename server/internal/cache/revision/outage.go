@@ -14,7 +14,8 @@ import (
 const (
 	// maxOutage is how long a job waits for an origin that is unavailable.
 	maxOutage = 10 * time.Minute
-	// maxRounds is how often a chunk is requested from all nodes while other chunks are being fetched.
+	// maxRounds limits the attempts at a chunk for which the origin is unavailable, while the
+	// origin does serve other chunks of the job.
 	maxRounds = 5
 )
 
@@ -22,7 +23,10 @@ func originUnavailable(c *chunk) bool {
 	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
 }
 
-// deliver sets the chunks' outcomes. It waits out an outage of the origin, unless that lasts too long.
+// send makes the owners of some chunks warm or locate them, and sets each chunk's outcome. It
+// retries the chunks for which the origin is unavailable. If the origin serves other chunks
+// meanwhile, send gives up on these after maxRounds. If it serves none, send waits for up to
+// maxOutage and then returns an error.
 func (d *dispatcher) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()
 	fetches := d.fetches.Load()

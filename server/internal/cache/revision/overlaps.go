@@ -9,8 +9,10 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// FindOverlaps implements kvdv1.RevisionsServer. It includes namespaces that the caller may not use, so that
-// a refresh fails instead of leaving them stale. Opening their URLs reveals their names anyway.
+// FindOverlaps implements kvdv1.RevisionsServer. It returns the read-only namespaces whose origins
+// overlap a prefix of this one's, so that a client can refresh them too. It includes namespaces
+// that the caller may not use, so that the refresh fails instead of leaving them stale. That
+// reveals only their names, which opening their URLs would also do.
 func (s *Service) FindOverlaps(
 	ctx context.Context, req *kvdv1.FindOverlapsRequest,
 ) (*kvdv1.FindOverlapsResponse, error) {

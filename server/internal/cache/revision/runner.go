@@ -22,8 +22,8 @@ import (
 
 const (
 	heartbeatInterval = time.Second
-	// maxRunningJobs limits the jobs that clients can have running in one namespace. Those that need
-	// write permission are counted separately, so that readers cannot prevent them.
+	// maxRunningJobs limits the jobs that clients can have running in one namespace. Jobs that need
+	// write permission are counted separately, so that readers cannot block them.
 	maxRunningJobs = 64
 	// maxFinishedJobs is the number of finished jobs whose outcome a catalog keeps.
 	maxFinishedJobs = 64
@@ -82,7 +82,9 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
 	if lists && store.HasSnapshots() {
 		want = proto.CloneOf(want)
-		want.Prefix = nil // see invariant 4
+		// An origin with snapshots is listed as a whole, so that a revision never mixes two
+		// snapshots.
+		want.Prefix = nil
 	}
 	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
 	if err != nil {
@@ -113,8 +115,10 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	return j, nil
 }
 
-// existing returns a job that makes a new one unnecessary, or nil. A refresh or eviction always
-// needs its own, because it must take effect after it was requested.
+// existing returns a job that makes the wanted one unnecessary, or nil. That is the same job if the
+// request is a retry, an equivalent running job, or a made-up finished job if a first listing's
+// prefix is already listed. A refresh or eviction never joins another job, because it must take
+// effect after it was requested.
 func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 	if j := c.Job(want.Id); j != nil {
 		return j
@@ -144,7 +148,7 @@ func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 	return nil
 }
 
-// add records a job that this node will run.
+// add appends a new job to c, assigned to this node under the given attempt ID, and returns it.
 func (s *Service) add(c catalog.Catalog, want *kvdv1.Job, attempt, watermark uint64) *kvdv1.Job {
 	j := &kvdv1.Job{
 		Id:             want.Id,
@@ -198,7 +202,7 @@ func shorten(message string) string {
 	return string(bytes.ToValidUTF8([]byte(message[:min(len(message), maxErrorBytes)]), nil))
 }
 
-// run is one attempt at a job.
+// A run is one attempt at a job on this node.
 type run struct {
 	ns   *kvdv1.NamespaceInfo
 	job  *kvdv1.Job // as it was when the attempt began
@@ -209,7 +213,8 @@ type run struct {
 	progress *kvdv1.JobProgress
 }
 
-// note changes the run's progress.
+// updateProgress calls change with the run's progress, under its lock. The next heartbeat writes
+// the result to the catalog.
 func (r *run) updateProgress(change func(*kvdv1.JobProgress)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -222,7 +227,8 @@ func (r *run) snapshot() *kvdv1.JobProgress {
 	return proto.CloneOf(r.progress)
 }
 
-// claim returns the run's job in c, or errReplaced.
+// currentJob returns the run's job in c. It returns errReplaced if the job has ended or now belongs
+// to another attempt.
 func (r *run) currentJob(c catalog.Catalog) (*kvdv1.Job, error) {
 	j := c.Job(r.job.Id)
 	if j.GetAttempt() != r.job.Attempt || j.FinishedUnixMs != 0 {
@@ -253,6 +259,8 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
 	})
 }
 
+// execute performs a run, and records its failure in the catalog. If the failure may be temporary,
+// it leaves the job running without heartbeats, so that a takeover restarts it.
 func (s *Service) execute(ctx context.Context, r *run) {
 	err := syncutil.Catch(func() error { return s.perform(ctx, r) })
 	if err == nil || errors.Is(err, errReplaced) || ctx.Err() != nil {
@@ -267,7 +275,8 @@ func (s *Service) execute(ctx context.Context, r *run) {
 		log = log.With("stack", stack)
 	}
 	log.Warn("job failed", "err", err)
-	_ = s.finish(ctx, r, err, nil) // if this fails, the job is restarted
+	// If the failure cannot be recorded, the job's heartbeats stop, and a takeover restarts it.
+	_ = s.finish(ctx, r, err, nil)
 }
 
 func (s *Service) perform(ctx context.Context, r *run) error {
@@ -283,8 +292,9 @@ func (s *Service) perform(ctx context.Context, r *run) error {
 	}
 }
 
-// sendHeartbeats shows that this node's runs are alive, until ctx is done. The runs of a namespace share
-// one update. With one each, many jobs would keep each other from changing the catalog, and so from ending.
+// sendHeartbeats regularly records in the catalogs that this node's runs are alive, until ctx is
+// done. All runs of a namespace share one update. With an update each, many jobs would conflict so
+// often that none could finish.
 func (s *Service) sendHeartbeats(ctx context.Context) {
 	for syncutil.Sleep(ctx, heartbeatInterval) {
 		var wg sync.WaitGroup
@@ -309,12 +319,13 @@ func (s *Service) runsByNamespace() map[uint32][]*run {
 	return runs
 }
 
-// beat records a heartbeat and the progress of each run, and returns those that must stop.
+// recordHeartbeats writes a heartbeat and the progress of each run to a namespace's catalog. It
+// returns the runs that must stop, because their jobs have ended or been taken over.
 func (s *Service) recordHeartbeats(ctx context.Context, namespace uint32, runs []*run) (obsolete []*run) {
 	if s.cfg.Namespaces.Dropped(namespace) {
 		return runs
 	}
-	// If the update fails, the next one makes up for it.
+	// An error is ignored, because another heartbeat follows in a second.
 	_, _ = s.cfg.Catalogs.Update(ctx, namespace, func(c catalog.Catalog) error {
 		obsolete = nil
 		for _, r := range runs {
@@ -331,8 +342,9 @@ func (s *Service) recordHeartbeats(ctx context.Context, namespace uint32, runs [
 	return obsolete
 }
 
-// finish ends the run's job with the given outcome. If effect is not nil, it is applied in the same
-// update.
+// finish ends the run's job with the given outcome, and applies effect, if it is not nil, in the
+// same update of the catalog. It returns errReplaced, and changes nothing, if the job no longer
+// belongs to the run.
 func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func(catalog.Catalog) error) error {
 	_, err := s.cfg.Catalogs.Update(ctx, r.ns.GetId(), func(c catalog.Catalog) error {
 		j, err := r.currentJob(c)

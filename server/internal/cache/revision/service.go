@@ -1,19 +1,3 @@
-// Package revision runs the jobs of cache namespaces, which list the origin, publish revisions and
-// warm the cache, and serves the requests that change a catalog.
-//
-// A job is recorded in the catalog and runs on the node that received it (runner.go). That node
-// records a heartbeat with the job's progress every second. The leader of the catalog's shard takes
-// over jobs whose heartbeats stop, and starts periodic refreshes (supervisor.go). Clients that find no
-// quorum get catalogs and indexes from any node (fallback.go).
-//
-// # Invariants
-//
-//  1. Only a job changes the head's revision, and it does so in the update that ends the job. Reads
-//     never do.
-//  2. That update first checks that the job is still running under the node's attempt, so a node
-//     that has been replaced publishes nothing.
-//  3. No job restarts or waits for another listing; catalog.Catalog.Overlay decides which one wins.
-//  4. An origin with snapshots is only listed as a whole, so each revision is of one snapshot.
 package revision
 
 import (
@@ -41,11 +25,13 @@ import (
 )
 
 const (
-	// maxListings limits the jobs of a listingQueue that a node works on at once, and thus their memory.
+	// maxListings limits the listing jobs of one kind and namespace that a node works on at once,
+	// and thus their memory.
 	maxListings = 4
-	// reportInterval is how often RunJob reports to its client, which takes silence for a failure.
+	// reportInterval is how often a job's state is read from the catalog for a waiting client.
 	reportInterval = 250 * time.Millisecond
-	// tagTimeout is how long a client waits for a node that is silent.
+	// tagTimeout limits the wait for a changed tag to be saved. The node sends no heartbeats
+	// meanwhile, so it must answer before the client gives up on it.
 	tagTimeout = 4 * time.Second
 )
 
@@ -58,9 +44,12 @@ type Cache interface {
 	DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk)
 }
 
-// State is where the cluster saves its catalogs, if anywhere. state.Service implements it.
+// State saves the cluster's catalogs outside the cluster, if that is configured. state.Service
+// implements it.
 type State interface {
+	// CheckChange returns an error if a change of a catalog could not be saved at present.
 	CheckChange() error
+	// AwaitSaved waits until a namespace's current catalog has been saved.
 	AwaitSaved(ctx context.Context, namespace uint32) error
 }
 
@@ -151,7 +140,8 @@ func (s *Service) update(
 	return err
 }
 
-// updateTags is like update for a change that must outlive the cluster.
+// updateTags authorizes the caller, changes a catalog, and waits until the catalog has been saved
+// outside the cluster, because tags must survive the loss of the cluster.
 func (s *Service) updateTags(ctx context.Context, namespace uint32, change func(catalog.Catalog) error) error {
 	saving, cancel := context.WithTimeout(ctx, tagTimeout)
 	defer cancel()
@@ -179,7 +169,8 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
-		// Without the lease, the new revision could not be saved, and loading the state might replace it.
+		// A cluster that does not hold the lease on its saved state could not save the new
+		// revision, and might later replace it by loading that state.
 		if err := s.cfg.State.CheckChange(); err != nil {
 			return err
 		}
@@ -199,9 +190,10 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 			defer mu.Unlock()
 			latest = j
 		})
-		// The new index is then there for a tag. A failure is only a warning, because a training job that
-		// begins with a refresh must not depend on the state. Other jobs are part of reading, which never
-		// waits for it.
+		// A refresh waits until its revision has been saved outside the cluster, so that a tag that
+		// follows need not wait for the index. A failure is only a warning, because a training job
+		// that begins with a refresh must not depend on the saved state. Other kinds of jobs are
+		// part of reading, which never waits for a save.
 		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
 			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
 		}
@@ -235,7 +227,8 @@ func checkJob(j *kvdv1.Job) error {
 	return nil
 }
 
-// CancelJob implements kvdv1.RevisionsServer. The job's node notices at its next heartbeat.
+// CancelJob implements kvdv1.RevisionsServer. It only ends the job in the catalog. The node that
+// runs the job notices at its next heartbeat.
 func (s *Service) CancelJob(ctx context.Context, req *kvdv1.CancelJobRequest) (*kvdv1.CancelJobResponse, error) {
 	return &kvdv1.CancelJobResponse{}, s.update(ctx, meta.RightWrite, req.GetNamespaceId(), func(c catalog.Catalog) error {
 		j := c.Job(req.GetId())
@@ -262,8 +255,9 @@ func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagRes
 func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
 	resp := &kvdv1.TagResponse{}
 	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
+		// The catalog update is being retried, and its earlier attempt has already deleted the tag.
 		if resp.Revision != "" && c.Tags[req.GetName()] != resp.Revision {
-			return nil // an earlier attempt has deleted it
+			return nil
 		}
 		resp.Revision, err = c.DeleteTag(req.GetName())
 		return err
@@ -278,8 +272,8 @@ func (s *Service) Lease(ctx context.Context, req *kvdv1.LeaseRequest) (*kvdv1.Le
 }
 
 // FillUsage sets the keys and bytes in a cache namespace's usage to those of its current revision,
-// and adds the status of its listings. Only the leader of the catalog's shard reports them, so that
-// the nodes' shares add up.
+// and adds the status of its listings. Only the leader of the catalog's shard reports them, because
+// the usage of all nodes is summed.
 func (s *Service) FillUsage(ns *kvdv1.NamespaceInfo, u *kvdv1.NamespaceUsage) {
 	u.Keys = 0
 	u.StoredBytes = 0

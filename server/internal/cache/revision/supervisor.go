@@ -19,7 +19,8 @@ const (
 	// probeTimeout is how long an origin that hangs delays the supervision of other namespaces.
 	probeTimeout      = 3 * time.Second
 	superviseInterval = time.Second
-	// takeoverAfter is how long a job may go without a heartbeat. A wrong guess only wastes work.
+	// takeoverAfter is how long a job may go without a heartbeat before the leader of the catalog's
+	// shard takes it over. Taking over from a node that is merely slow only wastes work.
 	takeoverAfter = 10 * time.Second
 	sweepInterval = time.Minute
 )
@@ -52,15 +53,16 @@ func (s *Service) Run(ctx context.Context) {
 	s.running.Wait()
 }
 
-// sightings records when this node first saw each running job's latest heartbeat. It uses only this
-// node's monotonic clock.
+// heartbeatTimes records when this node first saw the latest heartbeat of each running job. The
+// times are from this node's monotonic clock, so takeovers do not depend on synchronized clocks.
 type heartbeatTimes map[heartbeat]time.Time
 
 type heartbeat struct{ attempt, number uint64 }
 
 func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
 
-// superviseAll maintains the catalogs whose shards this node leads, and returns the new sightings.
+// superviseAll maintains the catalogs whose shards this node leads. It takes the heartbeat times
+// from the previous call, and returns those for the next.
 func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous heartbeatTimes) heartbeatTimes {
 	seen := heartbeatTimes{}
 	for _, ns := range namespaces {
@@ -88,6 +90,9 @@ func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.Namespac
 	return seen
 }
 
+// supervise takes over a namespace's jobs whose heartbeats have stopped, starts its periodic
+// refresh if that is due, and collects its old revisions. peeked is a possibly outdated catalog,
+// which supervise modifies.
 func (s *Service) supervise(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen heartbeatTimes,
 ) error {
@@ -111,7 +116,8 @@ func (s *Service) supervise(
 			for _, want := range s.beginPeriodicRefresh(c) {
 				s.add(c, want, newAttempt(), watermark)
 			}
-			// During an outage, that would only make cached objects unreadable.
+			// Invalidating makes nodes ask the origin about unlisted keys again. If the origin is
+			// down, that would only make cached objects unreadable.
 			if originAnswers {
 				c.Invalidate()
 			}
@@ -119,7 +125,8 @@ func (s *Service) supervise(
 		c.Collect(s.cfg.Clock.Now())
 		return nil
 	}
-	// Try the changes on the local copy first, so that an idle shard stays asleep.
+	// Try the changes on the possibly outdated catalog first. Usually there are none, and then an
+	// idle Raft group is not woken.
 	before := proto.Clone(peeked.Catalog)
 	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
 		return err
@@ -191,7 +198,8 @@ func (s *Service) setMetrics(ns *kvdv1.NamespaceInfo, c catalog.Catalog) {
 	done := warm.GetProgress().GetBytes()
 	total := warm.GetProgress().GetTotalBytes()
 	if warm.GetFinishedUnixMs() != 0 {
-		total = done // a job that has failed is no longer warming
+		// A warm-up that has ended must not appear to have work left, even if it failed.
+		total = done
 	}
 	s.warmBytes.WithLabelValues(ns.GetName(), "done").Set(float64(done))
 	s.warmBytes.WithLabelValues(ns.GetName(), "total").Set(float64(total))

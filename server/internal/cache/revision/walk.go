@@ -17,11 +17,13 @@ const (
 	walkers = 32
 	// sampleSize is the number of keys in one page of an object store's listing.
 	sampleSize = 1000
-	// A prefix is split if its first page has keys in at least one and at most maxSampledDirs
-	// subdirectories. With more, they are so small that listing each would take more time.
+	// A prefix is split into its subdirectories if the keys of its first page are in at least one
+	// and at most maxSampledDirs of them. If there are more, they are so small that listing each
+	// one separately would be slower.
 	maxSampledDirs = 16
-	// A first page can mislead. A walk may list spareDirs subdirectories, and maxSampledDirs more for
-	// each page of objects that it has found.
+	// The first page can underestimate the number of subdirectories. A walk therefore gives up
+	// splitting once it has listed more than spareDirs of them, plus maxSampledDirs for each page
+	// of objects that it has found.
 	spareDirs = 1024
 )
 
@@ -76,7 +78,8 @@ func (w *walker) deliver(objects []origin.Object) error {
 	return w.visit(objects)
 }
 
-// admitDir reports whether the walker may list another subdirectory, and stops it otherwise.
+// admitDir counts another subdirectory, and reports whether the walker may list it. If there are
+// too many for the number of objects found, it stops the whole walk.
 func (w *walker) admitDir() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

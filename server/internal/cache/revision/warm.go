@@ -15,12 +15,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// maxConsecutiveFailures is the number of chunks in a row that the origin may fail to serve, other than by
-// having changed, before a warm-up gives up on it.
+// maxConsecutiveFailures is the number of chunks in a row that may fail before a warm-up gives up.
+// Objects that have changed or are archived do not count.
 const maxConsecutiveFailures = 2048
 
-// warmedRevision returns the revision of a warm-up: the one that its client chose, or with which an
-// attempt began. It returns "" if the job will use the current one, as all other kinds do.
+// warmedRevision returns the ID of the revision that a warm-up or measurement works on: the one
+// that its client chose, or else the one with which an earlier attempt began. It returns "" if the
+// job will use the current revision, as all other kinds of jobs do.
 func warmedRevision(j *kvdv1.Job) string {
 	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
 		return ""
@@ -28,8 +29,8 @@ func warmedRevision(j *kvdv1.Job) string {
 	return j.GetProgress().GetRevision()
 }
 
-// warm fetches the objects with the job's prefix, unless it only measures, and then counts how much
-// of them is cached.
+// warm runs a warm-up or a measurement. A warm-up first has the owners load all objects with the
+// job's prefix. Both kinds then count how many of those objects' bytes are cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
 	if warmedRevision(r.job) == "" {
 		if err := s.awaitListing(ctx, r); err != nil {
@@ -44,7 +45,9 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	w := &warmer{run: r}
 	if r.job.Kind == kvdv1.Job_KIND_WARM {
 		maxBytes := int64(layout.MaxFetchBytes)
-		if rate := r.job.BytesPerSecond; rate > 0 { // keep a quarter of a second's worth in flight
+		// With a rate limit, the batches are sized so that all requests in flight together hold a
+		// quarter of a second's worth of data.
+		if rate := r.job.BytesPerSecond; rate > 0 {
 			maxBytes = min(maxBytes, rate/int64(4*d.parallelism()))
 		}
 		if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
@@ -70,7 +73,8 @@ func (s *Service) awaitListing(ctx context.Context, r *run) error {
 	return rpcerr.FromItem(listing.Error)
 }
 
-// openPrefix returns the entries with the job's prefix in its revision, and notes their totals.
+// openPrefix returns the entries with the job's prefix in the job's revision, and records their
+// totals in the run's progress.
 func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
@@ -97,12 +101,14 @@ func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 type warmer struct {
 	run *run
 
-	// Guarded by run.mu.
+	// The fields from here on are guarded by run.mu.
 	firstFailure        error
 	consecutiveFailures int
 	nextFetch           time.Time // when the rate limit allows the next fetch
 }
 
+// fetched records the outcomes of a batch of warmed chunks, and then waits as long as the job's
+// rate limit requires. It returns an error if too many chunks in a row have failed.
 func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 	var pause time.Duration
 	var fatal error
@@ -139,7 +145,8 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 		return
 	}
 	switch rpcerr.ReasonOf(c.Err) {
-	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED: // only this object
+	// These errors concern a single object, and are no sign that the origin is failing.
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED:
 	default:
 		w.consecutiveFailures++
 	}
@@ -152,7 +159,8 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 	}
 }
 
-// charge returns how long to wait after fetching the given number of bytes.
+// charge counts fetched bytes against the job's rate limit, and returns how long to wait before
+// fetching more.
 func (w *warmer) charge(bytes int64) time.Duration {
 	rate := w.run.job.BytesPerSecond
 	if rate == 0 {
@@ -165,6 +173,7 @@ func (w *warmer) charge(bytes int64) time.Duration {
 	return time.Until(w.nextFetch)
 }
 
+// located adds the chunks of a batch that are cached to the job's progress.
 func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 	w.run.updateProgress(func(p *kvdv1.JobProgress) {
 		for _, c := range chunks {
@@ -192,7 +201,8 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
 		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
-			return dropErr // the damaged listing is that of a shorter prefix, and stays
+			// The damaged index belongs to a shorter prefix, whose listing this job cannot remove.
+			return dropErr
 		}
 		revision, err := opened.identify(ctx, parts)
 		if err != nil {
@@ -202,7 +212,9 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
-		c.Invalidate() // descriptions from before the listings would be used again
+		// The prefix is now unlisted, so nodes would otherwise use descriptions that they cached
+		// before it was listed.
+		c.Invalidate()
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
 		r.updateProgress(func(p *kvdv1.JobProgress) {

@@ -1,0 +1,80 @@
+// Package readthrough serves the objects of an origin, such as an S3 bucket or a directory, from
+// this node's memory and drives, and loads what is missing.
+//
+// A dataset can be fetched again, so replicating it through Raft would waste memory and write
+// bandwidth. Instead, an object is divided into chunks of about 1 MiB, and each chunk is cached by
+// one node, its owner. Four neighboring chunks, a run, have the same owner. Clients compute the
+// owner by rendezvous hashing over the nodes that they can reach, and a node serves whatever it is
+// asked for. Failover therefore needs no agreement, and a disagreement costs only a duplicate load.
+//
+// A node has two tiers: the arena, which is memory that clients read with one-sided RDMA READs, and
+// the disk tier. A client calls Fetch when it cannot read a chunk from the arena by itself.
+//
+// # Serving a fetch
+//
+//  1. Server.fetch authorizes the request and chooses a role from its mode (roles.go). parseChunks
+//     derives the cache key of each chunk.
+//  2. store.readLocal answers the hits. A chunk in the arena is answered with its address. A chunk
+//     on disk that the arena will admit is verified and moved there (store.promote). Any other
+//     chunk on disk is read into a slot, which is a temporary buffer in the arena's staging memory,
+//     and is answered with the slot's address and the stored checksum (store.stage). The node
+//     neither copies nor hashes such a chunk. If there is no slot, or the client cannot use READs,
+//     the data travels inline in the gRPC stream.
+//  3. The role loads the misses in the background (fetch.startLoad). A load in progress is called a
+//     flight. Concurrent requests for a chunk join one flight (loader.loadRun), so a thousand
+//     clients cause one request to the origin. Neighboring chunks share a request too
+//     (store.readOrigin).
+//  4. store.keep offers each loaded chunk to both tiers. During a burst of misses, most chunks go
+//     only to disk at first (backfill.go).
+//  5. gather sends the hits after at most 5 ms, and then a response every 250 ms until all misses
+//     are answered. These responses double as heartbeats, because no fixed timeout would suit both
+//     a hung node and a slow origin.
+//  6. The client READs and verifies the slots. Its next request on the stream releases them, as
+//     does the end of the stream or a timer (heldSlots).
+//
+// Suppose that a client is paused between steps 5 and 6. After a second, the node reuses the slot
+// for another chunk. The client wakes up, READs the wrong bytes, and finds that they do not match
+// the checksum in the response. It asks again, this time for inline data. The node verifies inline
+// data itself, so a chunk that is really damaged on disk is deleted and loaded again.
+//
+// Protecting slots with leases was rejected. Chunks are immutable, so a checksum detects every
+// premature reuse without a round trip, and a client that dies cannot pin memory.
+//
+// # Other protocols
+//
+//   - peers.go explains how a node fills misses from other nodes.
+//   - describe.go explains how clients learn the size and version of an object that no listing
+//     covers, and how those answers are invalidated.
+//   - history.go explains how a tagged revision stays readable after the origin has changed.
+//
+// Fetch also serves two kinds of chunks that do not come from an origin, because they need the same
+// slots: those of replicated values (replicated.go), and those of large values that were written to
+// a writable namespace and are stored in pieces (written.go).
+//
+// # Invariants
+//
+//  1. Only a node's configuration defines stores. Requests supply a key, never an endpoint.
+//     Otherwise a client could make the node send its credentials to any server.
+//  2. The node derives a chunk's key from everything that determines the chunk's contents. A key
+//     therefore never names two byte strings, any cached chunk that passes its checksum is correct,
+//     and caches need no coherence protocol.
+//  3. A chunk is cached only if it is complete, and only under the size and version with which the
+//     origin served it. A request with an invented size or version fails and caches nothing, so one
+//     client cannot corrupt the reads of others.
+//  4. A description is stamped with a count of invalidations that the catalog had reached before
+//     the origin was contacted. Otherwise a slow lookup could undo a refresh.
+//  5. This package never changes a catalog, and a fetch reads one only if the requested version is
+//     no longer current. Thus a missing mount cannot shrink a dataset, and reads do not depend on
+//     Raft.
+//  6. A slot is never reused during disk or origin I/O, because late I/O would overwrite a chunk
+//     that the node may already have verified. At any other time reuse is safe, because the client
+//     takes the checksum from the response and not from the slot.
+//  7. Bytes from the disk tier are verified before they enter the arena or travel inline. The arena
+//     would otherwise give damaged bytes a valid checksum, and clients do not verify inline data.
+//  8. While a request waits for an origin, only its stream counts against the node's admission
+//     limits. Otherwise one origin that hangs would block the requests of all namespaces.
+//  9. A local copy, which is a chunk that a node keeps for its own host without being the owner,
+//     never goes to the disk tier and takes no memory from an owned chunk. Otherwise each host
+//     would write all that it reads, and duplicates would displace the cluster's only cached
+//     instance of a chunk.
+package readthrough

@@ -1,0 +1,59 @@
+// Package revision runs the jobs of cache namespaces, and serves the requests that read or change a
+// catalog. Package catalog defines catalogs, revisions, listings and indexes.
+//
+// A job works on one prefix of a namespace's origin. There are five kinds:
+//
+//   - A first listing lists a prefix that no listing covers, and publishes a revision (list.go).
+//   - A refresh lists a prefix again, and replaces the earlier listings of it.
+//   - A warm-up has the owners of the prefix's chunks load them from the origin (warm.go).
+//   - A measurement counts how much of the prefix is cached.
+//   - An eviction drops the prefix's chunks, and publishes a revision without its listings.
+//     Otherwise a prefix that was listed by mistake would stay listed forever.
+//
+// A job can take hours, and a thousand ranks may request the same one at once. It must therefore
+// run only once for all of them, and outlive both its client and its node. The catalog is the only
+// place where jobs are coordinated.
+//
+// # The life of a job
+//
+//  1. A client calls RunJob on any node. Service.start joins an equivalent job if one is running.
+//     Otherwise it records a new job in the catalog, with an order, which is its position among the
+//     namespace's jobs, and a random attempt ID, which serves as a fencing token.
+//  2. The same node runs the job (Service.launch). One attempt on one node is called a run.
+//  3. Every second, the node writes a heartbeat and the run's progress to the catalog
+//     (Service.sendHeartbeats). It stops the run if the job was canceled or has another attempt ID.
+//  4. A listing job enumerates large subdirectories in parallel (walk.go), and sorts the entries in
+//     a scratch file. publication.prepare then compares them with the current revision, refuses to
+//     remove more than half of the objects unless forced, and stores the index.
+//  5. Service.finish applies the job's effect and records its outcome, in a single update.
+//  6. The nodes on which clients wait poll the catalog, and report the progress and the outcome
+//     (Service.await).
+//
+// The leader of the catalog's shard supervises the jobs (supervisor.go). If it sees no new
+// heartbeat of a job for ten seconds, it assigns the job to itself under a new attempt ID, and
+// starts again from the beginning. It also starts periodic refreshes and collects old revisions.
+//
+// Suppose that node A is paused for a minute in the middle of a refresh. The leader takes the job
+// over and finishes it. A then wakes up and tries to publish its own listing, but step 5 finds that
+// the job no longer runs under A's attempt ID, and changes nothing. If A has stored an index, a
+// sweep deletes it. Mistaking a slow node for a dead one thus only wastes work.
+//
+// Running all jobs on the leader was rejected. It would make heartbeats unnecessary, but every
+// change of leader would restart the jobs, and Raft leaders move for many harmless reasons.
+//
+// This package also serves catalogs and indexes to clients that find no quorum (fallback.go). The
+// overview of that protocol is in package catalog, in mirror.go.
+//
+// # Invariants
+//
+//  1. Apart from a restore of saved state, only a job changes the current revision, and it does so
+//     in the update that ends the job. Reads never change it. A job thus takes effect exactly once,
+//     and a failing origin cannot shrink a dataset while it is being read.
+//  2. That update first checks that the job is still running under the node's attempt ID, so a node
+//     that has been replaced publishes nothing.
+//  3. A listing never restarts because of another, nor waits for an overlapping one, so frequent
+//     refreshes cannot starve each other. catalog.Catalog.Overlay decides by their order which one
+//     wins.
+//  4. An origin with snapshots, such as a repository with commits, is listed only as a whole.
+//     Otherwise a revision could mix the files of two snapshots.
+package revision
