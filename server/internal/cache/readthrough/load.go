@@ -160,7 +160,9 @@ func (c *chunk) follows(previous *chunk) bool {
 // loadRun reads those of some consecutive chunks that no other caller is reading, and then waits
 // for the flights of the rest. It returns the chunks that must be tried again, because the caller
 // that was reading them produced no usable outcome.
-func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d destination, done func(*chunk)) (again []*chunk) {
+func (l loader) loadRun(
+	ctx context.Context, st *store, run []*chunk, d destination, done func(*chunk),
+) (again []*chunk) {
 	flights := make(map[*chunk]*flight, len(run))
 	var own, shared []*chunk
 	for _, c := range run {

@@ -63,7 +63,9 @@ func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbe
 
 // superviseAll maintains the catalogs whose shards this node leads. It takes the heartbeat times
 // from the previous call, and returns those for the next.
-func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous heartbeatTimes) heartbeatTimes {
+func (s *Service) superviseAll(
+	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous heartbeatTimes,
+) heartbeatTimes {
 	seen := heartbeatTimes{}
 	for _, ns := range namespaces {
 		if !s.cfg.Catalogs.Leads(ns.GetId()) {
