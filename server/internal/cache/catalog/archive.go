@@ -9,36 +9,41 @@ import (
 )
 
 const (
-	// replicaPatience is how long the replicas of an index may take before the archive is asked, and
-	// archivePatience how long that may take before they get the rest of the time.
-	replicaPatience = 2 * time.Second
-	archivePatience = 10 * time.Second
-	// detourTime is how long the archive is asked first after it has stood in for the replicas.
-	detourTime = 30 * time.Second
+	// replicaTimeout is how long a read of an index waits for the replicas before it tries the
+	// archive.
+	replicaTimeout = 2 * time.Second
+	// archiveTimeout is how long a read waits for the archive before it returns to the replicas.
+	archiveTimeout = 10 * time.Second
+	// preferArchiveFor is how long reads go to the archive first, after it has served a read that
+	// the replicas could not.
+	preferArchiveFor = 30 * time.Second
 )
 
-// Archive has copies of indexes outside the cluster. state.Archive implements it.
+// An Archive stores indexes outside the cluster, with the cluster's saved state. state.Archive
+// implements it.
 type Archive interface {
-	// OpenIndex returns nil if the cluster keeps no such copies.
+	// OpenIndex returns the archived index with an ID, or nil if the cluster has no archive.
 	OpenIndex(id uint64) index.File
 }
 
-// A detour is a time during which a node reads indexes from the archive. All its files share it, because
-// each page that a client asks for opens another one.
-type detour struct {
-	began atomic.Pointer[time.Time] // nil if there is none
+// An archivePreference records that the replicas of indexes have recently failed, so that reads go
+// to the archive first instead of each waiting for a timeout. All of a node's index files share it,
+// because the node opens a new file for each page that a client asks for.
+type archivePreference struct {
+	// began is when the replicas failed, or nil if the archive is not preferred.
+	began atomic.Pointer[time.Time]
 }
 
-func (d *detour) active() bool {
-	began := d.began.Load()
-	return began != nil && time.Since(*began) < detourTime
+func (p *archivePreference) active() bool {
+	began := p.began.Load()
+	return began != nil && time.Since(*began) < preferArchiveFor
 }
 
-// archivedFile reads an index from its replicas, and from the archive once they have failed.
+// archivedFile reads an index from its replicas, or from the archive if they fail.
 type archivedFile struct {
-	replicas index.File
-	archive  index.File
-	detour   *detour
+	replicas   index.File
+	archive    index.File
+	preference *archivePreference
 }
 
 func (f archivedFile) Size(ctx context.Context) (size int64, err error) {
@@ -53,23 +58,25 @@ func (f archivedFile) Read(ctx context.Context, reads []index.Read) error {
 	return f.try(ctx, func(ctx context.Context, file index.File) error { return file.Read(ctx, reads) })
 }
 
-// try returns the error of the replicas if both fail.
+// try calls read with the replicas, unless the archive is preferred, and then with the archive. If
+// neither succeeds in time, it returns the result of a last attempt at the replicas, which only ctx
+// limits.
 func (f archivedFile) try(ctx context.Context, read func(context.Context, index.File) error) error {
 	succeeds := func(file index.File, limit time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
 		return read(ctx, file) == nil
 	}
-	detouring := f.detour.active()
-	if !detouring && succeeds(f.replicas, replicaPatience) {
+	preferred := f.preference.active()
+	if !preferred && succeeds(f.replicas, replicaTimeout) {
 		return nil
 	}
-	if !succeeds(f.archive, archivePatience) {
-		f.detour.began.Store(nil)
+	if !succeeds(f.archive, archiveTimeout) {
+		f.preference.began.Store(nil)
 		return read(ctx, f.replicas)
 	}
-	if !detouring {
-		f.detour.began.Store(new(time.Now()))
+	if !preferred {
+		f.preference.began.Store(new(time.Now()))
 	}
 	return nil
 }

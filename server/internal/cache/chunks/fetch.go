@@ -20,14 +20,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// inlineTransport labels the bytes that gRPC has carried.
+// inlineTransport is the transport label, in metrics, of data that has arrived over gRPC.
 const inlineTransport = "grpc"
 
 // A Read is a request for the data of some chunks, which add up to at most layout.MaxFetchBytes.
 type Read struct {
 	Namespace *kvdv1.NamespaceInfo
 	Chunks    []*Chunk
-	// ReadAhead and Revision are passed on; see kvdv1.FetchRequest.
+	// ReadAhead and Revision set the fields of kvdv1.FetchRequest with the same names.
 	ReadAhead bool
 	Revision  string
 	// Use receives each chunk that arrives, after it has been verified, and takes over the buffer,
@@ -35,19 +35,22 @@ type Read struct {
 	Use func(c *Chunk, data *[]byte)
 }
 
-// FromOwners reads chunks from their owners, which go to the origin if necessary. Afterwards, a chunk
-// has been used, has an Err, or is one for which this node is the best that works.
+// FromOwners reads the chunks that are not yet Used from their owners, which load them from the
+// origin if necessary. Afterwards, a chunk that is neither Used nor has an Err is one that this
+// node must load itself, because it is the owner or all better nodes have failed.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
+	// The error can be ignored, because it is also stored in each unfinished chunk.
 	_ = r.CallOwners(ctx, read.Namespace.GetId(), pending, func(node uint64, owned []*Chunk) {
 		if node != r.cfg.NodeID {
 			r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ, read, owned)
 		}
-	}) // each unfinished chunk has the error too
+	})
 }
 
-// HasPredecessors reports whether other nodes have owned this node's chunks of a namespace.
-func (r *Reader) HasPredecessors(ns *kvdv1.NamespaceInfo) bool {
+// HasPreviousOwners reports whether this node joined the cluster after a namespace was created.
+// Only then can other nodes have cached the chunks that it now owns.
+func (r *Reader) HasPreviousOwners(ns *kvdv1.NamespaceInfo) bool {
 	return r.joinedLater(r.cfg.NodeID, ns)
 }
 
@@ -56,12 +59,13 @@ func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
 	return joined != 0 && joined >= ns.GetCreatedUnixMs()
 }
 
-// FromPredecessors reads those chunks that the nodes which owned them before this one still have.
-// It never waits for the origin, and asks no node twice.
+// FromPreviousOwners reads chunks from the nodes that owned them before this node joined, if those
+// still have them. It never waits for the origin, and asks no node twice for a chunk.
 //
-// IDs grow in the order in which nodes join, so a node's predecessor is the best among those with a
-// lower ID. If several have joined, the predecessor's own predecessor may have the chunk.
-func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
+// Node IDs grow in the order in which nodes join, so the previous owner is the best node among
+// those with a lower ID. If that node also joined after the namespace was created, its own previous
+// owner is asked next.
+func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 	pending := slices.Clone(read.Chunks)
 	for _, c := range pending {
 		c.Node = Node{ID: r.cfg.NodeID}
@@ -72,7 +76,7 @@ func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
 			if c.Used || !r.joinedLater(c.Node.ID, read.Namespace) {
 				return true
 			}
-			c.Node = predecessor(nodes, c.Node.ID, r.placement(read.Namespace.GetId(), c.Object.Key, c.Index))
+			c.Node = previousOwner(nodes, c.Node.ID, r.placement(read.Namespace.GetId(), c.Object.Key, c.Index))
 			return c.Node.ID == 0
 		})
 		byNode(pending, func(node uint64, batch []*Chunk) {
@@ -81,8 +85,9 @@ func (r *Reader) FromPredecessors(ctx context.Context, read Read) {
 	}
 }
 
-// predecessor returns the best healthy node that joined before another, or the zero Node.
-func predecessor(nodes []Node, successor uint64, placement layout.KeyHash) Node {
+// previousOwner returns the best healthy node for a chunk among those that joined before successor,
+// or the zero Node.
+func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Node {
 	return failover.Best(nodes, func(n Node) float64 {
 		if n.ID >= successor || n.Health() != nodehealth.Healthy {
 			return 0
@@ -91,16 +96,17 @@ func predecessor(nodes []Node, successor uint64, placement layout.KeyHash) Node 
 	})
 }
 
-// fetch makes one attempt at reading some chunks from another node, and sets their outcomes. It asks
-// for addresses if it can. Whatever goes wrong with those, it asks once more, for the data itself.
+// fetch makes one attempt at reading some chunks from another node, and sets their outcomes. It
+// uses one-sided READs if it has a session. For the chunks that it cannot read or verify that way,
+// it sends a second request that asks for the data over gRPC.
 func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest_Mode, read Read, batch []*Chunk) {
 	t := &transfer{reader: r, node: node, mode: mode, read: read}
 	err := r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) (err error) {
 		t.client = kvdv1.NewCacheClient(conn)
 		t.progress = progress
 		unread := batch
-		if l := r.links.get(ctx, node, read.Namespace); l != nil {
-			if unread, err = t.request(ctx, unread, l); err != nil || len(unread) == 0 {
+		if s := r.sessions.get(ctx, node, read.Namespace); s != nil {
+			if unread, err = t.request(ctx, unread, s); err != nil || len(unread) == 0 {
 				return err
 			}
 		}
@@ -115,7 +121,7 @@ func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest
 			c.Err = err
 		}
 	}
-	if err == nil && r.lateness.observe(node, t.latency) {
+	if err == nil && r.late.observe(node, t.latency) {
 		r.cfg.Health.Of(node).Late()
 	}
 }
@@ -129,16 +135,20 @@ type transfer struct {
 	client   kvdv1.CacheClient
 	progress func()
 
-	latency time.Duration // until the first response, which does not wait for the origin
+	// latency is the time until the first response. It measures the other node alone, because the
+	// first response does not wait for the origin.
+	latency time.Duration
 }
 
-// request sends one request. If l is not nil, the node may answer with addresses. It returns the
-// chunks that were offered but could not be read or verified.
-func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread []*Chunk, err error) {
+// request sends one Fetch request and reads the chunks in its responses. If s is not nil, the node
+// may answer with addresses. request returns the chunks that were offered but could not be read or
+// verified.
+func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unread []*Chunk, err error) {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // which releases the node's slots
+	// Ending the stream makes the other node release its slots.
+	defer cancel()
 	req := NewRequest(t.read.Namespace.GetId(), t.mode, batch)
-	req.OneSided = l != nil
+	req.OneSided = s != nil
 	req.Revision = t.read.Revision
 	req.ReadAhead = t.read.ReadAhead
 	sent := time.Now()
@@ -146,7 +156,8 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread
 	if err != nil {
 		return nil, err
 	}
-	if err := stream.Send(req); err != nil && !errors.Is(err, io.EOF) { // after io.EOF, Recv has the reason
+	// If Send returns io.EOF, the stream has ended, and Recv below returns the reason.
+	if err := stream.Send(req); err != nil && !errors.Is(err, io.EOF) {
 		return nil, err
 	}
 	unanswered := slices.Clone(batch)
@@ -172,7 +183,7 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread
 			answered[i] = unanswered[position]
 			unanswered[position] = nil
 		}
-		unread = append(unread, t.collect(ctx, l, answered, resp.GetResults(), inline)...)
+		unread = append(unread, t.collect(ctx, s, answered, resp.GetResults(), inline)...)
 		if !resp.GetDone() {
 			continue
 		}
@@ -183,7 +194,8 @@ func (t *transfer) request(ctx context.Context, batch []*Chunk, l *link) (unread
 	}
 }
 
-// valid reports whether a result has the data or a reason for lacking it.
+// valid reports whether a result is well-formed. It must have data or an error, unless the
+// request's mode allows the node to decline the chunk.
 func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 	hasData := result.GetDelivery() != kvdv1.FetchResponse_DELIVERY_UNSPECIFIED
 	mayLack := t.mode == kvdv1.FetchRequest_MODE_READ_CACHED || t.mode == kvdv1.FetchRequest_MODE_RELAY
@@ -192,10 +204,11 @@ func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 
 // collect applies the results of one response to their chunks, and returns those that it could not read.
 func (t *transfer) collect(
-	ctx context.Context, l *link, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
+	ctx context.Context, s *session, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
 ) (unread []*Chunk) {
-	// Memory is reserved only now, so that an origin that hangs holds none, and for the whole response, so
-	// that requests end one after another instead of all holding a part.
+	// Memory is reserved only once the response has arrived, so that an origin that hangs ties up
+	// none. It is reserved for the whole response at once, so that requests finish one after
+	// another instead of each holding a part of what it needs.
 	var size int64
 	for i, c := range answered {
 		if results[i].GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT {
@@ -206,7 +219,7 @@ func (t *transfer) collect(
 		if t.reserve(ctx, size) != nil {
 			return answered
 		}
-		defer t.reader.reading.Release(size)
+		defer t.reader.readMemory.Release(size)
 	}
 	for i, c := range answered {
 		result := results[i]
@@ -220,7 +233,7 @@ func (t *transfer) collect(
 			t.accept(c, result, inlineTransport, copyOf(inline[:n]))
 			inline = inline[n:]
 		case kvdv1.FetchResponse_DELIVERY_SLOT:
-			t.readSlot(ctx, l, c, result)
+			t.readSlot(ctx, s, c, result)
 		}
 		if !c.Used {
 			unread = append(unread, c)
@@ -229,10 +242,10 @@ func (t *transfer) collect(
 	return unread
 }
 
-// reserve waits for room among the READs in flight. The wait is this node's own, so it must not end the
-// call as a stall of the other.
+// reserve waits until size more bytes of READs may be in flight. It reports progress meanwhile,
+// because this wait is not the other node's fault and must not cancel the call as stalled.
 func (t *transfer) reserve(ctx context.Context, size int64) error {
-	if t.reader.reading.TryAcquire(size) {
+	if t.reader.readMemory.TryAcquire(size) {
 		return nil
 	}
 	waiting, stop := context.WithCancel(ctx)
@@ -243,7 +256,7 @@ func (t *transfer) reserve(ctx context.Context, size int64) error {
 		}
 	}()
 	defer t.progress()
-	return t.reader.reading.Acquire(ctx, size)
+	return t.reader.readMemory.Acquire(ctx, size)
 }
 
 func (t *transfer) malformed() error {
@@ -268,21 +281,23 @@ func copyOf(data []byte) *[]byte {
 	return buf
 }
 
-// readSlot reads a chunk at the address in a result, if it can. l may be nil.
-func (t *transfer) readSlot(ctx context.Context, l *link, c *Chunk, result *kvdv1.FetchResponse_Result) {
-	if l == nil || ctx.Err() != nil {
+// readSlot reads a chunk from the address in a result, and passes it on if it is intact. If s is
+// nil or the read fails, the chunk is not marked as Used.
+func (t *transfer) readSlot(ctx context.Context, s *session, c *Chunk, result *kvdv1.FetchResponse_Result) {
+	if s == nil || ctx.Err() != nil {
 		return
 	}
 	data := protoalias.Buffers.Get(c.Size())
 	read := rdma.Read{Region: rdma.RegionID(result.GetRegion()), Offset: result.GetOffset(), Dst: *data}
-	if err := l.read(ctx, read); err != nil {
+	if err := s.read(ctx, read); err != nil {
 		protoalias.Buffers.Put(data)
 		return
 	}
-	t.accept(c, result, l.transport, data)
+	t.accept(c, result, s.transport, data)
 }
 
-// accept passes a chunk on if it is intact. It takes over the buffer.
+// accept passes a chunk's data to Read.Use if it has the right size and checksum. It takes over the
+// buffer.
 func (t *transfer) accept(c *Chunk, result *kvdv1.FetchResponse_Result, transport string, data *[]byte) {
 	t.progress()
 	t.reader.bytes.WithLabelValues(t.read.Namespace.GetName(), transport).Add(float64(len(*data)))

@@ -10,71 +10,79 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Listings do not have an object's attributes, and most readers do not want them. So the owner of the
-// first chunk caches them like a chunk only once a client has asked. To answer that first request without
-// the origin, it keeps a note of those that came with other responses. See docs/adr/0034-attributes.md.
+// An object's attributes are the metadata that the origin stores with it. Listings do not include
+// them, and most readers do not want them. The owner of the object's first chunk therefore stores
+// them in its tiers only once a client has asked. To answer that first request without going to the
+// origin, the owner also keeps on the heap the attributes that came with earlier responses.
 
 const (
-	// maxNotedBytes limits a namespace's notedAttributes. It is enough for 250,000 similar objects.
-	maxNotedBytes = 16 << 20
-	bytesPerNote  = 64
+	// maxAttributeBytes limits a namespace's attributeCache. It is enough for 250,000 objects with
+	// the same attributes.
+	maxAttributeBytes = 16 << 20
+	// bytesPerEntry is the estimated overhead of one map entry.
+	bytesPerEntry = 64
 )
 
-// notedAttributes holds encoded attributes by layout.CacheScope.AttributesID. It forgets all when it is
-// full.
-type notedAttributes struct {
-	mu       sync.Mutex
-	byID     map[layout.ValueID]string
-	distinct map[string]string // the samples of a dataset usually have the same attributes
+// An attributeCache holds the encoded attributes that came with the origin's responses, by
+// layout.CacheScope.AttributesID. It is cleared when it is full.
+type attributeCache struct {
+	mu   sync.Mutex
+	byID map[layout.ValueID]string
+	// distinct interns the values, because the objects of a dataset usually have the same
+	// attributes.
+	distinct map[string]string
 	bytes    int
 }
 
-func (n *notedAttributes) add(id layout.ValueID, attributes string) {
+func (n *attributeCache) add(id layout.ValueID, attributes string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.byID == nil || n.bytes >= maxNotedBytes {
+	if n.byID == nil || n.bytes >= maxAttributeBytes {
 		n.byID = map[layout.ValueID]string{}
 		n.distinct = map[string]string{}
 		n.bytes = 0
 	}
 	if _, ok := n.distinct[attributes]; !ok {
 		n.distinct[attributes] = attributes
-		n.bytes += bytesPerNote + len(attributes)
+		n.bytes += bytesPerEntry + len(attributes)
 	}
 	if _, ok := n.byID[id]; !ok {
-		n.bytes += bytesPerNote
+		n.bytes += bytesPerEntry
 	}
 	n.byID[id] = n.distinct[attributes]
 }
 
-func (n *notedAttributes) get(id layout.ValueID) (attributes string, ok bool) {
+func (n *attributeCache) get(id layout.ValueID) (attributes string, ok bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	attributes, ok = n.byID[id]
 	return attributes, ok
 }
 
-// noteAttributes remembers the attributes in a response of the origin, if it had all of them.
-func (st *store) noteAttributes(o origin.Object) {
+// rememberAttributes keeps the attributes that came with a response of the origin, unless the
+// response had only some of them.
+func (st *store) rememberAttributes(o origin.Object) {
 	if !o.Partial {
 		m := st.scope.Manifest([]byte(o.Key), o.Version, o.Size)
-		st.noted.add(st.scope.AttributesID(m.ID, ModTime(o)), o.Attributes)
+		st.seenAttributes.add(st.scope.AttributesID(m.ID, ModTime(o)), o.Attributes)
 	}
 }
 
-// attributes answers a query about one version of an object.
+// attributes returns the attributes of one version of an object. It looks in the tiers, then among
+// the attributes that came with earlier responses, and then asks the origin. If the query asks for
+// verification, it always asks the origin.
 func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.AttributesQuery) *kvdv1.DescribeResponse_Result {
 	m := st.scope.Manifest(key, string(q.GetVersion()), q.GetSize())
 	record := attributesRecord{st, string(key), st.scope.AttributesID(m.ID, q.GetModifiedUnixMs())}
 	attributes, cached := record.load(ctx)
 	known := cached
 	if !cached {
-		attributes, known = st.noted.get(record.id)
+		attributes, known = st.seenAttributes.get(record.id)
 	}
 	verified := false
 	outdated := false
 	if !known || q.GetVerify() {
-		current, err := st.source.stat(ctx, record.key)
+		current, err := st.origin.stat(ctx, record.key)
 		sameContent := layout.ContentVersion(current.Version) == layout.ContentVersion(m.OriginVersion)
 		verified = err == nil && sameContent && current.Size == m.Size
 		switch {
@@ -85,7 +93,9 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 		case err != nil && !errors.Is(err, origin.ErrNotFound):
 			return &kvdv1.DescribeResponse_Result{Error: ItemError(err)}
 		case q.GetVerify():
-			// The version is gone. What the client writes will replace its successor.
+			// A client asks for verification before it writes the key. The requested version is
+			// gone, so the write will replace the current version, whose attributes are therefore
+			// the answer.
 			return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(current.Attributes)}
 		default:
 			attributes, err = st.noncurrentAttributes(ctx,
@@ -96,7 +106,7 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 		}
 	}
 	if outdated {
-		st.noted.add(record.id, attributes)
+		st.seenAttributes.add(record.id, attributes)
 	}
 	if !cached || outdated {
 		record.store(attributes)
@@ -104,7 +114,9 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 	return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(attributes), Verified: verified}
 }
 
-// An attributesRecord is the place of an object's attributes in both tiers. See layout.AttributesHeadSize.
+// An attributesRecord stores an object's attributes in both tiers, as up to two chunks. Chunk 0 has
+// a fixed size, and holds the length and the beginning of the attributes. If they do not fit there,
+// chunk 1 holds all of them.
 type attributesRecord struct {
 	tiers *store
 	key   string

@@ -32,10 +32,11 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 	if err != nil {
 		return nil, err
 	}
-	return st.source, nil
+	return st.origin, nil
 }
 
-// Browse implements kvdv1.CacheServer.
+// Browse implements kvdv1.CacheServer. It lists the origin directly, without using or creating a
+// revision.
 func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer) error {
 	ctx := stream.Context()
 	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
@@ -44,11 +45,12 @@ func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer
 	}
 	shared := &sharedStream{Cache_BrowseServer: stream}
 	WithHeartbeats(shared, nil, func() {
-		// Charge the origin instead of the node, because the request may wait for a long time.
+		// The listing's buffers count against the origin's memory limit instead of the node's
+		// admission limits, because the request may wait for the origin for a long time.
 		var release func()
-		if release, err = st.source.reserve(ctx, 2*browseBytes); err == nil {
+		if release, err = st.origin.reserve(ctx, 2*browseBytes); err == nil {
 			defer release()
-			err = browse(ctx, st.source, req, shared.Send)
+			err = browse(ctx, st.origin, req, shared.Send)
 		}
 	})
 	return ToStatus(err)
@@ -66,17 +68,17 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 	return s.Cache_BrowseServer.Send(resp)
 }
 
-// browse sends a listing in byte order, on which clients rely to resume it and to merge it with
-// written keys.
+// browse lists an origin and sends the results in batches. They are in byte order, on which clients
+// rely to resume a listing and to merge it with written keys.
 func browse(
-	ctx context.Context, source *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
+	ctx context.Context, store *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
 ) error {
 	prefix := string(req.GetPrefix())
 	delimiter := string(req.GetDelimiter())
 	last := string(req.GetStartAfter())
-	list := source.list
+	list := store.list
 	if delimiter == "/" {
-		list = source.listDir
+		list = store.listDir
 	}
 	resp := &kvdv1.BrowseResponse{}
 	var items uint32

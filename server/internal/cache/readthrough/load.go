@@ -13,56 +13,63 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A demand is the reason for loading chunks: a client's read or a warm-up.
-type demand interface {
-	// cached answers for a chunk if the node has it.
+// A destination is what chunks are loaded for: a client's read or a warm-up. It decides which
+// memory they are read into, and how they are cached and delivered.
+type destination interface {
+	// cached sets a chunk's result and returns true if the node already has the chunk.
 	cached(ctx context.Context, c *chunk) bool
+	// newBuffer returns the memory into which to read from the origin.
 	newBuffer(size int) *buffer
 	// keep caches a chunk that has been read from the origin.
 	keep(ctx context.Context, c *chunk, data []byte)
-	// deliver answers for a chunk, and takes over a reference to its buffer.
+	// deliver hands a loaded chunk to whoever asked for it. It takes over a reference to b's
+	// buffer.
 	deliver(c *chunk, b blocks)
 }
 
-type readDemand struct {
+// A readDestination sends loaded chunks to a client, and does not wait for the disk to cache them.
+type readDestination struct {
 	store   *store
 	backing backingStore
 	*reply
 }
 
-func (d readDemand) cached(ctx context.Context, c *chunk) bool {
+func (d readDestination) cached(ctx context.Context, c *chunk) bool {
 	d.backing.readLocal(ctx, []*chunk{c}, d.reply)
 	return c.answered()
 }
 
-func (d readDemand) newBuffer(size int) *buffer {
+func (d readDestination) newBuffer(size int) *buffer {
 	if slot := d.newSlot(size); slot != nil {
 		return slot
 	}
 	return newHeapBuffer(size)
 }
 
-func (d readDemand) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
+func (d readDestination) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
 
-type warmDemand struct{ store *store }
+// A warmDestination stores loaded chunks for a warm-up job, and sends them nowhere.
+type warmDestination struct{ store *store }
 
-func (d warmDemand) cached(_ context.Context, c *chunk) bool {
+func (d warmDestination) cached(_ context.Context, c *chunk) bool {
 	c.result.Tier = d.store.locate(c)
 	return c.result.GetTier() != kvdv1.Tier_TIER_ORIGIN
 }
 
-func (warmDemand) newBuffer(size int) *buffer { return newHeapBuffer(size) }
+func (warmDestination) newBuffer(size int) *buffer { return newHeapBuffer(size) }
 
-// keep waits for the disk. A failure is not the chunk's: the job counts what is cached at its end.
-func (d warmDemand) keep(ctx context.Context, c *chunk, data []byte) {
+// keep waits until the chunk is on disk. It ignores a failure of the disk, because the warm-up job
+// ends by counting what is actually cached.
+func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 	d.store.admit(c, data)
 	_ = d.store.disk.Store(ctx, d.store.diskKey(c), data)
 }
 
-func (warmDemand) deliver(_ *chunk, b blocks) { b.buf.release() }
+func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
-// warm makes sure that located chunks are on disk. One that is in memory may not be, because a reader
-// does not wait for the disk.
+// warm makes sure that chunks are in the disk tier. Their results must already say in which tier
+// they are. A chunk that is in memory may be missing from the disk, because reads drop their disk
+// writes if the drive cannot keep up.
 func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	var misses, resident []*chunk
 	for _, c := range chunks {
@@ -73,7 +80,7 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 			resident = append(resident, c)
 		}
 	}
-	d := warmDemand{st}
+	d := warmDestination{st}
 	parallel(resident, maxDiskReads, func(c *chunk) {
 		buf := d.newBuffer(c.size)
 		defer buf.release()
@@ -84,11 +91,17 @@ func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	st.load(origin.WithPriority(ctx, origin.Warm), misses, d, func(*chunk) {})
 }
 
-// load answers for chunks that were not in the cache, as their owner, and calls done for each,
-// concurrently. Neighbors share one request to the origin, and so do concurrent callers.
-func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk)) {
+func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk)) {
+	st.load(ctx, misses, d, done)
+}
+
+// load gets chunks that this node owns but does not have, from their previous owners or else from
+// the origin. It sets each chunk's result and calls done for it, possibly concurrently. Neighboring
+// chunks share one request to the origin, and so do concurrent callers.
+func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
-		for _, neighbors := range splitRuns(st.askPredecessors(ctx, chunks, finish)) {
+		missing := st.askPreviousOwners(ctx, chunks, finish)
+		for _, neighbors := range splitRuns(missing) {
 			err := st.readOrigin(ctx, neighbors, d, func(c *chunk, b blocks) { finish(c, b, nil) })
 			if err == nil {
 				continue
@@ -99,22 +112,27 @@ func (st *store) load(ctx context.Context, chunks []*chunk, d demand, done func(
 		}
 	}
 	keep := func(ctx context.Context, c *chunk, b blocks) { d.keep(ctx, c, b.bytes()) }
-	loader{&st.loads, fill, keep}.load(ctx, st, chunks, d, done)
+	l := loader{flights: &st.ownerFlights, fill: fill, keep: keep}
+	l.load(ctx, st, chunks, d, done)
 }
 
-// A finishFunc takes the outcome of reading a chunk. It does not take over the reference to the buffer.
+// A finishFunc receives the data of a chunk that has been read, or the error. The caller keeps its
+// reference to the buffer.
 type finishFunc func(*chunk, blocks, error)
 
-// A loader lets concurrent requests share the reads of their misses.
+// A loader makes concurrent requests that miss the same chunk share one read of it.
 type loader struct {
 	flights *flights
-	// fill reads chunks that no other caller is reading. It must finish or answer for each of them.
+	// fill reads chunks that no other caller is reading. For each chunk, it must either call
+	// finish, or set the result and report the chunk as done by itself.
 	fill func(ctx context.Context, chunks []*chunk, finish finishFunc)
 	// keep caches a chunk that has been read.
 	keep func(context.Context, *chunk, blocks)
 }
 
-func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d demand, done func(*chunk)) {
+// load loads each sequence of consecutive chunks on its own goroutine, and calls done for every
+// chunk.
+func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d destination, done func(*chunk)) {
 	runs := splitRuns(chunks)
 	parallel(runs, len(runs), func(run []*chunk) {
 		for len(run) > 0 {
@@ -123,7 +141,7 @@ func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d demand, 
 	})
 }
 
-// splitRuns divides chunks wherever one does not follow its predecessor in the same object.
+// splitRuns divides chunks into sequences of consecutive chunks of one object or upload.
 func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 	first := 0
 	for i, c := range chunks {
@@ -139,9 +157,12 @@ func (c *chunk) follows(previous *chunk) bool {
 	return c.index == previous.index+1 && c.value() == previous.value()
 }
 
-// loadRun reads the chunks that no other caller is reading, and then waits for the rest. It returns
-// those that the other caller gave up on.
-func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, done func(*chunk)) (again []*chunk) {
+// loadRun reads those of some consecutive chunks that no other caller is reading, and then waits
+// for the flights of the rest. It returns the chunks that must be tried again, because the caller
+// that was reading them produced no usable outcome.
+func (l loader) loadRun(
+	ctx context.Context, st *store, run []*chunk, d destination, done func(*chunk),
+) (again []*chunk) {
 	flights := make(map[*chunk]*flight, len(run))
 	var own, shared []*chunk
 	for _, c := range run {
@@ -153,7 +174,8 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, 
 			continue
 		}
 		defer l.flights.end(c.key, f)
-		if d.cached(ctx, c) { // a flight has ended since the caller looked
+		// Another flight may have cached the chunk and ended since this request missed it.
+		if d.cached(ctx, c) {
 			l.flights.end(c.key, f)
 			done(c)
 		} else {
@@ -178,108 +200,119 @@ func (l loader) loadRun(ctx context.Context, st *store, run []*chunk, d demand, 
 		l.flights.end(c.key, flights[c])
 		answer(c, b, err)
 	})
-	for _, c := range own { // before this caller waits for others
+	// End all of this caller's flights before waiting for those of others. Otherwise two callers
+	// could wait for each other.
+	for _, c := range own {
 		l.flights.end(c.key, flights[c])
 	}
 	for _, c := range shared {
 		b, err := flights[c].wait(ctx)
-		// The other caller may not have looked for a noncurrent version.
+		// A request that names a revision may be allowed to read an old version of a changed
+		// object. The caller that started the flight may not have looked for one.
 		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
-		if (b.buf == nil && err == nil) || (changed && c.revision != "") {
+		abandoned := b.buf == nil && err == nil
+		if abandoned || (changed && c.revision != "") {
 			again = append(again, c)
 			continue
 		}
-		st.claim(ctx, c.key, d)
+		st.cachePrefetched(ctx, c.key, d)
 		answer(c, b, err)
 	}
 	return again
 }
 
 const (
-	// claimTime is how long the first chunk of an unlisted object waits for its reader, at least.
-	claimTime = time.Second
-	// maxUnclaimedBytes limits the total size of such chunks in a namespace.
-	maxUnclaimedBytes = 64 << 20
+	// prefetchTTL is how long a chunk that was read along with its object's description waits for a
+	// client to fetch it, at least.
+	prefetchTTL = time.Second
+	// maxPrefetchedBytes limits the total size of the prefetched chunks that wait in a namespace.
+	maxPrefetchedBytes = 64 << 20
 )
 
-// unclaimedChunks holds the chunks that came with a description. Their flights last until the client
-// fetches them, so that it gets them even if both tiers are full, and counts them as misses.
-type unclaimedChunks struct {
+// prefetchedChunks holds the first chunks of objects, which the origin returned along with their
+// descriptions. Each chunk's flight stays open until a client fetches it. The client thus gets the
+// chunk without a second request to the origin even if both tiers are full, and the read is counted
+// as a miss.
+type prefetchedChunks struct {
 	mu     sync.Mutex
-	chunks map[layout.CacheKey]unclaimedChunk
+	chunks map[layout.CacheKey]prefetchedChunk
 	bytes  int
 }
 
-type unclaimedChunk struct {
+type prefetchedChunk struct {
 	chunk  *chunk
 	flight *flight
 	since  time.Time
 }
 
-// add reports whether the chunks are still within their limit.
-func (u *unclaimedChunks) add(c *chunk, f *flight) bool {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.chunks == nil {
-		u.chunks = map[layout.CacheKey]unclaimedChunk{}
+// add records a prefetched chunk, and reports whether the total is still within maxPrefetchedBytes.
+func (p *prefetchedChunks) add(c *chunk, f *flight) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.chunks == nil {
+		p.chunks = map[layout.CacheKey]prefetchedChunk{}
 	}
-	u.chunks[c.key] = unclaimedChunk{c, f, time.Now()}
-	u.bytes += c.size
-	return u.bytes <= maxUnclaimedBytes
+	p.chunks[c.key] = prefetchedChunk{c, f, time.Now()}
+	p.bytes += c.size
+	return p.bytes <= maxPrefetchedBytes
 }
 
-func (u *unclaimedChunks) take(key layout.CacheKey) (unclaimedChunk, bool) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	found, ok := u.chunks[key]
+func (p *prefetchedChunks) take(key layout.CacheKey) (prefetchedChunk, bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	found, ok := p.chunks[key]
 	if ok {
-		delete(u.chunks, key)
-		u.bytes -= found.chunk.size
+		delete(p.chunks, key)
+		p.bytes -= found.chunk.size
 	}
 	return found, ok
 }
 
-func (u *unclaimedChunks) overdue() (keys []layout.CacheKey) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	for key, c := range u.chunks {
-		if time.Since(c.since) >= claimTime {
+// expired returns the keys of the chunks that no client has fetched within prefetchTTL.
+func (p *prefetchedChunks) expired() (keys []layout.CacheKey) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for key, c := range p.chunks {
+		if time.Since(c.since) >= prefetchTTL {
 			keys = append(keys, key)
 		}
 	}
 	return keys
 }
 
-// expectRead holds the first chunk of an object, which a client is about to fetch.
-func (st *store) expectRead(ctx context.Context, o origin.Object, buf *buffer) {
+// addPrefetched keeps the first chunk of an object, which is in buf, for the client that is about
+// to fetch it. It does nothing if the chunk is already cached or being loaded.
+func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer) {
 	c := &chunk{}
 	wanted := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size}
 	if !st.identify(c, wanted) || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
 		return
 	}
-	f, started := st.loads.join(c.key)
+	f, started := st.ownerFlights.join(c.key)
 	if !started {
 		f.leave()
 		return
 	}
 	f.publish(ctx, hashChunk(buf, 0, c.size), nil)
-	if !st.unclaimed.add(c, f) {
-		st.claim(ctx, c.key, readDemand{store: st})
+	if !st.prefetched.add(c, f) {
+		st.cachePrefetched(ctx, c.key, readDestination{store: st})
 	}
 }
 
-// claim caches a chunk and ends its flight, if it is unclaimed.
-func (st *store) claim(ctx context.Context, key layout.CacheKey, d demand) {
-	if u, ok := st.unclaimed.take(key); ok {
-		defer u.flight.leave()
-		defer st.loads.end(key, u.flight)
-		d.keep(ctx, u.chunk, u.flight.chunk.bytes())
+// cachePrefetched moves a prefetched chunk to the tiers and ends its flight. It does nothing if the
+// key is not that of a prefetched chunk.
+func (st *store) cachePrefetched(ctx context.Context, key layout.CacheKey, d destination) {
+	if p, ok := st.prefetched.take(key); ok {
+		defer p.flight.leave()
+		defer st.ownerFlights.end(key, p.flight)
+		d.keep(ctx, p.chunk, p.flight.chunk.bytes())
 	}
 }
 
-// keepUnclaimed caches the chunks whose readers have not come.
-func (st *store) keepUnclaimed() {
-	for _, key := range st.unclaimed.overdue() {
-		st.claim(context.Background(), key, readDemand{store: st})
+// cacheExpiredPrefetches moves the prefetched chunks that no client has fetched in time to the
+// tiers.
+func (st *store) cacheExpiredPrefetches() {
+	for _, key := range st.prefetched.expired() {
+		st.cachePrefetched(context.Background(), key, readDestination{store: st})
 	}
 }

@@ -8,26 +8,26 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/nodehealth"
-	"github.com/kvd-io/kvd/server/internal/access/admission"
-	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Maintain implements kvdv1.CacheServer.
+// Maintain implements kvdv1.CacheServer. Other nodes call it to locate, warm or drop chunks on this
+// node.
 func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainServer) error {
 	var resp *kvdv1.FetchResponse
 	var err error
-	WithHeartbeats(stream, nil, func() { resp, err = s.maintain(stream.Context(), req) })
+	WithHeartbeats(stream, nil, func() { resp, err = s.maintainHere(stream.Context(), req) })
 	if err != nil {
 		return err
 	}
 	return stream.Send(resp)
 }
 
-func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
+// maintainHere serves a request for Cache.Maintain on this node. It performs no authorization.
+func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -36,18 +36,18 @@ func (s *Service) maintain(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1
 	if err != nil {
 		return nil, err
 	}
-	return st.maintain(ctx, st, req)
+	return s.maintain(ctx, st, st, req)
 }
 
 // maintain serves a request to locate, warm or drop chunks on this node. The response has no data.
-func (st *store) maintain(
-	ctx context.Context, backing backingStore, req *kvdv1.FetchRequest,
+func (s *Service) maintain(
+	ctx context.Context, st *store, backing backingStore, req *kvdv1.FetchRequest,
 ) (*kvdv1.FetchResponse, error) {
 	wanted, _, err := parseChunks(req, backing.identify)
 	if err != nil {
 		return nil, err
 	}
-	release, err := st.limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(0))
+	release, err := s.admit(ctx, len(wanted), 0)
 	if err != nil {
 		return nil, err
 	}
@@ -67,40 +67,31 @@ func (st *store) maintain(
 	return resp, nil
 }
 
-// A maintainFunc sends a request for Cache.Maintain to a node, which may be this one.
-type maintainFunc func(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error)
-
-// maintainAt is the maintainFunc of a Service.
+// maintainAt sends a request for Cache.Maintain to a node, which may be this one.
 func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	if node == s.cfg.NodeID {
-		return s.maintain(ctx, req)
+		return s.maintainHere(ctx, req)
 	}
 	return s.cfg.Chunks.MaintainAt(ctx, node, req)
 }
 
-// maintainAt is the maintainFunc for the store's own namespace.
-func (st *store) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
-	if node == st.nodeID {
-		return st.maintain(ctx, st, req)
-	}
-	return st.cluster.MaintainAt(ctx, node, req)
-}
-
-// MaintainAtOwners has the owners of a batch of chunks warm or locate them, and sets the chunks'
-// outcomes. It returns an error only if ctx is done. The revision may be empty; see kvdv1.FetchRequest.
+// MaintainAtOwners makes the owners of a batch of chunks warm or locate them, and sets each chunk's
+// Tier and Err. It returns an error only if ctx is done. If revision is the ID of a tagged
+// revision, the owners may load versions that are no longer current. It may be empty.
 func (s *Service) MaintainAtOwners(
 	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 ) error {
 	return s.cfg.Chunks.CallOwners(ctx, namespace, batch, func(node uint64, owned []*chunks.Chunk) {
 		req := chunks.NewRequest(namespace, mode, owned)
 		req.Revision = revision
-		askOwner(ctx, s.maintainAt, node, req, owned)
+		s.askOwner(ctx, node, req, owned)
 	})
 }
 
-// askOwner sends a request about some chunks to their owner, and sets the chunks' outcomes.
-func askOwner(ctx context.Context, send maintainFunc, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
-	resp, err := send(ctx, node, req)
+// askOwner sends a maintenance request about some chunks to their owner, and sets each chunk's Tier
+// and Err.
+func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
+	resp, err := s.maintainAt(ctx, node, req)
 	results := resp.GetResults()
 	if err == nil && len(results) != len(owned) {
 		err = fmt.Errorf("node %d answered for %d of %d chunks", node, len(results), len(owned))
@@ -114,12 +105,8 @@ func askOwner(ctx context.Context, send maintainFunc, node uint64, req *kvdv1.Fe
 	}
 }
 
-// isCachedAtOwners reports whether the owners have all chunks of an object.
-func (st *store) isCachedAtOwners(ctx context.Context, o origin.Object) bool {
-	locate := func(node uint64, owned []*chunks.Chunk) {
-		req := chunks.NewRequest(st.namespace, kvdv1.FetchRequest_MODE_LOCATE, owned)
-		askOwner(ctx, st.maintainAt, node, req, owned)
-	}
+// isCachedAtOwners reports whether every chunk of an object is cached by its owner.
+func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o origin.Object) bool {
 	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
 	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize
 	for first := int64(0); first < count; first += layout.MaxCacheBatch {
@@ -127,7 +114,7 @@ func (st *store) isCachedAtOwners(ctx context.Context, o origin.Object) bool {
 		for i := range batch {
 			batch[i] = &chunks.Chunk{Object: o, Index: first + int64(i)}
 		}
-		err := st.cluster.CallOwners(ctx, st.namespace, batch, locate)
+		err := s.MaintainAtOwners(ctx, namespace, "", kvdv1.FetchRequest_MODE_LOCATE, batch)
 		if err != nil || slices.ContainsFunc(batch, isMissing) {
 			return false
 		}
@@ -135,8 +122,8 @@ func (st *store) isCachedAtOwners(ctx context.Context, o origin.Object) bool {
 	return true
 }
 
-// DropEverywhere removes a batch of chunks from all nodes, since any node may have cached one. It
-// skips the nodes that fail. Newer data eventually replaces the chunks there.
+// DropEverywhere removes a batch of chunks from all nodes, because any node may have cached one. It
+// ignores nodes that fail, where newer data eventually displaces the chunks.
 func (s *Service) DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk) {
 	req := chunks.NewRequest(namespace, kvdv1.FetchRequest_MODE_DROP, batch)
 	var wg sync.WaitGroup

@@ -9,9 +9,10 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// DescribeAtOwner returns the description of an unlisted key that clients get: the one that its owner
-// has cached, or else the origin's. The version is empty if the key does not exist. If the owner fails,
-// this node answers. DescribeAtOwner performs no authorization.
+// DescribeAtOwner returns the same description of an unlisted key that clients get, by asking the
+// node that owns the key. If the owner fails, this node looks the key up itself. The version is
+// empty if the key does not exist. invalidations is the count in the namespace's catalog that the
+// description must reflect. DescribeAtOwner performs no authorization.
 func (s *Service) DescribeAtOwner(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, key string, invalidations uint64,
 ) (layout.Description, error) {
@@ -22,10 +23,10 @@ func (s *Service) DescribeAtOwner(
 	if d, ok := s.cfg.Chunks.Describe(ctx, ns.GetId(), key, invalidations); ok {
 		return d, nil
 	}
-	if err := s.catchUp(ctx, st, invalidations); err != nil {
+	if err := s.syncInvalidations(ctx, st, invalidations); err != nil {
 		return layout.Description{}, err
 	}
-	d, err := st.describe(ctx, &kvdv1.DescribeRequest_Key{Key: []byte(key)}, describeOptions{})
+	d, err := s.describe(ctx, st, &kvdv1.DescribeRequest_Key{Key: []byte(key)}, describeOptions{})
 	if errors.Is(err, origin.ErrNotFound) {
 		return layout.Description{}, nil
 	}

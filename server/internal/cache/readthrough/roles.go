@@ -7,59 +7,66 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// A node serves a request for cached chunks in one of four roles, which the caller chooses. All of
-// them first answer for the chunks that the node has in memory or on its drives. They differ in what
-// they do about the misses:
+// A node serves a request for cached chunks in one of four roles, which the request's mode selects.
+// Every role first answers for the chunks that the node has in memory or on its drives. The roles
+// differ in what they do about the misses:
 //
 //   - The owner of a chunk loads it from its backing store, and caches it for the cluster.
-//   - The host cache, which is the node on the client's own host, gets it from a relay or the owner
-//     and keeps a local copy, so that the chunk crosses the host's link once for all ranks.
-//   - A relay passes on the chunks that its own host needs too, which spreads the load of an object
-//     that all hosts read at once. It asks only owners.
+//   - The host cache, which is the node on the client's own host, gets the chunk from a relay or
+//     the owner, and keeps a local copy for the other clients on that host.
+//   - A relay gets the chunk from the owner and passes it on, but only if its own host needs it
+//     too.
 //   - A previous owner, or a holder of a piece, loads nothing.
 //
-// Each role asks only roles that come later in the order host cache, relay, owner, previous owner.
-// Requests therefore cannot wait for each other in a cycle, even if nodes disagree about who owns a
-// chunk.
+// The overview in peers.go explains how the roles work together.
 
-// A backingStore is where one kind of chunk comes from when no node has it cached. [store] implements
-// it for the objects of an origin, and [writtenChunks] for the values that are in pieces.
+// A backingStore is where one kind of chunk comes from when no node has it cached. [store]
+// implements it for the objects of an origin, and [writtenChunks] for the values that are stored in
+// pieces.
 type backingStore interface {
-	// identify sets a chunk's size and cache key from a request, or returns false if that is invalid.
+	// identify sets a chunk's size and cache key from a request. It returns false if the request is
+	// invalid.
 	identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool
 	// locate returns the tier of this node that would serve a chunk.
 	locate(c *chunk) kvdv1.Tier
-	// readLocal answers for the chunks that are in this node's memory or on its drives.
+	// readLocal sets the results of the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
-	// load answers for chunks that this node does not have, as their owner. It calls done for each
-	// chunk, possibly concurrently.
-	load(ctx context.Context, chunks []*chunk, d demand, done func(*chunk))
+	// loadAsOwner gets chunks from the backing store itself. It is a [loadFunc].
+	loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 }
 
-// A fetch is a request for cached chunks whose hits have been answered but not yet sent.
+// A loadFunc gets chunks that this node does not have, and sets their results. It calls done for each
+// chunk, possibly concurrently, and returns after the last call.
+type loadFunc func(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
+
+// A fetch is a request for cached chunks that is being served. When a role receives it, the hits
+// have their results, but nothing has been sent.
 type fetch struct {
 	stream    kvdv1.Cache_FetchServer
-	demand    readDemand
+	dest      readDestination
 	chunks    []*chunk
 	readAhead bool
-	// release ends the request's claim on admission control, and may be called repeatedly. The claim
-	// lasts only until the hits have been sent, so that an origin that hangs cannot hold the node's
-	// resources.
+	limiter   *admission.Limiter
+	// release returns the request's reservation to admission control, and may be called repeatedly.
+	// The reservation lasts only until the hits have been sent, so that an origin that hangs cannot
+	// tie up the node's resources.
 	release func()
 }
 
-// serveAsOwner loads the misses from their backing store.
+// serveAsOwner completes a fetch by loading its misses from the origin or, for written chunks, from
+// the holders of their pieces.
 func serveAsOwner(f *fetch) error {
-	d := f.demand
+	d := f.dest
 	misses := f.misses()
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	l := f.startLoad(misses, d.backing.load)
+	l := f.startLoad(misses, d.backing.loadAsOwner)
 	if d.mayStage() {
 		missedBytes := 0
 		for _, c := range misses {
@@ -71,25 +78,25 @@ func serveAsOwner(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveAsHostCache gets the misses from other nodes, and keeps local copies of them.
+// serveAsHostCache completes a fetch by getting its misses from other nodes, and keeps local copies
+// of them for the other clients on this host.
 func serveAsHostCache(f *fetch) error {
 	misses := f.misses()
 	if len(misses) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	load := func(ctx context.Context, misses []*chunk, _ demand, done func(*chunk)) {
-		f.demand.store.loadThrough(ctx, misses, f.demand, done)
-	}
-	return f.finishLoad(f.startLoad(misses, load))
+	l := f.startLoad(misses, f.dest.store.loadAsHostCache)
+	return f.finishLoad(l)
 }
 
-// serveAsRelay gets from their owners the misses that this node's own host needs. It declines the
-// others, so that no chunk crosses the host's link only for the sake of another host.
+// serveAsRelay completes a fetch from another host. It gets the misses that this node's own host
+// needs too, and declines the others, so that no chunk crosses this host's link only for the sake
+// of another host.
 func serveAsRelay(f *fetch) error {
-	st := f.demand.store
+	st := f.dest.store
 	var needed []*chunk
 	for _, c := range f.misses() {
-		if st.reserve.has(c.key) || st.reading.expects(c) {
+		if st.overflow.has(c.key) || st.hostReads.expects(c) {
 			needed = append(needed, c)
 		} else {
 			c.decline()
@@ -98,14 +105,12 @@ func serveAsRelay(f *fetch) error {
 	if len(needed) == 0 {
 		return f.respond(f.chunks, true)
 	}
-	load := func(ctx context.Context, misses []*chunk, _ demand, done func(*chunk)) {
-		st.loadCopies(ctx, misses, true, f.demand, done)
-	}
-	return f.finishLoad(f.startLoad(needed, load))
+	l := f.startLoad(needed, st.loadAsRelay)
+	return f.finishLoad(l)
 }
 
-// serveStored declines all misses. It is how a previous owner answers the node that has taken over its
-// chunks, and how a holder answers a node that reads a piece.
+// serveStored completes a fetch by declining all its misses. It is how a previous owner answers the
+// node that has taken over its chunks, and how a holder answers a read of a piece.
 func serveStored(f *fetch) error {
 	for _, c := range f.misses() {
 		c.decline()
@@ -128,10 +133,14 @@ func (f *fetch) misses() (misses []*chunk) {
 
 // respond sends the answers for some chunks. done marks the request's last response.
 func (f *fetch) respond(chunks []*chunk, done bool) error {
-	defer f.release() // The stream makes its own reservation for the data that it queues.
-	st := f.demand.store
+	// Admission control need not cover the request after its first response, because the stream
+	// makes its own reservation for the data that it queues.
+	defer f.release()
+	st := f.dest.store
 	for _, c := range chunks {
-		if !f.demand.peer { // Another node counts the reads of its own clients.
+		// A read by another node is not counted here, because that node counts it when it serves
+		// its own client.
+		if !f.dest.peer {
 			st.counts.countRead(c)
 		}
 		if c.release != nil {
@@ -152,7 +161,7 @@ type backgroundLoad struct {
 }
 
 // startLoad calls load for the misses in the background. The caller must call finishLoad.
-func (f *fetch) startLoad(misses []*chunk, load func(context.Context, []*chunk, demand, func(*chunk))) *backgroundLoad {
+func (f *fetch) startLoad(misses []*chunk, load loadFunc) *backgroundLoad {
 	ctx := f.stream.Context()
 	if f.readAhead {
 		ctx = origin.WithPriority(ctx, origin.ReadAhead)
@@ -166,13 +175,13 @@ func (f *fetch) startLoad(misses []*chunk, load func(context.Context, []*chunk, 
 	}
 	account := auth.FromContext(ctx).Account()
 	arrive := func(c *chunk) {
-		admitInline(f.demand.store.limiter, account, c)
+		admitInline(f.limiter, account, c)
 		l.arrivals <- c
 	}
 	go func() {
 		defer close(l.finished)
 		l.panicked = syncutil.Catch(func() error {
-			load(ctx, misses, f.demand, arrive)
+			load(ctx, misses, f.dest, arrive)
 			return nil
 		})
 	}()
@@ -184,7 +193,9 @@ func (f *fetch) finishLoad(l *backgroundLoad) error {
 	defer l.cancel()
 	return gather(l.hits, l.arrivals, l.finished, func(chunks []*chunk, done bool) error {
 		if done && l.panicked != nil {
-			panic(l.panicked) // On the handler's goroutine, a panic fails only this request.
+			// The load's panic is raised again on the handler's goroutine, where it fails only this
+			// request.
+			panic(l.panicked)
 		}
 		err := f.respond(chunks, done)
 		if err != nil {
@@ -194,12 +205,13 @@ func (f *fetch) finishLoad(l *backgroundLoad) error {
 	})
 }
 
-// gather passes the ready chunks, and those that arrive until loaded is closed, to respond. It
-// returns the first error only at the end, so that no work outlives the request.
+// gather calls respond with batches of answered chunks: first the ready ones, and then those from
+// arrivals, until loaded is closed. It returns the first error of respond only at the end, so that
+// no work outlives the request.
 //
-// The first response tells the client that the node is waiting for the origin. Later arrivals travel
-// with the heartbeats or the last response: the client waits for all of them anyway, and a response
-// costs both sides about as much CPU time as a sample.
+// The first response tells the client that the node is waiting for the origin. Later arrivals are
+// not sent at once, but with the next heartbeat or the last response. The client waits for all of
+// them anyway, and a response costs about as much CPU time as reading a small object.
 func gather(
 	ready []*chunk, arrivals <-chan *chunk, loaded <-chan struct{}, respond func(chunks []*chunk, done bool) error,
 ) (err error) {

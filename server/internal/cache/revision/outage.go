@@ -14,7 +14,8 @@ import (
 const (
 	// maxOutage is how long a job waits for an origin that is unavailable.
 	maxOutage = 10 * time.Minute
-	// maxRounds is how often a chunk is requested from all nodes while other chunks are being fetched.
+	// maxRounds limits the attempts at a chunk for which the origin is unavailable, while the
+	// origin does serve other chunks of the job.
 	maxRounds = 5
 )
 
@@ -22,25 +23,28 @@ func originUnavailable(c *chunk) bool {
 	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
 }
 
-// deliver sets the chunks' outcomes. It waits out an outage of the origin, unless that lasts too long.
-func (f *fleet) deliver(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
+// send makes the owners of some chunks warm or locate them, and sets each chunk's outcome. It
+// retries the chunks for which the origin is unavailable. If the origin serves other chunks
+// meanwhile, send gives up on these after maxRounds. If it serves none, send waits for up to
+// maxOutage and then returns an error.
+func (d *dispatcher) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()
-	fetches := f.fetches.Load()
+	fetches := d.fetches.Load()
 	delays := backoff.Backoff{Min: time.Second, Max: 10 * time.Second}
 	for rounds := 0; rounds < maxRounds; {
-		if err := f.cache.MaintainAtOwners(ctx, f.namespace, f.revision, mode, requests(chunks)); err != nil {
+		if err := d.cache.MaintainAtOwners(ctx, d.namespace, d.revision, mode, requests(chunks)); err != nil {
 			return err
 		}
 		for _, c := range chunks {
 			if c.Err == nil && c.Tier == kvdv1.Tier_TIER_ORIGIN {
-				f.fetches.Add(1)
+				d.fetches.Add(1)
 			}
 		}
 		chunks = slices.DeleteFunc(slices.Clone(chunks), func(c *chunk) bool { return !originUnavailable(c) })
 		if len(chunks) == 0 {
 			break
 		}
-		if n := f.fetches.Load(); n != fetches {
+		if n := d.fetches.Load(); n != fetches {
 			fetches = n
 			lastFetch = time.Now()
 			delays.Reset()

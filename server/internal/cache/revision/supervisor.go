@@ -19,7 +19,8 @@ const (
 	// probeTimeout is how long an origin that hangs delays the supervision of other namespaces.
 	probeTimeout      = 3 * time.Second
 	superviseInterval = time.Second
-	// takeoverAfter is how long a job may go without a heartbeat. A wrong guess only wastes work.
+	// takeoverAfter is how long a job may go without a heartbeat before the leader of the catalog's
+	// shard takes it over. Taking over from a node that is merely slow only wastes work.
 	takeoverAfter = 10 * time.Second
 	sweepInterval = time.Minute
 )
@@ -28,8 +29,8 @@ const (
 // this node to stop.
 func (s *Service) Run(ctx context.Context) {
 	s.running.Go(func() { s.sendHeartbeats(ctx) })
-	s.running.Go(func() { s.syncCopies(ctx) })
-	var seen sightings
+	s.running.Go(func() { s.syncMirror(ctx) })
+	var seen heartbeatTimes
 	swept := time.Now()
 	for syncutil.Sleep(ctx, superviseInterval) {
 		namespaces := slices.DeleteFunc(s.cfg.Namespaces.List(), func(ns *kvdv1.NamespaceInfo) bool {
@@ -52,17 +53,20 @@ func (s *Service) Run(ctx context.Context) {
 	s.running.Wait()
 }
 
-// sightings records when this node first saw each running job's latest heartbeat. It uses only this
-// node's monotonic clock.
-type sightings map[heartbeat]time.Time
+// heartbeatTimes records when this node first saw the latest heartbeat of each running job. The
+// times are from this node's monotonic clock, so takeovers do not depend on synchronized clocks.
+type heartbeatTimes map[heartbeat]time.Time
 
 type heartbeat struct{ attempt, number uint64 }
 
 func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
 
-// superviseAll maintains the catalogs whose shards this node leads, and returns the new sightings.
-func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous sightings) sightings {
-	seen := sightings{}
+// superviseAll maintains the catalogs whose shards this node leads. It takes the heartbeat times
+// from the previous call, and returns those for the next.
+func (s *Service) superviseAll(
+	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous heartbeatTimes,
+) heartbeatTimes {
+	seen := heartbeatTimes{}
 	for _, ns := range namespaces {
 		if !s.cfg.Catalogs.Leads(ns.GetId()) {
 			s.ages.DeleteLabelValues(ns.GetName())
@@ -88,8 +92,11 @@ func (s *Service) superviseAll(ctx context.Context, namespaces []*kvdv1.Namespac
 	return seen
 }
 
+// supervise takes over a namespace's jobs whose heartbeats have stopped, starts its periodic
+// refresh if that is due, and collects its old revisions. peeked is a possibly outdated catalog,
+// which supervise modifies.
 func (s *Service) supervise(
-	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen sightings,
+	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen heartbeatTimes,
 ) error {
 	attempts := map[uint64]bool{}
 	newAttempt := func() uint64 {
@@ -111,7 +118,8 @@ func (s *Service) supervise(
 			for _, want := range s.beginPeriodicRefresh(c) {
 				s.add(c, want, newAttempt(), watermark)
 			}
-			// During an outage, that would only make cached objects unreadable.
+			// Invalidating makes nodes ask the origin about unlisted keys again. If the origin is
+			// down, that would only make cached objects unreadable.
 			if originAnswers {
 				c.Invalidate()
 			}
@@ -119,7 +127,8 @@ func (s *Service) supervise(
 		c.Collect(s.cfg.Clock.Now())
 		return nil
 	}
-	// Try the changes on the local copy first, so that an idle shard stays asleep.
+	// Try the changes on the possibly outdated catalog first. Usually there are none, and then an
+	// idle Raft group is not woken.
 	before := proto.Clone(peeked.Catalog)
 	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
 		return err
@@ -149,11 +158,11 @@ func (s *Service) isRefreshDue(ns *kvdv1.NamespaceInfo, c catalog.Catalog) bool 
 func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	source, err := s.cfg.Cache.Origin(ns)
+	store, err := s.cfg.Cache.Origin(ns)
 	if err != nil {
 		return false
 	}
-	for _, err := range source.Scan(ctx, "", true) {
+	for _, err := range store.Scan(ctx, "", true) {
 		if err != nil {
 			s.cfg.Logger.Warn("the origin does not answer; unlisted keys keep their versions until the next refresh",
 				"namespace", ns.GetName(), "err", err)
@@ -191,7 +200,8 @@ func (s *Service) setMetrics(ns *kvdv1.NamespaceInfo, c catalog.Catalog) {
 	done := warm.GetProgress().GetBytes()
 	total := warm.GetProgress().GetTotalBytes()
 	if warm.GetFinishedUnixMs() != 0 {
-		total = done // a job that has failed is no longer warming
+		// A warm-up that has ended must not appear to have work left, even if it failed.
+		total = done
 	}
 	s.warmBytes.WithLabelValues(ns.GetName(), "done").Set(float64(done))
 	s.warmBytes.WithLabelValues(ns.GetName(), "total").Set(float64(total))

@@ -17,11 +17,13 @@ const (
 	walkers = 32
 	// sampleSize is the number of keys in one page of an object store's listing.
 	sampleSize = 1000
-	// A prefix is split if its first page has keys in at least one and at most maxSampledDirs
-	// subdirectories. With more, they are so small that listing each would take more time.
+	// A prefix is split into its subdirectories if the keys of its first page are in at least one
+	// and at most maxSampledDirs of them. If there are more, they are so small that listing each
+	// one separately would be slower.
 	maxSampledDirs = 16
-	// A first page can mislead. A walk may list spareDirs subdirectories, and maxSampledDirs more for
-	// each page of objects that it has found.
+	// The first page can underestimate the number of subdirectories. A walk therefore gives up
+	// splitting once it has listed more than spareDirs of them, plus maxSampledDirs for each page
+	// of objects that it has found.
 	spareDirs = 1024
 )
 
@@ -32,11 +34,11 @@ type walker struct {
 	group  *errgroup.Group // nil if the walker does not split
 	stop   context.CancelFunc
 
-	mu       sync.Mutex // also serializes calls to visit
-	visit    func([]origin.Object) error
-	objects  int
-	dirs     int
-	wasteful bool // the walker has stopped because its directories are too small
+	mu      sync.Mutex // also serializes calls to visit
+	visit   func([]origin.Object) error
+	objects int
+	dirs    int
+	gaveUp  bool // the walker has stopped because its directories are too small
 }
 
 // walk passes every object with the prefix to visit, in batches and in no particular order.
@@ -54,7 +56,7 @@ func walk(
 	parallel := &walker{origin: o, group: group, stop: stop, visit: visit}
 	group.Go(parallel.task(parallelCtx, prefix))
 	err := group.Wait()
-	if !parallel.wasteful {
+	if !parallel.gaveUp {
 		return err
 	}
 	restart()
@@ -76,16 +78,17 @@ func (w *walker) deliver(objects []origin.Object) error {
 	return w.visit(objects)
 }
 
-// admitDir reports whether the walker may list another subdirectory, and stops it otherwise.
+// admitDir counts another subdirectory, and reports whether the walker may list it. If there are
+// too many for the number of objects found, it stops the whole walk.
 func (w *walker) admitDir() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.dirs++
 	if w.dirs > spareDirs+w.objects*maxSampledDirs/sampleSize {
-		w.wasteful = true
+		w.gaveUp = true
 		w.stop()
 	}
-	return !w.wasteful
+	return !w.gaveUp
 }
 
 // list lists a prefix sequentially, unless its first page shows that it is worth splitting.

@@ -15,12 +15,13 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// maxFailureRun is the number of chunks in a row that the origin may fail to serve, other than by
-// having changed, before a warm-up gives up on it.
-const maxFailureRun = 2048
+// maxConsecutiveFailures is the number of chunks in a row that may fail before a warm-up gives up.
+// Objects that have changed or are archived do not count.
+const maxConsecutiveFailures = 2048
 
-// warmedRevision returns the revision of a warm-up: the one that its client chose, or with which an
-// attempt began. It returns "" if the job will use the current one, as all other kinds do.
+// warmedRevision returns the ID of the revision that a warm-up or measurement works on: the one
+// that its client chose, or else the one with which an earlier attempt began. It returns "" if the
+// job will use the current revision, as all other kinds of jobs do.
 func warmedRevision(j *kvdv1.Job) string {
 	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
 		return ""
@@ -28,8 +29,8 @@ func warmedRevision(j *kvdv1.Job) string {
 	return j.GetProgress().GetRevision()
 }
 
-// warm fetches the objects with the job's prefix, unless it only measures, and then counts how much
-// of them is cached.
+// warm runs a warm-up or a measurement. A warm-up first has the owners load all objects with the
+// job's prefix. Both kinds then count how many of those objects' bytes are cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
 	if warmedRevision(r.job) == "" {
 		if err := s.awaitListing(ctx, r); err != nil {
@@ -40,21 +41,23 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	if err != nil {
 		return err
 	}
-	fleet := s.newFleet(r)
+	d := s.newDispatcher(r)
 	w := &warmer{run: r}
 	if r.job.Kind == kvdv1.Job_KIND_WARM {
 		maxBytes := int64(layout.MaxFetchBytes)
-		if rate := r.job.BytesPerSecond; rate > 0 { // keep a quarter of a second's worth in flight
-			maxBytes = min(maxBytes, rate/int64(4*fleet.parallelism()))
+		// With a rate limit, the batches are sized so that all requests in flight together hold a
+		// quarter of a second's worth of data.
+		if rate := r.job.BytesPerSecond; rate > 0 {
+			maxBytes = min(maxBytes, rate/int64(4*d.parallelism()))
 		}
-		if err := fleet.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
+		if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_WARM, maxBytes, w.fetched); err != nil {
 			return err
 		}
 	}
-	if err := fleet.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, math.MaxInt64, w.located); err != nil {
+	if err := d.sendToOwners(ctx, view, kvdv1.FetchRequest_MODE_LOCATE, math.MaxInt64, w.located); err != nil {
 		return err
 	}
-	r.note(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
+	r.updateProgress(func(p *kvdv1.JobProgress) { p.Objects = p.TotalObjects - p.Failed })
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
 
@@ -62,7 +65,7 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 func (s *Service) awaitListing(ctx context.Context, r *run) error {
 	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
 	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
-		r.note(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
+		r.updateProgress(func(p *kvdv1.JobProgress) { p.TotalObjects = j.GetProgress().GetObjects() })
 	})
 	if err != nil {
 		return err
@@ -70,7 +73,8 @@ func (s *Service) awaitListing(ctx context.Context, r *run) error {
 	return rpcerr.FromItem(listing.Error)
 }
 
-// openPrefix returns the entries with the job's prefix in its revision, and notes their totals.
+// openPrefix returns the entries with the job's prefix in the job's revision, and records their
+// totals in the run's progress.
 func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
@@ -84,7 +88,7 @@ func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	}
 	view := newIndexes(s.cfg.Catalogs, r.ns).view(c.PartsOf(revision)).Prefix(string(r.job.Prefix))
 	array, err := view.Array(ctx)
-	r.note(func(p *kvdv1.JobProgress) {
+	r.updateProgress(func(p *kvdv1.JobProgress) {
 		p.Revision = revision.GetId()
 		p.TotalObjects = array.Summary.Objects
 		p.TotalBytes = array.Summary.Bytes
@@ -97,20 +101,22 @@ func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 type warmer struct {
 	run *run
 
-	// Guarded by run.mu.
-	firstFailure error
-	failureRun   int
-	paidAt       time.Time // when the rate limit allows the next fetch
+	// The fields from here on are guarded by run.mu.
+	firstFailure        error
+	consecutiveFailures int
+	nextFetch           time.Time // when the rate limit allows the next fetch
 }
 
+// fetched records the outcomes of a batch of warmed chunks, and then waits as long as the job's
+// rate limit requires. It returns an error if too many chunks in a row have failed.
 func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 	var pause time.Duration
 	var fatal error
-	w.run.note(func(p *kvdv1.JobProgress) {
+	w.run.updateProgress(func(p *kvdv1.JobProgress) {
 		before := p.FetchedBytes
 		for _, c := range chunks {
 			w.count(p, c)
-			if w.failureRun >= maxFailureRun {
+			if w.consecutiveFailures >= maxConsecutiveFailures {
 				fatal = c.Err
 			}
 		}
@@ -128,7 +134,7 @@ func (w *warmer) fetched(ctx context.Context, chunks []*chunk) error {
 func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 	c.object.pending--
 	if c.Err == nil {
-		w.failureRun = 0
+		w.consecutiveFailures = 0
 		p.Bytes += c.size
 		if c.Tier == kvdv1.Tier_TIER_ORIGIN {
 			p.FetchedBytes += c.size
@@ -139,9 +145,10 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 		return
 	}
 	switch rpcerr.ReasonOf(c.Err) {
-	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED: // only this object
+	// These errors concern a single object, and are no sign that the origin is failing.
+	case kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED, kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED:
 	default:
-		w.failureRun++
+		w.consecutiveFailures++
 	}
 	if w.firstFailure == nil {
 		w.firstFailure = c.Err
@@ -152,21 +159,23 @@ func (w *warmer) count(p *kvdv1.JobProgress, c *chunk) {
 	}
 }
 
-// charge returns how long to wait after fetching the given number of bytes.
+// charge counts fetched bytes against the job's rate limit, and returns how long to wait before
+// fetching more.
 func (w *warmer) charge(bytes int64) time.Duration {
 	rate := w.run.job.BytesPerSecond
 	if rate == 0 {
 		return 0
 	}
-	if now := time.Now(); w.paidAt.Before(now) {
-		w.paidAt = now
+	if now := time.Now(); w.nextFetch.Before(now) {
+		w.nextFetch = now
 	}
-	w.paidAt = w.paidAt.Add(time.Duration(bytes) * time.Second / time.Duration(rate))
-	return time.Until(w.paidAt)
+	w.nextFetch = w.nextFetch.Add(time.Duration(bytes) * time.Second / time.Duration(rate))
+	return time.Until(w.nextFetch)
 }
 
+// located adds the chunks of a batch that are cached to the job's progress.
 func (w *warmer) located(_ context.Context, chunks []*chunk) error {
-	w.run.note(func(p *kvdv1.JobProgress) {
+	w.run.updateProgress(func(p *kvdv1.JobProgress) {
 		for _, c := range chunks {
 			if c.Err == nil && c.Tier != kvdv1.Tier_TIER_ORIGIN {
 				p.CachedBytes += c.size
@@ -183,7 +192,7 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 func (s *Service) evict(ctx context.Context, r *run) error {
 	view, dropErr := s.openPrefix(ctx, r)
 	if dropErr == nil {
-		dropErr = s.newFleet(r).dropEverywhere(ctx, view)
+		dropErr = s.newDispatcher(r).dropEverywhere(ctx, view)
 	}
 	if dropErr != nil && !errors.Is(dropErr, index.ErrDamaged) {
 		return dropErr
@@ -192,7 +201,8 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
 		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
-			return dropErr // the damaged listing is that of a shorter prefix, and stays
+			// The damaged index belongs to a shorter prefix, whose listing this job cannot remove.
+			return dropErr
 		}
 		revision, err := opened.identify(ctx, parts)
 		if err != nil {
@@ -202,10 +212,12 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
-		c.Invalidate() // descriptions from before the listings would be used again
+		// The prefix is now unlisted, so nodes would otherwise use descriptions that they cached
+		// before it was listed.
+		c.Invalidate()
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
-		r.note(func(p *kvdv1.JobProgress) {
+		r.updateProgress(func(p *kvdv1.JobProgress) {
 			p.Revision = revision.Id
 			p.Objects = p.TotalObjects
 			p.Bytes = p.TotalBytes

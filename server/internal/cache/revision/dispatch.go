@@ -14,12 +14,14 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
+// requestsPerNode is how many requests a job has in flight for each node of the cluster.
 const requestsPerNode = 4
 
 // object is a listed object whose chunks are being processed.
 type object struct {
 	index.Entry
-	pending int64 // chunks
+	// pending is the number of the object's chunks that have no outcome yet.
+	pending int64
 	failed  bool
 }
 
@@ -30,7 +32,7 @@ type chunk struct {
 	size   int64
 }
 
-// requests returns the requests for some chunks.
+// requests returns the chunks.Chunk that each chunk of a batch embeds.
 func requests(batch []*chunk) []*chunks.Chunk {
 	all := make([]*chunks.Chunk, len(batch))
 	for i, c := range batch {
@@ -39,8 +41,9 @@ func requests(batch []*chunk) []*chunks.Chunk {
 	return all
 }
 
-// fleet divides the chunks of a job into requests to the nodes. It is safe for concurrent use.
-type fleet struct {
+// A dispatcher groups the chunks of a job into batches, and sends them to the nodes that must warm,
+// locate or drop them. It is safe for concurrent use.
+type dispatcher struct {
 	reader    *chunks.Reader
 	cache     Cache
 	namespace uint32
@@ -49,13 +52,14 @@ type fleet struct {
 	fetches atomic.Int64 // chunks read from the origin
 }
 
-// newFleet returns the fleet of a run that has opened its revision.
-func (s *Service) newFleet(r *run) *fleet {
-	return &fleet{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
+// newDispatcher returns a dispatcher for a run. The run's progress must already name its revision.
+func (s *Service) newDispatcher(r *run) *dispatcher {
+	return &dispatcher{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
 }
 
-func (f *fleet) parallelism() int { return requestsPerNode * max(len(f.reader.Nodes()), 1) }
+func (d *dispatcher) parallelism() int { return requestsPerNode * max(len(d.reader.Nodes()), 1) }
 
+// chunksOf yields every chunk of every object in a view, in key order.
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 	return func(yield func(*chunk, error) bool) {
 		for e, err := range view.All(ctx) {
@@ -68,10 +72,10 @@ func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 			}
 			m := layout.Manifest{Size: e.Size, ChunkSize: layout.ChunkSize}
 			o := &object{Entry: e, pending: m.Chunks()}
-			source := origin.Object{Key: e.Key, Size: e.Size, Version: e.Version}
+			listed := origin.Object{Key: e.Key, Size: e.Size, Version: e.Version}
 			for i := range m.Chunks() {
 				c := &chunk{
-					Chunk:  chunks.Chunk{Object: source, Index: i},
+					Chunk:  chunks.Chunk{Object: listed, Index: i},
 					object: o,
 					size:   int64(m.ChunkLen(i)),
 				}
@@ -106,30 +110,30 @@ func (b *batch) add(c *chunk) {
 
 // sendToOwners sends every chunk of the view to its owner, in key order and in batches of at most
 // maxBytes. It passes the finished batches to done, concurrently, and stops if that fails.
-func (f *fleet) sendToOwners(
+func (d *dispatcher) sendToOwners(
 	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64,
 	done func(context.Context, []*chunk) error,
 ) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(f.parallelism())
+	group.SetLimit(d.parallelism())
 	flush := func(b *batch) {
 		chunks := b.chunks
 		*b = batch{}
 		group.Go(func() error {
-			if err := f.deliver(ctx, mode, chunks); err != nil {
+			if err := d.send(ctx, mode, chunks); err != nil {
 				return err
 			}
 			return done(ctx, chunks)
 		})
 	}
-	nodes := f.reader.Nodes()
+	nodes := d.reader.Nodes()
 	open := map[uint64]*batch{}
 	for c, err := range chunksOf(ctx, view) {
 		if err != nil {
 			group.Go(func() error { return err })
 			break
 		}
-		node := f.reader.Owner(nodes, f.namespace, c.Object.Key, c.Index)
+		node := d.reader.Owner(nodes, d.namespace, c.Object.Key, c.Index)
 		if open[node] == nil {
 			open[node] = &batch{}
 		}
@@ -145,10 +149,10 @@ func (f *fleet) sendToOwners(
 }
 
 // dropEverywhere removes the view's chunks from all nodes.
-func (f *fleet) dropEverywhere(ctx context.Context, view index.View) error {
+func (d *dispatcher) dropEverywhere(ctx context.Context, view index.View) error {
 	var b batch
 	flush := func() {
-		f.cache.DropEverywhere(ctx, f.namespace, requests(b.chunks))
+		d.cache.DropEverywhere(ctx, d.namespace, requests(b.chunks))
 		b = batch{}
 	}
 	for c, err := range chunksOf(ctx, view) {
