@@ -40,18 +40,18 @@ func inFile(file string, checks []check) []check {
 }
 
 var takeoverChecks = []check{
-	{name: "takeover", description: "2 keepers, a successor, 3 records", defs: bounds("RECORDS=3")},
+	{name: "takeover", description: "2 leaders, a successor, 3 records", defs: bounds("RECORDS=3")},
 
 	variant("NOT_EXCLUSIVE", "the store lets a record be created twice"),
-	variant("NOT_LISTED_AGAIN", "a keeper does not check that the record it created is the newest"),
-	variant("DEPOSED_APPENDS", "a deposed keeper appends to a record of the next one", "ALONE"),
+	variant("NOT_LISTED_AGAIN", "a leader does not check that the record it created is the newest"),
+	variant("DEPOSED_APPENDS", "a deposed leader appends to a record of the next one", "ALONE"),
 	variant("WAIT_NOT_RESTARTED", "a renewal does not restart the successor's wait"),
 	variant("LEASE_FROM_REPLY", "the lease counts from the store's reply"),
-	variant("PERMIT_FROM_REPLY", "a permit counts from the keeper's reply"),
+	variant("PERMIT_FROM_REPLY", "a permit counts from the leader's reply"),
 	variant("PERMIT_OUTLASTS_LEASE", "a permit may end after the lease", "PERMIT=2"),
 	variant("ONLY_ADMITTED", "a write needs a permit only before its commit"),
 	variant("CLEANED_EARLY", "an empty queue counts while permits are running"),
-	variant("EARLIER_PERMITS_IGNORED", "a new keeper does not wait for the permits of the previous one", "ALONE"),
+	variant("EARLIER_PERMITS_IGNORED", "a new leader does not wait for the permits of the previous one", "ALONE"),
 	variant("REQUEST_OVERLOOKED", "an empty queue counts although a permit was requested since"),
 	variant("UNLISTED_LATE", "permits are granted while a record that unlists the namespace is in flight"),
 	variant("RELEASED_DIRTY", "the lease is released while a namespace is listed"),

@@ -22,7 +22,7 @@ func TestModel(t *testing.T) {
 			t.Log(r.line(c))
 			require.NoError(t, r.verify(c))
 			if c.broken {
-				require.Regexp(t, "replica|keeper", r.trace, "the counterexample must have a trace")
+				require.Regexp(t, "replica|leader", r.trace, "the counterexample must have a trace")
 			}
 		})
 	}

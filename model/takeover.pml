@@ -1,5 +1,5 @@
 /*
- * The lease on a cluster's state, for one writable namespace. An old cluster has two keepers,
+ * The lease on a cluster's state, for one writable namespace. An old cluster has two leaders,
  * one after the other, and a node that acknowledges and uploads writes. A successor watches the
  * state and takes it over. Time can pass between any two steps, so everybody can be paused, and
  * every request delayed, for any time. README.md maps the model to the implementation.
@@ -26,7 +26,7 @@ mtype = { IDLE, READ, CONFIRMED, SENT, CREATED, ASKED, GRANTED, ADMITTED, COMMIT
 byte number = 0;
 bool takenOver, dirty, released;
 
-typedef Keeper {
+typedef Term {
 	mtype step = IDLE;
 	byte next;		/* the record that it is appending */
 	bool nextDirty, nextReleased;
@@ -36,12 +36,12 @@ typedef Keeper {
 	byte quiet;		/* until all permits have ended */
 	bool clean		/* the queue was empty after that, and no permit was requested since */
 };
-Keeper keeper[2];
+Term term[2];
 bit leader = 0;
 
 /* The node. */
 mtype request = IDLE, write = IDLE;
-bit askedKeeper;
+bit askedTerm;
 byte waited, granted, permit;
 bool queued;
 bool unsaved;			/* the origin lacks an acknowledged write */
@@ -51,28 +51,28 @@ mtype successor = IDLE;
 byte watched, wait = LEASE;
 bool sawDirty, reported;
 
-#define K keeper[k]
+#define K term[k]
 
 inline check() {
 	assert(!unsaved || (takenOver && reported) || (!takenOver && dirty))
 }
 
-/* A keeper acts on what it has confirmed, even if it has been deposed since. */
+/* A leader acts on what it has confirmed, even if it has been deposed since. */
 #ifdef DEPOSED_APPENDS
 #define LEADS (k <= leader)
 #else
 #define LEADS (k == leader)
 #endif
 
-/* Clears what a deposed keeper will never use again, which keeps the search small. */
+/* Clears what a deposed leader will never use again, which keeps the search small. */
 inline forget() {
 #ifdef DEPOSED_APPENDS
 	skip
 #else
 	if
-	:: leader == 1 && keeper[0].step != CONFIRMED && !(request == CONFIRMED && askedKeeper == 0) ->
-		keeper[0].lease = 0; keeper[0].nextLease = 0; keeper[0].quiet = 0;
-		keeper[0].listed = false; keeper[0].requested = false; keeper[0].clean = false
+	:: leader == 1 && term[0].step != CONFIRMED && !(request == CONFIRMED && askedTerm == 0) ->
+		term[0].lease = 0; term[0].nextLease = 0; term[0].quiet = 0;
+		term[0].listed = false; term[0].requested = false; term[0].clean = false
 	:: else
 	fi
 #endif
@@ -83,10 +83,10 @@ inline endAppend() {
 	forget()
 }
 
-active [2] proctype keep() {
+active [2] proctype lead() {
 	bit k = _pid;
 end:	do
-	/* The keeper reads the newest record, and then confirms that it still leads. */
+	/* The leader reads the newest record, and then confirms that it still leads. */
 	:: atomic { K.step == IDLE && LEADS && !takenOver && number < RECORDS ->
 		K.step = READ; K.next = number + 1; K.nextDirty = dirty }
 	:: atomic { K.step == READ && LEADS -> K.step = CONFIRMED }
@@ -113,12 +113,12 @@ end:	do
 #else
 	:: atomic { K.step == SENT && K.next > number ->
 #endif
-		printf("keeper %d creates record %d: dirty %d, released %d\n", k, K.next, K.nextDirty, K.nextReleased);
+		printf("leader %d creates record %d: dirty %d, released %d\n", k, K.next, K.nextDirty, K.nextReleased);
 		number = K.next; dirty = K.nextDirty; released = K.nextReleased;
 		K.step = CREATED;
 		check() }
 	:: atomic { K.step == SENT && K.next < number ->
-		printf("keeper %d creates record %d, which had been deleted\n", k, K.next);
+		printf("leader %d creates record %d, which had been deleted\n", k, K.next);
 		K.step = CREATED }
 #ifdef NOT_LISTED_AGAIN
 	:: atomic { K.step == CREATED ->
@@ -138,11 +138,11 @@ end:	do
 #else
 	:: atomic { (LEADS || K.step == CONFIRMED) && K.listed && !queued && K.quiet == 0 ->
 #endif
-		printf("keeper %d finds the queue empty\n", k);
+		printf("leader %d finds the queue empty\n", k);
 		K.clean = true }
 
-	:: atomic { request == ASKED && k == leader -> request = CONFIRMED; askedKeeper = k }
-	:: atomic { request == CONFIRMED && k == askedKeeper ->
+	:: atomic { request == ASKED && k == leader -> request = CONFIRMED; askedTerm = k }
+	:: atomic { request == CONFIRMED && k == askedTerm ->
 		K.requested = true; K.quiet = PERMIT;
 #ifndef REQUEST_OVERLOOKED
 		K.clean = false;
@@ -152,12 +152,12 @@ end:	do
 #else
 		granted = (K.listed -> MIN(PERMIT, K.lease) : 0);
 #endif
-		printf("keeper %d grants %d ticks\n", k, granted);
-		request = GRANTED; askedKeeper = 0;
+		printf("leader %d grants %d ticks\n", k, granted);
+		request = GRANTED; askedTerm = 0;
 		forget() }
 
 	:: atomic { k == 1 && leader == 0 ->
-		printf("keeper 1 is elected\n");
+		printf("leader 1 is elected\n");
 #ifndef EARLIER_PERMITS_IGNORED
 		K.quiet = PERMIT;
 #endif
@@ -195,7 +195,7 @@ end:	do
 
 /* ALONE prunes the search for a variant whose counterexample needs no successor. */
 #ifndef ALONE
-active proctype succeed() {
+active proctype takeOver() {
 end:	do
 	:: atomic { successor == IDLE && !takenOver ->
 #ifndef WAIT_NOT_RESTARTED
@@ -221,8 +221,8 @@ active proctype clock() {
 end:	do
 	:: d_step {
 		printf("tick\n");
-		COUNT_DOWN(keeper[0].lease); COUNT_DOWN(keeper[0].nextLease); COUNT_DOWN(keeper[0].quiet);
-		COUNT_DOWN(keeper[1].lease); COUNT_DOWN(keeper[1].nextLease); COUNT_DOWN(keeper[1].quiet);
+		COUNT_DOWN(term[0].lease); COUNT_DOWN(term[0].nextLease); COUNT_DOWN(term[0].quiet);
+		COUNT_DOWN(term[1].lease); COUNT_DOWN(term[1].nextLease); COUNT_DOWN(term[1].quiet);
 		COUNT_DOWN(permit); COUNT_DOWN(wait);
 		waited = (request != IDLE && waited < PERMIT -> waited + 1 : waited)
 	}

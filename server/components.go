@@ -199,7 +199,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 		Members:           n.cluster.Members,
 		Gossip:            n.cluster.Gossip,
 		Disk:              n.cluster.Disk,
-		Link:              n.cluster.Link,
+		StateLease:        n.cluster.StateLease,
 		Stalls:            &n.stalls,
 		Activity:          &n.metrics.activity,
 		AllowOverlaps:     n.cfg.allowsOverlaps(),
@@ -330,7 +330,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 func (n *Node) newArchive() *state.Archive {
 	spec := n.cluster.Members.Spec()
 	return state.NewArchive(n.cfg.Stores, func() string {
-		return cmp.Or(state.Name(n.cfg.State, spec, n.cluster.Link), spec.GetStateFrom())
+		return cmp.Or(state.Name(n.cfg.State, spec, n.cluster.StateLease), spec.GetStateFrom())
 	})
 }
 
@@ -376,19 +376,19 @@ func (n *Node) peerProviders() []rdma.Provider {
 
 func (n *Node) newState() *state.Service {
 	return state.New(state.Config{
-		Settings: n.cfg.stateSettings(),
-		Lease:    n.cfg.StateLease,
-		NodeID:   n.cluster.Members.NodeID(),
-		Spec:     n.cluster.Members.Spec(),
-		Members:  n.cluster.Members,
-		Meta:     n.cluster.Meta,
-		Leader:   n.cluster,
-		Link:     n.cluster.Link,
-		Catalogs: n.cache.Catalogs,
-		Queues:   n.store.Queues(),
-		Dialer:   n.cluster.Peers,
-		Life:     n.life,
-		Logger:   n.log,
+		Settings:      n.cfg.stateSettings(),
+		LeaseDuration: n.cfg.StateLease,
+		NodeID:        n.cluster.Members.NodeID(),
+		Spec:          n.cluster.Members.Spec(),
+		Members:       n.cluster.Members,
+		Meta:          n.cluster.Meta,
+		Leader:        n.cluster,
+		StateLease:    n.cluster.StateLease,
+		Catalogs:      n.cache.Catalogs,
+		Queues:        n.store.Queues(),
+		Dialer:        n.cluster.Peers,
+		Life:          n.life,
+		Logger:        n.log,
 	})
 }
 

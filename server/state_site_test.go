@@ -387,5 +387,5 @@ func (c *stateCluster) awaitReasons(want ...health.Code) (text string) {
 }
 
 func (c *stateCluster) holds() bool {
-	return c.nodes[0].cluster.Link.Get().GetStanding() == kvdv1.StateLink_STANDING_HOLDER
+	return c.nodes[0].cluster.StateLease.Get().GetStatus() == kvdv1.StateLease_STATUS_HELD
 }

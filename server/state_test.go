@@ -338,7 +338,7 @@ func TestSlowState(t *testing.T) {
 	})
 }
 
-func TestKeeperThatCannotUseTheStateHandsOver(t *testing.T) {
+func TestLeaderThatCannotUseTheStateTransfersLeadership(t *testing.T) {
 	faults := map[string]func(*testing.T, *hookedStore){
 		"hung":      func(_ *testing.T, s *hookedStore) { s.hook.Store(new(requestHook(neverAnswer))) },
 		"denied":    func(_ *testing.T, s *hookedStore) { s.hook.Store(new(failWith(origin.ErrDenied))) },
@@ -648,7 +648,7 @@ func TestHoldersUploadOnlyUnderTheLease(t *testing.T) {
 }
 
 // In a large cluster, a shard can keep its quorum when the meta group has none.
-func TestWritesWaitForAKeeperUnlessTheStateIsUnreachable(t *testing.T) {
+func TestWritesWaitForALeaderUnlessTheStateIsUnreachable(t *testing.T) {
 	withSite(t, func(t *testing.T, s *site) {
 		c := s.startFirst(3)
 		n := c.nodes[0]

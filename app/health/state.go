@@ -9,7 +9,7 @@ import (
 
 // checkState reports a cluster that does not hold its state, or cannot keep it current.
 func (c *checker) checkState() {
-	var link *kvdv1.StateLink
+	var lease *kvdv1.StateLease
 	contested := false
 	for _, n := range c.cluster.Nodes {
 		state := n.Status.GetState()
@@ -17,8 +17,8 @@ func (c *checker) checkState() {
 			continue
 		}
 		// A standing only ever rises, so the highest is the latest.
-		if link == nil || state.GetLink().GetStanding() > link.GetStanding() {
-			link = state.GetLink()
+		if lease == nil || state.GetLease().GetStatus() > lease.GetStatus() {
+			lease = state.GetLease()
 		}
 		contested = contested || state.GetContested()
 		if cause := cmp.Or(state.GetFault(), state.GetSaveFault()); cause != "" {
@@ -26,24 +26,24 @@ func (c *checker) checkState() {
 		}
 	}
 	switch {
-	case link == nil, link.GetStanding() == kvdv1.StateLink_STANDING_HOLDER:
-	case link.GetStanding() == kvdv1.StateLink_STANDING_REPLACED:
+	case lease == nil, lease.GetStatus() == kvdv1.StateLease_STATUS_HELD:
+	case lease.GetStatus() == kvdv1.StateLease_STATUS_REPLACED:
 		c.add(Unavailable, Replaced, nil, fmt.Sprintf(
 			"this cluster was replaced by %s, which now holds state %s; it refuses writes to origins and uploads "+
-				"nothing, so copy out any writes that an origin lacks, and stop it", link.GetOther(), link.GetName()))
+				"nothing, so copy out any writes that an origin lacks, and stop it", lease.GetLeaseHolder(), lease.GetName()))
 	case contested:
 		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
 			"this cluster only serves reads, because %s is running and holds state %s; stop one of them, "+
-				"or start this one with empty disks and --state-from instead of --state", link.GetOther(), link.GetName()))
+				"or start this one with empty disks and --state-from instead of --state", lease.GetLeaseHolder(), lease.GetName()))
 	default:
 		c.add(Degraded, AwaitingLease, nil, fmt.Sprintf(
 			"this cluster only serves reads until it has taken the lease on state %s from %s",
-			link.GetName(), cmp.Or(link.GetOther(), "whichever cluster has it")))
+			lease.GetName(), cmp.Or(lease.GetLeaseHolder(), "whichever cluster has it")))
 	}
 }
 
 func describeStateFault(state *kvdv1.StateStatus, cause string) string {
-	name := state.GetLink().GetName()
+	name := state.GetLease().GetName()
 	if state.GetFault() == "" {
 		return fmt.Sprintf("state %s lacks recent changes, which a successor would not have: %s", name, cause)
 	}

@@ -1195,7 +1195,7 @@ func (x *Route) GetLocal() *LocalReplica {
 type LocalReplica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`    // Index into the node's table of control records.
-	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"` // A copy of the replica's control record.
+	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"` // The contents of the replica's control record.
 	Table         *IndexTable            `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`   // Unset until the first write to the namespace.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -92,7 +92,7 @@ type Catalog struct {
 	PeriodicRefreshUnixMs int64                  `protobuf:"varint,8,opt,name=periodic_refresh_unix_ms,json=periodicRefreshUnixMs,proto3" json:"periodic_refresh_unix_ms,omitempty"`          // When the last periodic refresh began.
 	// The cluster whose log the watermarks refer to. After a restore or a recovery it is another one.
 	WatermarkClusterId string `protobuf:"bytes,9,opt,name=watermark_cluster_id,json=watermarkClusterId,proto3" json:"watermark_cluster_id,omitempty"`
-	// Orders the copies that this cluster has loaded from its state. See catalog.Store.Restore.
+	// Orders the catalogs that this cluster has loaded from its state. See catalog.Store.Restore.
 	Restored        uint64   `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	IncomingIndexes []uint64 `protobuf:"fixed64,11,rep,packed,name=incoming_indexes,json=incomingIndexes,proto3" json:"incoming_indexes,omitempty"` // Those that are being loaded.
 	unknownFields   protoimpl.UnknownFields
@@ -206,7 +206,7 @@ func (x *Catalog) GetIncomingIndexes() []uint64 {
 	return nil
 }
 
-// Head is the part of a Catalog that every read needs. A copy is the value of layout.HeadKey.
+// Head is the part of a Catalog that every read needs. It is also the value of layout.HeadKey.
 type Head struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Revision string                 `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // Empty until a prefix has been listed.
@@ -214,7 +214,7 @@ type Head struct {
 	// Incremented to invalidate what nodes have cached about keys that no part covers.
 	Invalidations uint64 `protobuf:"varint,3,opt,name=invalidations,proto3" json:"invalidations,omitempty"`
 	// Incremented whenever something changes that readers see: the head, revisions, tags or listings.
-	// It orders the copies of a catalog within one cluster.
+	// It orders the mirrors of a catalog within one cluster.
 	Edition       uint64 `protobuf:"varint,4,opt,name=edition,proto3" json:"edition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -371,7 +371,7 @@ func (x *Revision) GetLeasedUntilUnixMs() int64 {
 	return 0
 }
 
-// IndexPart makes an index answer for the keys with a prefix, unless a longer prefix has a part too.
+// IndexPart assigns to an index the keys with a prefix, unless a longer prefix has a part too.
 type IndexPart struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Prefix     []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
@@ -844,7 +844,7 @@ func (x *JobProgress) GetCachedBytes() int64 {
 	return 0
 }
 
-// CatalogOp is the log entry that replaces a namespace's catalog and the copy of its head.
+// CatalogOp is the log entry that replaces a namespace's catalog and its separately stored head.
 type CatalogOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`

@@ -875,7 +875,7 @@ type StatusResponse struct {
 	SharedSettings map[string]string `protobuf:"bytes,18,rep,name=shared_settings,json=sharedSettings,proto3" json:"shared_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// How far the node's clock is ahead of the cluster's, or zero if they agree.
 	ClockSkewMs int64 `protobuf:"varint,31,opt,name=clock_skew_ms,json=clockSkewMs,proto3" json:"clock_skew_ms,omitempty"`
-	// Whether the node hears too few clocks to tell if its own or its peers' are wrong.
+	// Whether the node has too few samples of clocks to tell if its own or its peers' are wrong.
 	ClockUndecided bool `protobuf:"varint,32,opt,name=clock_undecided,json=clockUndecided,proto3" json:"clock_undecided,omitempty"`
 	// The share of the last seconds, from 0 to 1, for which the process was repeatedly not scheduled.
 	StalledShare float64 `protobuf:"fixed64,33,opt,name=stalled_share,json=stalledShare,proto3" json:"stalled_share,omitempty"`
@@ -888,9 +888,9 @@ type StatusResponse struct {
 	WriteDrives  []*WriteDrive  `protobuf:"bytes,41,rep,name=write_drives,json=writeDrives,proto3" json:"write_drives,omitempty"`
 	OriginFaults []*OriginFault `protobuf:"bytes,26,rep,name=origin_faults,json=originFaults,proto3" json:"origin_faults,omitempty"`
 	Role         Role           `protobuf:"varint,19,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
-	// The cache namespaces whose clients have lately asked for the node's copy of the catalog.
+	// The cache namespaces whose clients have lately asked for the node's mirror of the catalog.
 	ReadWithoutQuorum []string `protobuf:"bytes,42,rep,name=read_without_quorum,json=readWithoutQuorum,proto3" json:"read_without_quorum,omitempty"`
-	// If the node is out of touch with the meta group's quorum: when it stops or has stopped accepting
+	// If the node cannot reach the meta group's quorum: when it stops or has stopped accepting
 	// tokens other than the root token.
 	TokensTrustedUntilUnixMs int64 `protobuf:"varint,43,opt,name=tokens_trusted_until_unix_ms,json=tokensTrustedUntilUnixMs,proto3" json:"tokens_trusted_until_unix_ms,omitempty"`
 	// Why the node cannot fetch the keys with which Kubernetes signs the tokens of service accounts.

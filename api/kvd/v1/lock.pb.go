@@ -422,7 +422,7 @@ func (x *LockOp) GetOneShard() bool {
 	return false
 }
 
-// ExpireLeasesOp acts on leases that have been silent, unless they have been renewed since.
+// ExpireLeasesOp acts on leases that were not renewed in time, unless they have been renewed since.
 type ExpireLeasesOp struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Leases        []*ExpireLeasesOp_Lease `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`

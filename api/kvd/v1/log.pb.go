@@ -928,12 +928,12 @@ func (x *ShardLoss) GetShardCount() uint32 {
 	return 0
 }
 
-// StateOp replaces the cluster's StateLink, and loads what its state has. It has no effect unless the
-// link is still the one that the proposer saw.
+// StateOp replaces the cluster's StateLease, and loads namespaces and tokens from its state. It has
+// no effect unless the current StateLease equals previous.
 type StateOp struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
-	Previous        *StateLink             `protobuf:"bytes,1,opt,name=previous,proto3" json:"previous,omitempty"`
-	Link            *StateLink             `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
+	Previous        *StateLease            `protobuf:"bytes,1,opt,name=previous,proto3" json:"previous,omitempty"`
+	Lease           *StateLease            `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
 	Namespaces      []*NamespaceInfo       `protobuf:"bytes,3,rep,name=namespaces,proto3" json:"namespaces,omitempty"`                                     // To store under their IDs.
 	Dropped         []uint32               `protobuf:"varint,4,rep,packed,name=dropped,proto3" json:"dropped,omitempty"`                                   // Namespace IDs.
 	LastNamespaceId uint32                 `protobuf:"varint,5,opt,name=last_namespace_id,json=lastNamespaceId,proto3" json:"last_namespace_id,omitempty"` // IDs up to this one are never issued.
@@ -973,16 +973,16 @@ func (*StateOp) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_log_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *StateOp) GetPrevious() *StateLink {
+func (x *StateOp) GetPrevious() *StateLease {
 	if x != nil {
 		return x.Previous
 	}
 	return nil
 }
 
-func (x *StateOp) GetLink() *StateLink {
+func (x *StateOp) GetLease() *StateLease {
 	if x != nil {
-		return x.Link
+		return x.Lease
 	}
 	return nil
 }
@@ -1762,10 +1762,10 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
 	"\thash_seed\x18\x03 \x01(\x04R\bhashSeed\x12\x1f\n" +
 	"\vshard_count\x18\x04 \x01(\rR\n" +
-	"shardCount\"\xb0\x02\n" +
-	"\aStateOp\x12-\n" +
-	"\bprevious\x18\x01 \x01(\v2\x11.kvd.v1.StateLinkR\bprevious\x12%\n" +
-	"\x04link\x18\x02 \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x125\n" +
+	"shardCount\"\xb4\x02\n" +
+	"\aStateOp\x12.\n" +
+	"\bprevious\x18\x01 \x01(\v2\x12.kvd.v1.StateLeaseR\bprevious\x12(\n" +
+	"\x05lease\x18\x02 \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x125\n" +
 	"\n" +
 	"namespaces\x18\x03 \x03(\v2\x15.kvd.v1.NamespaceInfoR\n" +
 	"namespaces\x12\x18\n" +
@@ -1860,7 +1860,7 @@ var file_kvd_v1_log_proto_goTypes = []any{
 	(*CopySource)(nil),             // 29: kvd.v1.CopySource
 	(*NamespaceInfo)(nil),          // 30: kvd.v1.NamespaceInfo
 	(*UpdateNamespaceRequest)(nil), // 31: kvd.v1.UpdateNamespaceRequest
-	(*StateLink)(nil),              // 32: kvd.v1.StateLink
+	(*StateLease)(nil),             // 32: kvd.v1.StateLease
 	(*GrantAccountRequest)(nil),    // 33: kvd.v1.GrantAccountRequest
 	(*TokenInfo)(nil),              // 34: kvd.v1.TokenInfo
 	(*NodeRecord)(nil),             // 35: kvd.v1.NodeRecord
@@ -1895,8 +1895,8 @@ var file_kvd_v1_log_proto_depIdxs = []int32{
 	30, // 25: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
 	31, // 26: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
 	7,  // 27: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	32, // 28: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLink
-	32, // 29: kvd.v1.StateOp.link:type_name -> kvd.v1.StateLink
+	32, // 28: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
+	32, // 29: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
 	30, // 30: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
 	10, // 31: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
 	10, // 32: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord

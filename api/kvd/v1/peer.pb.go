@@ -239,7 +239,7 @@ func (x *BootHistory) GetProgress() []uint64 {
 	return nil
 }
 
-// Sighting is how far one node has seen another get.
+// Sighting is the latest log progress that one node has seen of another.
 type Sighting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BootCount     uint64                 `protobuf:"varint,1,opt,name=boot_count,json=bootCount,proto3" json:"boot_count,omitempty"`
@@ -350,7 +350,7 @@ type HelloRequest struct {
 	From  *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // cluster_id is empty if the caller has not joined a cluster.
 	// The caller's own description of itself, if provided.
 	Record        *NodeRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
-	NodesIndex    uint64      `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // The caller needs no copy of the registry that is this old.
+	NodesIndex    uint64      `protobuf:"varint,4,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"` // The caller already has the registry as of this index.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -411,9 +411,9 @@ type HelloResponse struct {
 	Self  *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
 	OtherBoots []uint64  `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
-	LastSeen   *Sighting `protobuf:"bytes,22,opt,name=last_seen,json=lastSeen,proto3" json:"last_seen,omitempty"` // How far this node has seen the caller get.
+	LastSeen   *Sighting `protobuf:"bytes,22,opt,name=last_seen,json=lastSeen,proto3" json:"last_seen,omitempty"` // The latest log progress that this node has seen of the caller.
 	Damaged    bool      `protobuf:"varint,21,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // Whether this node has found damage in its data directory.
-	// This node's copy of the registry, as of the meta group's log index nodes_index.
+	// This node's view of the registry, as of the meta group's log index nodes_index.
 	Nodes      []*NodeRecord `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesIndex uint64        `protobuf:"varint,6,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"`
 	// The responding node's own description of itself, including its failure domains.
@@ -501,7 +501,7 @@ func (x *HelloResponse) GetRecord() *NodeRecord {
 	return nil
 }
 
-// ClusterSpec holds the cluster parameters that are fixed at bootstrap. Every node stores a copy in
+// ClusterSpec holds the cluster parameters that are fixed at bootstrap. Every node stores it in
 // its data directory.
 type ClusterSpec struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1441,7 +1441,7 @@ type JoinRequest struct {
 	GossipEnabled bool                   `protobuf:"varint,3,opt,name=gossip_enabled,json=gossipEnabled,proto3" json:"gossip_enabled,omitempty"`
 	// The node's former identity, if its data was damaged or it returns as a cache node. May be partial.
 	Previous      *Identity `protobuf:"bytes,5,opt,name=previous,proto3" json:"previous,omitempty"`
-	Damage        string    `protobuf:"bytes,6,opt,name=damage,proto3" json:"damage,omitempty"` // Why the node set its data aside.
+	Damage        string    `protobuf:"bytes,6,opt,name=damage,proto3" json:"damage,omitempty"` // Why the node quarantined its data.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1734,7 +1734,7 @@ type GetMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	From          *Identity              `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	ToIncarnation uint64                 `protobuf:"fixed64,2,opt,name=to_incarnation,json=toIncarnation,proto3" json:"to_incarnation,omitempty"`
-	Index         uint64                 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"` // That of the caller's copy, or zero.
+	Index         uint64                 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"` // That of the caller's mirror, or zero.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1852,7 +1852,7 @@ type Metadata struct {
 	Tokens          []*TokenRecord          `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	Nodes           []*NodeRecord           `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"` // Sorted by ID.
 	Shards          map[uint32]*ShardRecord `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Link            *StateLink              `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
+	Lease           *StateLease             `protobuf:"bytes,7,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1929,9 +1929,9 @@ func (x *Metadata) GetShards() map[uint32]*ShardRecord {
 	return nil
 }
 
-func (x *Metadata) GetLink() *StateLink {
+func (x *Metadata) GetLease() *StateLease {
 	if x != nil {
-		return x.Link
+		return x.Lease
 	}
 	return nil
 }
@@ -2706,7 +2706,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x13GetMetadataResponse\x12,\n" +
 	"\bmetadata\x18\x01 \x01(\v2\x10.kvd.v1.MetadataR\bmetadata\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\"\x87\x03\n" +
+	"leaderNode\"\x8a\x03\n" +
 	"\bMetadata\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x125\n" +
 	"\n" +
@@ -2715,8 +2715,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x11last_namespace_id\x18\x03 \x01(\rR\x0flastNamespaceId\x12+\n" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.kvd.v1.TokenRecordR\x06tokens\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x124\n" +
-	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x12%\n" +
-	"\x04link\x18\a \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x1aN\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x12(\n" +
+	"\x05lease\x18\a \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x1aN\n" +
 	"\vShardsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.ShardRecordR\x05value:\x028\x01\"\xbc\x01\n" +
@@ -2860,7 +2860,7 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*NodeRecord)(nil),               // 48: kvd.v1.NodeRecord
 	(*NamespaceInfo)(nil),            // 49: kvd.v1.NamespaceInfo
 	(*TokenRecord)(nil),              // 50: kvd.v1.TokenRecord
-	(*StateLink)(nil),                // 51: kvd.v1.StateLink
+	(*StateLease)(nil),               // 51: kvd.v1.StateLease
 	(*ShardReport)(nil),              // 52: kvd.v1.ShardReport
 	(*ShardRecord)(nil),              // 53: kvd.v1.ShardRecord
 	(*GetRequest)(nil),               // 54: kvd.v1.GetRequest
@@ -2902,7 +2902,7 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	50, // 31: kvd.v1.Metadata.tokens:type_name -> kvd.v1.TokenRecord
 	48, // 32: kvd.v1.Metadata.nodes:type_name -> kvd.v1.NodeRecord
 	40, // 33: kvd.v1.Metadata.shards:type_name -> kvd.v1.Metadata.ShardsEntry
-	51, // 34: kvd.v1.Metadata.link:type_name -> kvd.v1.StateLink
+	51, // 34: kvd.v1.Metadata.lease:type_name -> kvd.v1.StateLease
 	1,  // 35: kvd.v1.ReplicaRequest.from:type_name -> kvd.v1.Identity
 	1,  // 36: kvd.v1.GetReplicaStatsRequest.from:type_name -> kvd.v1.Identity
 	35, // 37: kvd.v1.GetReplicaStatsResponse.replicas:type_name -> kvd.v1.ReplicaStats

@@ -56,7 +56,7 @@ type PeerClient interface {
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
 	// Announce updates a node's address and version in the registry.
 	Announce(ctx context.Context, in *AnnounceRequest, opts ...grpc.CallOption) (*AnnounceResponse, error)
-	// GetMetadata returns a server's copy of the meta group's state. If the caller's is as new, it
+	// GetMetadata returns a server's view of the meta group's state. If the caller's mirror is as new, it
 	// first waits up to a second for a change. Cache nodes call it in a loop.
 	GetMetadata(ctx context.Context, in *GetMetadataRequest, opts ...grpc.CallOption) (*GetMetadataResponse, error)
 	// Replica creates an empty replica of a shard or reports the progress of an existing one. It is
@@ -243,7 +243,7 @@ type PeerServer interface {
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
 	// Announce updates a node's address and version in the registry.
 	Announce(context.Context, *AnnounceRequest) (*AnnounceResponse, error)
-	// GetMetadata returns a server's copy of the meta group's state. If the caller's is as new, it
+	// GetMetadata returns a server's view of the meta group's state. If the caller's mirror is as new, it
 	// first waits up to a second for a change. Cache nodes call it in a loop.
 	GetMetadata(context.Context, *GetMetadataRequest) (*GetMetadataResponse, error)
 	// Replica creates an empty replica of a shard or reports the progress of an existing one. It is

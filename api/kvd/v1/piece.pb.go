@@ -221,7 +221,7 @@ type OpenPieceRequest struct {
 	// delayed request cannot replace a piece that is in use.
 	Attempt       uint64   `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	LocalNodes    []uint64 `protobuf:"varint,8,rep,packed,name=local_nodes,json=localNodes,proto3" json:"local_nodes,omitempty"`    // The nodes on the writer's host.
-	FailedNodes   []uint64 `protobuf:"varint,9,rep,packed,name=failed_nodes,json=failedNodes,proto3" json:"failed_nodes,omitempty"` // They have failed the writer, and are chosen last.
+	FailedNodes   []uint64 `protobuf:"varint,9,rep,packed,name=failed_nodes,json=failedNodes,proto3" json:"failed_nodes,omitempty"` // The writer's requests to these failed, so they are chosen last.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -422,7 +422,7 @@ func (x *SealPieceRequest) GetFailedNodes() []uint64 {
 type PieceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// UPLOAD_CLOSED if the upload is not open. CONFLICT if the request contradicts a sealed piece or a
-	// later attempt. INCOMPLETE if all holders of a piece that is being sealed deny having it.
+	// later attempt. INCOMPLETE if all holders of a piece that is being sealed report that they lack it.
 	Outcome       WriteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=kvd.v1.WriteOutcome" json:"outcome,omitempty"`
 	Piece         *Piece       `protobuf:"bytes,2,opt,name=piece,proto3" json:"piece,omitempty"` // Set by Open. It may have room for fewer chunks than were requested.
 	unknownFields protoimpl.UnknownFields
@@ -552,7 +552,7 @@ func (x *LocatePiecesRequest) GetStale() bool {
 type LocatePiecesResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Pieces []*Piece               `protobuf:"bytes,1,rep,name=pieces,proto3" json:"pieces,omitempty"` // Those that have any of the chunks, in order. At most 1,024.
-	// The first chunks of those that are not worth waiting for: no holder has answered the leader for long,
+	// The first chunks of the pieces that a reader should not wait for: no holder has answered the leader for long,
 	// or none does now and their values have been replaced by stubs.
 	Lost          []int64 `protobuf:"varint,2,rep,packed,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields

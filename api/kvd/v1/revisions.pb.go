@@ -690,11 +690,11 @@ func (x *GetCatalogResponse) GetCatalog() *Catalog {
 	return nil
 }
 
-// CatalogCopies describes the copies of catalogs that a node has. Both maps are by namespace ID.
+// CatalogCopies describes the mirrors of catalogs that a node has. Both maps are by namespace ID.
 type CatalogCopies struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Catalogs map[uint32]*Catalog    `protobuf:"bytes,1,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // The copies that the recipient may lack.
-	// In a request: the lowest edition that would be news, for each copy that the caller wants.
+	Catalogs map[uint32]*Catalog    `protobuf:"bytes,1,rep,name=catalogs,proto3" json:"catalogs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // The catalogs that the recipient may lack.
+	// In a request: the lowest edition that is newer than the caller's, for each catalog that the caller wants.
 	Wanted        map[uint32]uint64 `protobuf:"bytes,2,rep,name=wanted,proto3" json:"wanted,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

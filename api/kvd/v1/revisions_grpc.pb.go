@@ -51,9 +51,9 @@ type RevisionsClient interface {
 	DeleteTag(ctx context.Context, in *TagRequest, opts ...grpc.CallOption) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
-	// GetCatalog returns the node's copy of a catalog, which may be outdated. It needs no quorum.
+	// GetCatalog returns the node's mirror of a catalog, which may be outdated. It needs no quorum.
 	GetCatalog(ctx context.Context, in *GetCatalogRequest, opts ...grpc.CallOption) (*GetCatalogResponse, error)
-	// ExchangeCatalogs leaves both nodes with the newer of their copies. Only nodes may call it.
+	// ExchangeCatalogs leaves both nodes with the newer of their mirrors. Only nodes may call it.
 	ExchangeCatalogs(ctx context.Context, in *CatalogCopies, opts ...grpc.CallOption) (*CatalogCopies, error)
 	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
 	// needs no quorum, and sends heartbeats as the methods of Cache do.
@@ -197,9 +197,9 @@ type RevisionsServer interface {
 	DeleteTag(context.Context, *TagRequest) (*TagResponse, error)
 	// Lease keeps a revision for some hours.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
-	// GetCatalog returns the node's copy of a catalog, which may be outdated. It needs no quorum.
+	// GetCatalog returns the node's mirror of a catalog, which may be outdated. It needs no quorum.
 	GetCatalog(context.Context, *GetCatalogRequest) (*GetCatalogResponse, error)
-	// ExchangeCatalogs leaves both nodes with the newer of their copies. Only nodes may call it.
+	// ExchangeCatalogs leaves both nodes with the newer of their mirrors. Only nodes may call it.
 	ExchangeCatalogs(context.Context, *CatalogCopies) (*CatalogCopies, error)
 	// ReadIndex reads a part of an index from a replica or from the cluster's state in the bucket. It
 	// needs no quorum, and sends heartbeats as the methods of Cache do.

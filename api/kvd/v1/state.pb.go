@@ -21,55 +21,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type StateLink_Standing int32
+type StateLease_Status int32
 
 const (
-	StateLink_STANDING_UNSPECIFIED StateLink_Standing = 0
-	StateLink_STANDING_WAITING     StateLink_Standing = 1 // The cluster has loaded the state, but never held its lease.
-	StateLink_STANDING_HOLDER      StateLink_Standing = 2
-	StateLink_STANDING_REPLACED    StateLink_Standing = 3 // Another cluster has taken the lease over. This is final.
+	StateLease_STATUS_UNSPECIFIED StateLease_Status = 0
+	StateLease_STATUS_WAITING     StateLease_Status = 1 // The cluster has loaded the state, but never held its lease.
+	StateLease_STATUS_HELD        StateLease_Status = 2
+	StateLease_STATUS_REPLACED    StateLease_Status = 3 // Another cluster has taken the lease over. This is final.
 )
 
-// Enum value maps for StateLink_Standing.
+// Enum value maps for StateLease_Status.
 var (
-	StateLink_Standing_name = map[int32]string{
-		0: "STANDING_UNSPECIFIED",
-		1: "STANDING_WAITING",
-		2: "STANDING_HOLDER",
-		3: "STANDING_REPLACED",
+	StateLease_Status_name = map[int32]string{
+		0: "STATUS_UNSPECIFIED",
+		1: "STATUS_WAITING",
+		2: "STATUS_HELD",
+		3: "STATUS_REPLACED",
 	}
-	StateLink_Standing_value = map[string]int32{
-		"STANDING_UNSPECIFIED": 0,
-		"STANDING_WAITING":     1,
-		"STANDING_HOLDER":      2,
-		"STANDING_REPLACED":    3,
+	StateLease_Status_value = map[string]int32{
+		"STATUS_UNSPECIFIED": 0,
+		"STATUS_WAITING":     1,
+		"STATUS_HELD":        2,
+		"STATUS_REPLACED":    3,
 	}
 )
 
-func (x StateLink_Standing) Enum() *StateLink_Standing {
-	p := new(StateLink_Standing)
+func (x StateLease_Status) Enum() *StateLease_Status {
+	p := new(StateLease_Status)
 	*p = x
 	return p
 }
 
-func (x StateLink_Standing) String() string {
+func (x StateLease_Status) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (StateLink_Standing) Descriptor() protoreflect.EnumDescriptor {
+func (StateLease_Status) Descriptor() protoreflect.EnumDescriptor {
 	return file_kvd_v1_state_proto_enumTypes[0].Descriptor()
 }
 
-func (StateLink_Standing) Type() protoreflect.EnumType {
+func (StateLease_Status) Type() protoreflect.EnumType {
 	return &file_kvd_v1_state_proto_enumTypes[0]
 }
 
-func (x StateLink_Standing) Number() protoreflect.EnumNumber {
+func (x StateLease_Status) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use StateLink_Standing.Descriptor instead.
-func (StateLink_Standing) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use StateLease_Status.Descriptor instead.
+func (StateLease_Status) EnumDescriptor() ([]byte, []int) {
 	return file_kvd_v1_state_proto_rawDescGZIP(), []int{10, 0}
 }
 
@@ -119,9 +119,11 @@ func (x *PermitRequest) GetNamespaceId() uint32 {
 
 type PermitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How long the permit lasts, from when the request was sent. Zero if the keeper cannot renew the lease.
-	DurationMs    int64  `protobuf:"varint,1,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
-	Obstacle      string `protobuf:"bytes,2,opt,name=obstacle,proto3" json:"obstacle,omitempty"` // Why it cannot.
+	// How long the permit lasts, from when the request was sent. Zero if the leader cannot renew the
+	// lease.
+	DurationMs int64 `protobuf:"varint,1,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
+	// Why the leader cannot renew the lease, if duration_ms is zero.
+	Error         string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -163,9 +165,9 @@ func (x *PermitResponse) GetDurationMs() int64 {
 	return 0
 }
 
-func (x *PermitResponse) GetObstacle() string {
+func (x *PermitResponse) GetError() string {
 	if x != nil {
-		return x.Obstacle
+		return x.Error
 	}
 	return ""
 }
@@ -406,13 +408,17 @@ func (*ProbeStateResponse) Descriptor() ([]byte, []int) {
 type StateRecord struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	// These never change. The seed identifies the state and the clusters that belong to it.
-	HashSeed       uint64     `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
-	Shards         uint32     `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"`
-	Generation     uint64     `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`                                // The number of clusters that have held the lease.
-	ClusterId      string     `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`                  // The latest of them.
-	Tenure         string     `protobuf:"bytes,6,opt,name=tenure,proto3" json:"tenure,omitempty"`                                         // Random; differs between the cluster's keepers.
-	Address        string     `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`                                       // Of the keeper, for operators.
+	// The hash seed and the number of shards never change. The seed identifies the state and the
+	// clusters that belong to it.
+	HashSeed   uint64 `protobuf:"varint,2,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
+	Shards     uint32 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"`
+	Generation uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`               // The number of clusters that have held the lease.
+	ClusterId  string `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // The latest of them.
+	// A random ID that differs each time a node of the cluster begins to write to the state as its
+	// leader.
+	TermId string `protobuf:"bytes,6,opt,name=term_id,json=termId,proto3" json:"term_id,omitempty"`
+	// The address of the node that wrote the record, for operators.
+	Address        string     `protobuf:"bytes,7,opt,name=address,proto3" json:"address,omitempty"`
 	LeaseMs        int64      `protobuf:"varint,8,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`                       // How long another cluster must see this record before it takes over.
 	Released       bool       `protobuf:"varint,9,opt,name=released,proto3" json:"released,omitempty"`                                    // Another cluster need not wait.
 	Dirty          []uint32   `protobuf:"varint,10,rep,packed,name=dirty,proto3" json:"dirty,omitempty"`                                  // The namespaces whose origins may lack acknowledged writes, sorted.
@@ -487,9 +493,9 @@ func (x *StateRecord) GetClusterId() string {
 	return ""
 }
 
-func (x *StateRecord) GetTenure() string {
+func (x *StateRecord) GetTermId() string {
 	if x != nil {
-		return x.Tenure
+		return x.TermId
 	}
 	return ""
 }
@@ -597,32 +603,33 @@ func (x *StateBlob) GetChecksums() []uint64 {
 	return nil
 }
 
-// StateLink is the meta group's record of the cluster's relation to its state.
-type StateLink struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                            // STORE/PREFIX. Empty if the cluster has only copied another's state.
-	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // After "kvd recover", this is not the present cluster.
-	Standing      StateLink_Standing     `protobuf:"varint,3,opt,name=standing,proto3,enum=kvd.v1.StateLink_Standing" json:"standing,omitempty"`
-	Number        uint64                 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"` // Of a record that the state has had.
-	Other         string                 `protobuf:"bytes,5,opt,name=other,proto3" json:"other,omitempty"`    // Describes the cluster that holds the lease, unless this one does.
+// StateLease is what a cluster's meta group has recorded about the lease on the cluster's state.
+type StateLease struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                            // STORE/PREFIX. Empty if the cluster has only copied another's state.
+	ClusterId string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // After "kvd recover", this is not the present cluster.
+	Status    StateLease_Status      `protobuf:"varint,3,opt,name=status,proto3,enum=kvd.v1.StateLease_Status" json:"status,omitempty"`
+	// The number of a record that the state has had. A state without one so high has lost records.
+	Number        uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
+	LeaseHolder   string `protobuf:"bytes,5,opt,name=lease_holder,json=leaseHolder,proto3" json:"lease_holder,omitempty"` // Describes the cluster that holds the lease, unless this one does.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *StateLink) Reset() {
-	*x = StateLink{}
+func (x *StateLease) Reset() {
+	*x = StateLease{}
 	mi := &file_kvd_v1_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *StateLink) String() string {
+func (x *StateLease) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*StateLink) ProtoMessage() {}
+func (*StateLease) ProtoMessage() {}
 
-func (x *StateLink) ProtoReflect() protoreflect.Message {
+func (x *StateLease) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -634,42 +641,42 @@ func (x *StateLink) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use StateLink.ProtoReflect.Descriptor instead.
-func (*StateLink) Descriptor() ([]byte, []int) {
+// Deprecated: Use StateLease.ProtoReflect.Descriptor instead.
+func (*StateLease) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_state_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *StateLink) GetName() string {
+func (x *StateLease) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
 }
 
-func (x *StateLink) GetClusterId() string {
+func (x *StateLease) GetClusterId() string {
 	if x != nil {
 		return x.ClusterId
 	}
 	return ""
 }
 
-func (x *StateLink) GetStanding() StateLink_Standing {
+func (x *StateLease) GetStatus() StateLease_Status {
 	if x != nil {
-		return x.Standing
+		return x.Status
 	}
-	return StateLink_STANDING_UNSPECIFIED
+	return StateLease_STATUS_UNSPECIFIED
 }
 
-func (x *StateLink) GetNumber() uint64 {
+func (x *StateLease) GetNumber() uint64 {
 	if x != nil {
 		return x.Number
 	}
 	return 0
 }
 
-func (x *StateLink) GetOther() string {
+func (x *StateLease) GetLeaseHolder() string {
 	if x != nil {
-		return x.Other
+		return x.LeaseHolder
 	}
 	return ""
 }
@@ -677,9 +684,10 @@ func (x *StateLink) GetOther() string {
 // StateStatus is a node's view of the cluster's state.
 type StateStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Link  *StateLink             `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
-	// Only the keeper sets the others.
-	Fault         string `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`                          // Why the lease cannot be renewed or taken over.
+	Lease *StateLease            `protobuf:"bytes,1,opt,name=lease,proto3" json:"lease,omitempty"`
+	// Why the lease cannot be renewed or taken over. Only the meta group's leader sets this field and
+	// the following ones.
+	Fault         string `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"`
 	SaveFault     string `protobuf:"bytes,3,opt,name=save_fault,json=saveFault,proto3" json:"save_fault,omitempty"` // Why a change cannot be saved.
 	Contested     bool   `protobuf:"varint,4,opt,name=contested,proto3" json:"contested,omitempty"`                 // While this cluster waits, another one renews the lease.
 	unknownFields protoimpl.UnknownFields
@@ -716,9 +724,9 @@ func (*StateStatus) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *StateStatus) GetLink() *StateLink {
+func (x *StateStatus) GetLease() *StateLease {
 	if x != nil {
-		return x.Link
+		return x.Lease
 	}
 	return nil
 }
@@ -750,11 +758,11 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\n" +
 	"\x12kvd/v1/state.proto\x12\x06kvd.v1\"2\n" +
 	"\rPermitRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"M\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"G\n" +
 	"\x0ePermitResponse\x12\x1f\n" +
 	"\vduration_ms\x18\x01 \x01(\x03R\n" +
-	"durationMs\x12\x1a\n" +
-	"\bobstacle\x18\x02 \x01(\tR\bobstacle\"5\n" +
+	"durationMs\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"5\n" +
 	"\x10SaveStateRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\"\x13\n" +
 	"\x11SaveStateResponse\"&\n" +
@@ -762,7 +770,7 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x0e\n" +
 	"\fStopResponse\"\x13\n" +
 	"\x11ProbeStateRequest\"\x14\n" +
-	"\x12ProbeStateResponse\"\xf0\x02\n" +
+	"\x12ProbeStateResponse\"\xf1\x02\n" +
 	"\vStateRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x1b\n" +
 	"\thash_seed\x18\x02 \x01(\x04R\bhashSeed\x12\x16\n" +
@@ -771,8 +779,8 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"generation\x18\x04 \x01(\x04R\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x05 \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06tenure\x18\x06 \x01(\tR\x06tenure\x12\x18\n" +
+	"cluster_id\x18\x05 \x01(\tR\tclusterId\x12\x17\n" +
+	"\aterm_id\x18\x06 \x01(\tR\x06termId\x12\x18\n" +
 	"\aaddress\x18\a \x01(\tR\aaddress\x12\x19\n" +
 	"\blease_ms\x18\b \x01(\x03R\aleaseMs\x12\x1a\n" +
 	"\breleased\x18\t \x01(\bR\breleased\x12\x14\n" +
@@ -783,21 +791,22 @@ const file_kvd_v1_state_proto_rawDesc = "" +
 	"\tStateBlob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1c\n" +
-	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\x8c\x02\n" +
-	"\tStateLink\x12\x12\n" +
+	"\tchecksums\x18\x03 \x03(\x06R\tchecksums\"\x89\x02\n" +
+	"\n" +
+	"StateLease\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\x126\n" +
-	"\bstanding\x18\x03 \x01(\x0e2\x1a.kvd.v1.StateLink.StandingR\bstanding\x12\x16\n" +
-	"\x06number\x18\x04 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05other\x18\x05 \x01(\tR\x05other\"f\n" +
-	"\bStanding\x12\x18\n" +
-	"\x14STANDING_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10STANDING_WAITING\x10\x01\x12\x13\n" +
-	"\x0fSTANDING_HOLDER\x10\x02\x12\x15\n" +
-	"\x11STANDING_REPLACED\x10\x03\"\x87\x01\n" +
-	"\vStateStatus\x12%\n" +
-	"\x04link\x18\x01 \x01(\v2\x11.kvd.v1.StateLinkR\x04link\x12\x14\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\x121\n" +
+	"\x06status\x18\x03 \x01(\x0e2\x19.kvd.v1.StateLease.StatusR\x06status\x12\x16\n" +
+	"\x06number\x18\x04 \x01(\x04R\x06number\x12!\n" +
+	"\flease_holder\x18\x05 \x01(\tR\vleaseHolder\"Z\n" +
+	"\x06Status\x12\x16\n" +
+	"\x12STATUS_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eSTATUS_WAITING\x10\x01\x12\x0f\n" +
+	"\vSTATUS_HELD\x10\x02\x12\x13\n" +
+	"\x0fSTATUS_REPLACED\x10\x03\"\x8a\x01\n" +
+	"\vStateStatus\x12(\n" +
+	"\x05lease\x18\x01 \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x12\x14\n" +
 	"\x05fault\x18\x02 \x01(\tR\x05fault\x12\x1d\n" +
 	"\n" +
 	"save_fault\x18\x03 \x01(\tR\tsaveFault\x12\x1c\n" +
@@ -823,7 +832,7 @@ func file_kvd_v1_state_proto_rawDescGZIP() []byte {
 var file_kvd_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_kvd_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_kvd_v1_state_proto_goTypes = []any{
-	(StateLink_Standing)(0),    // 0: kvd.v1.StateLink.Standing
+	(StateLease_Status)(0),     // 0: kvd.v1.StateLease.Status
 	(*PermitRequest)(nil),      // 1: kvd.v1.PermitRequest
 	(*PermitResponse)(nil),     // 2: kvd.v1.PermitResponse
 	(*SaveStateRequest)(nil),   // 3: kvd.v1.SaveStateRequest
@@ -834,13 +843,13 @@ var file_kvd_v1_state_proto_goTypes = []any{
 	(*ProbeStateResponse)(nil), // 8: kvd.v1.ProbeStateResponse
 	(*StateRecord)(nil),        // 9: kvd.v1.StateRecord
 	(*StateBlob)(nil),          // 10: kvd.v1.StateBlob
-	(*StateLink)(nil),          // 11: kvd.v1.StateLink
+	(*StateLease)(nil),         // 11: kvd.v1.StateLease
 	(*StateStatus)(nil),        // 12: kvd.v1.StateStatus
 }
 var file_kvd_v1_state_proto_depIdxs = []int32{
 	10, // 0: kvd.v1.StateRecord.snapshot:type_name -> kvd.v1.StateBlob
-	0,  // 1: kvd.v1.StateLink.standing:type_name -> kvd.v1.StateLink.Standing
-	11, // 2: kvd.v1.StateStatus.link:type_name -> kvd.v1.StateLink
+	0,  // 1: kvd.v1.StateLease.status:type_name -> kvd.v1.StateLease.Status
+	11, // 2: kvd.v1.StateStatus.lease:type_name -> kvd.v1.StateLease
 	1,  // 3: kvd.v1.State.Permit:input_type -> kvd.v1.PermitRequest
 	3,  // 4: kvd.v1.State.Save:input_type -> kvd.v1.SaveStateRequest
 	5,  // 5: kvd.v1.State.Stop:input_type -> kvd.v1.StopRequest

@@ -29,17 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// State connects a node to the keeper of the cluster's state, which is the meta group's leader. Only
-// nodes may call it.
+// State lets a node reach the meta group's leader, which renews the lease on the cluster's state in
+// a bucket and saves snapshots there. Only nodes may call it.
 type StateClient interface {
 	// Permit lets the caller acknowledge and upload the writes of a namespace for a short time.
 	Permit(ctx context.Context, in *PermitRequest, opts ...grpc.CallOption) (*PermitResponse, error)
 	// Save returns once the state has every change that was acknowledged before the call.
 	Save(ctx context.Context, in *SaveStateRequest, opts ...grpc.CallOption) (*SaveStateResponse, error)
-	// Stop announces that a server is about to stop. The keeper saves what it can, and releases the
+	// Stop announces that a server is about to stop. The leader saves what it can, and releases the
 	// lease if no quorum will remain.
 	Stop(ctx context.Context, in *StopRequest, opts ...grpc.CallOption) (*StopResponse, error)
-	// Probe succeeds if the node that receives it could keep the state.
+	// Probe succeeds if the node that receives it can read and write the state.
 	Probe(ctx context.Context, in *ProbeStateRequest, opts ...grpc.CallOption) (*ProbeStateResponse, error)
 }
 
@@ -95,17 +95,17 @@ func (c *stateClient) Probe(ctx context.Context, in *ProbeStateRequest, opts ...
 // All implementations must embed UnimplementedStateServer
 // for forward compatibility.
 //
-// State connects a node to the keeper of the cluster's state, which is the meta group's leader. Only
-// nodes may call it.
+// State lets a node reach the meta group's leader, which renews the lease on the cluster's state in
+// a bucket and saves snapshots there. Only nodes may call it.
 type StateServer interface {
 	// Permit lets the caller acknowledge and upload the writes of a namespace for a short time.
 	Permit(context.Context, *PermitRequest) (*PermitResponse, error)
 	// Save returns once the state has every change that was acknowledged before the call.
 	Save(context.Context, *SaveStateRequest) (*SaveStateResponse, error)
-	// Stop announces that a server is about to stop. The keeper saves what it can, and releases the
+	// Stop announces that a server is about to stop. The leader saves what it can, and releases the
 	// lease if no quorum will remain.
 	Stop(context.Context, *StopRequest) (*StopResponse, error)
-	// Probe succeeds if the node that receives it could keep the state.
+	// Probe succeeds if the node that receives it can read and write the state.
 	Probe(context.Context, *ProbeStateRequest) (*ProbeStateResponse, error)
 	mustEmbedUnimplementedStateServer()
 }

@@ -293,7 +293,7 @@ type Backlog struct {
 	Loss           *ItemError `protobuf:"bytes,23,opt,name=loss,proto3" json:"loss,omitempty"`                                            // Set while the namespace has a possible_loss.
 	// Changes whose data no node can serve. While there are any, the namespace refuses writes.
 	LostChanges int64 `protobuf:"varint,24,opt,name=lost_changes,json=lostChanges,proto3" json:"lost_changes,omitempty"`
-	// The pieces that the changes need, grouped by their holders. It is unset until the leader has looked.
+	// The pieces that the changes need, grouped by their holders. It is unset until the leader has scanned them.
 	Pieces        *DirtyPieces `protobuf:"bytes,25,opt,name=pieces,proto3" json:"pieces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -33,7 +33,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// WriteBack observes and steers the upload queues of writable namespaces that have an origin. Except
+// WriteBack reports on and controls the upload queues of writable namespaces that have an origin. Except
 // for SendPart and Probe, requests must be sent to the leader of the shard that has the namespace's
 // written keys. All are safe to retry.
 type WriteBackClient interface {
@@ -149,7 +149,7 @@ func (c *writeBackClient) Probe(ctx context.Context, in *ProbeOriginRequest, opt
 // All implementations must embed UnimplementedWriteBackServer
 // for forward compatibility.
 //
-// WriteBack observes and steers the upload queues of writable namespaces that have an origin. Except
+// WriteBack reports on and controls the upload queues of writable namespaces that have an origin. Except
 // for SendPart and Probe, requests must be sent to the leader of the shard that has the namespace's
 // written keys. All are safe to retry.
 type WriteBackServer interface {

@@ -57,13 +57,13 @@ type Cluster struct {
 	cfg Config
 
 	// New sets these fields.
-	Members *membership.Manager
-	Gossip  *membership.Gossip
-	Peers   *peer.Transport
-	Health  *health.Table
-	Disk    *datadir.DiskMonitor
-	Tokens  *meta.Tokens
-	Link    *meta.Link
+	Members    *membership.Manager
+	Gossip     *membership.Gossip
+	Peers      *peer.Transport
+	Health     *health.Table
+	Disk       *datadir.DiskMonitor
+	Tokens     *meta.Tokens
+	StateLease *meta.StateLease
 
 	// OpenMetadata sets these fields.
 	Namespaces *meta.Namespaces
@@ -84,11 +84,11 @@ type Cluster struct {
 // New returns a Cluster with the components that a node needs to join. It does no I/O.
 func New(cfg Config) *Cluster {
 	c := &Cluster{
-		cfg:    cfg,
-		Health: new(health.Table),
-		Disk:   datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
-		Tokens: meta.NewTokens(cfg.RootToken),
-		Link:   new(meta.Link),
+		cfg:        cfg,
+		Health:     new(health.Table),
+		Disk:       datadir.NewDiskMonitor(cfg.FS, cfg.DataDir, cfg.MinFreeDisk),
+		Tokens:     meta.NewTokens(cfg.RootToken),
+		StateLease: new(meta.StateLease),
 	}
 	// Only the Raft host's messages can fail to reach a peer, and it sends none before Attach.
 	cfg.Membership.Transport.OnUnreachable = func(id raft.NodeID) { c.host.ReportUnreachable(id) }
@@ -131,7 +131,7 @@ func (c *Cluster) MetaState() meta.State {
 		Tokens:     c.Tokens,
 		Registry:   c.Registry,
 		Shards:     c.ShardMap,
-		Link:       c.Link,
+		StateLease: c.StateLease,
 	}
 }
 
@@ -227,7 +227,7 @@ func (c *Cluster) TransferMetaLeader(ctx context.Context, to raft.NodeID) error 
 // WouldKnowToken reports whether this node would have the token with the given ID if it existed, as far
 // as the node can tell without waiting.
 func (c *Cluster) WouldKnowToken(id string) bool {
-	if !c.Link.Restored(c.Members.Spec()) {
+	if !c.StateLease.Restored(c.Members.Spec()) {
 		return false
 	}
 	if c.IsCacheNode() {
@@ -239,8 +239,8 @@ func (c *Cluster) WouldKnowToken(id string) bool {
 // ReceivesRevocations reports whether this node would know that a token was revoked. Once a cluster has
 // been replaced, it would not, because operators then revoke tokens in its successor.
 func (c *Cluster) ReceivesRevocations() bool {
-	link := c.Link.Get()
-	replaced := link.GetStanding() == kvdv1.StateLink_STANDING_REPLACED && link.GetClusterId() == c.Members.ClusterID()
+	lease := c.StateLease.Get()
+	replaced := lease.GetStatus() == kvdv1.StateLease_STATUS_REPLACED && lease.GetClusterId() == c.Members.ClusterID()
 	return !replaced && c.metaIsCurrent()
 }
 

@@ -284,5 +284,5 @@ func (b *backupService) ImportCluster(
 			return nil, err
 		}
 	}
-	return change(ctx, b.Server, true, req, b.backend().Meta.Import)
+	return applyChange(ctx, b.Server, true, req, b.backend().Meta.Import)
 }

@@ -165,23 +165,23 @@ func (s *Server) awaitSaved(ctx context.Context) error {
 	return s.backend().State.AwaitSaved(ctx, 0)
 }
 
-// change handles a request that changes namespaces or tokens. It waits for the state if that keeps what
+// applyChange handles a request that changes namespaces or tokens. It waits for the state if that keeps what
 // the request is about.
-func change[Req, Resp any](
-	ctx context.Context, s *Server, kept bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
+func applyChange[Req, Resp any](
+	ctx context.Context, s *Server, saved bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
 	if err := s.backend().State.CheckChange(); err != nil {
 		return nil, err
 	}
 	resp, err := handler(ctx, req)
-	if err == nil && kept {
+	if err == nil && saved {
 		err = s.awaitSaved(ctx)
 	}
 	return resp, err
 }
 
-// isKept reports whether the cluster's state would have a namespace. It errs toward true.
-func (s *Server) isKept(namespace uint32) bool {
+// isSavedInState reports whether the cluster's state would have a namespace. It errs toward true.
+func (s *Server) isSavedInState(namespace uint32) bool {
 	ns := s.backend().Meta.Namespaces.ByID(namespace)
 	return ns == nil || ns.GetOrigin() != ""
 }
@@ -193,7 +193,7 @@ func (s clusterService) CreateNamespace(
 	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
 		return s.backend().Meta.CreateNamespace(ctx, req, origins)
 	}
-	return change(ctx, s.Server, req.GetOrigin() != "", req, create)
+	return applyChange(ctx, s.Server, req.GetOrigin() != "", req, create)
 }
 
 // CreateNamespace creates a namespace as a part of another request, whose caller must be an operator.
@@ -206,7 +206,7 @@ func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespace
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {
-	return change(ctx, s.Server, s.isKept(req.GetNamespaceId()), req, s.backend().Meta.UpdateNamespace)
+	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.UpdateNamespace)
 }
 
 func (s clusterService) DropNamespace(
@@ -217,13 +217,13 @@ func (s clusterService) DropNamespace(
 			return nil, err
 		}
 	}
-	return change(ctx, s.Server, s.isKept(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
+	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
 }
 
 func (s clusterService) CreateToken(
 	ctx context.Context, req *kvdv1.CreateTokenRequest,
 ) (*kvdv1.CreateTokenResponse, error) {
-	return change(ctx, s.Server, true, req, s.backend().Meta.CreateToken)
+	return applyChange(ctx, s.Server, true, req, s.backend().Meta.CreateToken)
 }
 
 func (s clusterService) ListTokens(
@@ -235,7 +235,7 @@ func (s clusterService) ListTokens(
 func (s clusterService) GrantAccount(
 	ctx context.Context, req *kvdv1.GrantAccountRequest,
 ) (*kvdv1.GrantAccountResponse, error) {
-	return change(ctx, s.Server, true, req, s.backend().Meta.GrantAccount)
+	return applyChange(ctx, s.Server, true, req, s.backend().Meta.GrantAccount)
 }
 
 func (s clusterService) RotateKeys(

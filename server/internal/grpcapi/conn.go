@@ -44,7 +44,7 @@ type conn struct {
 	unauthenticated *connlimit.Set
 	releaseSlot     func()        // removes the connection from Server.unauthenticated
 	budget          *rate.Limiter // limits the bytes read until the connection is authenticated
-	trusted         atomic.Bool
+	authenticated   atomic.Bool
 
 	closeOnce sync.Once
 	closed    chan struct{}
@@ -74,7 +74,7 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	if err != nil {
 		_ = c.Close()
 	} else if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
-		c.trust() // without tokens, no authentication follows the handshake
+		c.markAuthenticated() // without tokens, no authentication follows the handshake
 	}
 	return secured, info, err
 }
@@ -108,16 +108,16 @@ func (e evictor) Close() error {
 	return e.conn.Conn.Close()
 }
 
-// trust marks the connection as authenticated, which lifts the limits that apply to unauthenticated
+// markAuthenticated marks the connection as authenticated, which lifts the limits that apply to unauthenticated
 // connections.
-func (c *conn) trust() {
-	if !c.trusted.Swap(true) {
+func (c *conn) markAuthenticated() {
+	if !c.authenticated.Swap(true) {
 		c.releaseSlot()
 	}
 }
 
 func (c *conn) Read(p []byte) (int, error) {
-	if c.trusted.Load() {
+	if c.authenticated.Load() {
 		return c.in.Read(p)
 	}
 	n, err := c.Conn.Read(p[:min(len(p), unauthenticatedReadBytes)])

@@ -113,7 +113,7 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 		})
 		return context.WithValue(ctx, arrivedKey{}, func() { timer.Stop() }), nil
 	}
-	connOf(ctx).trust()
+	connOf(ctx).markAuthenticated()
 	if r.sheddable {
 		ctx, cancel := context.WithCancel(ctx)
 		disarm := context.AfterFunc(s.cfg.Limiter.Overload(), cancel)
@@ -201,7 +201,7 @@ func (s *Server) applyRule(ctx context.Context, r rule, req any) (auth.Principal
 		return p, rpcerr.ErrStarting
 	}
 	forClients := r.audience == clients || r.audience == operators
-	if forClients && !r.duringStartup && !s.cfg.Link.Restored(s.cfg.Members.Spec()) {
+	if forClients && !r.duringStartup && !s.cfg.StateLease.Restored(s.cfg.Members.Spec()) {
 		return p, rpcerr.ErrStarting
 	}
 	return p, nil
@@ -230,7 +230,7 @@ func (s *Server) interceptUnary(
 			defer release()
 		}
 		var resp any
-		err = s.contain(info.FullMethod, func() (err error) {
+		err = s.recoverPanic(info.FullMethod, func() (err error) {
 			resp, err = handler(auth.NewContext(ctx, p), req)
 			return err
 		})
@@ -241,9 +241,9 @@ func (s *Server) interceptUnary(
 	})
 }
 
-// contain runs a handler, and turns a panic into the failure of its request. The handlers that deliver
+// recoverPanic runs a handler, and turns a panic into the failure of its request. The handlers that deliver
 // Raft messages and snapshots are the exception: they may leave replicated state half changed.
-func (s *Server) contain(method string, handler func() error) error {
+func (s *Server) recoverPanic(method string, handler func() error) error {
 	if method == kvdv1.Peer_Raft_FullMethodName || method == kvdv1.Peer_Snapshot_FullMethodName {
 		return handler()
 	}
@@ -298,7 +298,7 @@ func (s *Server) interceptStream(
 	ctx, stop := s.cfg.Auth.Watch(auth.NewContext(ss.Context(), p), p)
 	defer stop()
 	stream := &serverStream{ServerStream: ss, ctx: ctx, rule: r}
-	err = s.contain(info.FullMethod, func() error { return handler(srv, stream) })
+	err = s.recoverPanic(info.FullMethod, func() error { return handler(srv, stream) })
 	if r.audited {
 		s.audit(ctx, p, info.FullMethod, stream.request, err)
 	}

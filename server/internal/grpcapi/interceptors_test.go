@@ -61,7 +61,7 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 	log := slog.New(slog.NewTextHandler(&f.log, nil))
 	life := lifecycle.New(log)
 	f.Server = New(Config{
-		Link: new(meta.Link),
+		StateLease: new(meta.StateLease),
 		Auth: &auth.Authenticator{
 			Config: auth.Config{Mode: mode, AllowPlaintext: true}, Credentials: auth.Credentials{PeerProof: peerProof},
 			PeerHosts: func() []string { return nil },

@@ -82,7 +82,7 @@ type Config struct {
 	Disk     *datadir.DiskMonitor
 	Stalls   *lifecycle.Stalls
 	// Link says whether the cluster has loaded its state. It is used only once Life is ready.
-	Link *meta.Link
+	StateLease *meta.StateLease
 
 	// AllowOverlaps lets the origins of writable namespaces overlap. That is safe on a private node,
 	// which uses one of its namespaces at a time.

@@ -223,7 +223,7 @@ func (w *writeStream) start(
 	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetWritable() {
 		life.Go(func(context.Context) {
 			var resp *kvdv1.WriteResponse
-			err := w.srv.contain(kvdv1.KV_Write_FullMethodName, func() (err error) {
+			err := w.srv.recoverPanic(kvdv1.KV_Write_FullMethodName, func() (err error) {
 				resp, err = w.execute(p, frame, sw.deadline)
 				return err
 			})

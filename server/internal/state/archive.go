@@ -74,7 +74,7 @@ func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBl
 			return nil, err
 		}
 		snapshot, err := s.snapshot(ctx, r)
-		err = s.unlessCollected(ctx, r, err)
+		err = s.supersededIfCollected(ctx, r, err)
 		switch {
 		case errors.Is(err, errSuperseded):
 		case err != nil:

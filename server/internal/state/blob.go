@@ -97,10 +97,10 @@ func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]b
 }
 
 // An inventory has the sizes of listed objects, by key.
-type inventory map[string]int64
+type objectSizes map[string]int64
 
-func newInventory(objects []origin.Object) inventory {
-	sizes := inventory{}
+func newObjectSizes(objects []origin.Object) objectSizes {
+	sizes := objectSizes{}
 	for _, obj := range objects {
 		sizes[obj.Key] = obj.Size
 	}
@@ -108,7 +108,7 @@ func newInventory(objects []origin.Object) inventory {
 }
 
 // missing returns the key of a segment that is absent or has the wrong size, or "".
-func (sizes inventory) missing(b *kvdv1.StateBlob) string {
+func (sizes objectSizes) missing(b *kvdv1.StateBlob) string {
 	for i := range b.GetChecksums() {
 		if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
 			return key

@@ -38,8 +38,8 @@ func (s Settings) Validate() error {
 	return nil
 }
 
-// checkApart returns a status error if clients could read or write a state through the namespace.
-func (s Settings) checkApart(ns *kvdv1.NamespaceInfo) error {
+// checkNoOverlap returns a status error if clients could read or write a state through the namespace.
+func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 	for _, name := range []string{s.Name, s.From} {
 		if name != "" && ns.GetOrigin() != "" && origin.Overlap(s.Stores, name, ns.GetOrigin()) {
 			return rpcerr.Invalid("origin %s of namespace %s overlaps state %s, which its clients must not reach; "+
@@ -65,7 +65,7 @@ func (s Settings) Inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	spec.State = s.Name
 	if s.Name == "" {
-		return s.inheritShared(ctx, spec)
+		return s.inheritSource(ctx, spec)
 	}
 	own, err := openStore(s.Stores, s.Name)
 	if err != nil {
@@ -80,7 +80,7 @@ func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 		return err
 	}
 	if r.GetSnapshot() == nil {
-		if err := s.inheritShared(ctx, spec); err != nil {
+		if err := s.inheritSource(ctx, spec); err != nil {
 			return err
 		}
 	}
@@ -100,23 +100,23 @@ func firstRecord(spec *kvdv1.ClusterSpec) *kvdv1.StateRecord {
 	return &kvdv1.StateRecord{Number: 1, HashSeed: spec.GetHashSeed(), Shards: spec.GetShards(), Released: true}
 }
 
-// inheritShared checks the state to copy. The cluster does not take its seed, because clusters that copy
+// inheritSource checks the state to copy. The cluster does not take its seed, because clusters that copy
 // one state give the same IDs to different namespaces, whose chunks must have different keys.
-func (s Settings) inheritShared(ctx context.Context, spec *kvdv1.ClusterSpec) error {
+func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if s.From == "" {
 		return nil
 	}
-	shared, err := openStore(s.Stores, s.From)
+	source, err := openStore(s.Stores, s.From)
 	if err != nil {
 		return err
 	}
-	defer shared.close()
-	r, err := shared.newestToCopy(ctx)
+	defer source.close()
+	r, err := source.newestToCopy(ctx)
 	if err != nil {
 		return err
 	}
 	spec.StateFrom = s.From
-	return s.verify(ctx, shared, r)
+	return s.verify(ctx, source, r)
 }
 
 // verify checks that a record's snapshot is intact, and describes the data that this node's stores have. A

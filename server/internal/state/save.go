@@ -68,7 +68,7 @@ type saveResult struct {
 	pending map[uint32]*upload
 }
 
-func (t *tenure) awaitSaved(ctx context.Context, namespace uint32) error {
+func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	for {
 		result, ok := t.saves.await(ctx)
 		if !ok {
@@ -90,11 +90,11 @@ func (t *tenure) awaitSaved(ctx context.Context, namespace uint32) error {
 }
 
 // save makes one round, and records its outcome for health checks.
-func (t *tenure) save(ctx context.Context, demanded bool) saveResult {
+func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	if t.store == nil {
 		return saveResult{err: errors.New("this node does not have the state's store")}
 	}
-	if err := t.cfg.checkHolder(); err != nil {
+	if err := t.cfg.checkLeaseHeld(); err != nil {
 		return saveResult{err: err}
 	}
 	result := saveResult{failed: map[uint32]error{}, pending: map[uint32]*upload{}}
@@ -116,16 +116,16 @@ func (t *tenure) save(ctx context.Context, demanded bool) saveResult {
 }
 
 // saveChanges appends a record if there is anything new to say. It adds the unsaved catalogs to result.
-func (t *tenure) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
+func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
 	s := &t.saver
 	if err := t.readSaved(ctx); err != nil {
 		return err
 	}
-	var listed []origin.Object
-	collecting := time.Since(s.collected) > 2*t.cfg.Lease
+	var objects []origin.Object
+	collecting := time.Since(s.collected) > 2*t.cfg.LeaseDuration
 	if collecting {
 		var err error
-		if listed, err = t.takeInventory(ctx); err != nil {
+		if objects, err = t.listObjects(ctx); err != nil {
 			return err
 		}
 	}
@@ -155,7 +155,7 @@ func (t *tenure) saveChanges(ctx context.Context, demanded bool, result saveResu
 			r.Snapshot = blob
 			r.SnapshotNumber = r.Number
 		}
-		t.unlistLocked(r, clean)
+		t.removeCleanLocked(r, clean)
 	})
 	if err != nil {
 		s.blob = nil // the state may have either snapshot
@@ -165,13 +165,13 @@ func (t *tenure) saveChanges(ctx context.Context, demanded bool, result saveResu
 	s.blob = blob
 	if collecting {
 		s.collected = time.Now()
-		t.collect(listed)
+		t.collect(objects)
 	}
 	return nil
 }
 
 // readSaved reads the snapshot that the tenure has found.
-func (t *tenure) readSaved(ctx context.Context) error {
+func (t *leaderTerm) readSaved(ctx context.Context) error {
 	s := &t.saver
 	if s.saved != nil {
 		return nil
@@ -194,17 +194,17 @@ func (t *tenure) readSaved(ctx context.Context) error {
 	return nil
 }
 
-// takeInventory lists the state, and forgets the blobs that it has lost, such as to a lifecycle rule. They
+// listObjects lists the state, and forgets the blobs that it has lost, such as to a lifecycle rule. They
 // are then written again.
-func (t *tenure) takeInventory(ctx context.Context) ([]origin.Object, error) {
+func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
 	s := &t.saver
 	complete := maps.Clone(s.uploads)
 	maps.DeleteFunc(complete, func(_ uint64, u *upload) bool { return !u.finished() || u.err != nil })
-	listed, err := t.store.list(ctx, "")
+	objects, err := t.store.list(ctx, "")
 	if err != nil {
 		return nil, err
 	}
-	present := newInventory(listed)
+	present := newObjectSizes(objects)
 	for id, u := range complete {
 		if present.missing(u.blob) != "" {
 			delete(s.uploads, id)
@@ -213,11 +213,11 @@ func (t *tenure) takeInventory(ctx context.Context) ([]origin.Object, error) {
 	if present.missing(s.blob) != "" {
 		s.blob = nil
 	}
-	return listed, nil
+	return objects, nil
 }
 
 // collect deletes the listed objects that neither the newest record nor an upload needs.
-func (t *tenure) collect(listed []origin.Object) {
+func (t *leaderTerm) collect(objects []origin.Object) {
 	s := &t.saver
 	used := map[string]bool{s.blob.GetName(): true}
 	for _, blob := range s.saved.GetIndexes() {
@@ -227,14 +227,14 @@ func (t *tenure) collect(listed []origin.Object) {
 		used[u.name] = true
 	}
 	newest := t.appended().GetNumber()
-	garbage := slices.DeleteFunc(listed, func(obj origin.Object) bool {
+	garbage := slices.DeleteFunc(objects, func(obj origin.Object) bool {
 		number, isRecord := parseRecordKey(obj.Key)
 		name, isSegment := blobNameOf(obj.Key)
 		unused := (isRecord && number+keptRecords < newest) || (isSegment && !used[name])
 		return !unused
 	})
 	s.uploading.Go(func() {
-		ctx, cancel := context.WithTimeout(t.ctx, 2*t.cfg.Lease)
+		ctx, cancel := context.WithTimeout(t.ctx, 2*t.cfg.LeaseDuration)
 		defer cancel()
 		var deletes errgroup.Group
 		deletes.SetLimit(parallelRequests)
@@ -251,9 +251,9 @@ func (t *tenure) collect(listed []origin.Object) {
 
 // findClean returns the listed namespaces whose queues were empty after their permits had ended, each with
 // the time of its latest request for one. It waits for a pause in the writes, unless a node is stopping.
-func (t *tenure) findClean(ctx context.Context) map[uint32]time.Time {
+func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
 	t.mu.Lock()
-	pause := t.cfg.Lease
+	pause := t.cfg.LeaseDuration
 	if len(t.mu.stopping) > 0 {
 		pause = t.cfg.permitsEndAfter()
 	}
@@ -281,8 +281,8 @@ func (t *tenure) findClean(ctx context.Context) map[uint32]time.Time {
 	return idle
 }
 
-// unlistLocked removes the result of findClean from r, except where a permit has been requested since.
-func (t *tenure) unlistLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) {
+// removeCleanLocked removes the result of findClean from r, except where a permit has been requested since.
+func (t *leaderTerm) removeCleanLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) {
 	for id, requested := range clean {
 		if t.mu.requested[id].Equal(requested) {
 			delete(t.mu.requested, id)
@@ -293,7 +293,7 @@ func (t *tenure) unlistLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) 
 
 // takeSnapshot returns what the state should have. Where a catalog cannot be saved yet, it keeps the saved
 // one and says why in result.
-func (t *tenure) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
+func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
 	s := &t.saver
 	all, err := t.cfg.Meta.Export(ctx)
 	if err != nil {
@@ -366,7 +366,7 @@ func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 
 // readCatalog returns what is to be saved of a catalog. Unless somebody waits for the result, it does not
 // wake an idle shard to confirm that nothing has changed.
-func (t *tenure) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
+func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
 	if saved := t.saver.saved.GetCatalogs()[namespace]; !demanded {
@@ -383,7 +383,7 @@ func (t *tenure) readCatalog(ctx context.Context, namespace uint32, demanded boo
 
 // uploadIndexes starts to upload the indexes of a catalog that the state lacks. It returns one that is not
 // finished, or nil if the state has them all.
-func (t *tenure) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
+func (t *leaderTerm) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
 	s := &t.saver
 	for _, p := range c.GetParts() {
 		u := s.uploads[p.GetIndex()]
@@ -407,7 +407,7 @@ func (s *saver) running() []*upload {
 	return slices.DeleteFunc(slices.Collect(maps.Values(s.uploads)), (*upload).finished)
 }
 
-func (t *tenure) startUpload(namespace uint32, id uint64) *upload {
+func (t *leaderTerm) startUpload(namespace uint32, id uint64) *upload {
 	u := &upload{name: newBlobName(), done: make(chan struct{})}
 	t.saver.uploads[id] = u
 	t.saver.uploading.Go(func() {
@@ -420,7 +420,7 @@ func (t *tenure) startUpload(namespace uint32, id uint64) *upload {
 	return u
 }
 
-func (t *tenure) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSnapshot) (*kvdv1.StateBlob, error) {
+func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSnapshot) (*kvdv1.StateBlob, error) {
 	encoded, err := proto.Marshal(snapshot)
 	if err != nil {
 		return nil, err

@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	waiting  = kvdv1.StateLink_STANDING_WAITING
-	holder   = kvdv1.StateLink_STANDING_HOLDER
-	replaced = kvdv1.StateLink_STANDING_REPLACED
+	waiting  = kvdv1.StateLease_STATUS_WAITING
+	held     = kvdv1.StateLease_STATUS_HELD
+	replaced = kvdv1.StateLease_STATUS_REPLACED
 
 	// saveTimeout is how long a change waits to be saved if its caller has no earlier deadline.
 	saveTimeout = 30 * time.Second
@@ -55,58 +55,58 @@ type Config struct {
 	// Settings are those of this node. If they name no state, the cluster's applies.
 	Settings Settings
 	// Lease is how long a successor waits for this cluster.
-	Lease time.Duration
+	LeaseDuration time.Duration
 
 	NodeID uint64
 	Spec   *kvdv1.ClusterSpec
 
-	Members  Members
-	Meta     *meta.Client
-	Leader   Leadership
-	Link     *meta.Link
-	Catalogs *catalog.Store
-	Queues   Queues
-	Dialer   peer.Dialer
+	Members    Members
+	Meta       *meta.Client
+	Leader     Leadership
+	StateLease *meta.StateLease
+	Catalogs   *catalog.Store
+	Queues     Queues
+	Dialer     peer.Dialer
 
 	Life   *lifecycle.State
 	Logger *slog.Logger
 }
 
 // Name returns the name of the cluster's state, or "", given this node's setting.
-func Name(setting string, spec *kvdv1.ClusterSpec, link *meta.Link) string {
-	return cmp.Or(setting, link.Get().GetName(), spec.GetState())
+func Name(setting string, spec *kvdv1.ClusterSpec, lease *meta.StateLease) string {
+	return cmp.Or(setting, lease.Get().GetName(), spec.GetState())
 }
 
-func (c *Config) name() string { return Name(c.Settings.Name, c.Spec, c.Link) }
+func (c *Config) name() string { return Name(c.Settings.Name, c.Spec, c.StateLease) }
 
 // standing returns the cluster's standing with its state as far as this node knows, or zero.
-func (c *Config) standing() kvdv1.StateLink_Standing {
-	link := c.Link.Get()
-	if link.GetName() != c.name() || link.GetClusterId() != c.Spec.GetClusterId() {
-		return kvdv1.StateLink_STANDING_UNSPECIFIED
+func (c *Config) leaseStatus() kvdv1.StateLease_Status {
+	lease := c.StateLease.Get()
+	if lease.GetName() != c.name() || lease.GetClusterId() != c.Spec.GetClusterId() {
+		return kvdv1.StateLease_STATUS_UNSPECIFIED
 	}
-	return link.GetStanding()
+	return lease.GetStatus()
 }
 
 // restored reports whether the cluster has loaded the states that it was created with.
-func (c *Config) restored() bool { return c.Link.Restored(c.Spec) }
+func (c *Config) restored() bool { return c.StateLease.Restored(c.Spec) }
 
-func (c *Config) renewInterval() time.Duration { return c.Lease / 4 }
+func (c *Config) renewInterval() time.Duration { return c.LeaseDuration / 4 }
 
-func (c *Config) permitDuration() time.Duration { return c.Lease / 8 }
+func (c *Config) permitDuration() time.Duration { return c.LeaseDuration / 8 }
 
-// checkHolder returns a status error unless the cluster has taken the lease and not lost it to another.
-func (c *Config) checkHolder() error {
-	switch c.standing() {
-	case holder:
+// checkLeaseHeld returns a status error unless the cluster has taken the lease and not lost it to another.
+func (c *Config) checkLeaseHeld() error {
+	switch c.leaseStatus() {
+	case held:
 		return nil
 	case replaced:
-		return errReplaced(c.name(), c.Link.Get().GetOther())
+		return errReplaced(c.name(), c.StateLease.Get().GetLeaseHolder())
 	case waiting:
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_AWAITING_LEASE, c.permitDuration()/8,
 			"this cluster only serves reads until the lease on state %s has run out, which %s had last; "+
 				"see kvctl cluster health",
-			c.name(), c.Link.Get().GetOther())
+			c.name(), c.StateLease.Get().GetLeaseHolder())
 	}
 	return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_AWAITING_LEASE, c.permitDuration()/8,
 		"this cluster only serves reads until it has taken the lease on state %s; see kvctl cluster health", c.name())
@@ -121,8 +121,8 @@ func errReplaced(name, other string) error {
 // a state, it permits everything. Its errors are status errors, unless a method says otherwise.
 type Service struct {
 	kvdv1.UnimplementedStateServer
-	cfg    Config
-	keeper *keeper
+	cfg     Config
+	manager *leaseManager
 
 	mu      sync.Mutex
 	permits map[uint32]*permit // by namespace ID
@@ -132,12 +132,12 @@ type Service struct {
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	s := &Service{cfg: cfg, permits: map[uint32]*permit{}}
-	s.keeper = newKeeper(&s.cfg)
+	s.manager = newLeaseManager(&s.cfg)
 	return s
 }
 
 // Run keeps the state whenever this node leads the meta group, until ctx is done.
-func (s *Service) Run(ctx context.Context) { s.keeper.run(ctx) }
+func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
 // Restored reports whether the cluster has loaded its state. Until then, it must not tell a client that a
 // token, namespace or revision does not exist.
@@ -161,7 +161,7 @@ func (s *Service) AwaitRestored(ctx context.Context) error {
 func (s *Service) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
 	settings := s.cfg.Settings
 	settings.Name = s.cfg.name()
-	return settings.checkApart(ns)
+	return settings.checkNoOverlap(ns)
 }
 
 // CheckChange returns an error unless the cluster may change namespaces, tokens and tags.
@@ -169,15 +169,15 @@ func (s *Service) CheckChange() error {
 	if s.cfg.name() == "" {
 		return nil
 	}
-	return s.cfg.checkHolder()
+	return s.cfg.checkLeaseHeld()
 }
 
 // CheckRevocation returns an error if the cluster has yet to load its tokens for the last time, which would
 // undo a revocation. Any other cluster may revoke a token, even if it does not hold the lease.
 func (s *Service) CheckRevocation() error {
 	recovered := s.cfg.Spec.GetRecoveredFrom() != ""
-	linked := s.cfg.Link.Get().GetClusterId() == s.cfg.Spec.GetClusterId()
-	if s.cfg.standing() == waiting || (recovered && !linked) {
+	linked := s.cfg.StateLease.Get().GetClusterId() == s.cfg.Spec.GetClusterId()
+	if s.cfg.leaseStatus() == waiting || (recovered && !linked) {
 		return s.CheckChange()
 	}
 	return nil
@@ -196,7 +196,7 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	req := &kvdv1.SaveStateRequest{NamespaceId: namespace}
-	_, err := askKeeper(ctx, &s.cfg, limit, kvdv1.State_Save_FullMethodName, req, s.Save)
+	_, err := callLeader(ctx, &s.cfg, limit, kvdv1.State_Save_FullMethodName, req, s.Save)
 	if err == nil {
 		return nil
 	}
@@ -205,7 +205,7 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 		cause = "saving it takes longer than " + limit.Round(100*time.Millisecond).String()
 	}
 	remedy := "kvctl cluster health reports the state until it has caught up"
-	if s.cfg.standing() == replaced {
+	if s.cfg.leaseStatus() == replaced {
 		remedy = "make the change there too"
 	}
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
@@ -215,19 +215,19 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 
 // Leave tells the keeper that this server is about to stop, and waits briefly for its last save.
 func (s *Service) Leave(ctx context.Context) {
-	if s.cfg.name() == "" || s.cfg.standing() != holder || s.cfg.Meta.Group.Status().Leader == 0 {
+	if s.cfg.name() == "" || s.cfg.leaseStatus() != held || s.cfg.Meta.Group.Status().Leader == 0 {
 		return
 	}
 	req := &kvdv1.StopRequest{NodeId: s.cfg.NodeID}
 	limit := stopTimeout + s.cfg.permitDuration()
-	if _, err := askKeeper(ctx, &s.cfg, limit, kvdv1.State_Stop_FullMethodName, req, s.Stop); err != nil {
+	if _, err := callLeader(ctx, &s.cfg, limit, kvdv1.State_Stop_FullMethodName, req, s.Stop); err != nil {
 		s.cfg.Logger.Warn("failed to save the state before stopping; a successor will wait for the lease",
 			"err", rpcerr.Item(err).GetMessage())
 	}
 }
 
-// askKeeper calls a method on the meta group's leader.
-func askKeeper[Req, Resp any](
+// callLeader calls a method on the meta group's leader.
+func callLeader[Req, Resp any](
 	ctx context.Context, cfg *Config, limit time.Duration,
 	method string, req *Req, handler func(context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
@@ -239,24 +239,24 @@ func (s *Service) Status() *kvdv1.StateStatus {
 	if s.cfg.name() == "" {
 		return nil
 	}
-	status := s.keeper.status()
-	status.Link = &kvdv1.StateLink{Name: s.cfg.name(), Standing: s.cfg.standing(), Other: s.cfg.Link.Get().GetOther()}
+	status := s.manager.status()
+	status.Lease = &kvdv1.StateLease{Name: s.cfg.name(), Status: s.cfg.leaseStatus(), LeaseHolder: s.cfg.StateLease.Get().GetLeaseHolder()}
 	return status
 }
 
 // Permit implements kvdv1.StateServer.
 func (s *Service) Permit(ctx context.Context, req *kvdv1.PermitRequest) (*kvdv1.PermitResponse, error) {
-	return s.keeper.permit(ctx, req.GetNamespaceId())
+	return s.manager.permit(ctx, req.GetNamespaceId())
 }
 
 // Save implements kvdv1.StateServer.
 func (s *Service) Save(ctx context.Context, req *kvdv1.SaveStateRequest) (*kvdv1.SaveStateResponse, error) {
-	return &kvdv1.SaveStateResponse{}, toStatus(s.keeper.awaitSaved(ctx, req.GetNamespaceId()))
+	return &kvdv1.SaveStateResponse{}, toStatus(s.manager.awaitSaved(ctx, req.GetNamespaceId()))
 }
 
 // Stop implements kvdv1.StateServer.
 func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.StopResponse, error) {
-	return &kvdv1.StopResponse{}, toStatus(s.keeper.stop(ctx, req.GetNodeId()))
+	return &kvdv1.StopResponse{}, toStatus(s.manager.stop(ctx, req.GetNodeId()))
 }
 
 // Probe implements kvdv1.StateServer.

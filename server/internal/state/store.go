@@ -206,9 +206,9 @@ func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.Stat
 	return snapshot, nil
 }
 
-// unlessCollected returns err, a failure to read the blobs of r. If a newer snapshot has made them
+// supersededIfCollected returns err, a failure to read the blobs of r. If a newer snapshot has made them
 // garbage, it returns errSuperseded instead.
-func (s *store) unlessCollected(ctx context.Context, r *kvdv1.StateRecord, err error) error {
+func (s *store) supersededIfCollected(ctx context.Context, r *kvdv1.StateRecord, err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err
 	}
@@ -226,16 +226,16 @@ func (s *store) unlessCollected(ctx context.Context, r *kvdv1.StateRecord, err e
 func (s *store) verify(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateSnapshot, error) {
 	snapshot, err := s.snapshot(ctx, r)
 	if err != nil {
-		return nil, s.unlessCollected(ctx, r, err)
+		return nil, s.supersededIfCollected(ctx, r, err)
 	}
 	objects, err := s.list(ctx, blobDir)
 	if err != nil {
 		return nil, err
 	}
-	present := newInventory(objects)
+	present := newObjectSizes(objects)
 	for _, blob := range snapshot.GetIndexes() {
 		if key := present.missing(blob); key != "" {
-			return nil, s.unlessCollected(ctx, r, s.damaged(key, "is missing or incomplete"))
+			return nil, s.supersededIfCollected(ctx, r, s.damaged(key, "is missing or incomplete"))
 		}
 	}
 	return snapshot, nil

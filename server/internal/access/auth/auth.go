@@ -182,7 +182,7 @@ func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token,
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	if id != meta.RootTokenID && !a.Trust.Holds() {
+	if id != meta.RootTokenID && !a.Trust.Valid() {
 		return nil, errTokensOutdated
 	}
 	token := find()

@@ -51,8 +51,8 @@ func (t *Trust) Load() error {
 
 func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
 
-// Holds reports whether the node may accept its tokens.
-func (t *Trust) Holds() bool { return t.now() < t.deadline() || t.confirm() }
+// Valid reports whether the node may accept its tokens.
+func (t *Trust) Valid() bool { return t.now() < t.deadline() || t.confirm() }
 
 // Deadline returns when the node stops accepting its tokens, in Unix milliseconds. It returns zero if
 // they are current, or if the node is new and has none yet.

@@ -25,14 +25,14 @@ import (
 const (
 	// createTimeout bounds the creation of a namespace, which outlives a client's attempt to connect.
 	createTimeout = 20 * time.Second
-	// linkTimeout bounds the wait for a file system whose cached data could be served without it.
-	linkTimeout = 500 * time.Millisecond
+	// symlinkTimeout bounds the wait for a file system whose cached data could be served without it.
+	symlinkTimeout = 500 * time.Millisecond
 	// MaxURLBytes is the length of the longest URL.
 	MaxURLBytes = 2048
 )
 
 // A Place is where the objects under a URL are.
-type Place struct {
+type Location struct {
 	Namespace string
 	Prefix    string // empty or ends in a slash
 }
@@ -55,73 +55,73 @@ type Finder struct {
 	Creator    Creator
 
 	creating  singleflight.Group // by name
-	following singleflight.Group // by URL
+	resolving singleflight.Group // by URL
 }
 
 // Find returns the place of a URL: in the writable namespace that covers it, or else in the narrowest one
 // that the caller may use. If there is none, or none that is writable although the caller asks for that, it
 // creates one for an operator. The caller's right to read the result remains to be checked.
-func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Place, error) {
+func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Location, error) {
 	if len(rawURL) > MaxURLBytes {
-		return Place{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), MaxURLBytes)
+		return Location{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), MaxURLBytes)
 	}
 	url, err := origin.ParseURL(rawURL)
 	if err != nil {
-		return Place{}, rpcerr.Invalid("%v", err)
+		return Location{}, rpcerr.Invalid("%v", err)
 	}
 	if _, err := origin.NameOf(f.Stores, url); err != nil {
-		return Place{}, rpcerr.Invalid("%v", err)
+		return Location{}, rpcerr.Invalid("%v", err)
 	}
 	caller := auth.FromContext(ctx)
 	all := f.Namespaces.LatestList(ctx)
-	url, err = f.spelling(ctx, all, url, writable)
+	url, err = f.resolveLinks(ctx, all, url, writable)
 	if err != nil {
-		return Place{}, err
+		return Location{}, err
 	}
-	ns, err := f.cover(all, url, caller)
+	ns, err := f.findCovering(all, url, caller)
 	switch {
 	case err != nil:
-		return Place{}, err
-	case !suits(ns, writable):
+		return Location{}, err
+	case !isSuitable(ns, writable):
 		return f.create(ctx, url, writable)
 	case writable: // a job should not learn of this at its first checkpoint
-		return f.placeIn(ns, url), caller.Require(meta.RightWrite, ns.GetName())
+		return f.locationIn(ns, url), caller.Require(meta.RightWrite, ns.GetName())
 	}
-	return f.placeIn(ns, url), nil
+	return f.locationIn(ns, url), nil
 }
 
-// suits reports whether a namespace, which may be nil, has the kind that a caller has asked for.
-func suits(ns *kvdv1.NamespaceInfo, writable bool) bool {
+// isSuitable reports whether a namespace, which may be nil, has the kind that a caller has asked for.
+func isSuitable(ns *kvdv1.NamespaceInfo, writable bool) bool {
 	return ns != nil && (ns.GetWritable() || !writable)
 }
 
-func (f *Finder) placeIn(ns *kvdv1.NamespaceInfo, url string) Place {
-	return Place{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}
+func (f *Finder) locationIn(ns *kvdv1.NamespaceInfo, url string) Location {
+	return Location{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}
 }
 
-// spelling chooses between a URL and the target of its symbolic links. It prefers the one that a writable
+// resolveLinks chooses between a URL and the target of its symbolic links. It prefers the one that a writable
 // namespace covers. New namespaces are for the target, so that all paths to a directory share one.
-func (f *Finder) spelling(ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool) (string, error) {
+func (f *Finder) resolveLinks(ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool) (string, error) {
 	caller := auth.FromContext(ctx)
-	ns, err := f.cover(all, url, caller)
+	ns, err := f.findCovering(all, url, caller)
 	if err != nil || ns.GetWritable() {
 		return url, err
 	}
-	var giveUp <-chan time.Time
-	if suits(ns, writable) {
-		giveUp = time.After(linkTimeout)
+	var timeout <-chan time.Time
+	if isSuitable(ns, writable) {
+		timeout = time.After(symlinkTimeout)
 	}
 	var target string
 	select {
-	case r := <-f.following.DoChan(url, func() (any, error) { return origin.FollowLinks(f.Stores, url), nil }):
+	case r := <-f.resolving.DoChan(url, func() (any, error) { return origin.FollowLinks(f.Stores, url), nil }):
 		target = r.Val.(string)
-	case <-giveUp:
+	case <-timeout:
 		return url, nil
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
-	other, err := f.cover(all, target, caller)
-	if suits(ns, writable) && !other.GetWritable() {
+	other, err := f.findCovering(all, target, caller)
+	if isSuitable(ns, writable) && !other.GetWritable() {
 		return url, err
 	}
 	return target, err
@@ -133,8 +133,8 @@ func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
 	return p.Allows(meta.RightRead|meta.RightWrite, ns.GetName())
 }
 
-// cover returns the best namespace that contains a URL, or nil if none does.
-func (f *Finder) cover(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
+// findCovering returns the best namespace that contains a URL, or nil if none does.
+func (f *Finder) findCovering(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
 	var best, spanned *kvdv1.NamespaceInfo
 	for _, ns := range all {
 		root := f.urlOf(ns)
@@ -177,15 +177,15 @@ func (f *Finder) isBetter(ns, best *kvdv1.NamespaceInfo, caller auth.Principal) 
 }
 
 // create creates a namespace for a URL, unless another client has just created one that suits.
-func (f *Finder) create(ctx context.Context, url string, writable bool) (Place, error) {
+func (f *Finder) create(ctx context.Context, url string, writable bool) (Location, error) {
 	originName, err := origin.NameOf(f.Stores, url)
 	if err != nil {
-		return Place{}, rpcerr.Invalid("%v", err)
+		return Location{}, rpcerr.Invalid("%v", err)
 	}
 	req := &kvdv1.CreateNamespaceRequest{Name: nameFor(url, writable), Origin: originName, Writable: writable}
 	caller := auth.FromContext(ctx)
 	if !caller.IsOperator() {
-		return Place{}, errUncovered(url, req)
+		return Location{}, errUncovered(url, req)
 	}
 	result := f.creating.DoChan(req.GetName(), func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), createTimeout)
@@ -196,17 +196,17 @@ func (f *Finder) create(ctx context.Context, url string, writable bool) (Place, 
 	case r := <-result:
 		err = r.Err
 	case <-ctx.Done():
-		return Place{}, ctx.Err()
+		return Location{}, ctx.Err()
 	}
 	if err == nil {
-		return Place{Namespace: req.GetName()}, nil
+		return Location{Namespace: req.GetName()}, nil
 	}
 	if mayHaveLostRace(err) {
-		if ns, _ := f.cover(f.Namespaces.LatestList(ctx), url, caller); suits(ns, writable) {
-			return f.placeIn(ns, url), nil
+		if ns, _ := f.findCovering(f.Namespaces.LatestList(ctx), url, caller); isSuitable(ns, writable) {
+			return f.locationIn(ns, url), nil
 		}
 	}
-	return Place{}, err
+	return Location{}, err
 }
 
 // mayHaveLostRace reports whether a creation could have failed because of an equal or overlapping one.

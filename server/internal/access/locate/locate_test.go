@@ -31,5 +31,5 @@ func TestFindUsesTheNamespaceThatWonTheRace(t *testing.T) {
 	operator := auth.NewContext(t.Context(), auth.Principal{Unrestricted: true})
 	place, err := f.Find(operator, "s3://b/runs/1", true)
 	require.NoError(t, err)
-	require.Equal(t, Place{Namespace: "runs", Prefix: "1/"}, place)
+	require.Equal(t, Location{Namespace: "runs", Prefix: "1/"}, place)
 }

@@ -132,12 +132,12 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 	return &kvdv1.RotateKeysResponse{Sessions: uint32(evicted)}, nil
 }
 
-func (m *Manager) placeOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Place, error) {
+func (m *Manager) locationOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Location, error) {
 	if size := len(req.GetUrlPrefix()); size > locate.MaxURLBytes {
-		return locate.Place{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
+		return locate.Location{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
 	}
 	if req.GetUrl() == "" {
-		return locate.Place{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
+		return locate.Location{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
 	}
 	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
 }
@@ -159,12 +159,12 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return rpcerr.Invalid("client name is %d bytes long; the limit is %d",
 			len(req.GetClientName()), maxClientNameBytes)
 	}
-	place, err := m.placeOf(ctx, req)
+	location, err := m.locationOf(ctx, req)
 	if err != nil {
 		return err
 	}
 	p := auth.FromContext(ctx)
-	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, place.Namespace)
+	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, location.Namespace)
 	if err != nil {
 		return err
 	}
@@ -174,7 +174,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	defer m.sessions.close(s)
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
-		s.urlPrefix = &place.Prefix
+		s.urlPrefix = &location.Prefix
 	}
 	// Check for a duplicate node only after adding the session to the table. A conflict that starts
 	// after this check then ends the session through EvictAll.
@@ -192,7 +192,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		BootId:         m.cfg.BootID,
 		NamespaceId:    ns.GetId(),
 		Namespace:      ns.GetName(),
-		Prefix:         place.Prefix,
+		Prefix:         location.Prefix,
 		Origin:         ns.GetOrigin(),
 		Writable:       ns.GetWritable(),
 		Immutable:      ns.GetImmutable(),
@@ -236,15 +236,15 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 func (m *Manager) transportsFor(s *session) []string {
 	var names []string
 	for _, t := range m.cfg.Exporter.targets {
-		if s.canRead && mayCarry(t.Target, s.namespace) {
+		if s.canRead && meetsEncryption(t.Target, s.namespace) {
 			names = append(names, t.name)
 		}
 	}
 	return names
 }
 
-// mayCarry reports whether the transport satisfies the namespace's encryption requirement.
-func mayCarry(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
+// meetsEncryption reports whether the transport satisfies the namespace's encryption requirement.
+func meetsEncryption(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
 	if !ns.GetRequireTls() || ns.GetPlaintextReads() {
 		return true
 	}
@@ -305,7 +305,7 @@ func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string
 			"one-sided reads are disabled for namespace %s; use gRPC", s.namespace.GetName())
 	}
 	for _, t := range m.cfg.Exporter.targets {
-		if t.name == transport && !mayCarry(t.Target, s.namespace) {
+		if t.name == transport && !meetsEncryption(t.Target, s.namespace) {
 			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
 				"namespace %s requires TLS, but transport %s is not encrypted; use gRPC or one of %v",
 				s.namespace.GetName(), transport, m.transportsFor(s))

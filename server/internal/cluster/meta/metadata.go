@@ -34,11 +34,11 @@ func readMetadata(index uint64, scan scanFunc) (md *kvdv1.Metadata, err error) {
 	if md.Nodes, err = readRecords(scan, auxNode, decodeNode); err != nil {
 		return nil, err
 	}
-	links, err := readRecords(scan, auxLink, decodeLink)
+	leases, err := readRecords(scan, auxLease, decodeLease)
 	if err != nil {
 		return nil, err
 	}
-	md.Link = cmp.Or(links...)
+	md.Lease = cmp.Or(leases...)
 	err = scan(auxShard, func(key, value []byte) (bool, error) {
 		r, err := decodeShardRecord(key, value)
 		if err == nil {
@@ -65,7 +65,7 @@ func (s State) install(md *kvdv1.Metadata) {
 	s.Namespaces.set(md.GetNamespaces(), md.GetLastNamespaceId())
 	s.Tokens.set(md.GetTokens())
 	s.Shards.set(md.GetShards())
-	s.Link.known.Store(md.GetLink())
+	s.StateLease.known.Store(md.GetLease())
 	s.Registry.set(md.GetIndex(), md.GetNodes())
 }
 

@@ -26,7 +26,7 @@ const (
 	auxNode      = 'm' // node ID -> NodeRecord
 	auxLastNode  = 'l' // empty key -> the highest node ID issued before a cache node was last forgotten
 	auxShard     = 's' // shard number -> ShardRecord
-	auxLink      = 'k' // empty key -> StateLink
+	auxLease     = 'k' // empty key -> StateLease
 )
 
 // State is the state of the meta group. It implements fsm.Applier.
@@ -35,7 +35,7 @@ type State struct {
 	Tokens     *Tokens
 	Registry   *Registry
 	Shards     *ShardMap
-	Link       *Link
+	StateLease *StateLease
 	Store      *engine.Group
 }
 
@@ -86,8 +86,8 @@ func (State) Validate(it engine.Item) (err error) {
 		_, err = decodeLastNode(it.Value)
 	case auxNode:
 		_, err = decodeNode(it.Key, it.Value)
-	case auxLink:
-		_, err = decodeLink(it.Key, it.Value)
+	case auxLease:
+		_, err = decodeLease(it.Key, it.Value)
 	case auxShard:
 		_, err = decodeShardRecord(it.Key, it.Value)
 	}

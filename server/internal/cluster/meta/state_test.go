@@ -50,7 +50,7 @@ func newFixture(t *testing.T) *fixture {
 func (f *fixture) reopen() {
 	f.Namespaces, f.Tokens, f.Shards = NewNamespaces(f.arena), NewTokens(nil), NewShardMap(testSpec, func() {})
 	f.Registry = NewRegistry(func(index uint64, _ []*kvdv1.NodeRecord) { f.notified = index })
-	f.Link = &Link{}
+	f.StateLease = &StateLease{}
 	f.machine = fsm.New(0, f.Store, f.State)
 	_, err := f.machine.Open()
 	require.NoError(f.t, err)

@@ -12,11 +12,11 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-func TestContain(t *testing.T) {
+func TestRecoverPanic(t *testing.T) {
 	var log bytes.Buffer
 	s := &Server{panicLog: slog.New(slog.NewTextHandler(&log, nil))}
 	handler := func() error { panic("bug") }
-	require.Equal(t, codes.Internal, status.Code(s.contain(kvdv1.Cache_Fetch_FullMethodName, handler)))
-	require.Contains(t, log.String(), "TestContain", "the log has the stack")
-	require.Panics(t, func() { _ = s.contain(kvdv1.Peer_Raft_FullMethodName, handler) })
+	require.Equal(t, codes.Internal, status.Code(s.recoverPanic(kvdv1.Cache_Fetch_FullMethodName, handler)))
+	require.Contains(t, log.String(), "TestRecoverPanic", "the log has the stack")
+	require.Panics(t, func() { _ = s.recoverPanic(kvdv1.Peer_Raft_FullMethodName, handler) })
 }

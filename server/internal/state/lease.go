@@ -21,88 +21,88 @@ import (
 )
 
 const (
-	// electInterval is how often a node checks whether it leads the meta group.
-	electInterval = 50 * time.Millisecond
+	// leaderPollInterval is how often a node checks whether it leads the meta group.
+	leaderPollInterval = 50 * time.Millisecond
 	// minStoreTimeout is the least time that a keeper gives its store for a record.
 	minStoreTimeout = 3 * time.Second
 )
 
 // keeper runs a tenure whenever this node leads the meta group.
-type keeper struct {
+type leaseManager struct {
 	cfg *Config
 
 	mu      sync.Mutex
-	current *tenure // nil between tenures
+	current *leaderTerm // nil between tenures
 }
 
-func newKeeper(cfg *Config) *keeper { return &keeper{cfg: cfg} }
+func newLeaseManager(cfg *Config) *leaseManager { return &leaseManager{cfg: cfg} }
 
-func (k *keeper) run(ctx context.Context) {
-	for syncutil.Sleep(ctx, electInterval) {
-		status := k.cfg.Meta.Group.Status()
-		if !status.Leading || (k.cfg.name() == "" && k.cfg.restored()) {
+func (m *leaseManager) run(ctx context.Context) {
+	for syncutil.Sleep(ctx, leaderPollInterval) {
+		status := m.cfg.Meta.Group.Status()
+		if !status.Leading || (m.cfg.name() == "" && m.cfg.restored()) {
 			continue
 		}
-		t := newTenure(k.cfg, status.Term)
-		k.set(t)
+		t := newLeaderTerm(m.cfg, status.Term)
+		m.set(t)
 		t.run(ctx)
-		k.set(nil)
+		m.set(nil)
 	}
 }
 
-func (k *keeper) set(t *tenure) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.current = t
+func (m *leaseManager) set(t *leaderTerm) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.current = t
 }
 
-func (k *keeper) get() *tenure {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.current
+func (m *leaseManager) get() *leaderTerm {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.current
 }
 
 // during calls f with the current tenure and a context that ends with it. It redirects the caller if there
 // is none, or if it ends before f succeeds.
-func (k *keeper) during(ctx context.Context, f func(context.Context, *tenure) error) error {
-	t := k.get()
+func (m *leaseManager) withTerm(ctx context.Context, f func(context.Context, *leaderTerm) error) error {
+	t := m.get()
 	if t == nil {
-		return rpcerr.NotLeader(0, k.cfg.Meta.Group)
+		return rpcerr.NotLeader(0, m.cfg.Meta.Group)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.ctx, cancel)()
 	err := f(ctx, t)
 	if err != nil && t.ctx.Err() != nil {
-		return rpcerr.NotLeader(0, k.cfg.Meta.Group)
+		return rpcerr.NotLeader(0, m.cfg.Meta.Group)
 	}
 	return err
 }
 
-func (k *keeper) permit(ctx context.Context, namespace uint32) (resp *kvdv1.PermitResponse, err error) {
-	err = k.during(ctx, func(ctx context.Context, t *tenure) error {
+func (m *leaseManager) permit(ctx context.Context, namespace uint32) (resp *kvdv1.PermitResponse, err error) {
+	err = m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
 		resp, err = t.permit(ctx, namespace)
 		return err
 	})
 	return resp, err
 }
 
-func (k *keeper) awaitSaved(ctx context.Context, namespace uint32) error {
-	return k.during(ctx, func(ctx context.Context, t *tenure) error { return t.awaitSaved(ctx, namespace) })
+func (m *leaseManager) awaitSaved(ctx context.Context, namespace uint32) error {
+	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.awaitSaved(ctx, namespace) })
 }
 
-func (k *keeper) stop(ctx context.Context, node uint64) error {
-	return k.during(ctx, func(ctx context.Context, t *tenure) error { return t.stop(ctx, node) })
+func (m *leaseManager) stop(ctx context.Context, node uint64) error {
+	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.stop(ctx, node) })
 }
 
-func (k *keeper) status() *kvdv1.StateStatus {
-	t := k.get()
+func (m *leaseManager) status() *kvdv1.StateStatus {
+	t := m.get()
 	if t == nil {
 		return &kvdv1.StateStatus{}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if k.cfg.standing() == replaced {
+	if m.cfg.leaseStatus() == replaced {
 		return &kvdv1.StateStatus{}
 	}
 	return &kvdv1.StateStatus{
@@ -113,7 +113,7 @@ func (k *keeper) status() *kvdv1.StateStatus {
 }
 
 // A tenure is a keeper's work for as long as it leads the meta group, and nobody else appends a record.
-type tenure struct {
+type leaderTerm struct {
 	cfg   *Config
 	id    string
 	term  uint64
@@ -125,10 +125,10 @@ type tenure struct {
 
 	renewals *rounds[error]
 	saves    *rounds[saveResult]
-	// appending serializes the appends, and guards closedAt.
+	// appending serializes the appends, and guards stoppingAt.
 	appending *semaphore.Weighted
-	// closedAt is when the cluster was last known to be stopping.
-	closedAt time.Time
+	// stoppingAt is when the cluster was last known to be stopping.
+	stoppingAt time.Time
 
 	successor successor // used only by renewals
 	saver     saver     // used only by saves
@@ -149,16 +149,16 @@ type tenure struct {
 	}
 }
 
-func newTenure(cfg *Config, term uint64) *tenure {
-	t := &tenure{
-		cfg:       cfg,
-		id:        rand.Text(),
-		term:      term,
-		began:     time.Now(),
-		closedAt:  time.Now(),
-		renewals:  newRounds[error](),
-		saves:     newRounds[saveResult](),
-		appending: semaphore.NewWeighted(1),
+func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
+	t := &leaderTerm{
+		cfg:        cfg,
+		id:         rand.Text(),
+		term:       term,
+		began:      time.Now(),
+		stoppingAt: time.Now(),
+		renewals:   newRounds[error](),
+		saves:      newRounds[saveResult](),
+		appending:  semaphore.NewWeighted(1),
 	}
 	t.ctx, t.end = context.WithCancel(cfg.Life.Context())
 	t.mu.requested = map[uint32]time.Time{}
@@ -167,7 +167,7 @@ func newTenure(cfg *Config, term uint64) *tenure {
 }
 
 // run returns when the tenure is over.
-func (t *tenure) run(ctx context.Context) {
+func (t *leaderTerm) run(ctx context.Context) {
 	var openErr error
 	if name := t.cfg.name(); name != "" {
 		t.store, openErr = openStore(t.cfg.Settings.Stores, name)
@@ -186,7 +186,7 @@ func (t *tenure) run(ctx context.Context) {
 			if err == nil {
 				err = t.renew(t.ctx)
 			}
-			t.noteRenewal(began, err)
+			t.recordRenewal(began, err)
 			return err
 		})
 	})
@@ -196,10 +196,10 @@ func (t *tenure) run(ctx context.Context) {
 	})
 	wg.Go(func() {
 		for syncutil.Sleep(t.ctx, t.cfg.renewInterval()) {
-			t.handOver(t.ctx)
+			t.transferIfFailing(t.ctx)
 		}
 	})
-	for syncutil.Sleep(ctx, electInterval) && t.ctx.Err() == nil {
+	for syncutil.Sleep(ctx, leaderPollInterval) && t.ctx.Err() == nil {
 		if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
 			return
 		}
@@ -208,7 +208,7 @@ func (t *tenure) run(ctx context.Context) {
 
 // confirm returns nil if this node has led the meta group throughout the tenure, and has applied every
 // change that was acknowledged before the call.
-func (t *tenure) confirm(ctx context.Context) error {
+func (t *leaderTerm) confirmLeadership(ctx context.Context) error {
 	err := t.cfg.Meta.Barrier(ctx)
 	if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
 		t.end()
@@ -220,33 +220,33 @@ func (t *tenure) confirm(ctx context.Context) error {
 }
 
 // renew takes the next step toward holding the lease, or extends it.
-func (t *tenure) renew(ctx context.Context) error {
-	if err := t.confirm(ctx); err != nil {
+func (t *leaderTerm) renew(ctx context.Context) error {
+	if err := t.confirmLeadership(ctx); err != nil {
 		return err
 	}
 	switch {
 	case t.store == nil:
 		defer t.endIfRestored()
-		return t.copyShared(ctx)
-	case t.cfg.standing() == replaced:
+		return t.copySource(ctx)
+	case t.cfg.leaseStatus() == replaced:
 		return nil
-	case t.cfg.standing() == holder:
+	case t.cfg.leaseStatus() == held:
 		return t.append(ctx, nil)
 	}
-	return t.succeed(ctx)
+	return t.acquireLease(ctx)
 }
 
-func (t *tenure) endIfRestored() {
+func (t *leaderTerm) endIfRestored() {
 	if t.cfg.restored() {
 		t.end()
 	}
 }
 
-func (t *tenure) noteRenewal(began time.Time, err error) {
+func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
 		return
 	}
-	if isRefusal(err) {
+	if isLeaseError(err) {
 		err = nil // the link says so
 	}
 	t.mu.Lock()
@@ -261,7 +261,7 @@ func (t *tenure) noteRenewal(began time.Time, err error) {
 	}
 }
 
-func (c *Config) storeTimeout() time.Duration { return max(c.Lease/2, minStoreTimeout) }
+func (c *Config) storeTimeout() time.Duration { return max(c.LeaseDuration/2, minStoreTimeout) }
 
 // newest returns the newest record if it belongs to this cluster's state. It returns nil if the cluster
 // has never had the state, and can create it.
@@ -269,8 +269,8 @@ func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, err
 	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
 	defer cancel()
 	var known uint64 // the number of a record that the state has had
-	if link := cfg.Link.Get(); link.GetName() == s.name {
-		known = link.GetNumber()
+	if lease := cfg.StateLease.Get(); lease.GetName() == s.name {
+		known = lease.GetNumber()
 	} else if cfg.Spec.GetState() == s.name {
 		known = 1
 	}
@@ -284,7 +284,7 @@ func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, err
 		return nil, explainTimeout(s, err)
 	case r != nil && r.GetHashSeed() != cfg.Spec.GetHashSeed():
 		return nil, s.invalid("it belongs to %s, which is not related to this cluster; "+
-			"start the servers with an empty prefix, or with empty disks to load it", describeHolder(r))
+			"start the servers with an empty prefix, or with empty disks to load it", describeLeaseHolder(r))
 	case r.GetNumber() < known:
 		return nil, s.invalid("node %d does not see the records that it has had; give every node the same "+
 			"directory or bucket, or, if they were deleted, start the servers with another prefix", cfg.NodeID)
@@ -299,7 +299,7 @@ func explainTimeout(s *store, err error) error {
 	return err
 }
 
-func describeHolder(r *kvdv1.StateRecord) string {
+func describeLeaseHolder(r *kvdv1.StateRecord) string {
 	if r.GetClusterId() == "" {
 		return "a cluster that has not started"
 	}
@@ -307,7 +307,7 @@ func describeHolder(r *kvdv1.StateRecord) string {
 }
 
 // append extends the lease with a record that edit, unless it is nil, has changed. edit runs under t.mu.
-func (t *tenure) append(ctx context.Context, edit func(*kvdv1.StateRecord)) error {
+func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) error {
 	if err := t.appending.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -317,13 +317,13 @@ func (t *tenure) append(ctx context.Context, edit func(*kvdv1.StateRecord)) erro
 		return err
 	}
 	// After reading, so that a deposed keeper cannot append to a record of the next one.
-	if err := t.confirm(ctx); err != nil {
+	if err := t.confirmLeadership(ctx); err != nil {
 		return err
 	}
 	if last.GetClusterId() != t.cfg.Spec.GetClusterId() {
-		return t.noteReplaced(ctx, last)
+		return t.markReplaced(ctx, last)
 	}
-	if own := t.appended(); own != nil && (last.GetTenure() != t.id || last.GetNumber() < own.GetNumber()) {
+	if own := t.appended(); own != nil && (last.GetTermId() != t.id || last.GetNumber() < own.GetNumber()) {
 		t.end() // the state was rolled back, so what this tenure knows about it is wrong
 		return errSuperseded
 	}
@@ -331,14 +331,14 @@ func (t *tenure) append(ctx context.Context, edit func(*kvdv1.StateRecord)) erro
 	if err := t.write(ctx, next); err != nil {
 		return err
 	}
-	if last.GetTenure() != t.id {
+	if last.GetTermId() != t.id {
 		t.saves.wake.Notify()
 	}
 	return nil
 }
 
-func (t *tenure) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
-	next := t.following(last)
+func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
+	next := t.recordAfter(last)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if edit != nil {
@@ -350,29 +350,29 @@ func (t *tenure) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecor
 	// The record may be appended even if the attempt fails.
 	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
 
-	closing := t.closingLocked()
-	if closing {
-		t.closedAt = time.Now()
+	losingQuorum := t.losingQuorumLocked()
+	if losingQuorum {
+		t.stoppingAt = time.Now()
 	}
 	// The nodes do not all stop at once, and the last ones must not take the lease back.
-	stillReleased := last.GetReleased() && time.Since(t.closedAt) < t.cfg.renewInterval()
-	next.Released = len(next.Dirty) == 0 && (closing || stillReleased)
+	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
+	next.Released = len(next.Dirty) == 0 && (losingQuorum || stillReleased)
 	return next
 }
 
 // following returns the record with which this tenure would follow last.
-func (t *tenure) following(last *kvdv1.StateRecord) *kvdv1.StateRecord {
+func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	next := proto.CloneOf(last)
 	next.Number++
 	next.ClusterId = t.cfg.Spec.GetClusterId()
-	next.Tenure = t.id
+	next.TermId = t.id
 	next.Address = t.cfg.Members.Address()
-	next.LeaseMs = t.cfg.Lease.Milliseconds()
+	next.LeaseMs = t.cfg.LeaseDuration.Milliseconds()
 	next.Released = false
 	return next
 }
 
-func (t *tenure) write(ctx context.Context, r *kvdv1.StateRecord) error {
+func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
 	defer cancel()
 	sent := time.Now()
@@ -384,19 +384,19 @@ func (t *tenure) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	t.mu.record = r
 	t.mu.listed = slices.Clone(r.GetDirty())
 	// The margin is for clocks that run at different rates, and for requests on their way to an origin.
-	t.mu.lease = deadline{sent.Add(t.cfg.Lease * 4 / 5)}
+	t.mu.lease = deadline{sent.Add(t.cfg.LeaseDuration * 4 / 5)}
 	return nil
 }
 
 // appended returns the latest record that this tenure is known to have appended, or nil.
-func (t *tenure) appended() *kvdv1.StateRecord {
+func (t *leaderTerm) appended() *kvdv1.StateRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.mu.record
 }
 
-// closingLocked reports whether the meta group is about to lose its quorum to nodes that stop.
-func (t *tenure) closingLocked() bool {
+// losingQuorumLocked reports whether the meta group is about to lose its quorum to nodes that stop.
+func (t *leaderTerm) losingQuorumLocked() bool {
 	voters := t.cfg.Meta.Group.Status().Conf.GetVoters()
 	remaining := 0
 	for _, id := range voters {
@@ -407,29 +407,29 @@ func (t *tenure) closingLocked() bool {
 	return len(t.mu.stopping) > 0 && remaining <= len(voters)/2
 }
 
-func (t *tenure) noteReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
-	if err := t.setLink(ctx, t.cfg.Link.Get(), &kvdv1.StateOp{Link: t.link(replaced, r)}); err != nil {
+func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
+	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}); err != nil {
 		return err
 	}
 	t.cfg.Logger.Error("this cluster was replaced; it refuses writes and uploads nothing",
-		"state", t.store.name, "by", describeHolder(r))
-	return t.cfg.checkHolder()
+		"state", t.store.name, "by", describeLeaseHolder(r))
+	return t.cfg.checkLeaseHeld()
 }
 
-func (t *tenure) link(standing kvdv1.StateLink_Standing, r *kvdv1.StateRecord) *kvdv1.StateLink {
-	link := &kvdv1.StateLink{
+func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.StateRecord) *kvdv1.StateLease {
+	lease := &kvdv1.StateLease{
 		Name:      t.cfg.name(),
 		ClusterId: t.cfg.Spec.GetClusterId(),
-		Standing:  standing,
+		Status:    status,
 		Number:    r.GetNumber(),
 	}
-	if standing != holder {
-		link.Other = describeHolder(r)
+	if status != held {
+		lease.LeaseHolder = describeLeaseHolder(r)
 	}
-	return link
+	return lease
 }
 
-func (t *tenure) setLink(ctx context.Context, previous *kvdv1.StateLink, op *kvdv1.StateOp) error {
+func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLease, op *kvdv1.StateOp) error {
 	op.Previous = previous
 	applied, err := t.cfg.Meta.ProposeState(ctx, op)
 	if err == nil && !applied {
@@ -439,13 +439,13 @@ func (t *tenure) setLink(ctx context.Context, previous *kvdv1.StateLink, op *kvd
 }
 
 // permit grants a permit for a namespace, or says why it cannot.
-func (t *tenure) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
+func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
 	var renewErr error
 	for renewed := false; ; renewed = true {
-		if err := t.confirm(ctx); err != nil {
+		if err := t.confirmLeadership(ctx); err != nil {
 			return nil, err
 		}
-		if err := t.cfg.checkHolder(); err != nil {
+		if err := t.cfg.checkLeaseHeld(); err != nil {
 			return nil, err
 		}
 		duration, recentFault := t.grant(namespace)
@@ -455,9 +455,9 @@ func (t *tenure) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitRes
 		if renewed && renewErr == nil {
 			renewErr = fmt.Errorf("state %s takes longer to renew than its lease lasts", t.cfg.name())
 		}
-		if obstacle := cmp.Or(renewErr, recentFault); obstacle != nil && !errors.Is(obstacle, errSuperseded) {
+		if cause := cmp.Or(renewErr, recentFault); cause != nil && !errors.Is(cause, errSuperseded) {
 			t.renewals.wake.Notify()
-			return &kvdv1.PermitResponse{Obstacle: rpcerr.Item(obstacle).GetMessage()}, nil
+			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage()}, nil
 		}
 		var ok bool
 		if renewErr, ok = t.renewals.await(ctx); !ok {
@@ -468,7 +468,7 @@ func (t *tenure) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitRes
 
 // grant returns the duration of a permit, or zero if that needs another record. It also returns the
 // latest renewal's error, if that is recent.
-func (t *tenure) grant(namespace uint32) (duration time.Duration, recentFault error) {
+func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFault error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.mu.requested[namespace] = time.Now()
@@ -482,7 +482,7 @@ func (t *tenure) grant(namespace uint32) (duration time.Duration, recentFault er
 }
 
 // stop makes the last save of a node that stops.
-func (t *tenure) stop(ctx context.Context, node uint64) error {
+func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 	t.mu.Lock()
 	t.mu.stopping[node]++
 	t.mu.Unlock()
@@ -503,7 +503,7 @@ func (t *tenure) stop(ctx context.Context, node uint64) error {
 func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
 
 // handOver moves the leadership of the meta group if the state works on another voter but not on this node.
-func (t *tenure) handOver(ctx context.Context) {
+func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 	t.mu.Lock()
 	fault := t.mu.fault
 	t.mu.Unlock()
@@ -525,7 +525,7 @@ func (t *tenure) handOver(ctx context.Context) {
 	}
 }
 
-func (t *tenure) probeAt(ctx context.Context, node uint64) error {
+func (t *leaderTerm) probeAt(ctx context.Context, node uint64) error {
 	conn, err := t.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
 		return err

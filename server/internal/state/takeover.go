@@ -27,40 +27,40 @@ type successor struct {
 }
 
 // succeed loads the state, and takes the lease over if its holder has released it or fallen silent.
-func (t *tenure) succeed(ctx context.Context) error {
+func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	asked := time.Now()
 	r, err := newest(ctx, t.cfg, t.store)
 	if err != nil {
 		return err
 	}
-	if err := t.confirm(ctx); err != nil {
+	if err := t.confirmLeadership(ctx); err != nil {
 		return err
 	}
-	link := t.cfg.Link.Get()
-	ownLink := link.GetClusterId() == t.cfg.Spec.GetClusterId()
+	lease := t.cfg.StateLease.Get()
+	recordedByThisCluster := lease.GetClusterId() == t.cfg.Spec.GetClusterId()
 	switch {
 	case r == nil:
-		return t.adopt(ctx, link)
+		return t.createState(ctx, lease)
 	case r.GetClusterId() == t.cfg.Spec.GetClusterId(): // an earlier attempt has taken it
-		return t.becomeHolder(ctx, link, r)
-	case ownLink && t.cfg.standing() != waiting:
+		return t.markHeld(ctx, lease, r)
+	case recordedByThisCluster && t.cfg.leaseStatus() != waiting:
 		return t.store.invalid("this cluster has been running without it, and it belongs to %s; "+
-			"start the servers with an empty prefix, or with empty disks to load it", describeHolder(r))
+			"start the servers with an empty prefix, or with empty disks to load it", describeLeaseHolder(r))
 	}
 	t.watch(r)
 	left := time.Duration(r.GetLeaseMs())*time.Millisecond - asked.Sub(t.successor.since)
 	if !r.GetReleased() && left > 0 {
 		// A timer that outlives the tenure wakes nobody.
 		time.AfterFunc(left, t.renewals.wake.Notify)
-		return t.load(ctx, link, r, false)
+		return t.load(ctx, lease, r, false)
 	}
-	if err := t.load(ctx, link, r, true); err != nil {
+	if err := t.load(ctx, lease, r, true); err != nil {
 		return err
 	}
 	return t.takeOver(ctx, r)
 }
 
-func (t *tenure) watch(r *kvdv1.StateRecord) {
+func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s := &t.successor
 	if r.GetNumber() == s.watched {
 		return
@@ -73,22 +73,22 @@ func (t *tenure) watch(r *kvdv1.StateRecord) {
 }
 
 // adopt creates the state of a cluster that has been running without it.
-func (t *tenure) adopt(ctx context.Context, link *kvdv1.StateLink) error {
-	if err := t.checkApart(t.cfg.Meta.Namespaces.List()); err != nil {
+func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) error {
+	if err := t.checkNoOverlap(t.cfg.Meta.Namespaces.List()); err != nil {
 		return err
 	}
-	r := t.following(firstRecord(t.cfg.Spec))
+	r := t.recordAfter(firstRecord(t.cfg.Spec))
 	r.Number = 1
 	r.Generation = max(t.cfg.Spec.GetGeneration(), 1)
 	r.Dirty = t.writableNamespaces()
 	if err := t.write(ctx, r); err != nil {
 		return err
 	}
-	return t.becomeHolder(ctx, link, r)
+	return t.markHeld(ctx, lease, r)
 }
 
 // writableNamespaces returns the namespaces that may have queued writes from before the cluster had the lease.
-func (t *tenure) writableNamespaces() (ids []uint32) {
+func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 	for _, ns := range t.cfg.Meta.Namespaces.List() {
 		if ns.GetWritable() {
 			ids = append(ids, ns.GetId())
@@ -97,12 +97,12 @@ func (t *tenure) writableNamespaces() (ids []uint32) {
 	return ids
 }
 
-func (t *tenure) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
+func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
 
 // takeOver appends the cluster's first record. The dirty namespaces stay listed until a snapshot has their
 // possible loss.
-func (t *tenure) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
-	r := t.following(last)
+func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
+	r := t.recordAfter(last)
 	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
 	if t.recovered() {
 		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
@@ -110,15 +110,15 @@ func (t *tenure) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	if err := t.write(ctx, r); err != nil {
 		return err
 	}
-	return t.becomeHolder(ctx, t.cfg.Link.Get(), r)
+	return t.markHeld(ctx, t.cfg.StateLease.Get(), r)
 }
 
-func (t *tenure) becomeHolder(ctx context.Context, previous *kvdv1.StateLink, r *kvdv1.StateRecord) error {
-	op := &kvdv1.StateOp{Link: t.link(holder, r)}
+func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r *kvdv1.StateRecord) error {
+	op := &kvdv1.StateOp{Lease: t.newStateLease(held, r)}
 	if r.GetGeneration() > 1 {
 		op.LastNamespaceId = t.cfg.Meta.Namespaces.LastID() + skippedIDs
 	}
-	if err := t.setLink(ctx, previous, op); err != nil {
+	if err := t.proposeLease(ctx, previous, op); err != nil {
 		return err
 	}
 	t.cfg.Logger.Info("this cluster holds the state", "state", t.store.name, "generation", r.GetGeneration())
@@ -128,42 +128,42 @@ func (t *tenure) becomeHolder(ctx context.Context, previous *kvdv1.StateLink, r 
 
 // load makes the cluster's namespaces, tokens and catalogs those of a record. It is final if the record's
 // cluster can upload nothing more.
-func (t *tenure) load(ctx context.Context, link *kvdv1.StateLink, r *kvdv1.StateRecord, final bool) error {
+func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1.StateRecord, final bool) error {
 	loaded := t.successor.loaded
 	unchanged := loaded.GetSnapshotNumber() == r.GetSnapshotNumber() && slices.Equal(loaded.GetDirty(), r.GetDirty())
 	if loaded != nil && unchanged && !final {
 		return nil
 	}
-	op := &kvdv1.StateOp{Link: t.link(waiting, r)}
+	op := &kvdv1.StateOp{Lease: t.newStateLease(waiting, r)}
 	var err error
 	switch {
 	case r.GetSnapshot() != nil:
-		err = t.store.unlessCollected(ctx, r, t.loadSnapshot(ctx, r, final, op))
+		err = t.store.supersededIfCollected(ctx, r, t.loadSnapshot(ctx, r, final, op))
 	case !t.cfg.restored():
-		err = t.loadShared(ctx, op)
+		err = t.loadSource(ctx, op)
 	}
 	if err != nil {
 		return err
 	}
-	if err := t.setLink(ctx, link, op); err != nil {
+	if err := t.proposeLease(ctx, lease, op); err != nil {
 		return err
 	}
 	if loaded == nil && !final {
 		t.cfg.Logger.Info("loaded the state; serving reads until its lease has run out",
-			"state", t.store.name, "holder", describeHolder(r), "lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
+			"state", t.store.name, "holder", describeLeaseHolder(r), "lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
 	}
 	t.successor.loaded = r
 	return nil
 }
 
 // loadSnapshot restores the catalogs of a record's snapshot, and adds the rest to op.
-func (t *tenure) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
+func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
 	snapshot, err := t.store.snapshot(ctx, r)
 	if err != nil {
 		return err
 	}
 	namespaces := snapshot.GetCluster().GetNamespaces()
-	if err := t.checkApart(namespaces); err != nil {
+	if err := t.checkNoOverlap(namespaces); err != nil {
 		return err
 	}
 	if err := t.mergeNamespaces(r, namespaces, op); err != nil {
@@ -192,7 +192,7 @@ func (t *tenure) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final b
 
 // mergeNamespaces adds to op what gives the cluster the saved namespaces. A cluster that "kvd recover" has
 // built keeps those that it has, because their queues may hold writes.
-func (t *tenure) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceInfo, op *kvdv1.StateOp) error {
+func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceInfo, op *kvdv1.StateOp) error {
 	local := t.cfg.Meta.Namespaces
 	for _, ns := range saved {
 		have := local.ByID(ns.GetId())
@@ -223,17 +223,17 @@ func (t *tenure) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceI
 	return nil
 }
 
-func (t *tenure) checkApart(namespaces []*kvdv1.NamespaceInfo) error {
+func (t *leaderTerm) checkNoOverlap(namespaces []*kvdv1.NamespaceInfo) error {
 	own := Settings{Stores: t.cfg.Settings.Stores, Name: t.cfg.name()}
 	for _, ns := range namespaces {
-		if err := own.checkApart(ns); err != nil {
+		if err := own.checkNoOverlap(ns); err != nil {
 			return t.store.invalid("%s", rpcerr.Item(err).GetMessage())
 		}
 	}
 	return nil
 }
 
-func (t *tenure) restoreCatalog(
+func (t *leaderTerm) restoreCatalog(
 	ctx context.Context, from *store, snapshot *kvdv1.StateSnapshot, ns *kvdv1.NamespaceInfo, order uint64,
 ) error {
 	saved := snapshot.GetCatalogs()[ns.GetId()]
@@ -247,46 +247,46 @@ func (t *tenure) restoreCatalog(
 	return nil
 }
 
-// copyShared starts a cluster that has no state of its own.
-func (t *tenure) copyShared(ctx context.Context) error {
+// copySource starts a cluster that has no state of its own.
+func (t *leaderTerm) copySource(ctx context.Context) error {
 	if t.cfg.restored() {
 		return nil
 	}
-	op := &kvdv1.StateOp{Link: &kvdv1.StateLink{ClusterId: t.cfg.Spec.GetClusterId()}}
-	if err := t.loadShared(ctx, op); err != nil {
+	op := &kvdv1.StateOp{Lease: &kvdv1.StateLease{ClusterId: t.cfg.Spec.GetClusterId()}}
+	if err := t.loadSource(ctx, op); err != nil {
 		return err
 	}
-	return t.setLink(ctx, nil, op)
+	return t.proposeLease(ctx, nil, op)
 }
 
-// loadShared restores the catalogs of the read-only namespaces in the state to copy, if there is one, and
+// loadSource restores the catalogs of the read-only namespaces in the state to copy, if there is one, and
 // adds those namespaces to op. Tokens stay behind, because their revocation would never arrive.
-func (t *tenure) loadShared(ctx context.Context, op *kvdv1.StateOp) error {
+func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 	if t.cfg.Spec.GetStateFrom() == "" {
 		return nil
 	}
-	shared, err := openStore(t.cfg.Settings.Stores, t.cfg.Spec.GetStateFrom())
+	source, err := openStore(t.cfg.Settings.Stores, t.cfg.Spec.GetStateFrom())
 	if err != nil {
 		return err
 	}
-	defer shared.close()
-	r, err := shared.newestToCopy(ctx)
+	defer source.close()
+	r, err := source.newestToCopy(ctx)
 	if err != nil {
 		return err
 	}
-	snapshot, err := shared.snapshot(ctx, r)
+	snapshot, err := source.snapshot(ctx, r)
 	if err != nil {
-		return shared.unlessCollected(ctx, r, err)
+		return source.supersededIfCollected(ctx, r, err)
 	}
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
 	op.Namespaces = slices.DeleteFunc(snapshot.GetCluster().GetNamespaces(), (*kvdv1.NamespaceInfo).GetWritable)
-	if err := t.checkApart(op.Namespaces); err != nil {
+	if err := t.checkNoOverlap(op.Namespaces); err != nil {
 		return err
 	}
 	for _, ns := range op.Namespaces {
 		// Any snapshot of the cluster's own state has a higher order.
-		if err := t.restoreCatalog(ctx, shared, snapshot, ns, 1); err != nil {
-			return shared.unlessCollected(ctx, r, err)
+		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
+			return source.supersededIfCollected(ctx, r, err)
 		}
 	}
 	return nil

@@ -15,24 +15,24 @@ import (
 )
 
 // Link holds the cluster's relation to the state that it keeps in a bucket. The zero value has none.
-type Link struct {
-	known atomic.Pointer[kvdv1.StateLink]
+type StateLease struct {
+	known atomic.Pointer[kvdv1.StateLease]
 }
 
 // Get returns the link, or nil.
-func (l *Link) Get() *kvdv1.StateLink { return l.known.Load() }
+func (l *StateLease) Get() *kvdv1.StateLease { return l.known.Load() }
 
-func decodeLink(_, value []byte) (*kvdv1.StateLink, error) {
-	link := &kvdv1.StateLink{}
-	if err := proto.Unmarshal(value, link); err != nil {
-		return nil, fmt.Errorf("%w: decode the link to the state: %w", engine.ErrCorrupt, err)
+func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
+	lease := &kvdv1.StateLease{}
+	if err := proto.Unmarshal(value, lease); err != nil {
+		return nil, fmt.Errorf("%w: decode the status of the state's lease: %w", engine.ErrCorrupt, err)
 	}
-	return link, nil
+	return lease, nil
 }
 
 // applyState reports whether op had any effect. The link changes last, because it lets clients in.
 func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err error) {
-	if !proto.Equal(op.GetPrevious(), s.Link.Get()) {
+	if !proto.Equal(op.GetPrevious(), s.StateLease.Get()) {
 		return false, nil
 	}
 	if err := s.Namespaces.load(b, op); err != nil {
@@ -43,8 +43,8 @@ func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err
 			return false, err
 		}
 	}
-	s.Link.known.Store(op.GetLink())
-	return true, putRecord(b, auxLink, nil, op.GetLink())
+	s.StateLease.known.Store(op.GetLease())
+	return true, putRecord(b, auxLease, nil, op.GetLease())
 }
 
 // load applies the namespaces of op. Readers see them all at once, so that none seems to have been dropped
@@ -99,6 +99,6 @@ func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied b
 
 // Restored reports whether a cluster has loaded the states that its spec names. Until then, it must
 // not tell a client that a token, namespace or revision does not exist.
-func (l *Link) Restored(spec *kvdv1.ClusterSpec) bool {
+func (l *StateLease) Restored(spec *kvdv1.ClusterSpec) bool {
 	return l.Get() != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
 }
