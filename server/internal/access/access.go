@@ -64,23 +64,22 @@ type Access struct {
 // New returns an Access with the components that a node needs before it has joined a cluster.
 func New(cfg Config) *Access {
 	members := cfg.Cluster.Members
-	trust := auth.NewTrust(cfg.FS, cfg.DataDir, cfg.Cluster.ReceivesRevocations, members.Clock())
+	trust := auth.NewTrust(cfg.FS, cfg.DataDir, cfg.Cluster, members.Clock())
 	return &Access{
 		cfg:      cfg,
 		Trust:    trust,
 		Limiter:  admission.NewLimiter(cfg.Limits),
 		Exporter: session.NewExporter(cfg.Exporter),
 		Authenticator: &auth.Authenticator{
-			Config:        cfg.Auth,
-			Credentials:   cfg.Credentials,
-			Tokens:        cfg.Cluster.Tokens,
-			PeerHosts:     members.Hosts,
-			Unjoined:      func() bool { return members.Identity() == nil },
-			Issuer:        auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, cfg.Logger),
-			TokensCurrent: cfg.Cluster.WouldKnowToken,
-			Trust:         trust,
-			Life:          cfg.Life,
-			Clock:         members.Clock(),
+			Config:      cfg.Auth,
+			Credentials: cfg.Credentials,
+			Tokens:      cfg.Cluster.Tokens,
+			Members:     members,
+			Issuer:      auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, cfg.Logger),
+			Freshness:   cfg.Cluster,
+			Trust:       trust,
+			Life:        cfg.Life,
+			Clock:       members.Clock(),
 		},
 	}
 }

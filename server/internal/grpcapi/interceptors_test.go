@@ -33,6 +33,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
@@ -64,7 +65,7 @@ func newFixture(t *testing.T, mode auth.Mode) *fixture {
 		StateLease: new(meta.StateLease),
 		Auth: &auth.Authenticator{
 			Config: auth.Config{Mode: mode, AllowPlaintext: true}, Credentials: auth.Credentials{PeerProof: peerProof},
-			PeerHosts: func() []string { return nil },
+			Members: noPeers{},
 		},
 		Limiter: admission.NewLimiter(admission.DefaultLimits),
 		Members: membership.New(membership.Config{Life: life, Clock: clock.System, Logger: log}),
@@ -231,3 +232,9 @@ func TestChunksAreAdmittedBeforeTheyArrive(t *testing.T) {
 		require.Zero(t, f.cfg.Limiter.InUse())
 	})
 }
+
+// noPeers implements auth.Members for a node that is alone in its cluster.
+type noPeers struct{}
+
+func (noPeers) Hosts() []string             { return nil }
+func (noPeers) Identity() *datadir.Identity { return &datadir.Identity{} }

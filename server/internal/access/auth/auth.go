@@ -30,6 +30,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -89,6 +90,23 @@ func (p peerProof) GetRequestMetadata(context.Context, ...string) (map[string]st
 
 func (peerProof) RequireTransportSecurity() bool { return false }
 
+// Members describes the nodes of the cluster. membership.Manager implements it.
+type Members interface {
+	// Hosts returns the hosts of all known nodes.
+	Hosts() []string
+	// Identity returns this node's identity, or nil if it has not joined a cluster yet.
+	Identity() *datadir.Identity
+}
+
+// Freshness reports whether this node has the latest tokens, as far as the node can tell without
+// waiting. cluster.Cluster implements it.
+type Freshness interface {
+	// WouldKnowToken reports whether this node would have the token with the given ID if it existed.
+	WouldKnowToken(id string) bool
+	// ReceivesRevocations reports whether this node would know that a token was revoked.
+	ReceivesRevocations() bool
+}
+
 // Authenticator verifies the credentials of incoming RPCs. Its fields must not change
 // after first use.
 type Authenticator struct {
@@ -96,18 +114,12 @@ type Authenticator struct {
 	Credentials Credentials
 	Tokens      *meta.Tokens
 	Issuer      *Issuer
-	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
-	PeerHosts func() []string
-	// Unjoined, which is optional, reports whether this node has no cluster yet. It then knows only its
-	// seeds, but must hear any node, and so accepts every certificate with which one could join.
-	Unjoined func() bool
-	// TokensCurrent reports whether Tokens would have the token with the given ID if it existed, as
-	// far as this node can tell without waiting. It is called only once Life is ready.
-	TokensCurrent func(id string) bool
-	// Trust, like TokensCurrent, is used only once Life is ready.
-	Trust *Trust
-	Life  *lifecycle.State
-	Clock clock.Clock
+	Members     Members
+	// Freshness and Trust are used only once Life is ready.
+	Freshness Freshness
+	Trust     *Trust
+	Life      *lifecycle.State
+	Clock     clock.Clock
 }
 
 // Client authenticates a client by its token.
@@ -189,7 +201,7 @@ func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token,
 	if token == nil && id != meta.RootTokenID {
 		// Clients do not retry a denial, so a node that may have missed the token's creation must
 		// send them to another.
-		if !a.TokensCurrent(id) {
+		if !a.Freshness.WouldKnowToken(id) {
 			return nil, errTokenUnverified
 		}
 		token = find() // it may have arrived since the first attempt
@@ -218,10 +230,12 @@ var (
 
 // Peer authenticates a node of this cluster.
 func (a *Authenticator) Peer(ctx context.Context) (Principal, error) {
-	if a.Unjoined != nil && a.Unjoined() {
+	// A node that has not joined does not know the members yet, but any of them may contact it. It
+	// therefore accepts a certificate of the peer CA for any host, as it would from a joining node.
+	if a.Members.Identity() == nil {
 		return a.peerOn(ctx, connectionOf(ctx).certifiedHosts())
 	}
-	return a.peerOn(ctx, a.PeerHosts())
+	return a.peerOn(ctx, a.Members.Hosts())
 }
 
 // Joiner authenticates a node that requests to join with the given address. Its host is not yet

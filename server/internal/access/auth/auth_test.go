@@ -16,6 +16,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -27,7 +28,7 @@ func TestPlaintextCredentials(t *testing.T) {
 	require.NoError(t, err)
 	a := &Authenticator{
 		Config: Config{Mode: ModeTokens}, Credentials: Credentials{PeerProof: "proof"},
-		Tokens: meta.NewTokens(root), PeerHosts: func() []string { return nil }, Clock: clock.System,
+		Tokens: meta.NewTokens(root), Members: noPeers{}, Clock: clock.System,
 	}
 	from := func(ip string, pairs ...string) context.Context {
 		ctx := grpcpeer.NewContext(t.Context(), &grpcpeer.Peer{Addr: &net.TCPAddr{IP: net.ParseIP(ip)}})
@@ -86,3 +87,9 @@ func TestRights(t *testing.T) {
 	require.True(t, all.Allows(meta.RightWrite, "x"))
 	require.False(t, all.Allows(meta.RightRead, "x"))
 }
+
+// noPeers implements Members for a node that is alone in its cluster.
+type noPeers struct{}
+
+func (noPeers) Hosts() []string             { return nil }
+func (noPeers) Identity() *datadir.Identity { return &datadir.Identity{} }

@@ -30,7 +30,7 @@ var errTokensOutdated = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, ti
 type Trust struct {
 	fs        vfs.FS
 	path      string
-	isCurrent func() bool
+	freshness Freshness
 	clock     clock.Clock
 
 	confirmed atomic.Int64 // when isCurrent was last true, in Unix milliseconds
@@ -38,8 +38,8 @@ type Trust struct {
 }
 
 // NewTrust returns a Trust that is saved in dir. isCurrent reports whether the node has the latest tokens.
-func NewTrust(fs vfs.FS, dir string, isCurrent func() bool, c clock.Clock) *Trust {
-	return &Trust{fs: fs, path: fs.PathJoin(dir, trustFile), isCurrent: isCurrent, clock: c}
+func NewTrust(fs vfs.FS, dir string, freshness Freshness, c clock.Clock) *Trust {
+	return &Trust{fs: fs, path: fs.PathJoin(dir, trustFile), freshness: freshness, clock: c}
 }
 
 // Load continues the period of the previous process.
@@ -67,7 +67,7 @@ func (t *Trust) deadline() int64 { return t.confirmed.Load() + trustPeriod.Milli
 
 func (t *Trust) confirm() bool {
 	now := t.now()
-	current := t.isCurrent()
+	current := t.freshness.ReceivesRevocations()
 	if current {
 		t.confirmed.Store(now)
 	}
