@@ -30,8 +30,9 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// This file constructs the groups of components, each after those that it uses. It only translates the
-// node's Config. How a group's own parts fit together is in that group's package.
+// This file constructs the groups of components (cluster, access, store, cache, state, checkpoint
+// and grpcapi), each after the groups that it uses. It only translates the node's Config. Each
+// group's package connects that group's own parts.
 
 // simulation holds the settings that only the simulator changes.
 type simulation struct {
@@ -219,8 +220,8 @@ func (n *Node) openTransports() error {
 	return configError(n.access.Exporter.Open(n.cluster.Members.NodeID()))
 }
 
-// openGroups opens storage and the node's replicas of the meta group and the shards. messages sends their
-// Raft messages.
+// openGroups opens storage and the node's Raft groups, which are its replicas of the meta group and
+// the shards. They send their Raft messages through the given sender.
 func (n *Node) openGroups(messages store.MessageSender) error {
 	if err := n.store.OpenStorage(); err != nil {
 		return err
@@ -275,8 +276,9 @@ func (n *Node) openDiskTier() *diskcache.Cache {
 	})
 }
 
-// openServices creates everything that builds on the Raft groups, and then makes it available to the gRPC
-// server all at once. The services that clients call come last, because each draws on several groups.
+// openServices creates the components that need the Raft groups, and then makes them available to
+// the gRPC server all at once. The services that clients call are created last, because each uses
+// several other components.
 func (n *Node) openServices(disk *diskcache.Cache) {
 	n.archive = n.newArchive()
 	n.cache = n.openCache(disk)
@@ -355,8 +357,8 @@ func (n *Node) openCache(disk *diskcache.Cache) *cache.Cache {
 	})
 }
 
-// peerProviders returns the transports over which this node reads the memory of others: those that it
-// serves itself, except shared memory.
+// peerProviders returns the transports over which this node reads the memory of other nodes. They
+// are the transports that it offers to clients, except shared memory.
 func (n *Node) peerProviders() []rdma.Provider {
 	var providers []rdma.Provider
 	for _, p := range n.cfg.Providers {

@@ -81,8 +81,8 @@ type Config struct {
 	BootstrapExpect int
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
 	BootstrapTimeout time.Duration
-	// BootstrapDelay is how long the nodes in Join listen for calls from the servers of an earlier
-	// cluster before they create one. A server's calls can be three seconds apart.
+	// BootstrapDelay is how long the nodes in Join wait before they create a cluster, in case the
+	// servers of an existing cluster contact them. A server's attempts can be three seconds apart.
 	BootstrapDelay time.Duration
 	// DuplicateTimeout is how long another process may claim this node's identity before this node
 	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
@@ -125,7 +125,7 @@ type Config struct {
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
 	MinFreeDisk uint64
-	// LockTTL is how long a client can be silent before others may take its locks. The default is 30
+	// LockTTL is how long a client's locks last if it does not renew them. The default is 30
 	// seconds.
 	LockTTL time.Duration
 	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
@@ -134,30 +134,33 @@ type Config struct {
 	// Copies is the number of nodes that must have synced a large value of a writable cache namespace before
 	// it is acknowledged: 2, which is the default, or 3. A smaller cluster keeps a copy on each node.
 	Copies int
-	// PieceChunks limits the chunks in each piece of such a value. The default is the largest limit, 64.
+	// PieceChunks limits the number of chunks in a piece, the unit in which nodes store the large
+	// values of writable cache namespaces. The default is the maximum, 64.
 	PieceChunks int
-	// OriginRequestLifetime is how long after a node has given up on a write an origin may still apply
-	// it. The key's next change waits that long. The default is one minute.
+	// OriginRequestLifetime is how long an origin may still apply a write after the node's request
+	// has timed out. The next change of the same key waits that long. The default is one minute.
 	OriginRequestLifetime time.Duration
 	// OriginTTL, if set, makes clients follow the origins instead of the current revisions: a read sees
 	// every change in the origin that is older than this, unless the key has a dirty write. It is meant for
 	// the private node of a mount. All nodes of a cluster must agree on it.
 	OriginTTL time.Duration
-	// WriteThroughNamespace, if set, names a namespace whose client awaits each upload, and itself discards
-	// and reports the changes that the origin refuses. The node does not call for an operator about those.
-	// See [Node.BeginWriteThrough].
+	// WriteThroughNamespace, if set, names a namespace whose client waits for each upload. That
+	// client discards and reports the changes that the origin refuses, so the node does not report
+	// them as needing an operator. See [Node.BeginWriteThrough].
 	WriteThroughNamespace string
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
 	// All nodes must have the same names, and the same data under them.
 	Stores []origin.Store
-	// State, if set, is where the cluster keeps its cache namespaces, tokens and tags, as STORE/PREFIX. A new
-	// cluster starts from what is there. A node without the setting follows its cluster.
+	// State, if set, is where the cluster saves its cache namespaces, tokens and tags, as
+	// STORE/PREFIX. A new cluster starts from what is saved there. A node without this setting uses
+	// its cluster's state.
 	State string
-	// StateFrom, if set, is a state that is only read. A new cluster that has nothing in State starts with a
-	// copy of its read-only namespaces.
+	// StateFrom, if set, names a state that is only read. A new cluster that finds nothing in State
+	// copies the read-only namespaces from there.
 	StateFrom string
-	// StateLease is how long a successor waits for this cluster if it fails. The default is 15 seconds.
+	// StateLease is how long a new cluster with the same State waits after this one has failed,
+	// before it takes over the uploads. The default is 15 seconds.
 	StateLease time.Duration
 	// DiskCacheDirs hold the disk tier of cache namespaces, one directory per drive. By default it
 	// is inside DataDir.
@@ -168,8 +171,8 @@ type Config struct {
 	// WriteDirs hold the large values of writable cache namespaces, one directory per drive. They are locked
 	// while the node runs. The default is DataDir.
 	WriteDirs []string
-	// WriteBufferBytes limits the memory for such values on their way to a drive. The default is half of
-	// the arena's staging memory.
+	// WriteBufferBytes limits the memory that buffers the large values of writable cache namespaces
+	// until they are written to a drive. The default is half of the arena's staging memory.
 	WriteBufferBytes uint64
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.
@@ -220,7 +223,9 @@ type Config struct {
 
 func (c Config) withDefaults() Config {
 	c.ListenAddr = cmp.Or(c.ListenAddr, "127.0.0.1:7400")
-	if c.isCache() { // so that servers and cache nodes can share their other settings
+	// A cache node ignores BootstrapExpect, so that servers and cache nodes can use the same
+	// settings.
+	if c.isCache() {
 		c.BootstrapExpect = 0
 	}
 	c.DuplicateTimeout = cmp.Or(c.DuplicateTimeout, 20*time.Second)
@@ -373,7 +378,8 @@ func (c Config) sharedSettings() map[string]string {
 
 func (c Config) isCache() bool { return c.Role == kvdv1.Role_ROLE_CACHE }
 
-// cacheID returns the share of chunks that a cache node asks for, or zero for a server.
+// cacheID returns the ID that a cache node requests when it joins, which determines the chunks that
+// it owns. It returns zero for a server.
 func (c Config) cacheID() uint64 {
 	if !c.isCache() {
 		return 0
@@ -384,5 +390,6 @@ func (c Config) cacheID() uint64 {
 // followsOrigins reports whether clients read what an origin has now instead of its current revision.
 func (c Config) followsOrigins() bool { return c.OriginTTL > 0 }
 
-// allowsOverlaps reports whether the node is private, and so uses one of its namespaces at a time.
+// allowsOverlaps reports whether writable namespaces may have overlapping origins. That is safe on
+// the private node of a mount, which uses only one namespace at a time.
 func (c Config) allowsOverlaps() bool { return c.WriteThroughNamespace != "" }

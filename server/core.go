@@ -94,7 +94,9 @@ func OpenCore(cfg CoreConfig) (*Core, error) {
 		}
 	}
 	n.drives.Open(n.ClusterID())
-	n.openServices(diskcache.Open(diskcache.Config{})) // It has no drives, which would need goroutines.
+	// The disk tier has no drives, because drives need background goroutines, which a Core must not
+	// start.
+	n.openServices(diskcache.Open(diskcache.Config{}))
 	n.life.Set(lifecycle.Serving)
 	return c, nil
 }
@@ -117,7 +119,7 @@ func (c *Core) Admit(from *Core) (advance func(progress uint64), err error) {
 // Progress returns the progress of the node's log.
 func (c *Core) Progress() uint64 { return c.n.cluster.Members.Progress() }
 
-// SaveProgress durably stores how far the node has seen its peers get.
+// SaveProgress durably stores the latest log progress that the node has seen of each peer.
 func (c *Core) SaveProgress() error { return c.n.cluster.Members.SaveProgress() }
 
 // Scrub verifies the checksums of all stored data.
@@ -175,7 +177,8 @@ func (c *Core) Sweep(ctx context.Context) error { return c.n.store.Sweeper.Sweep
 // overlap.
 func (c *Core) RepairPieces(ctx context.Context) error { return c.n.checkpoint.Manager.Repair(ctx) }
 
-// SweepCopies deletes the node's copies that no piece names. Calls must not overlap.
+// SweepCopies deletes the node's copies of pieces that no piece record refers to. Calls must not
+// overlap.
 func (c *Core) SweepCopies(ctx context.Context) error { return c.n.checkpoint.Holder.Sweep(ctx) }
 
 // ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
@@ -193,8 +196,8 @@ func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 	return pieces, err
 }
 
-// Upload starts working off the upload queues that this node has come to lead, in the background, and
-// stops the work of past terms.
+// Upload starts background uploads for the upload queues whose shards this node now leads, and
+// stops those of earlier Raft terms.
 func (c *Core) Upload(context.Context) error {
 	c.n.checkpoint.WriteBack.Elect(c.n.life.Context())
 	return nil
@@ -219,7 +222,8 @@ func (c *Core) Metadata(ctx context.Context) (*kvdv1.Metadata, error) {
 	return resp.GetMetadata(), err
 }
 
-// InstallMetadata gives a cache node a result of Metadata, unless it has a newer one.
+// InstallMetadata updates a cache node's mirror of the meta group with a result of Metadata, unless
+// the mirror is newer.
 func (c *Core) InstallMetadata(md *kvdv1.Metadata) { c.n.cluster.Mirror.Install(md) }
 
 // Configuration returns the local replica's view of a shard, or nil if there is no local replica.

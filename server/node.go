@@ -50,14 +50,14 @@ type Node struct {
 	stalls lifecycle.Stalls
 	dir    *datadir.Dir // nil until the data directory is locked
 
-	// These exist from the start, because the node needs them to join a cluster.
+	// These components exist from the start, because the node needs them to join a cluster.
 	cluster *cluster.Cluster
 	access  *access.Access
 	drives  *holder.Drives
 	store   *store.Store
 	api     *grpcapi.Server
 
-	// These are nil until the Raft groups are open, and are then created together.
+	// These components are nil until the Raft groups are open, and are then created together.
 	archive    *state.Archive
 	cache      *cache.Cache
 	state      *state.Service
@@ -245,10 +245,11 @@ func (n *Node) Address() string { return n.cluster.Members.Address() }
 // ClusterID returns the ID of the node's cluster.
 func (n *Node) ClusterID() string { return n.cluster.Members.ClusterID() }
 
-// Flush waits until the origins of all writable namespaces have the writes that were acknowledged before
-// the call. It passes what it still waits for to progress, several times per second. It returns the
-// backlogs that are left because ctx is done or because they need an operator. If no leader answered
-// and this node has no replica of the queue, a backlog has an error but no size.
+// Flush waits until the origins of all writable namespaces have the writes that were acknowledged
+// before the call. Several times per second, it calls progress with a backlog that it still waits
+// for. It returns the backlogs that are left because ctx is done or because they need an operator.
+// If no leader answered and this node has no replica of the queue, a backlog has an error but no
+// size.
 //
 // Stop does not wait for origins, so call Flush first if the cluster may not come back.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
@@ -292,6 +293,8 @@ func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
 	return n.checkpoint.WriteBack.Stranded(ctx)
 }
 
+// drain performs the graceful part of a shutdown, while the other nodes can still be reached. It
+// saves the cluster's state, transfers leadership and waits for the requests in flight.
 func (n *Node) drain(ctx context.Context) {
 	if !n.cfg.isCache() {
 		n.state.Leave(ctx)

@@ -25,14 +25,14 @@ func IsDamage(err error) bool { return repair.IsDamage(err) }
 type RecoveryReport = salvage.Report
 
 // Recover builds the first node of a new cluster from the data directories of stopped nodes,
-// without changing their data. The destination directory, named by "into", must be empty. If no
-// destination is given, Recover only reports what it would do.
+// without changing their data. The destination directory, into, must be empty. If into is "",
+// Recover only reports what it would do.
 func Recover(ctx context.Context, dirs []string, into string) (*RecoveryReport, error) {
 	return salvage.Run(ctx, dirs, into)
 }
 
-// ReportFullDisk tells whoever connects to a stopped node that it waits for the given number of free
-// bytes, until stop is called.
+// ReportFullDisk listens on the address of a node that has stopped because its disk is full, until
+// stop is called. It answers every request with an error that says how many bytes must be freed.
 func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 	cfg = cfg.withDefaults()
 	creds, err := loadCredentials(cfg)
@@ -44,7 +44,9 @@ func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 		return nil, fmt.Errorf("listen on %s: %w", cfg.ListenAddr, err)
 	}
 	dir := cfg.DataDir
-	if cfg.Auth.Mode == AuthTokens { // the tokens are on the disk, so callers cannot be checked
+	// Callers cannot be authenticated while storage is closed, so do not reveal the directory's
+	// path.
+	if cfg.Auth.Mode == AuthTokens {
 		dir = "its data directory"
 	}
 	message := fmt.Sprintf("the disk of %s is full; free %s or enlarge it, and the node resumes by itself",
@@ -52,8 +54,9 @@ func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 	return grpcapi.ServeFullDisk(l, creds.Transport(), message), nil
 }
 
-// prepareRestart returns ErrRestart if the next start can deal with the given fatal error, and nil if a
-// restart has nothing to do with it.
+// prepareRestart marks the data directory and returns ErrRestart if a restart can resolve the given
+// fatal error, as it can for damaged data or a cache node whose cluster was replaced. It returns
+// nil if a restart would not help, and another error if the directory cannot be marked.
 func (n *Node) prepareRestart(cause error) error {
 	if !errors.Is(cause, membership.ErrReplaced) {
 		return n.markIfDamaged(cause)
@@ -74,7 +77,7 @@ func (n *Node) markIfDamaged(cause error) error {
 	if err := repair.Mark(n.dir, n.cluster.Members, cause); err != nil {
 		return err
 	}
-	n.log.Error("data is damaged; setting it aside and rebuilding this node from its peers", "err", cause)
+	n.log.Error("data is damaged; quarantining it and rebuilding this node from its peers", "err", cause)
 	return ErrRestart
 }
 
@@ -84,7 +87,8 @@ func (n *Node) join(ctx context.Context) error {
 	var previous *datadir.Quarantine
 	if all := n.dir.Quarantined(); len(all) > 0 {
 		previous = &all[len(all)-1]
-		n.store.Alarm.Count() // the restart has reset the metrics
+		// Count the damage again, because the restart has reset the metrics.
+		n.store.Alarm.Count()
 		n.life.SetDamaged(errors.New(previous.Reason))
 		defer n.life.SetDamaged(nil)
 	}

@@ -18,7 +18,8 @@ func (c Config) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if err := c.stateSettings().Inherit(ctx, spec); err != nil {
 		return refuseInvalidState(err)
 	}
-	if spec.GetGeneration() == 1 { // a first start and a mistyped name look the same
+	// A mistyped name looks the same as a first start, so warn in both cases.
+	if spec.GetGeneration() == 1 {
 		c.Logger.Warn("no cluster has used this state before; if this one should be a successor, "+
 			"correct --state and start the servers again with empty data directories", "state", c.State)
 	}
@@ -32,7 +33,8 @@ func refuseInvalidState(err error) error {
 	return err
 }
 
-// loadState starts the keeper of the cluster's state, and waits until a new cluster has loaded it.
+// loadState starts the task that manages the cluster's state in the bucket whenever this node leads
+// the meta group. It then waits until a new cluster has loaded that state.
 func (n *Node) loadState(ctx context.Context) error {
 	if !n.cfg.isCache() {
 		n.life.Go(n.state.Run)

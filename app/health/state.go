@@ -16,7 +16,8 @@ func (c *checker) checkState() {
 		if state == nil {
 			continue
 		}
-		// A standing only ever rises, so the highest is the latest.
+		// A cluster's lease status only ever increases, so the highest one that a node reports is
+		// the latest.
 		if lease == nil || state.GetLease().GetStatus() > lease.GetStatus() {
 			lease = state.GetLease()
 		}

@@ -46,7 +46,7 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Access holds the components of this group.
+// Access holds a node's components for authentication, admission control and sessions.
 type Access struct {
 	cfg Config
 
@@ -141,8 +141,9 @@ func (a *Access) Start() {
 	})
 }
 
-// Tick records that the node's tokens are current. If the node has been unable to confirm them for too
-// long, it ends their sessions instead. Call it every second. It never waits for another node.
+// Tick records the time if the node's tokens are known to be current. If the node has been unable
+// to confirm that for too long, Tick ends the sessions of those tokens. Call it every second. It
+// never waits for another node.
 func (a *Access) Tick() {
 	if a.cfg.Auth.Mode != auth.ModeTokens {
 		return

@@ -72,8 +72,8 @@ func (b *backupService) sweep(ctx context.Context) {
 	b.drop(true, func(uint64, *export) bool { return true })
 }
 
-// drop closes the backup exports for which f returns true. If the parameter named "last" is true,
-// no new exports are accepted afterward.
+// drop closes the backup exports for which f returns true. If last is true, no new exports are
+// accepted afterward.
 func (b *backupService) drop(last bool, f func(id uint64, x *export) bool) {
 	var dropped []*export
 	b.mu.Lock()
@@ -236,9 +236,9 @@ func (b *backupService) ReadExport(
 	return r, nil
 }
 
-// scanWithoutChunks is like snap.KeyValues but skips the chunks of large
-// values, which sort last in each namespace. It also skips written keys: they belong in the origin, where
-// a restore would repeat them out of order and over newer data.
+// scanWithoutChunks is like snap.KeyValues, but skips the chunks of large values, which sort last
+// in each namespace. It also skips the keys written to cache namespaces, because a restore would
+// upload those to the origin again, out of order and over newer data.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {

@@ -140,7 +140,8 @@ func (s clusterService) RevokeToken(
 		return nil, err
 	}
 	err := s.backend().Meta.RevokeToken(ctx, req)
-	// An earlier attempt may have revoked the token, so a client that retries takes its absence for success.
+	// A client that retries takes an unknown token for success, because its earlier attempt may
+	// have revoked it. That revocation must then have been saved in the cluster's state too.
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN && s.awaitSaved(ctx) != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
 			"no token has ID %q, but the cluster's state may still have it, and a successor would then accept it; "+
@@ -156,8 +157,8 @@ func (s clusterService) RevokeToken(
 	return &kvdv1.RevokeTokenResponse{}, s.awaitSaved(ctx)
 }
 
-// awaitSaved waits until the cluster's state has the namespaces and tokens, unless the node that has
-// forwarded the request does.
+// awaitSaved waits until the cluster's state in the bucket has the current namespaces and tokens.
+// It returns at once for a forwarded request, because the forwarding node waits instead.
 func (s *Server) awaitSaved(ctx context.Context) error {
 	if meta.IsForwarded(ctx) && auth.ClaimsPeer(ctx) {
 		return nil
@@ -165,8 +166,9 @@ func (s *Server) awaitSaved(ctx context.Context) error {
 	return s.backend().State.AwaitSaved(ctx, 0)
 }
 
-// applyChange handles a request that changes namespaces or tokens. It waits for the state if that keeps what
-// the request is about.
+// applyChange calls the handler of a request that changes namespaces or tokens, provided that the
+// cluster holds the lease on its state or has no state. If saved is true, the change belongs in
+// that state, and applyChange waits until it is there.
 func applyChange[Req, Resp any](
 	ctx context.Context, s *Server, saved bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
@@ -180,7 +182,8 @@ func applyChange[Req, Resp any](
 	return resp, err
 }
 
-// isSavedInState reports whether the cluster's state would have a namespace. It errs toward true.
+// isSavedInState reports whether a namespace belongs in the cluster's state, as all cache
+// namespaces do. It returns true for a namespace that this node does not know.
 func (s *Server) isSavedInState(namespace uint32) bool {
 	ns := s.backend().Meta.Namespaces.ByID(namespace)
 	return ns == nil || ns.GetOrigin() != ""
@@ -196,7 +199,8 @@ func (s clusterService) CreateNamespace(
 	return applyChange(ctx, s.Server, req.GetOrigin() != "", req, create)
 }
 
-// CreateNamespace creates a namespace as a part of another request, whose caller must be an operator.
+// CreateNamespace implements locate.Creator. It creates a namespace while another request is being
+// served, and does not check that the caller is an operator.
 func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRequest) error {
 	_, err := clusterService{Server: s}.CreateNamespace(ctx, req)
 	s.audit(ctx, auth.FromContext(ctx), kvdv1.Cluster_CreateNamespace_FullMethodName, req, err)

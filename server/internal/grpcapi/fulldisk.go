@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// ServeFullDisk takes the place of a node that has stopped because its disk is full, until stop is
-// called. It fails every request with the given message, so that health can tell the node from a
-// dead one. It authenticates nobody.
+// ServeFullDisk serves l in place of a node that has stopped because its disk is full, until stop
+// is called. It fails every request with the given message, so that health checks can tell the node
+// from a dead one. It does not authenticate callers.
 func ServeFullDisk(l net.Listener, creds credentials.TransportCredentials, message string) (stop func()) {
 	s := grpc.NewServer(grpc.Creds(creds), grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {

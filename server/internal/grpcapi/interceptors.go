@@ -55,8 +55,9 @@ func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, erro
 	return p, err
 }
 
-// stateHint returns a remedy for the clients of another cluster, if a mistyped --state may be why this one is
-// not its successor. It does not name the state, because their tokens are unknown here.
+// stateHint returns advice to append to a wrong-cluster error if this cluster began with an empty
+// state, because a mistyped --state may be why it is not the successor of the client's cluster. The
+// advice does not name the state, because the caller is not authenticated.
 func (s *Server) stateHint() string {
 	spec := s.cfg.Members.Spec()
 	if spec.GetState() == "" || spec.GetGeneration() > 1 {
@@ -241,8 +242,9 @@ func (s *Server) interceptUnary(
 	})
 }
 
-// recoverPanic runs a handler, and turns a panic into the failure of its request. The handlers that deliver
-// Raft messages and snapshots are the exception: they may leave replicated state half changed.
+// recoverPanic runs a handler, and turns a panic into the failure of its request. A panic while
+// delivering Raft messages or snapshots still crashes the node, because it may have left replicated
+// state half changed.
 func (s *Server) recoverPanic(method string, handler func() error) error {
 	if method == kvdv1.Peer_Raft_FullMethodName || method == kvdv1.Peer_Snapshot_FullMethodName {
 		return handler()

@@ -8,8 +8,9 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
-// newOrigins implements meta.Origins. It prepares the origins of new namespaces, which involves the
-// state, the cache and the uploader.
+// newOrigins implements meta.Origins. It checks that the origin of a new namespace is usable and
+// overlaps neither the cluster's state nor another writable origin, and writes the namespace's
+// marker object there.
 type newOrigins struct {
 	backend       *Backend
 	allowOverlaps bool

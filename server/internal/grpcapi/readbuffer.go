@@ -12,14 +12,16 @@ const (
 )
 
 // readBuffer buffers the reads of a connection. Bulk data needs large reads, or system calls and
-// acknowledgments cost more than copying it, but a node has too many connections to give each a
-// large buffer. A readBuffer therefore borrows one only for as long as its reads fill their buffer.
+// TCP acknowledgments cost more than copying the data. A node has too many connections to give each
+// a large buffer, so a readBuffer takes one from a pool only for as long as each read fills its
+// buffer.
 type readBuffer struct {
 	source io.Reader
 	buf    *[]byte // from protoalias.Buffers; nil before the first read
-	unread []byte  // the end of the last read
-	filled bool    // the last read filled buf
-	err    error   // returned once unread is empty
+	// unread is the part of buf that has not been returned yet.
+	unread []byte
+	filled bool  // the last read filled buf
+	err    error // returned once unread is empty
 }
 
 func (b *readBuffer) Read(p []byte) (int, error) {
@@ -28,7 +30,8 @@ func (b *readBuffer) Read(p []byte) (int, error) {
 	}
 	if len(b.unread) == 0 {
 		err := b.err
-		b.err = nil // a deadline may be extended
+		// Return an error only once, because the caller may extend a read deadline and try again.
+		b.err = nil
 		return 0, err
 	}
 	n := copy(p, b.unread)

@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// audience is the kind of caller that may call a method. Nodes may call all methods: one that can
-// send Raft messages can change anything.
+// audience is the kind of caller that may call a method. Nodes may call all methods, because a node
+// that can send Raft messages can change anything anyway.
 type audience uint8
 
 const (
@@ -27,8 +27,9 @@ type rule struct {
 	// unaryLike marks a streaming RPC that answers requests with bounded data, as a unary call does.
 	// Its queued responses are charged to admission control.
 	unaryLike bool
-	// forwarded marks a method that nodes call for their clients' data. All nodes together can ask for
-	// more than one has memory for, so admission control applies to them too.
+	// forwarded marks a method that nodes call to get data for their clients. Admission control
+	// applies to those calls too, because all nodes together can request more than one node has
+	// memory for.
 	forwarded bool
 	// duringStartup means that the method is served even before the node is ready.
 	duringStartup bool
@@ -44,6 +45,7 @@ type rule struct {
 	requestBytes int64
 }
 
+// rules has the access rule of every method, by its full name. A method without a rule is denied.
 var rules = map[string]rule{
 	kvdv1.KV_Get_FullMethodName:        {audience: clients, selfAdmitting: true},
 	kvdv1.KV_List_FullMethodName:       {audience: clients, selfAdmitting: true},

@@ -81,11 +81,12 @@ type Config struct {
 	Exporter *session.Exporter
 	Disk     *datadir.DiskMonitor
 	Stalls   *lifecycle.Stalls
-	// Link says whether the cluster has loaded its state. It is used only once Life is ready.
+	// StateLease says whether the cluster has loaded its state from the bucket. It is used only
+	// once Life is ready.
 	StateLease *meta.StateLease
 
-	// AllowOverlaps lets the origins of writable namespaces overlap. That is safe on a private node,
-	// which uses one of its namespaces at a time.
+	// AllowOverlaps lets the origins of writable namespaces overlap. That is safe on a node that
+	// serves only one mount, because the mount uses one namespace at a time.
 	AllowOverlaps bool
 
 	// StreamWindowBytes limits how much data a client may send on a stream before the server reads
@@ -174,8 +175,9 @@ func New(cfg Config) *Server {
 // once, before the node is hosting or ready.
 func (s *Server) SetBackend(b *Backend) { s.current.Store(b) }
 
-// backend returns nil until SetBackend has been called. The Server listens before then, because a node
-// gets its identity from its peers, so the methods that are served during startup must check for nil.
+// backend returns the components that need storage, or nil until SetBackend has been called. The
+// Server listens before then, because a node gets its identity from its peers. Methods that are
+// served during startup must therefore check for nil.
 func (s *Server) backend() *Backend { return s.current.Load() }
 
 // Serve accepts connections on l in the background and takes ownership of l.
@@ -190,7 +192,8 @@ func (s *Server) Serve(l net.Listener) {
 		// A large write buffer lets value chunks be sent with few system calls. A connection holds
 		// the buffer only while it writes.
 		grpc.WriteBufferSize(256<<10),
-		grpc.ReadBufferSize(0), // conn has its own
+		// gRPC needs no read buffer, because each conn has a readBuffer.
+		grpc.ReadBufferSize(0),
 		experimental.BufferPool(protoalias.Buffers),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(maxStreams),
@@ -242,7 +245,8 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 }
 
 // registerBackend registers a service that a component of the Backend implements. gRPC needs all
-// services before it listens, so each request looks the component up.
+// services before it listens, when the Backend does not exist yet, so each request calls component
+// to find the implementation.
 func (s *Server) registerBackend(r grpc.ServiceRegistrar, desc *grpc.ServiceDesc, component func(*Backend) any) {
 	d := *desc
 	d.Methods = slices.Clone(d.Methods)

@@ -217,7 +217,8 @@ func (w *writeStream) start(
 		w.complete(sw, resp, err)
 		life.Requests.Leave()
 	}
-	// Deletes, and the puts that may have to wait, get their own goroutine.
+	// Deletes, and puts that may have to wait for a quota or an upload queue, run in their own
+	// goroutines so that they do not block the stream. All other puts join the Raft batch.
 	put := frame.GetPut()
 	ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId())
 	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetWritable() {

@@ -12,21 +12,21 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Archive reads indexes from a state. It needs neither a quorum nor the lease, and is safe for
-// concurrent use.
+// Archive reads the indexes of revisions directly from a state, for when their replicas are
+// unavailable. It needs neither a quorum nor the lease, and is safe for concurrent use.
 type Archive struct {
 	stores []origin.Store
 	name   func() string
 
-	// indexes is from the snapshot that was read last.
+	// indexes maps index IDs to their blobs, according to the snapshot that was read last.
 	indexes atomic.Pointer[map[uint64]*kvdv1.StateBlob]
 
 	mu       sync.Mutex
 	segments *segmentCache // nil until it is needed
 }
 
-// NewArchive returns the Archive of the state whose name the function returns, which is "" for as long
-// as there is none. The caller must call Close.
+// NewArchive returns an Archive. The name function returns the name of the state to read, or "" for
+// as long as the cluster has none. The caller must call Close.
 func NewArchive(stores []origin.Store, name func() string) *Archive {
 	a := &Archive{stores: stores, name: name}
 	a.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
@@ -52,11 +52,14 @@ func (a *Archive) OpenIndex(id uint64) index.File {
 	return archivedIndex{archive: a, segments: segments, id: id}
 }
 
+// open opens the state on first use. It returns nil if the cluster has no state, or if this node
+// lacks the state's store.
 func (a *Archive) open() *segmentCache {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if name := a.name(); a.segments == nil && name != "" {
-		if s, err := openStore(a.stores, name); err == nil { // health reports nodes that lack a store
+		// The error can be ignored, because health checks report the nodes that lack a store.
+		if s, err := openStore(a.stores, name); err == nil {
 			a.segments = newSegmentCache(s)
 		}
 	}
@@ -111,7 +114,7 @@ func (x archivedIndex) classify(err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err
 	}
-	// The keeper may store the index again, under another name.
+	// The leader may write a damaged index again under another name, so forget the cached names.
 	x.archive.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
 	return fmt.Errorf("%w: %v", index.ErrDamaged, err)
 }

@@ -25,7 +25,8 @@ const (
 	segmentSize = 4 << 20
 	// writeWindow is the number of a blob's segments that are written at once.
 	writeWindow = 4
-	// writeAttempts is how often a segment is sent if it gets no answer.
+	// writeAttempts is how many times a segment is sent if the outcome of the request stays
+	// unknown.
 	writeAttempts = 3
 	// cachedSegments is the capacity of a segmentCache.
 	cachedSegments = 4
@@ -76,7 +77,9 @@ func (s *store) writeSegment(ctx context.Context, key string, data []byte) (err 
 			break
 		}
 	}
-	if errors.Is(err, origin.ErrConflict) { // only an earlier attempt knows the name
+	// Blob names are random, so an existing segment can only come from an earlier attempt of this
+	// call.
+	if errors.Is(err, origin.ErrConflict) {
 		return nil
 	}
 	return err
@@ -96,7 +99,7 @@ func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]b
 	return data, nil
 }
 
-// An inventory has the sizes of listed objects, by key.
+// objectSizes maps the keys in a listing of the state to the sizes of their objects.
 type objectSizes map[string]int64
 
 func newObjectSizes(objects []origin.Object) objectSizes {
@@ -107,7 +110,8 @@ func newObjectSizes(objects []origin.Object) objectSizes {
 	return sizes
 }
 
-// missing returns the key of a segment that is absent or has the wrong size, or "".
+// missing returns the key of a segment of b that is absent or has the wrong size, or "" if b is
+// complete.
 func (sizes objectSizes) missing(b *kvdv1.StateBlob) string {
 	for i := range b.GetChecksums() {
 		if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
@@ -195,7 +199,7 @@ func (c *segmentCache) open(ctx context.Context, b *kvdv1.StateBlob) *io.Section
 	return io.NewSectionReader(readerAt(read), 0, b.GetSize())
 }
 
-// readerAt makes an io.ReaderAt of a function that fills its buffer or fails.
+// readerAt adapts a function that either fills its whole buffer or fails to io.ReaderAt.
 type readerAt func(dst []byte, offset int64) error
 
 func (read readerAt) ReadAt(dst []byte, offset int64) (int, error) {

@@ -1,24 +1,106 @@
-// Package state keeps a cluster's namespaces, tokens, catalogs and indexes in a bucket or directory, so
-// that a cluster with empty disks can succeed it. It also keeps two clusters from uploading at once.
+// Package state keeps a cluster's cache namespaces, tokens, catalogs and indexes in a bucket or
+// directory, called the state, and keeps two clusters from uploading at once.
 //
-// A state is a log of small records and the blobs that the newest record names (store.go, blob.go). A
-// record is only ever created, under the next number, so the store's atomic create orders all writers.
-// The newest record is also a lease. The meta group's leader, the keeper, renews it (keeper.go) and saves
-// snapshots (save.go). In a successor, the keeper first loads the state and waits for the lease
-// (successor.go). Every node asks the keeper for short permits to acknowledge and upload writes
-// (permits.go). model/takeover.pml checks the protocol.
+// A cluster can lose all its disks, as when its hosts are preempted. A successor is a new cluster
+// that starts from the same state, and so has the same writable namespaces. The old cluster may
+// only be paused or cut off, however. If both uploaded to a namespace's origin (its prefix in a
+// bucket), an old checkpoint could overwrite a newer one. The clusters cannot talk to each other,
+// so the state decides which one may upload. It also tells the successor which namespaces may have
+// lost writes.
+//
+// # The log and the lease
+//
+// A state is a log of numbered records (store.go) and immutable blobs (blob.go). Only the newest
+// record counts. It names a snapshot, lists the dirty namespaces, whose origins may lack
+// acknowledged writes, and names the cluster that wrote it, the lease holder. A writer that has
+// read record N appends by creating the object N+1, which fails if that exists. All writers are
+// thus ordered by the store's atomic create, and a store without one is refused.
+//
+// In each cluster, only the leader of the meta group (the Raft group for cluster metadata) appends.
+// With a lease duration of L, 15 seconds by default, the steps are:
+//
+//  1. The leader renews the lease every L/4 (leaderTerm.append). It reads the newest record, checks
+//     that it still leads and that the record is its cluster's, and appends. It then regards the
+//     lease as valid until 4/5 L after it sent the record.
+//  2. A node needs a permit for a namespace before each request that changes the origin
+//     (Service.AwaitUploadable), and to acknowledge a write (Service.AwaitWritable). The leader
+//     grants one (leaderTerm.permit) once the newest record lists the namespace as dirty. A permit
+//     lasts at most L/8 from when the node sent its request, and never longer than the leader's
+//     lease.
+//  3. The leader saves a snapshot whenever something has changed, and removes namespaces that are
+//     idle and fully uploaded from the dirty list (leaderTerm.saveChanges).
+//  4. A successor's leader loads the newest snapshot into its own Raft groups (leaderTerm.load).
+//     That cluster then serves reads, but refuses writes to origins, while its leader polls the
+//     log. It lists writable namespaces anew, because their saved listings lack the later uploads.
+//  5. Once that leader has seen the same newest record for all of L, it loads the record again and
+//     appends the next one in its own cluster's name (leaderTerm.acquireLease). It need not wait if
+//     the record is marked as released, which a cluster does when it stops with nothing dirty. Each
+//     dirty namespace is marked with a possible loss, which stays until an operator acknowledges
+//     it.
+//  6. If the old cluster's leader later reads a record of another cluster, it commits the status
+//     "replaced" to its meta group, which is final (leaderTerm.markReplaced).
+//
+// # Why two clusters never upload at once
+//
+// Suppose that cluster A sends record 7 at time T, and cluster B takes over by creating record 8.
+// That create proves that A has not renewed since, so all of A's permits end by T + 4/5 L. B cannot
+// have seen record 7 before T, and has waited for L since, so it starts after T + L. If A renews
+// just before B's create, then B's create fails, and B starts to wait again.
+//
+// Pauses only make a process more cautious. A's deadlines count from before its requests, so a
+// reply that is delayed, or that is read after a pause, grants a lease or permit that has already
+// ended. B's wait counts from after its first read to before its last one. If A's leader resumes
+// after the takeover, its create of record 8 fails. If B has already deleted record 8 as garbage,
+// the create succeeds, but the leader lists the log after every create, and finds a higher number
+// (store.append).
+//
+// Clock offsets do not matter, because records carry no timestamps and each process only measures
+// durations. Clock rates do matter: the last fifth of L is the margin for them and for requests in
+// transit. A deadline also ends by the wall clock, because the monotonic one stops during a
+// suspend.
+//
+// If A cannot reach the state, it cannot renew, and its uploads stop when its lease ends, whether
+// or not B exists. A keeps acknowledging writes, because a job that cannot save loses more than a
+// missing report costs. If A is lost then, B may not report those writes, and health checks warn of
+// that for as long as the outage lasts. If the state is reachable but A has no leader, writes wait
+// instead.
+//
+// A lease cannot stop a request that has passed its permit check, such as one whose process is
+// paused just before it sends. Such a request is conditional on the version of the object that the
+// uploader read before that check (see package origin), so it cannot overwrite what B has uploaded
+// since. With an origin that ignores conditions, that one request remains a risk.
 //
 // # Invariants
 //
-//  1. A blob is complete before a record names it, and its name is never used again.
-//  2. A keeper appends only to a record of its own cluster, or takes over from one that is released
-//     or that it has itself seen as the newest for a whole lease. No wall clocks are compared.
-//  3. A permit ends before the lease, and only while the newest record lists its namespace as dirty.
+// model/takeover.pml checks the lease, the permits and the dirty list with Spin.
+//
+//  1. A blob is complete before a record names it, and its name is never used again. A reader thus
+//     never sees part of a snapshot, and a delayed write or delete cannot damage a newer blob.
+//  2. A leader appends only to a record of its own cluster, or takes over from one that is released
+//     or that it has itself seen as the newest for all of L. The old permits have ended by then.
+//  3. A permit ends before the lease, and is granted only while the newest record lists its
+//     namespace as dirty. The lease thereby covers every node, although only the leader writes to
+//     the state.
 //  4. A write is acknowledged only if its node has a permit after the commit, or if that node or
-//     the keeper cannot reach the state.
-//  5. A namespace leaves the list only if its queue was found empty after all its permits had ended.
-//     Only a record with an empty list is released.
+//     the leader cannot reach the state. A permit from before the commit would not do, because it
+//     could end, and the namespace could leave the dirty list, before the write is in the upload
+//     queue.
+//  5. A namespace leaves the dirty list only if its upload queue was found empty after all its
+//     permits had ended, so no acknowledged write is overlooked. Only a record with an empty list
+//     is released, so no permit is valid when a successor skips the wait.
 //  6. A successor has loaded the record that it takes over from, and has marked that record's dirty
-//     namespaces with a possible loss.
-//  7. A blob is deleted only if it was listed before the keeper appended a record that does not name it.
+//     namespaces with a possible loss. Otherwise a job could resume from an old checkpoint
+//     unawares.
+//  7. A blob is deleted only if it was in a listing taken before the leader appended a record that
+//     does not name it. A deposed leader thus cannot delete the blobs that a later leader writes.
+//
+// # Rejected alternatives
+//
+// A single lease object that is overwritten would need a conditional overwrite, which directories
+// and several object stores lack. An expiry time in the record would need synchronized clocks.
+// Recording each write in the state would put the bucket's latency on every write; with the dirty
+// list, only the first write after an idle period waits for it.
+//
+// Clusters that run at once cannot share a state. Each copies the read-only namespaces of a source
+// state instead (--state-from), without its tokens or its lease.
 package state

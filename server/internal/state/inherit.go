@@ -15,8 +15,8 @@ type Settings struct {
 	Stores []origin.Store
 	// Name is the cluster's own state.
 	Name string
-	// From is a state that is only read. A new cluster copies its read-only namespaces, unless its own
-	// state has a snapshot.
+	// From is the source state, which is only read. A new cluster copies its read-only namespaces,
+	// unless the cluster's own state has a snapshot.
 	From string
 }
 
@@ -38,7 +38,8 @@ func (s Settings) Validate() error {
 	return nil
 }
 
-// checkNoOverlap returns a status error if clients could read or write a state through the namespace.
+// checkNoOverlap returns a status error if the origin of ns overlaps one of the states, because the
+// namespace's clients could then read or write that state.
 func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 	for _, name := range []string{s.Name, s.From} {
 		if name != "" && ns.GetOrigin() != "" && origin.Overlap(s.Stores, name, ns.GetOrigin()) {
@@ -49,8 +50,10 @@ func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 	return nil
 }
 
-// Inherit makes the spec of a cluster that is about to be created that of a successor, and creates the
-// state if there is none. An error wraps ErrInvalid if retrying cannot help.
+// Inherit prepares the spec of a cluster that is about to be created. It copies the hash seed and
+// the number of shards from the state, which makes the cluster a successor of those that used the
+// state before. It creates the state if there is none. An error wraps ErrInvalid if retrying cannot
+// help.
 func (s Settings) Inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	err := errSuperseded
 	for errors.Is(err, errSuperseded) && ctx.Err() == nil {
@@ -84,7 +87,9 @@ func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 			return err
 		}
 	}
-	if r == nil { // clusters that are created at the same time then have the same seed
+	// Create the first record now, so that clusters that start at the same time agree on one hash
+	// seed.
+	if r == nil {
 		r = firstRecord(spec)
 		if err := own.append(ctx, r); err != nil {
 			return err
@@ -100,8 +105,9 @@ func firstRecord(spec *kvdv1.ClusterSpec) *kvdv1.StateRecord {
 	return &kvdv1.StateRecord{Number: 1, HashSeed: spec.GetHashSeed(), Shards: spec.GetShards(), Released: true}
 }
 
-// inheritSource checks the state to copy. The cluster does not take its seed, because clusters that copy
-// one state give the same IDs to different namespaces, whose chunks must have different keys.
+// inheritSource verifies the source state (--state-from), if there is one, and records it in spec.
+// The cluster does not take the source's hash seed, because clusters that copy one state give the
+// same IDs to different namespaces, whose chunks must have different keys.
 func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if s.From == "" {
 		return nil
@@ -119,9 +125,11 @@ func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) er
 	return s.verify(ctx, source, r)
 }
 
-// verify checks that a record's snapshot is intact, and describes the data that this node's stores have. A
-// listing of another place would pass for a smaller dataset, or be served from surviving drives. A writable
-// namespace starts without a listing.
+// verify checks that the snapshot of r is intact, and that this node's stores resolve each
+// read-only origin to the URL that was listed. Otherwise the saved listing would be applied to
+// other data, which could look like a smaller dataset or be served from chunks that survive on
+// drives. Writable namespaces need no such check, because a successor starts them without a
+// listing.
 func (s Settings) verify(ctx context.Context, st *store, r *kvdv1.StateRecord) error {
 	snapshot, err := st.verify(ctx, r)
 	if err != nil {

@@ -23,16 +23,18 @@ import (
 const (
 	// leaderPollInterval is how often a node checks whether it leads the meta group.
 	leaderPollInterval = 50 * time.Millisecond
-	// minStoreTimeout is the least time that a keeper gives its store for a record.
+	// minStoreTimeout is the shortest timeout for reading or appending a record.
 	minStoreTimeout = 3 * time.Second
 )
 
-// keeper runs a tenure whenever this node leads the meta group.
+// A leaseManager runs a leaderTerm whenever this node leads the meta group, and passes requests to
+// it.
 type leaseManager struct {
 	cfg *Config
 
-	mu      sync.Mutex
-	current *leaderTerm // nil between tenures
+	mu sync.Mutex
+	// current is nil while no term is running.
+	current *leaderTerm
 }
 
 func newLeaseManager(cfg *Config) *leaseManager { return &leaseManager{cfg: cfg} }
@@ -62,8 +64,8 @@ func (m *leaseManager) get() *leaderTerm {
 	return m.current
 }
 
-// during calls f with the current tenure and a context that ends with it. It redirects the caller if there
-// is none, or if it ends before f succeeds.
+// withTerm calls f with the current term and a context that ends with that term. It returns
+// REASON_NOT_LEADER if no term is running, or if the term ends before f succeeds.
 func (m *leaseManager) withTerm(ctx context.Context, f func(context.Context, *leaderTerm) error) error {
 	t := m.get()
 	if t == nil {
@@ -112,15 +114,22 @@ func (m *leaseManager) status() *kvdv1.StateStatus {
 	}
 }
 
-// A tenure is a keeper's work for as long as it leads the meta group, and nobody else appends a record.
+// A leaderTerm acquires and renews the lease, grants permits and saves snapshots. It ends when this
+// node's Raft term as the meta group's leader ends, or when it finds that the state was rolled
+// back. The next leaderTerm reads everything from the state again.
 type leaderTerm struct {
-	cfg   *Config
-	id    string
-	term  uint64
-	began time.Time // all permits of earlier tenures were requested before
-	store *store    // nil if it cannot be opened, or if the cluster only copies a state
+	cfg *Config
+	// id is random. It marks the records that this term appends.
+	id string
+	// term is the Raft term of the meta group.
+	term uint64
+	// began is when this term began. All permits of earlier terms were requested before that time.
+	began time.Time
+	// store is nil if the state cannot be opened, or if the cluster only copies a source state.
+	store *store
 
-	ctx context.Context // done once the tenure is over
+	// ctx is done once the term has ended.
+	ctx context.Context
 	end context.CancelFunc
 
 	renewals *rounds[error]
@@ -130,21 +139,32 @@ type leaderTerm struct {
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
 
-	successor successor // used only by renewals
-	saver     saver     // used only by saves
+	// Only the goroutine that runs renewals uses successor, and only the one that runs saves uses
+	// saver.
+	successor successor
+	saver     saver
 
 	mu struct {
 		sync.Mutex
-		record *kvdv1.StateRecord // the latest that this tenure has appended, or nil
-		lease  deadline
-		// listed has the namespaces that the newest record lists as dirty, whichever record that is.
+		// record is the latest record that this term has appended, or nil.
+		record *kvdv1.StateRecord
+		// lease is when the lease ends unless it is renewed.
+		lease deadline
+		// listed has the namespaces that are certainly in the newest record's dirty list, whether
+		// or not an append with an unknown outcome has taken effect.
 		listed []uint32
-		// requested has when a permit was last requested for each namespace that is to be listed.
+		// requested has the time of the latest request for a permit, by namespace ID. The next
+		// record lists all of these namespaces as dirty.
 		requested map[uint32]time.Time
-		stopping  map[uint64]int // the Stop requests in flight, by node ID
-		fault     error          // of the latest renewal
-		faultEnd  deadline       // until when that fault answers requests for permits
+		// stopping counts the Stop requests in flight, by node ID.
+		stopping map[uint64]int
+		// fault is the error of the latest renewal. Until faultEnd, a request for a permit that
+		// needs a renewal gets this error instead of waiting for the next attempt.
+		fault    error
+		faultEnd deadline
+		// saveFault is the error of the latest save.
 		saveFault error
+		// contested is set once another cluster has renewed the lease while this one waits for it.
 		contested bool
 	}
 }
@@ -166,7 +186,7 @@ func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
 	return t
 }
 
-// run returns when the tenure is over.
+// run renews the lease and saves snapshots until the term ends.
 func (t *leaderTerm) run(ctx context.Context) {
 	var openErr error
 	if name := t.cfg.name(); name != "" {
@@ -206,8 +226,8 @@ func (t *leaderTerm) run(ctx context.Context) {
 	}
 }
 
-// confirm returns nil if this node has led the meta group throughout the tenure, and has applied every
-// change that was acknowledged before the call.
+// confirmLeadership returns nil if this node has led the meta group throughout the term, and has
+// applied every change that was acknowledged before the call.
 func (t *leaderTerm) confirmLeadership(ctx context.Context) error {
 	err := t.cfg.Meta.Barrier(ctx)
 	if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
@@ -242,12 +262,15 @@ func (t *leaderTerm) endIfRestored() {
 	}
 }
 
+// recordRenewal stores the outcome of a renewal for permits and health checks. It stops the node if
+// a new cluster finds that it can never load its state.
 func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
 		return
 	}
 	if isLeaseError(err) {
-		err = nil // the link says so
+		// Not holding the lease is no fault of the store, and the lease status already reports it.
+		err = nil
 	}
 	t.mu.Lock()
 	t.mu.fault = err
@@ -263,8 +286,9 @@ func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 
 func (c *Config) storeTimeout() time.Duration { return max(c.LeaseDuration/2, minStoreTimeout) }
 
-// newest returns the newest record if it belongs to this cluster's state. It returns nil if the cluster
-// has never had the state, and can create it.
+// newest returns the newest record, after checking that the state is this cluster's and has lost no
+// record that the cluster knows of. It returns nil if the state does not exist and the cluster may
+// create it.
 func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, error) {
 	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
 	defer cancel()
@@ -306,7 +330,9 @@ func describeLeaseHolder(r *kvdv1.StateRecord) string {
 	return fmt.Sprintf("cluster %s at %s", r.GetClusterId(), r.GetAddress())
 }
 
-// append extends the lease with a record that edit, unless it is nil, has changed. edit runs under t.mu.
+// append renews the lease by appending a record. If edit is not nil, it is called with t.mu held to
+// change that record first. If another cluster has taken the lease over, append marks this one as
+// replaced instead.
 func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) error {
 	if err := t.appending.Acquire(ctx, 1); err != nil {
 		return err
@@ -316,7 +342,8 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	if err != nil {
 		return err
 	}
-	// After reading, so that a deposed keeper cannot append to a record of the next one.
+	// Leadership is confirmed after the read, so that a deposed leader cannot append to a record
+	// that the next leader has written.
 	if err := t.confirmLeadership(ctx); err != nil {
 		return err
 	}
@@ -324,7 +351,8 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 		return t.markReplaced(ctx, last)
 	}
 	if own := t.appended(); own != nil && (last.GetTermId() != t.id || last.GetNumber() < own.GetNumber()) {
-		t.end() // the state was rolled back, so what this tenure knows about it is wrong
+		// The state was rolled back, so what this term knows about its contents is wrong.
+		t.end()
 		return errSuperseded
 	}
 	next := t.nextRecord(last, edit)
@@ -337,6 +365,9 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	return nil
 }
 
+// nextRecord builds the record that renews the lease after last. It lists every namespace for which
+// a permit was requested as dirty, and releases the lease if the cluster is stopping with nothing
+// dirty.
 func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
 	next := t.recordAfter(last)
 	t.mu.Lock()
@@ -347,20 +378,22 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
 	slices.Sort(next.Dirty)
 	next.Dirty = slices.Compact(next.Dirty)
-	// The record may be appended even if the attempt fails.
+	// An append that returns an error may still take effect, so stop granting permits now for the
+	// namespaces that this record no longer lists.
 	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
 
 	losingQuorum := t.losingQuorumLocked()
 	if losingQuorum {
 		t.stoppingAt = time.Now()
 	}
-	// The nodes do not all stop at once, and the last ones must not take the lease back.
+	// Nodes do not all stop at once. A released lease stays released for one more renewal interval,
+	// so that the last nodes do not take it back.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
 	next.Released = len(next.Dirty) == 0 && (losingQuorum || stillReleased)
 	return next
 }
 
-// following returns the record with which this tenure would follow last.
+// recordAfter returns a copy of last that has the next number and names this cluster and term.
 func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	next := proto.CloneOf(last)
 	next.Number++
@@ -372,6 +405,8 @@ func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	return next
 }
 
+// write appends r to the log and extends the lease. The lease counts from before the request,
+// because a successor can see the record at any time after that.
 func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
 	defer cancel()
@@ -383,19 +418,21 @@ func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	defer t.mu.Unlock()
 	t.mu.record = r
 	t.mu.listed = slices.Clone(r.GetDirty())
-	// The margin is for clocks that run at different rates, and for requests on their way to an origin.
+	// The lease ends a fifth earlier here than a successor assumes. That margin is for clocks that
+	// run at different rates, and for requests on their way to an origin.
 	t.mu.lease = deadline{sent.Add(t.cfg.LeaseDuration * 4 / 5)}
 	return nil
 }
 
-// appended returns the latest record that this tenure is known to have appended, or nil.
+// appended returns the latest record that this term is known to have appended, or nil.
 func (t *leaderTerm) appended() *kvdv1.StateRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.mu.record
 }
 
-// losingQuorumLocked reports whether the meta group is about to lose its quorum to nodes that stop.
+// losingQuorumLocked reports whether so many voters are stopping that the meta group will have no
+// quorum.
 func (t *leaderTerm) losingQuorumLocked() bool {
 	voters := t.cfg.Meta.Group.Status().Conf.GetVoters()
 	remaining := 0
@@ -407,6 +444,8 @@ func (t *leaderTerm) losingQuorumLocked() bool {
 	return len(t.mu.stopping) > 0 && remaining <= len(voters)/2
 }
 
+// markReplaced records in the meta group that the cluster which wrote r has taken the lease over.
+// It always returns an error, which is REASON_REPLACED once that is recorded.
 func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
 	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}); err != nil {
 		return err
@@ -429,6 +468,8 @@ func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.Stat
 	return lease
 }
 
+// proposeLease commits op to the meta group. It returns errSuperseded if the recorded lease status
+// is no longer previous.
 func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLease, op *kvdv1.StateOp) error {
 	op.Previous = previous
 	applied, err := t.cfg.Meta.ProposeState(ctx, op)
@@ -438,7 +479,9 @@ func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLeas
 	return err
 }
 
-// permit grants a permit for a namespace, or says why it cannot.
+// permit grants a permit for a namespace. If the lease has ended or the namespace is not in the
+// dirty list yet, it first waits for a renewal. If the renewal fails, the response has the error
+// instead of a permit.
 func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
 	var renewErr error
 	for renewed := false; ; renewed = true {
@@ -466,8 +509,8 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.Permi
 	}
 }
 
-// grant returns the duration of a permit, or zero if that needs another record. It also returns the
-// latest renewal's error, if that is recent.
+// grant records a request for a permit and returns the permit's duration, which is zero if a record
+// must be appended first. It also returns the latest renewal's error, if that is recent.
 func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFault error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -481,7 +524,8 @@ func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFaul
 	return min(t.cfg.permitDuration(), t.mu.lease.remaining()).Truncate(time.Millisecond), recentFault
 }
 
-// stop makes the last save of a node that stops.
+// stop handles a Stop request. It counts the node as stopping and saves the state, which releases
+// the lease if no quorum will remain and no namespace is dirty.
 func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 	t.mu.Lock()
 	t.mu.stopping[node]++
@@ -494,15 +538,18 @@ func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 			delete(t.mu.stopping, node)
 		}
 	}()
-	// The permits end meanwhile, and the other nodes that were told to stop say so.
+	// Wait for the current permits to end, so that their namespaces can leave the dirty list. This
+	// also gives other nodes that are being stopped the time to send their Stop requests.
 	syncutil.Sleep(ctx, t.cfg.permitsEndAfter())
 	return t.awaitSaved(ctx, 0)
 }
 
-// permitsEndAfter is how long after its request a permit has ended, even by a slow clock.
+// permitsEndAfter returns the time from the request for a permit until that permit has certainly
+// ended, even on a node with a slow clock.
 func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
 
-// handOver moves the leadership of the meta group if the state works on another voter but not on this node.
+// transferIfFailing transfers the leadership of the meta group if this node cannot use the state
+// but another voter can.
 func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 	t.mu.Lock()
 	fault := t.mu.fault
@@ -515,10 +562,11 @@ func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 			continue
 		}
 		if probe(ctx, t.cfg) == nil {
-			return // no node would do better
+			// This node can use the state again, so a transfer would not help.
+			return
 		}
 		if err := t.cfg.Leader.TransferMetaLeader(ctx, raft.NodeID(voter)); err == nil {
-			t.cfg.Logger.Warn("handed the meta group to another node, because this one cannot keep the state",
+			t.cfg.Logger.Warn("transferred the leadership of the meta group, because this node cannot use the state",
 				"node", voter, "err", rpcerr.Item(fault).GetMessage())
 			return
 		}

@@ -11,31 +11,37 @@ import (
 )
 
 const (
-	// permitTimeout is how long a node waits for the keeper, and directReadTimeout how long it then looks at
-	// the state itself. Together, they are what a state that hangs delays a write by.
+	// permitTimeout is how long a node waits for the leader to answer a request for a permit, and
+	// directReadTimeout is how long it then tries to read the state itself. Their sum is the
+	// longest time for which an unresponsive state delays a write.
 	permitTimeout     = 2 * time.Second
 	directReadTimeout = time.Second
-	// An outage is assumed to go on for outageDuration, during which writes do not wait. A node that
-	// is asked to write checks every outageInterval whether it has ended.
+	// Once a node has found the state unreachable, it acknowledges writes without a permit for
+	// outageDuration. While writes arrive, it requests a permit every outageInterval to learn
+	// whether the outage has ended.
 	outageDuration = 2 * (permitTimeout + directReadTimeout)
 	outageInterval = 250 * time.Millisecond
 )
 
-// A permit is what a node knows about its right to change a namespace. Service.mu guards it.
+// A permit holds the result of this node's latest request for a permit for one namespace.
+// Service.mu guards it.
 type permit struct {
 	permitResult
 	requested time.Time
 	pending   chan struct{} // closed when the request in flight has ended; nil if there is none
 }
 
-// An answer is the outcome of a request for a permit. At most one of the deadlines is set.
+// A permitResult is the outcome of a request for a permit. At most one of its deadlines is set.
 type permitResult struct {
-	end    deadline
+	// end is when the permit ends.
+	end deadline
+	// outage is set if the state is unreachable. Writes need no permit until then, but uploads do.
 	outage deadline
-	err    error // why there is no permit
+	// err says why there is no permit.
+	err error
 }
 
-// mayAcknowledge reports whether a write to a namespace that has been committed can be acknowledged.
+// mayAcknowledge reports whether this node may now acknowledge a committed write to the namespace.
 func (s *Service) mayAcknowledge(namespace uint32) bool {
 	if s.cfg.name() == "" {
 		return true
@@ -44,8 +50,10 @@ func (s *Service) mayAcknowledge(namespace uint32) bool {
 	return a.end.remaining() > 0 || (a.outage.remaining() > 0 && s.cfg.leaseStatus() == held)
 }
 
-// AwaitWritable returns nil once a successor would report the loss of the writes that a namespace has now.
-// It also returns nil if the state is unreachable, because taking writes during an outage is worth more.
+// AwaitWritable returns nil once this node has a permit for the namespace. The state then lists the
+// namespace as dirty, so a successor would report the loss of its writes. It also returns nil if
+// the state is unreachable, because accepting writes during an outage matters more than that
+// report.
 func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 	for !s.mayAcknowledge(namespace) {
 		if err := s.cfg.checkLeaseHeld(); err != nil {
@@ -88,12 +96,14 @@ func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
 	return nil
 }
 
+// isLeaseError reports whether err says that this cluster does not hold the lease.
 func isLeaseError(err error) bool {
 	reason := rpcerr.ReasonOf(err)
 	return reason == kvdv1.ErrorDetail_REASON_REPLACED || reason == kvdv1.ErrorDetail_REASON_AWAITING_LEASE
 }
 
-// current returns the latest answer, and asks for the next one ahead of time.
+// current returns the result of the latest request for a namespace's permit. If that permit ends
+// soon, or the state was unreachable, it starts another request in the background.
 func (s *Service) current(namespace uint32) permitResult {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -109,7 +119,8 @@ func (s *Service) current(namespace uint32) permitResult {
 	return p.permitResult
 }
 
-// renew waits for the next answer.
+// renew requests a permit for a namespace, or joins the request in flight, and waits for the
+// result.
 func (s *Service) renew(ctx context.Context, namespace uint32) (permitResult, error) {
 	s.mu.Lock()
 	p := s.permits[namespace]
@@ -131,7 +142,8 @@ func (s *Service) renew(ctx context.Context, namespace uint32) (permitResult, er
 	return p.permitResult, nil
 }
 
-// requestLocked starts a request unless one is in flight, and returns p.pending.
+// requestLocked starts a request for a permit unless one is in flight. It returns a channel that is
+// closed when that request has ended.
 func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
 	if p.pending != nil {
 		return p.pending
@@ -149,8 +161,8 @@ func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
 	return p.pending
 }
 
-// ask requests a permit. All deadlines count from before the request, so that a process that was paused
-// meanwhile has to ask again.
+// requestPermit asks the meta group's leader for a permit. All deadlines count from before the
+// request, so a process that is paused while it waits gets a permit that has already ended.
 func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitResult {
 	sent := time.Now()
 	req := &kvdv1.PermitRequest{NamespaceId: namespace}
@@ -166,23 +178,28 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	case ctx.Err() != nil:
 		return permitResult{err: rpcerr.ErrShuttingDown}
 	}
-	// A cluster that has been replaced may also have lost its quorum, or be electing a leader after a pause.
+	// The leader did not answer, so read the state directly. That tells an unreachable state,
+	// during which writes go on, from a cluster that was replaced while it was paused or had no
+	// quorum.
 	r := s.readNewest(ctx)
 	switch {
 	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():
 		return permitResult{outage: outage, err: err}
 	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
 		return permitResult{err: errReplaced(s.cfg.name(), describeLeaseHolder(r))}
-	case s.cfg.Meta.Group.Status().Leader != 0: // it cannot reach the state, and will hand over
+	// A leader exists but did not answer in time, presumably because it cannot reach the state. It
+	// will transfer its leadership to a voter that can.
+	case s.cfg.Meta.Group.Status().Leader != 0:
 		return permitResult{outage: outage, err: err}
 	}
-	// The lack of a keeper can last, and a successor would then trust a list that is outdated.
+	// The state is reachable, but there is no leader to list the namespace as dirty. That can last
+	// long, and a successor would not report the writes of that time, so writes must wait.
 	return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 		"no server has recorded in state %s that the namespace has writes: %s; see kvctl cluster health",
 		s.cfg.name(), rpcerr.Item(err).GetMessage())}
 }
 
-// look returns the newest record, or nil if this node cannot read it promptly.
+// readNewest returns the state's newest record, or nil if this node cannot read it promptly.
 func (s *Service) readNewest(ctx context.Context) *kvdv1.StateRecord {
 	st, err := openStore(s.cfg.Settings.Stores, s.cfg.name())
 	if err != nil {
@@ -191,6 +208,7 @@ func (s *Service) readNewest(ctx context.Context) *kvdv1.StateRecord {
 	defer st.close()
 	ctx, cancel := context.WithTimeout(ctx, directReadTimeout)
 	defer cancel()
-	r, _ := st.newest(ctx) // the keeper reports such errors
+	// The error can be dropped, because the leader reports an unusable state to health checks.
+	r, _ := st.newest(ctx)
 	return r
 }

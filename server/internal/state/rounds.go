@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// rounds repeats a task periodically, and on demand. Callers share rounds, and one that gives up does
-// not interrupt the work.
+// rounds runs a task periodically and on demand. Each run is a round. Callers that wait at the same
+// time share one round, and a caller that stops waiting does not interrupt it.
 type rounds[R any] struct {
 	wake syncutil.Signal
 
@@ -24,7 +24,8 @@ type round[R any] struct {
 
 func newRounds[R any]() *rounds[R] { return &rounds[R]{wake: syncutil.NewSignal()} }
 
-// run calls task until ctx is done. Its argument says whether somebody waits for the result.
+// run calls task at each interval and after each wake-up, until ctx is done. The task's argument
+// says whether a caller is waiting for the result.
 func (r *rounds[R]) run(ctx context.Context, interval time.Duration, task func(demanded bool) R) {
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
@@ -67,8 +68,9 @@ func (r *rounds[R]) await(ctx context.Context) (result R, ok bool) {
 // A deadline is the end of a lease or permit. The zero value has passed.
 type deadline struct{ at time.Time }
 
-// remaining believes whichever clock has advanced more. The monotonic one stops while a host is
-// suspended, and the wall clock can be set back.
+// remaining returns the time left by the monotonic clock or the wall clock, whichever is less.
+// Neither suffices alone: the monotonic clock stops while a host is suspended, and the wall clock
+// can be set back.
 func (d deadline) remaining() time.Duration {
 	now := time.Now()
 	return max(0, min(d.at.Sub(now), d.at.Round(0).Sub(now.Round(0))))

@@ -22,7 +22,8 @@ import (
 )
 
 const (
-	// shardTimeout is how long a shard without a leader delays the saving of everything else.
+	// shardTimeout limits each read of a catalog or an upload queue, so that a shard without a
+	// leader does not keep everything else from being saved.
 	shardTimeout = 2 * time.Second
 	// parallelRequests limits the catalogs that are read, and the objects that are deleted, at once.
 	parallelRequests = 16
@@ -30,14 +31,16 @@ const (
 	parallelUploads = 2
 )
 
-// saver is what a tenure knows about the state's contents.
+// A saver holds what a leaderTerm knows about the snapshot and indexes in the state.
 type saver struct {
-	saved *kvdv1.StateSnapshot // nil until it has been read
-	// blob holds saved. It is nil if the state has lost it, or has none.
+	// saved is the latest snapshot that was read from the state or saved there. It is nil at first.
+	saved *kvdv1.StateSnapshot
+	// blob is where that snapshot is stored. It is nil if the snapshot must be written again.
 	blob *kvdv1.StateBlob
-	// uploads has the indexes that the state has or is getting, by ID.
+	// uploads has the indexes that are in the state or are being written there, by index ID.
 	uploads   map[uint64]*upload
 	uploading sync.WaitGroup
+	// collected is when the latest garbage collection began.
 	collected time.Time
 }
 
@@ -45,7 +48,7 @@ type saver struct {
 type upload struct {
 	name string
 	done chan struct{}
-	// These are set before done is closed.
+	// The fields blob and err are set before done is closed.
 	blob *kvdv1.StateBlob
 	err  error
 }
@@ -59,15 +62,19 @@ func (u *upload) finished() bool {
 	}
 }
 
-// saveResult says what a round has left unsaved.
+// A saveResult describes what one round of saving has left unsaved.
 type saveResult struct {
-	err error // everything
-	// failed has the catalogs that could not be saved, and pending an upload that each of the other
-	// unsaved ones waits for. Both are by namespace ID. In pending, zero stands for everything.
-	failed  map[uint32]error
+	// err is set if the round failed as a whole.
+	err error
+	// failed has the error of each catalog that could not be saved, by namespace ID.
+	failed map[uint32]error
+	// pending has an index upload that each delayed catalog waits for, by namespace ID. An entry
+	// with ID zero delays the whole snapshot.
 	pending map[uint32]*upload
 }
 
+// awaitSaved runs rounds of saving until the state has the current namespaces and tokens and,
+// unless its ID is zero, the catalog of the given namespace.
 func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	for {
 		result, ok := t.saves.await(ctx)
@@ -89,7 +96,8 @@ func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	}
 }
 
-// save makes one round, and records its outcome for health checks.
+// save runs one round of saving, and records its outcome for health checks. The argument demanded
+// says whether a caller is waiting for the result.
 func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	if t.store == nil {
 		return saveResult{err: errors.New("this node does not have the state's store")}
@@ -115,7 +123,9 @@ func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	return result
 }
 
-// saveChanges appends a record if there is anything new to say. It adds the unsaved catalogs to result.
+// saveChanges writes a new snapshot if the cluster has changed, and appends a record that names it
+// and no longer lists the clean namespaces as dirty. Every two lease durations, it also deletes
+// unused objects. It adds the catalogs that it could not save to result.
 func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
 	s := &t.saver
 	if err := t.readSaved(ctx); err != nil {
@@ -129,13 +139,16 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// Before the snapshot, which thus has any possible loss that the list stood for.
+	// Find the clean namespaces before taking the snapshot. A predecessor's dirty namespace may
+	// leave the dirty list only together with a snapshot in which it is marked with its possible
+	// loss.
 	clean := t.findClean(ctx)
 	snapshot, err := t.takeSnapshot(ctx, demanded, result)
 	if err != nil {
 		return err
 	}
-	// The first snapshot must be whole, because a successor then no longer copies the shared state.
+	// Once a state has a snapshot, a successor no longer copies the source state (--state-from).
+	// The first snapshot must therefore wait until it can include every catalog.
 	if s.saved.GetCluster() == nil && t.cfg.Spec.GetStateFrom() != "" && len(result.pending)+len(result.failed) > 0 {
 		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
 		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
@@ -146,7 +159,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// A caller must also learn whether the state is still this cluster's.
+	// If a caller is waiting, append a record even if nothing has changed, because only an append
+	// proves that this cluster still holds the lease.
 	if blob == s.blob && len(clean) == 0 && !collecting && !demanded {
 		return nil
 	}
@@ -158,7 +172,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		t.removeCleanLocked(r, clean)
 	})
 	if err != nil {
-		s.blob = nil // the state may have either snapshot
+		// The append may have taken effect, so the newest record may name either snapshot.
+		s.blob = nil
 		return err
 	}
 	s.saved = snapshot
@@ -170,7 +185,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	return nil
 }
 
-// readSaved reads the snapshot that the tenure has found.
+// readSaved reads the state's current snapshot into t.saver, once per term. It first appends a
+// record, so that no earlier leader can replace that snapshot afterward.
 func (t *leaderTerm) readSaved(ctx context.Context) error {
 	s := &t.saver
 	if s.saved != nil {
@@ -194,8 +210,8 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	return nil
 }
 
-// listObjects lists the state, and forgets the blobs that it has lost, such as to a lifecycle rule. They
-// are then written again.
+// listObjects returns all objects in the state. It also forgets the blobs that have disappeared,
+// for example through a bucket's lifecycle rule, so that they are written again.
 func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
 	s := &t.saver
 	complete := maps.Clone(s.uploads)
@@ -216,7 +232,8 @@ func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
 	return objects, nil
 }
 
-// collect deletes the listed objects that neither the newest record nor an upload needs.
+// collect deletes, in the background, the old records and unused blobs among the given objects. The
+// objects must have been listed before the latest append (invariant 7).
 func (t *leaderTerm) collect(objects []origin.Object) {
 	s := &t.saver
 	used := map[string]bool{s.blob.GetName(): true}
@@ -249,8 +266,10 @@ func (t *leaderTerm) collect(objects []origin.Object) {
 	})
 }
 
-// findClean returns the listed namespaces whose queues were empty after their permits had ended, each with
-// the time of its latest request for one. It waits for a pause in the writes, unless a node is stopping.
+// findClean returns the namespaces that can leave the dirty list, because their upload queues were
+// empty after all their permits had ended. It maps each to the time of its latest request for a
+// permit. Unless a node is stopping, a namespace must also have been idle for a whole lease
+// duration, so that a job that writes often does not wait for the state each time.
 func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
 	t.mu.Lock()
 	pause := t.cfg.LeaseDuration
@@ -281,7 +300,8 @@ func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
 	return idle
 }
 
-// removeCleanLocked removes the result of findClean from r, except where a permit has been requested since.
+// removeCleanLocked removes the namespaces that findClean has returned from the dirty list of r. It
+// skips those for which a permit has been requested since, because they may have new writes.
 func (t *leaderTerm) removeCleanLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) {
 	for id, requested := range clean {
 		if t.mu.requested[id].Equal(requested) {
@@ -291,8 +311,9 @@ func (t *leaderTerm) removeCleanLocked(r *kvdv1.StateRecord, clean map[uint32]ti
 	}
 }
 
-// takeSnapshot returns what the state should have. Where a catalog cannot be saved yet, it keeps the saved
-// one and says why in result.
+// takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs. If a
+// catalog cannot be read, or its indexes are not in the state yet, the snapshot keeps the
+// previously saved catalog, and result records why.
 func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
 	s := &t.saver
 	all, err := t.cfg.Meta.Export(ctx)
@@ -364,8 +385,9 @@ func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 	}
 }
 
-// readCatalog returns what is to be saved of a catalog. Unless somebody waits for the result, it does not
-// wake an idle shard to confirm that nothing has changed.
+// readCatalog returns the part of a namespace's catalog that belongs in a snapshot. A linearizable
+// read wakes an idle shard, so unless a caller is waiting, it is skipped if the catalog appears
+// unchanged.
 func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
@@ -381,8 +403,8 @@ func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded
 	return c.Lasting(), nil
 }
 
-// uploadIndexes starts to upload the indexes of a catalog that the state lacks. It returns one that is not
-// finished, or nil if the state has them all.
+// uploadIndexes starts to upload those indexes of a catalog that the state lacks. It returns an
+// unfinished upload to wait for, or nil if the state has all of the indexes.
 func (t *leaderTerm) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
 	s := &t.saver
 	for _, p := range c.GetParts() {
@@ -425,7 +447,8 @@ func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSna
 	if err != nil {
 		return nil, err
 	}
-	// A node that sees another place than the rest must not write there.
+	// Check first that this node's store leads to the cluster's state. A misconfigured node must
+	// not write blobs into some other directory or bucket.
 	if _, err := newest(ctx, t.cfg, t.store); err != nil {
 		return nil, err
 	}

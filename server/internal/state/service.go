@@ -26,7 +26,8 @@ const (
 
 	// saveTimeout is how long a change waits to be saved if its caller has no earlier deadline.
 	saveTimeout = 30 * time.Second
-	// stopTimeout is how long a node that stops waits for the keeper, besides the time for permits to end.
+	// stopTimeout is how long a stopping node waits for the leader's last save, in addition to the
+	// time that permits take to end.
 	stopTimeout = 3 * time.Second
 )
 
@@ -52,9 +53,9 @@ type Queues interface {
 
 // Config configures a Service. All fields are required.
 type Config struct {
-	// Settings are those of this node. If they name no state, the cluster's applies.
+	// Settings are this node's settings. If they name no state, the node uses its cluster's state.
 	Settings Settings
-	// Lease is how long a successor waits for this cluster.
+	// LeaseDuration is how long a successor must see no renewal before it takes the lease over.
 	LeaseDuration time.Duration
 
 	NodeID uint64
@@ -72,14 +73,17 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Name returns the name of the cluster's state, or "", given this node's setting.
+// Name returns the name of the cluster's state, or "" if it has none. This node's setting takes
+// precedence over the name that the cluster has recorded.
 func Name(setting string, spec *kvdv1.ClusterSpec, lease *meta.StateLease) string {
 	return cmp.Or(setting, lease.Get().GetName(), spec.GetState())
 }
 
 func (c *Config) name() string { return Name(c.Settings.Name, c.Spec, c.StateLease) }
 
-// standing returns the cluster's standing with its state as far as this node knows, or zero.
+// leaseStatus returns whether this cluster waits for the lease, holds it or was replaced, as far as
+// this node knows. It returns zero if the meta group has recorded no status for this cluster and
+// state.
 func (c *Config) leaseStatus() kvdv1.StateLease_Status {
 	lease := c.StateLease.Get()
 	if lease.GetName() != c.name() || lease.GetClusterId() != c.Spec.GetClusterId() {
@@ -95,7 +99,8 @@ func (c *Config) renewInterval() time.Duration { return c.LeaseDuration / 4 }
 
 func (c *Config) permitDuration() time.Duration { return c.LeaseDuration / 8 }
 
-// checkLeaseHeld returns a status error unless the cluster has taken the lease and not lost it to another.
+// checkLeaseHeld returns a status error unless the cluster has taken the lease and is not known to
+// have been replaced. It does not check that the lease is still valid; only a permit shows that.
 func (c *Config) checkLeaseHeld() error {
 	switch c.leaseStatus() {
 	case held:
@@ -136,7 +141,8 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Run keeps the state whenever this node leads the meta group, until ctx is done.
+// Run manages the lease and saves snapshots whenever this node leads the meta group, until ctx is
+// done.
 func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
 // Restored reports whether the cluster has loaded its state. Until then, it must not tell a client that a
@@ -157,7 +163,8 @@ func (s *Service) AwaitRestored(ctx context.Context) error {
 	return nil
 }
 
-// CheckOrigin returns an error if a new namespace would expose a state.
+// CheckOrigin returns an error if the origin of a new namespace overlaps a state, which the
+// namespace's clients must not be able to read or write.
 func (s *Service) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
 	settings := s.cfg.Settings
 	settings.Name = s.cfg.name()
@@ -172,8 +179,9 @@ func (s *Service) CheckChange() error {
 	return s.cfg.checkLeaseHeld()
 }
 
-// CheckRevocation returns an error if the cluster has yet to load its tokens for the last time, which would
-// undo a revocation. Any other cluster may revoke a token, even if it does not hold the lease.
+// CheckRevocation returns an error if the cluster will load the tokens from its state again,
+// because that would undo a revocation. Any other cluster may revoke a token, even if it does not
+// hold the lease.
 func (s *Service) CheckRevocation() error {
 	recovered := s.cfg.Spec.GetRecoveredFrom() != ""
 	linked := s.cfg.StateLease.Get().GetClusterId() == s.cfg.Spec.GetClusterId()
@@ -213,7 +221,8 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 		s.cfg.name(), cause, remedy)
 }
 
-// Leave tells the keeper that this server is about to stop, and waits briefly for its last save.
+// Leave tells the meta group's leader that this server is about to stop, and waits briefly for the
+// leader to save the state.
 func (s *Service) Leave(ctx context.Context) {
 	if s.cfg.name() == "" || s.cfg.leaseStatus() != held || s.cfg.Meta.Group.Status().Leader == 0 {
 		return
@@ -226,7 +235,8 @@ func (s *Service) Leave(ctx context.Context) {
 	}
 }
 
-// callLeader calls a method on the meta group's leader.
+// callLeader calls a method of the State service on the meta group's leader, which may be this
+// node.
 func callLeader[Req, Resp any](
 	ctx context.Context, cfg *Config, limit time.Duration,
 	method string, req *Req, handler func(context.Context, *Req) (*Resp, error),
@@ -264,7 +274,8 @@ func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1
 	return &kvdv1.ProbeStateResponse{}, toStatus(probe(ctx, &s.cfg))
 }
 
-// toStatus keeps the errors after which another keeper should be asked, and makes all others final.
+// toStatus converts the error of a save to a status error. The caller may retry after a change of
+// leader or a lost race for a record. Any other error becomes REASON_NOT_SAVED, which is final.
 func toStatus(err error) error {
 	switch {
 	case err == nil, rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_LEADER:

@@ -20,11 +20,12 @@ const (
 	logDir  = "log/"
 	blobDir = "blobs/"
 
-	// A stored record is the magic, a SHA-256 hash, and the encoded StateRecord that it covers.
+	// A stored record consists of recordMagic, the SHA-256 hash of the encoded StateRecord, and
+	// that encoding.
 	recordMagic    = "kvd state 1\n"
 	maxRecordBytes = 1 << 20
-	// keptRecords is the number of old records that stay, so that a listing that is not atomic finds
-	// a recent one.
+	// keptRecords is how many old records garbage collection keeps. A listing is not atomic, and
+	// could otherwise miss both a record that is being deleted and the one that is being created.
 	keptRecords = 8
 )
 
@@ -138,7 +139,8 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	if err != nil {
 		return err
 	}
-	// A writer that was paused can create a number that has been used and deleted since.
+	// Old records are deleted, so a writer that was paused can succeed in creating a number that
+	// was already used. The record counts only if no higher number exists.
 	last, err := s.lastNumber(ctx)
 	if err == nil && last != r.GetNumber() {
 		return errSuperseded
@@ -146,6 +148,8 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	return err
 }
 
+// checkAtomic returns an error unless the store refuses to create an object that exists, on which
+// the lease depends. It remembers a success.
 func (s *store) checkAtomic(ctx context.Context) error {
 	if s.checked.Load() {
 		return nil
@@ -158,11 +162,12 @@ func (s *store) checkAtomic(ctx context.Context) error {
 	return err
 }
 
-// newestOrPrepare is like newest for a state that need not exist yet. It returns nil only if a state
-// can be created without touching anything else.
+// newestOrPrepare is like newest, for a state that may not exist yet. It returns a nil record only
+// if the prefix is empty, so that a new state never mixes with other objects.
 func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error) {
 	r, err := s.newest(ctx)
-	if errors.Is(err, origin.ErrMisconfigured) { // the directory may not exist
+	// The state's directory may not exist yet, in which case CheckWritable creates it.
+	if errors.Is(err, origin.ErrMisconfigured) {
 		if err := s.objects.CheckWritable(ctx); err != nil {
 			return nil, err
 		}
@@ -206,8 +211,9 @@ func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.Stat
 	return snapshot, nil
 }
 
-// supersededIfCollected returns err, a failure to read the blobs of r. If a newer snapshot has made them
-// garbage, it returns errSuperseded instead.
+// supersededIfCollected interprets err, the result of reading the blobs that r names. If a blob
+// seems damaged but a newer snapshot exists, the blob may just have been deleted as garbage, so it
+// returns errSuperseded. Otherwise it returns err.
 func (s *store) supersededIfCollected(ctx context.Context, r *kvdv1.StateRecord, err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err

@@ -12,21 +12,28 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// skippedIDs is the number of namespace IDs that a successor leaves out. Its predecessor may have issued
-// them without saving that, and the drives of cache nodes may still have their chunks.
+// skippedIDs is the number of namespace IDs that a successor leaves unused. Its predecessor may
+// have issued them after its last save, and the drives of cache nodes may still have chunks under
+// those IDs.
 const skippedIDs = 100
 
-// lossCause becomes NamespaceInfo.possible_loss.
+// lossCause is the value of NamespaceInfo.possible_loss for a namespace that was dirty at a
+// takeover.
 const lossCause = "the loss of the previous cluster"
 
-// successor is what a tenure knows while its cluster does not hold the lease.
+// successor holds what a leaderTerm has observed while it waits for another cluster's lease to end.
 type successor struct {
-	watched uint64    // the number of the newest record
-	since   time.Time // when that record had first been read
-	loaded  *kvdv1.StateRecord
+	// watched is the number of the newest record that has been read.
+	watched uint64
+	// since is when the first read of that record returned.
+	since time.Time
+	// loaded is the record whose snapshot this term has loaded last, or nil.
+	loaded *kvdv1.StateRecord
 }
 
-// succeed loads the state, and takes the lease over if its holder has released it or fallen silent.
+// acquireLease makes one attempt to get the lease. It loads the newest record, and takes the lease
+// over if that record is released or has been the newest for the whole lease duration that it
+// states.
 func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	asked := time.Now()
 	r, err := newest(ctx, t.cfg, t.store)
@@ -41,7 +48,9 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	switch {
 	case r == nil:
 		return t.createState(ctx, lease)
-	case r.GetClusterId() == t.cfg.Spec.GetClusterId(): // an earlier attempt has taken it
+	// An earlier attempt has appended this cluster's record, but has not recorded that in the meta
+	// group.
+	case r.GetClusterId() == t.cfg.Spec.GetClusterId():
 		return t.markHeld(ctx, lease, r)
 	case recordedByThisCluster && t.cfg.leaseStatus() != waiting:
 		return t.store.invalid("this cluster has been running without it, and it belongs to %s; "+
@@ -50,7 +59,7 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	t.watch(r)
 	left := time.Duration(r.GetLeaseMs())*time.Millisecond - asked.Sub(t.successor.since)
 	if !r.GetReleased() && left > 0 {
-		// A timer that outlives the tenure wakes nobody.
+		// Try again as soon as the lease ends. The timer is harmless if the term has ended by then.
 		time.AfterFunc(left, t.renewals.wake.Notify)
 		return t.load(ctx, lease, r, false)
 	}
@@ -60,6 +69,7 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	return t.takeOver(ctx, r)
 }
 
+// watch restarts the wait for the lease if r is not the record that was read last.
 func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s := &t.successor
 	if r.GetNumber() == s.watched {
@@ -72,7 +82,7 @@ func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s.since = time.Now()
 }
 
-// adopt creates the state of a cluster that has been running without it.
+// createState appends the first record of a state, for a cluster that has been running without one.
 func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) error {
 	if err := t.checkNoOverlap(t.cfg.Meta.Namespaces.List()); err != nil {
 		return err
@@ -87,7 +97,8 @@ func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) e
 	return t.markHeld(ctx, lease, r)
 }
 
-// writableNamespaces returns the namespaces that may have queued writes from before the cluster had the lease.
+// writableNamespaces returns the IDs of all writable namespaces. A cluster that ran before it had
+// the lease lists them all as dirty, because any of them may have queued writes.
 func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 	for _, ns := range t.cfg.Meta.Namespaces.List() {
 		if ns.GetWritable() {
@@ -99,8 +110,9 @@ func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 
 func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
 
-// takeOver appends the cluster's first record. The dirty namespaces stay listed until a snapshot has their
-// possible loss.
+// takeOver takes the lease by appending this cluster's first record after last. The record keeps
+// the predecessor's dirty list, because no snapshot marks those namespaces with their possible loss
+// yet.
 func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	r := t.recordAfter(last)
 	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
@@ -113,6 +125,8 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 	return t.markHeld(ctx, t.cfg.StateLease.Get(), r)
 }
 
+// markHeld records in the meta group that this cluster holds the lease, which lets it grant
+// permits.
 func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r *kvdv1.StateRecord) error {
 	op := &kvdv1.StateOp{Lease: t.newStateLease(held, r)}
 	if r.GetGeneration() > 1 {
@@ -121,13 +135,14 @@ func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r
 	if err := t.proposeLease(ctx, previous, op); err != nil {
 		return err
 	}
-	t.cfg.Logger.Info("this cluster holds the state", "state", t.store.name, "generation", r.GetGeneration())
+	t.cfg.Logger.Info("this cluster holds the lease on the state", "state", t.store.name, "generation", r.GetGeneration())
 	t.saves.wake.Notify()
 	return nil
 }
 
-// load makes the cluster's namespaces, tokens and catalogs those of a record. It is final if the record's
-// cluster can upload nothing more.
+// load replaces the cluster's cache namespaces, tokens and catalogs with those in the snapshot of
+// r. The argument final is true for the load just before the takeover, when the cluster that wrote
+// r can upload nothing more.
 func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1.StateRecord, final bool) error {
 	loaded := t.successor.loaded
 	unchanged := loaded.GetSnapshotNumber() == r.GetSnapshotNumber() && slices.Equal(loaded.GetDirty(), r.GetDirty())
@@ -150,13 +165,14 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 	}
 	if loaded == nil && !final {
 		t.cfg.Logger.Info("loaded the state; serving reads until its lease has run out",
-			"state", t.store.name, "holder", describeLeaseHolder(r), "lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
+			"state", t.store.name, "lease_holder", describeLeaseHolder(r), "lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
 	}
 	t.successor.loaded = r
 	return nil
 }
 
-// loadSnapshot restores the catalogs of a record's snapshot, and adds the rest to op.
+// loadSnapshot restores the catalogs in the snapshot of r, and adds its namespaces and tokens to
+// op.
 func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
 	snapshot, err := t.store.snapshot(ctx, r)
 	if err != nil {
@@ -172,13 +188,18 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
 	op.ReplaceTokens = true
 	op.Tokens = snapshot.GetCluster().GetTokens()
-	if t.recovered() { // either side may lack a revocation
+	// After "kvd recover", either the state or the recovered data may lack a revocation, so keep
+	// only the tokens that both have.
+	if t.recovered() {
 		op.Tokens = slices.DeleteFunc(op.Tokens, func(rec *kvdv1.TokenRecord) bool {
 			return t.cfg.Meta.Tokens.Find(rec.GetInfo().GetId()) == nil
 		})
 	}
 	for _, ns := range namespaces {
-		// The holder's uploads change what a writable namespace has, whether or not they change the snapshot.
+		// A catalog is restored only if its order is higher than at the previous restore. The lease
+		// holder's uploads change a writable namespace's origin even if the snapshot stays the
+		// same, so the final load uses a higher order to discard what this cluster has listed there
+		// meanwhile.
 		order := 2 * r.GetSnapshotNumber()
 		if final && ns.GetWritable() {
 			order = 2*r.GetNumber() + 1
@@ -190,8 +211,9 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 	return nil
 }
 
-// mergeNamespaces adds to op what gives the cluster the saved namespaces. A cluster that "kvd recover" has
-// built keeps those that it has, because their queues may hold writes.
+// mergeNamespaces adds to op the changes that replace the cluster's cache namespaces with the saved
+// ones, and marks those that r lists as dirty with a possible loss. A cluster that "kvd recover"
+// has built also keeps its own namespaces, because their upload queues may hold writes.
 func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceInfo, op *kvdv1.StateOp) error {
 	local := t.cfg.Meta.Namespaces
 	for _, ns := range saved {
@@ -247,7 +269,7 @@ func (t *leaderTerm) restoreCatalog(
 	return nil
 }
 
-// copySource starts a cluster that has no state of its own.
+// copySource loads the source state (--state-from) into a new cluster that has no state of its own.
 func (t *leaderTerm) copySource(ctx context.Context) error {
 	if t.cfg.restored() {
 		return nil
@@ -259,8 +281,9 @@ func (t *leaderTerm) copySource(ctx context.Context) error {
 	return t.proposeLease(ctx, nil, op)
 }
 
-// loadSource restores the catalogs of the read-only namespaces in the state to copy, if there is one, and
-// adds those namespaces to op. Tokens stay behind, because their revocation would never arrive.
+// loadSource restores the catalogs of the read-only namespaces in the source state (--state-from),
+// if there is one, and adds those namespaces to op. It copies no tokens, because this cluster would
+// never learn of their revocation.
 func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 	if t.cfg.Spec.GetStateFrom() == "" {
 		return nil
@@ -284,7 +307,8 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		return err
 	}
 	for _, ns := range op.Namespaces {
-		// Any snapshot of the cluster's own state has a higher order.
+		// Restore with order 1, so that any snapshot of the cluster's own state replaces these
+		// catalogs.
 		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
 			return source.supersededIfCollected(ctx, r, err)
 		}

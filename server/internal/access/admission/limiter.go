@@ -15,6 +15,8 @@ import (
 )
 
 const (
+	// One token may use 1/tokenShareDivisor of each limit, and an operator may exceed each limit by
+	// 1/operatorReserveDivisor.
 	tokenShareDivisor      = 2
 	operatorReserveDivisor = 16
 	// requestOverhead estimates the bytes that a request holds in addition to its payload.
@@ -73,8 +75,9 @@ type Account struct {
 	// Operator allows the caller to exceed the limits slightly, so that an overloaded node can
 	// still be administered.
 	Operator bool
-	// Exempt disables the limits. It is set for the requests that other nodes make for themselves,
-	// which they bound, and which must get through even when this node is overloaded.
+	// Exempt disables the limits. It is set for the requests that other nodes make for themselves.
+	// Their senders limit those requests, and they must get through even when this node is
+	// overloaded.
 	Exempt bool
 }
 

@@ -1,12 +1,3 @@
-// Package auth authenticates clients and peers and decides what they may do.
-//
-// An Authenticator turns the credentials of an RPC into a Principal. Clients present a bearer
-// token, which is either kvd's own or that of a Kubernetes service account. Nodes present a
-// certificate signed by the peer CA or, without TLS, a proof derived from a shared secret.
-// Credentials that arrive in plaintext from another host are rejected by default.
-//
-// Components take the Principal as an explicit argument and authorize it themselves, so the same
-// rules apply to callers that do not go through gRPC.
 package auth
 
 import (
@@ -71,8 +62,8 @@ func (c Credentials) Transport() credentials.TransportCredentials {
 	return c.TLS.creds()
 }
 
-// DialOptions returns the options that authenticate this node to its peers. They mark every RPC on
-// the connection as a node's, so that no caller has to.
+// DialOptions returns the options that authenticate this node to its peers. They attach the
+// credentials to the connection, so that no individual call can forget them.
 func (c Credentials) DialOptions() []grpc.DialOption {
 	var proof peerProof // empty with TLS, where the certificate is the proof
 	if c.TLS == nil {
@@ -188,8 +179,9 @@ func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 	return token, err
 }
 
-// lookUp returns the token with the given ID that find returns, or nil if it is certain that no valid
-// one exists.
+// lookUp calls find to get the token with the given ID, and checks that the token is valid. It
+// returns (nil, nil) if it is certain that no valid token exists, and a retryable error if this
+// node cannot tell.
 func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token, error) {
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
@@ -199,12 +191,13 @@ func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token,
 	}
 	token := find()
 	if token == nil && id != meta.RootTokenID {
-		// Clients do not retry a denial, so a node that may have missed the token's creation must
-		// send them to another.
+		// Clients do not retry a denial. A node that may have missed the token's creation therefore
+		// returns an error that sends the client to another node.
 		if !a.Freshness.WouldKnowToken(id) {
 			return nil, errTokenUnverified
 		}
-		token = find() // it may have arrived since the first attempt
+		// The token may have arrived between the first attempt and the check above.
+		token = find()
 	}
 	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {
 		return nil, nil
@@ -222,6 +215,7 @@ func (a *Authenticator) findToken(id string, secret [32]byte) *meta.Token {
 }
 
 var (
+	// decoyToken stands in for an unknown token, so that checking its secret takes the usual time.
 	decoyToken         = &meta.Token{Record: &kvdv1.TokenRecord{SecretSha256: make([]byte, sha256.Size)}}
 	errInvalidToken    = unauthenticated("token is invalid, revoked or expired")
 	errTokenUnverified = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 50*time.Millisecond,
@@ -247,6 +241,8 @@ func (a *Authenticator) Joiner(ctx context.Context, addr string) (Principal, err
 	return a.Peer(ctx)
 }
 
+// peerOn authenticates the caller as a node. With TLS, its certificate must be valid for one of the
+// hosts.
 func (a *Authenticator) peerOn(ctx context.Context, hosts []string) (Principal, error) {
 	conn := connectionOf(ctx)
 	if err := a.verifyPeer(conn, header(ctx, PeerProofKey), hosts); err != nil {

@@ -32,24 +32,26 @@ import (
 const (
 	issuerFile = "issuer.json"
 
-	// keysMaxAge is how long a node goes on accepting a key that the issuer has withdrawn.
+	// keysMaxAge is the time between fetches of the issuer's keys, and thus how long a node still
+	// accepts a key that the issuer has withdrawn.
 	keysMaxAge = 5 * time.Minute
-	// keysRetryInterval is the time after a failure to fetch the keys.
+	// keysRetryInterval is how long a node waits to fetch the keys again after a failure.
 	keysRetryInterval = 10 * time.Second
-	// keysMinInterval limits the load that callers with unknown keys can put on the issuer.
+	// keysMinInterval is the shortest time between fetches. It limits the load that callers with
+	// unknown keys can put on the issuer.
 	keysMinInterval = time.Second
 	keysTimeout     = 10 * time.Second
 	maxDocument     = 1 << 20
 
-	// maxRemembered bounds the number of verified tokens, and that of unknown keys.
+	// maxRemembered limits both the cache of verified tokens and the set of unknown key IDs.
 	maxRemembered = 4096
-	// maxKeyID is the length of the longest key ID. Those of Kubernetes have 43 bytes.
+	// maxKeyID limits the length of a key ID, in bytes. The key IDs of Kubernetes have 43 bytes.
 	maxKeyID = 256
 
 	subjectPrefix = "system:serviceaccount:"
 )
 
-// signatureAlgorithms are those with which Kubernetes can sign.
+// signatureAlgorithms lists the algorithms with which Kubernetes can sign a token.
 var signatureAlgorithms = []jose.SignatureAlgorithm{jose.RS256, jose.ES256, jose.ES384, jose.ES512}
 
 // IssuerConfig names the Kubernetes cluster whose service accounts may authenticate.
@@ -62,7 +64,7 @@ type IssuerConfig struct {
 	Audience string
 }
 
-// issuerKeys is what an issuer publishes. It is immutable.
+// issuerKeys holds the name and the public keys that an issuer publishes. It is immutable.
 type issuerKeys struct {
 	URL  string             `json:"url"`  // where they came from
 	Name string             `json:"name"` // the "iss" claim
@@ -86,7 +88,8 @@ type Issuer struct {
 		fault     error     // of the latest fetch
 		// unknownSince holds when each unknown key ID was first presented.
 		unknownSince map[string]time.Time
-		// verified saves checking a signature on each request. It is indexed by the token's hash.
+		// verified caches the claims of tokens by the token's hash, so that a signature is not
+		// checked again for each request.
 		verified map[[sha256.Size]byte]*jwt.Claims
 	}
 }
@@ -134,7 +137,7 @@ func (i *Issuer) load() {
 	}
 }
 
-// setKeys reports whether the keys have changed.
+// setKeys replaces the issuer's keys, and reports whether they have changed.
 func (i *Issuer) setKeys(keys *issuerKeys) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -166,8 +169,8 @@ func (i *Issuer) refresh(ctx context.Context) error {
 	return err
 }
 
-// fetch takes the keys from the API server itself. The jwks_uri that it publishes is for callers outside
-// the cluster, and need not be reachable from within.
+// fetch gets the keys directly from the API server. It ignores the jwks_uri in the discovery
+// document, which is for callers outside the Kubernetes cluster and may be unreachable from inside.
 func (i *Issuer) fetch(ctx context.Context) (*issuerKeys, error) {
 	ctx, cancel := context.WithTimeout(ctx, keysTimeout)
 	defer cancel()
@@ -208,9 +211,12 @@ func (i *Issuer) get(ctx context.Context, path string, document any) error {
 		trust.RootCAs = x509.NewCertPool()
 		trust.RootCAs.AppendCertsFromPEM([]byte(ca))
 	}
-	// Unlike a client, a transport follows no redirect, which could lead to plain HTTP.
+	// Use an http.Transport directly, because an http.Client follows redirects, which could lead to
+	// plain HTTP.
 	transport := &http.Transport{TLSClientConfig: trust, DisableKeepAlives: true}
-	defer transport.CloseIdleConnections() // a handshake would otherwise outlast its request
+	// Closing also aborts a TLS handshake that would otherwise continue after the request has timed
+	// out.
+	defer transport.CloseIdleConnections()
 	resp, err := transport.RoundTrip(req)
 	if err != nil {
 		return fmt.Errorf("get %s: %w", url, err)
@@ -302,7 +308,9 @@ func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 	if len(i.mu.verified) == maxRemembered {
 		clear(i.mu.verified)
 	}
-	if i.mu.keys == keys { // otherwise the key may have been withdrawn
+	// If the keys have changed meanwhile, the token's key may have been withdrawn, so do not cache
+	// the result.
+	if i.mu.keys == keys {
 		i.mu.verified[hash] = claims
 	}
 	return claims, nil
@@ -310,8 +318,9 @@ func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 
 var errForeignToken = unauthenticated("token was not issued by the Kubernetes cluster in --auth-kubernetes")
 
-// unknownKey returns the error for a key that is not among those searched. Clients do not retry a denial,
-// so a key is denied only once a fetch that began after its first use has not brought it.
+// unknownKey returns the error for a token whose key ID is not in searched, and triggers a fetch.
+// The key may be new, and clients do not retry a denial. The error is therefore retryable until a
+// fetch that began after the key was first presented has failed to return it.
 func (i *Issuer) unknownKey(id string, searched *issuerKeys) error {
 	defer i.wanted.Notify()
 	i.mu.Lock()

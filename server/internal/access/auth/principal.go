@@ -19,8 +19,8 @@ type Principal struct {
 	Unrestricted bool
 	// Peer marks a node of this cluster. It has all rights.
 	Peer bool
-	// ForClients is set if a peer makes the request for its clients. Its other requests bypass
-	// admission control.
+	// ForClients is set if a peer makes the request on behalf of its clients. Admission control
+	// applies to such requests, but not to those that a peer makes for itself.
 	ForClients bool
 	// Secure is set if the caller's connection uses TLS.
 	Secure bool

@@ -259,7 +259,8 @@ func (t *TLS) PeerReadConfig(hosts func() []string) *tls.Config {
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &t.material().cert, nil
 		},
-		// RootCAs cannot change, so VerifyConnection replaces the usual verification.
+		// VerifyConnection replaces the usual verification, because RootCAs could not follow
+		// changes to the CA file.
 		InsecureSkipVerify: true,
 		VerifyConnection:   func(state tls.ConnectionState) error { return t.verifyPeer(state, hosts()) },
 	}

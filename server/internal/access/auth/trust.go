@@ -13,10 +13,11 @@ import (
 )
 
 const (
-	// trustPeriod is how long a node accepts tokens while no revocation can reach it. It gives an operator
-	// a day to bring servers back before jobs stop.
+	// trustPeriod is how long a node keeps accepting tokens while it cannot learn of revocations.
+	// It gives an operator a day to bring servers back before jobs stop.
 	trustPeriod = 24 * time.Hour
-	// trustSaveInterval is how much of that period a restart may cost.
+	// trustSaveInterval is how often the time of the last confirmation is saved. A restart can
+	// shorten the trust period by this much.
 	trustSaveInterval = time.Minute
 	trustFile         = "trust.json"
 )
@@ -25,24 +26,28 @@ var errTokensOutdated = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, ti
 	"node cannot check tokens, because no revocation could reach it for %v; start the servers, "+
 		"or use their successor if they were replaced", trustPeriod)
 
-// Trust limits how long a node checks tokens against state that may be outdated. A restart does not
-// extend that time. It is safe for concurrent use, except that calls of Renew must not overlap.
+// Trust limits how long a node accepts tokens without knowing whether they have been revoked. That
+// time, the trust period, starts whenever the node confirms that its tokens are current. A restart
+// does not extend it. Trust is safe for concurrent use, except that calls of Renew must not
+// overlap.
 type Trust struct {
 	fs        vfs.FS
 	path      string
 	freshness Freshness
 	clock     clock.Clock
 
-	confirmed atomic.Int64 // when isCurrent was last true, in Unix milliseconds
-	saved     int64
+	// confirmed is when the tokens were last known to be current, in Unix milliseconds.
+	confirmed atomic.Int64
+	// saved is the value of confirmed that was last written to disk.
+	saved int64
 }
 
-// NewTrust returns a Trust that is saved in dir. isCurrent reports whether the node has the latest tokens.
+// NewTrust returns a Trust that saves the time of its last confirmation in dir.
 func NewTrust(fs vfs.FS, dir string, freshness Freshness, c clock.Clock) *Trust {
 	return &Trust{fs: fs, path: fs.PathJoin(dir, trustFile), freshness: freshness, clock: c}
 }
 
-// Load continues the period of the previous process.
+// Load reads the time of the last confirmation that an earlier process has saved.
 func (t *Trust) Load() error {
 	err := datadir.ReadRecord(t.fs, t.path, &t.saved)
 	t.confirmed.Store(min(t.saved, t.now()))
@@ -51,7 +56,8 @@ func (t *Trust) Load() error {
 
 func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
 
-// Valid reports whether the node may accept its tokens.
+// Valid reports whether the node may accept its tokens, because they are current or the trust
+// period has not ended.
 func (t *Trust) Valid() bool { return t.now() < t.deadline() || t.confirm() }
 
 // Deadline returns when the node stops accepting its tokens, in Unix milliseconds. It returns zero if
@@ -74,13 +80,15 @@ func (t *Trust) confirm() bool {
 	return current
 }
 
-// Renew starts the period again if the tokens are current, and saves it now and then.
+// Renew restarts the trust period if the tokens are current, and saves its start once per
+// trustSaveInterval.
 func (t *Trust) Renew() error {
 	t.confirm()
 	confirmed := t.confirmed.Load()
 	if confirmed >= t.saved && confirmed-t.saved < trustSaveInterval.Milliseconds() {
 		return nil
 	}
-	t.saved = confirmed // a disk that fails is tried again after the interval
+	// Update saved even if the write fails, so that a failing disk is tried only once per interval.
+	t.saved = confirmed
 	return datadir.WriteRecord(t.fs, t.path, confirmed)
 }

@@ -1,7 +1,3 @@
-// Package locate finds the namespace through which a client reads or writes a URL.
-//
-// A writable namespace has changes that its origin lacks, so it is the only right way to its part of a
-// bucket. Two therefore never overlap, and a URL is either inside one or apart from all.
 package locate
 
 import (
@@ -23,15 +19,19 @@ import (
 )
 
 const (
-	// createTimeout bounds the creation of a namespace, which outlives a client's attempt to connect.
+	// createTimeout limits the creation of a namespace, which continues even if the client stops
+	// waiting.
 	createTimeout = 20 * time.Second
-	// symlinkTimeout bounds the wait for a file system whose cached data could be served without it.
+	// symlinkTimeout limits the wait for a file system to resolve symbolic links, if a namespace
+	// already covers the URL. That namespace can serve cached data even while the file system
+	// hangs.
 	symlinkTimeout = 500 * time.Millisecond
 	// MaxURLBytes is the length of the longest URL.
 	MaxURLBytes = 2048
 )
 
-// A Place is where the objects under a URL are.
+// A Location names the namespace that has the objects under a URL, and the prefix of their keys
+// there.
 type Location struct {
 	Namespace string
 	Prefix    string // empty or ends in a slash
@@ -48,7 +48,8 @@ type Creator interface {
 	CreateNamespace(context.Context, *kvdv1.CreateNamespaceRequest) error
 }
 
-// A Finder is safe for concurrent use. Its errors are gRPC status errors.
+// A Finder resolves URLs to namespaces. It is safe for concurrent use. Its errors are gRPC status
+// errors.
 type Finder struct {
 	Stores     []origin.Store
 	Namespaces Namespaces
@@ -58,9 +59,10 @@ type Finder struct {
 	resolving singleflight.Group // by URL
 }
 
-// Find returns the place of a URL: in the writable namespace that covers it, or else in the narrowest one
-// that the caller may use. If there is none, or none that is writable although the caller asks for that, it
-// creates one for an operator. The caller's right to read the result remains to be checked.
+// Find returns the location of a URL in the writable namespace that covers it, or else in the
+// narrowest namespace that the caller may use. If there is none, or the caller needs a writable one
+// and there is none, Find creates it, provided that the caller is an operator. Find does not check
+// the caller's right to read the namespace.
 func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Location, error) {
 	if len(rawURL) > MaxURLBytes {
 		return Location{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), MaxURLBytes)
@@ -84,13 +86,14 @@ func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Locati
 		return Location{}, err
 	case !isSuitable(ns, writable):
 		return f.create(ctx, url, writable)
-	case writable: // a job should not learn of this at its first checkpoint
+	// Check the right to write now, so that a job does not fail only at its first checkpoint.
+	case writable:
 		return f.locationIn(ns, url), caller.Require(meta.RightWrite, ns.GetName())
 	}
 	return f.locationIn(ns, url), nil
 }
 
-// isSuitable reports whether a namespace, which may be nil, has the kind that a caller has asked for.
+// isSuitable reports whether ns is not nil, and is writable if the caller needs that.
 func isSuitable(ns *kvdv1.NamespaceInfo, writable bool) bool {
 	return ns != nil && (ns.GetWritable() || !writable)
 }
@@ -99,8 +102,9 @@ func (f *Finder) locationIn(ns *kvdv1.NamespaceInfo, url string) Location {
 	return Location{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}
 }
 
-// resolveLinks chooses between a URL and the target of its symbolic links. It prefers the one that a writable
-// namespace covers. New namespaces are for the target, so that all paths to a directory share one.
+// resolveLinks returns either url or the URL that its symbolic links lead to. It prefers whichever
+// a writable namespace covers, and then url if a suitable namespace covers that. Otherwise it
+// returns the target, so that all paths to a directory share one new namespace.
 func (f *Finder) resolveLinks(ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool) (string, error) {
 	caller := auth.FromContext(ctx)
 	ns, err := f.findCovering(all, url, caller)
@@ -133,7 +137,8 @@ func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
 	return p.Allows(meta.RightRead|meta.RightWrite, ns.GetName())
 }
 
-// findCovering returns the best namespace that contains a URL, or nil if none does.
+// findCovering returns the writable namespace that covers a URL, or else the best read-only one, or
+// nil. It returns an error if the URL contains a writable namespace.
 func (f *Finder) findCovering(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
 	var best, spanned *kvdv1.NamespaceInfo
 	for _, ns := range all {
@@ -154,7 +159,8 @@ func (f *Finder) findCovering(all []*kvdv1.NamespaceInfo, url string, caller aut
 	return best, nil
 }
 
-// errSpans refuses a URL that contains a writable namespace. The read-only one that covers it may be nil.
+// errSpans returns the error for a URL that contains a writable namespace. If readOnly is not nil,
+// it is a namespace that covers the URL, which the error suggests as an alternative.
 func (f *Finder) errSpans(url string, writable, readOnly *kvdv1.NamespaceInfo, caller auth.Principal) error {
 	byName := ""
 	if readOnly != nil && mayUse(caller, readOnly) {
@@ -165,7 +171,8 @@ func (f *Finder) errSpans(url string, writable, readOnly *kvdv1.NamespaceInfo, c
 		"kvctl -n %s flush and kvctl namespace drop %[4]s", url, f.urlOf(writable), byName, writable.GetName())
 }
 
-// isBetter compares two read-only namespaces that cover the same URL. The second may be nil.
+// isBetter reports whether ns is a better choice than best, which may be nil, among the read-only
+// namespaces that cover a URL. One that the caller may use comes first, and then the narrower one.
 func (f *Finder) isBetter(ns, best *kvdv1.NamespaceInfo, caller auth.Principal) bool {
 	if best == nil {
 		return true
@@ -176,7 +183,8 @@ func (f *Finder) isBetter(ns, best *kvdv1.NamespaceInfo, caller auth.Principal) 
 	return len(f.urlOf(ns)) > len(f.urlOf(best))
 }
 
-// create creates a namespace for a URL, unless another client has just created one that suits.
+// create creates a namespace for a URL. If another client has just created a suitable one, it uses
+// that.
 func (f *Finder) create(ctx context.Context, url string, writable bool) (Location, error) {
 	originName, err := origin.NameOf(f.Stores, url)
 	if err != nil {
@@ -209,7 +217,8 @@ func (f *Finder) create(ctx context.Context, url string, writable bool) (Locatio
 	return Location{}, err
 }
 
-// mayHaveLostRace reports whether a creation could have failed because of an equal or overlapping one.
+// mayHaveLostRace reports whether the creation of a namespace may have failed with err because
+// another client has created the same namespace or an overlapping one.
 func mayHaveLostRace(err error) bool {
 	switch rpcerr.ReasonOf(err) {
 	case kvdv1.ErrorDetail_REASON_ALREADY_EXISTS, kvdv1.ErrorDetail_REASON_OUTCOME_UNKNOWN,
@@ -234,14 +243,15 @@ func errUncovered(url string, req *kvdv1.CreateNamespaceRequest) error {
 
 var notInName = regexp.MustCompile(`[^a-z0-9]+`)
 
-// nameFor returns the name of the namespace that is created for a URL. Every node must choose the same.
+// nameFor returns the name of the namespace that is created for a URL. It is deterministic, so that
+// clients that race on different nodes create only one namespace.
 func nameFor(url string, writable bool) string {
 	last := notInName.ReplaceAllString(strings.ToLower(path.Base(url)), "-")
 	sum := sha256.Sum256(fmt.Append(nil, url, writable))
 	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
 }
 
-// Overlaps implements meta.Overlaps for the origins in some stores.
+// Overlaps implements meta.Overlaps. It compares the URLs that origins have in the given stores.
 type Overlaps struct {
 	Stores []origin.Store
 }
@@ -263,8 +273,9 @@ func OverlapError(ns, other *kvdv1.NamespaceInfo) error {
 		"other's writes; use that namespace, or another prefix", ns.GetOrigin(), other.GetOrigin(), other.GetName())
 }
 
-// Bypassed returns a warning if a client that reads a prefix of a read-only namespace goes around a writable one,
-// or "". Find never leads there, but the writable namespace may have been created since.
+// Bypassed returns a warning if a prefix of the read-only namespace ns overlaps a writable
+// namespace, whose pending writes a client of ns would not see. Otherwise it returns "". Find never
+// returns such a location, but the writable namespace may have been created since.
 func (f *Finder) Bypassed(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) string {
 	for _, other := range all {
 		if !other.GetWritable() {

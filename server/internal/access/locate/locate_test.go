@@ -29,7 +29,7 @@ func TestFindUsesTheNamespaceThatWonTheRace(t *testing.T) {
 	c := &racedCluster{Overlaps: Overlaps{Stores: stores}}
 	f := &Finder{Stores: stores, Namespaces: c, Creator: c}
 	operator := auth.NewContext(t.Context(), auth.Principal{Unrestricted: true})
-	place, err := f.Find(operator, "s3://b/runs/1", true)
+	location, err := f.Find(operator, "s3://b/runs/1", true)
 	require.NoError(t, err)
-	require.Equal(t, Location{Namespace: "runs", Prefix: "1/"}, place)
+	require.Equal(t, Location{Namespace: "runs", Prefix: "1/"}, location)
 }

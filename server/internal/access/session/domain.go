@@ -87,7 +87,8 @@ func (d *domain) open() error {
 		d.openErr = err
 	}
 	delete(initial, rdma.ControlRegion)
-	for _, id := range slices.Sorted(maps.Keys(initial)) { // a simulation must be replayable
+	// Register the regions in a fixed order, so that a simulation can be replayed.
+	for _, id := range slices.Sorted(maps.Keys(initial)) {
 		switch r := initial[id]; {
 		case d.openErr != nil:
 			close(r.done)

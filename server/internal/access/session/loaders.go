@@ -17,7 +17,7 @@ const (
 	maxLoaders      = 1024 // ranks per namespace; further ones are ignored
 	maxJobNameBytes = 64
 	loaderLifetime  = time.Minute // after a rank's last report
-	// blockedLifetime is how long a report that a read is blocked stays true without another report.
+	// blockedLifetime is how long the metrics show a rank as blocked after its last report.
 	blockedLifetime = 5 * time.Second
 )
 

@@ -1,17 +1,3 @@
-// Package session grants clients direct read access to a node's memory.
-//
-// A session is a gRPC stream bound to one namespace and one principal. The [Manager] hands out
-// connections, region keys and index locations only within a session. The [Exporter] registers the
-// arena with the transports, and the [Topology] supplies the routing changes that sessions stream
-// to their clients.
-//
-// One-sided reads bypass the node's CPU, so access control depends on these invariants:
-//
-//   - When a session ends for any reason, the node closes its connections, even if the client has
-//     stopped reading the stream.
-//   - A protection domain contains only the control table and the regions of one namespace.
-//   - Memory is freed only after all its registrations are gone, including those in progress and
-//     those in a domain that is closing.
 package session
 
 import (
@@ -50,12 +36,13 @@ type NamespaceWatcher interface {
 
 // Config configures a Manager.
 type Config struct {
-	// BootID, HostID, MaxInlineBytes and ChunkGrace are reported to clients when they open a session.
+	// BootID, HostID, MaxInlineBytes, ChunkGrace and OriginTTL are reported to clients when they
+	// open a session.
 	BootID         uint64
 	HostID         string
 	MaxInlineBytes int
 	ChunkGrace     time.Duration
-	OriginTTL      time.Duration // likewise
+	OriginTTL      time.Duration
 
 	// Stores are the configured stores, which limit the length of names in writable namespaces.
 	Stores []origin.Store
@@ -176,8 +163,8 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
 		s.urlPrefix = &location.Prefix
 	}
-	// Check for a duplicate node only after adding the session to the table. A conflict that starts
-	// after this check then ends the session through EvictAll.
+	// Check whether another process has this node's identity only after adding the session to the
+	// table. A conflict that starts after this check then ends the session through EvictAll.
 	if m.cfg.Life.Conflicted() {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
 			"another process is running as node %d; sessions are disabled until the duplicate stops",
@@ -266,7 +253,9 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 		s.unreserve()
 		return nil, transportError("connect over transport "+req.GetTransport(), err)
 	}
-	if ep == nil { // the offer added a rail to an existing connection
+	// There is no new endpoint if the offer only added a rail (a path over another RDMA port) to an
+	// existing connection.
+	if ep == nil {
 		s.unreserve()
 		return &kvdv1.ConnectResponse{Answer: answer}, nil
 	}
@@ -281,7 +270,8 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 	return &kvdv1.ConnectResponse{Answer: answer}, nil
 }
 
-// ReadLent fills dst from the memory that one of the caller's sessions has lent; see rdma.Lender.
+// ReadLent fills dst from client memory that is exposed to this node over a connection of the given
+// session, which must be the caller's; see rdma.Lender.
 func (m *Manager) ReadLent(ctx context.Context, session, dst []byte, offset uint64) error {
 	s, err := m.sessions.get(session, auth.FromContext(ctx))
 	if err != nil {
@@ -391,9 +381,10 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
-// warnOfBypass tells a client that has asked for a URL if a writable namespace has since been created there.
-// Ending the session instead would fail a job whose revision is as good as before. If another call could be
-// needed, it returns a channel that is closed when it is.
+// warnOfBypass warns a client that opened a read-only namespace by URL if a writable namespace has
+// since been created there. It does not end the session, because the revision that the job reads is
+// still valid. If a warning may become necessary later, it returns a channel that is closed when
+// the check should be repeated.
 func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
 	if s.urlPrefix == nil || s.namespace.GetWritable() {
 		return nil

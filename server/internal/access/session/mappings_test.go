@@ -17,18 +17,18 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// holderEnv turns the test binary into a child process that maps memory with the given name.
-const holderEnv = "KVD_TEST_HOLD_MEMORY"
+// mapperEnv turns the test binary into a child process that maps memory with the given name.
+const mapperEnv = "KVD_TEST_HOLD_MEMORY"
 
 func init() {
-	if name := os.Getenv(holderEnv); name != "" {
+	if name := os.Getenv(mapperEnv); name != "" {
 		m, err := rdma.AllocMemory(name, 1<<20, rdma.MemoryOptions{Shareable: true})
 		if err != nil {
-			panic("holder: failed to allocate memory") // the test cannot run without this memory
+			panic("mapper: failed to allocate memory") // the test cannot run without this memory
 		}
 		// Map the memory read-only, as a client does.
 		if _, err := unix.Mmap(m.FD(), 0, 1<<20, unix.PROT_READ, unix.MAP_SHARED); err != nil {
-			panic("holder: failed to map memory") // the test cannot run without this mapping
+			panic("mapper: failed to map memory") // the test cannot run without this mapping
 		}
 		_, _ = os.Stdout.WriteString("ready\n")
 		_, _ = os.Stdin.Read(make([]byte, 1)) // blocks until the parent closes stdin
@@ -46,19 +46,19 @@ func TestWatchStaleMappings(t *testing.T) {
 		WatchStaleMappings(ctx, self, clock.System, slog.New(slog.NewTextHandler(&out, nil)))
 		return out.String()
 	}
-	holder := exec.Command(os.Args[0])
-	holder.Env = append(os.Environ(), holderEnv+"="+MemoryName(self)+"-region")
-	in, err := holder.StdinPipe()
+	mapper := exec.Command(os.Args[0])
+	mapper.Env = append(os.Environ(), mapperEnv+"="+MemoryName(self)+"-region")
+	in, err := mapper.StdinPipe()
 	require.NoError(t, err)
-	out, err := holder.StdoutPipe()
+	out, err := mapper.StdoutPipe()
 	require.NoError(t, err)
-	require.NoError(t, holder.Start())
-	defer func() { _ = in.Close(); _ = holder.Wait() }()
+	require.NoError(t, mapper.Start())
+	defer func() { _ = in.Close(); _ = mapper.Wait() }()
 	line := make([]byte, 6)
 	_, err = out.Read(line)
 	require.NoError(t, err)
 
 	require.Empty(t, scan(), "memory of the current boot is not stale")
 	self.BootId++
-	require.Contains(t, scan(), "pid="+strconv.Itoa(holder.Process.Pid))
+	require.Contains(t, scan(), "pid="+strconv.Itoa(mapper.Process.Pid))
 }

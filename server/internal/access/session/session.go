@@ -24,8 +24,8 @@ type session struct {
 	owner     string // ID of the token that opened the session; empty without authentication
 	namespace *kvdv1.NamespaceInfo
 	canRead   bool // whether the session's token has read permission, which memory access requires
-	// urlPrefix is the prefix of the keys under the client's URL, or nil if it has named the namespace. Only
-	// the stream's handler uses it.
+	// urlPrefix is the prefix of the keys under the URL that the client has opened, or nil if the
+	// client opened the namespace by name. Only the stream's handler uses it.
 	urlPrefix *string
 
 	// evicted is closed when the node ends the session, after evictReason has been set.
@@ -97,7 +97,8 @@ func (s *session) remove(ep rdma.Endpoint) {
 	s.mu.connections--
 }
 
-// readLent fills dst from the memory that the client has lent over one of the session's connections.
+// readLent fills dst from memory that the client has exposed to this node over one of the session's
+// connections; see rdma.Lender.
 func (s *session) readLent(dst []byte, offset uint64) error {
 	s.mu.Lock()
 	endpoints := slices.Collect(maps.Keys(s.mu.endpoints))

@@ -62,7 +62,8 @@ type Topology struct {
 	}
 }
 
-// routeState is the latest state of a replica, with the last leader that the replica knew of.
+// routeState is the latest state of a replica. While the replica knows of no leader, Leader keeps
+// its previous value.
 type routeState struct {
 	ReplicaState
 	seq uint64 // sequence number of the change that led to this state

@@ -37,8 +37,8 @@ type State struct {
 	Requests *Gate
 	// Proposals counts the Raft proposals in flight.
 	Proposals *Gate
-	// BeforeProposal, if set, may delay a proposal until ctx is done. A simulation uses it to order those
-	// of concurrent goroutines.
+	// BeforeProposal, if set, is called before each proposal and may delay it until ctx is done.
+	// The simulator uses it to put the proposals of concurrent goroutines in a repeatable order.
 	BeforeProposal func(ctx context.Context, cmd proto.Message)
 
 	log      *slog.Logger

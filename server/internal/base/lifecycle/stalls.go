@@ -9,10 +9,11 @@ import (
 
 const (
 	stallProbeInterval = 100 * time.Millisecond
-	// minStall is far longer than a busy scheduler or the garbage collector delays a timer.
+	// minStall is the shortest delay of a timer that counts as a stall. A busy scheduler or the
+	// garbage collector causes far shorter delays.
 	minStall = 300 * time.Millisecond
-	// A node counts as slow only if it has stalled minStalls times within stallWindow. A single pause
-	// is over by the time that anyone can ask about it.
+	// A node counts as slow only if it has stalled minStalls times within stallWindow. A single
+	// pause is not worth reporting, because it has ended by the time that the node can report it.
 	minStalls   = 3
 	stallWindow = 15 * time.Second
 )
@@ -26,7 +27,7 @@ type Stalls struct {
 
 type stall struct{ from, to time.Time }
 
-// Run notes every time that a timer fires much too late, until ctx is done.
+// Run records a stall whenever a timer fires much too late, until ctx is done.
 func (s *Stalls) Run(ctx context.Context) {
 	for {
 		due := time.Now().Add(stallProbeInterval)
@@ -39,7 +40,8 @@ func (s *Stalls) Run(ctx context.Context) {
 	}
 }
 
-// Add notes that the process did not run between two times. It ignores short intervals.
+// Add records that the process did not run between two times. It ignores intervals shorter than
+// minStall.
 func (s *Stalls) Add(from, to time.Time) {
 	if to.Sub(from) < minStall {
 		return

@@ -109,7 +109,8 @@ func FromItem(e *kvdv1.ItemError) error {
 	if e == nil {
 		return nil
 	}
-	if e.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_UNSPECIFIED { // its code would be OK
+	// An unspecified reason would map to the code OK, which would turn the error into nil.
+	if e.GetDetail().GetReason() == kvdv1.ErrorDetail_REASON_UNSPECIFIED {
 		return status.Error(codes.Unknown, e.GetMessage())
 	}
 	return Detailed(e.GetDetail(), "%s", e.GetMessage())

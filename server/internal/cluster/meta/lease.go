@@ -14,12 +14,14 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// Link holds the cluster's relation to the state that it keeps in a bucket. The zero value has none.
+// StateLease holds what the meta group has recorded about the lease on the cluster's state in a
+// bucket: whether this cluster waits for it, holds it or was replaced. Package state describes the
+// protocol. The zero value has no record.
 type StateLease struct {
 	known atomic.Pointer[kvdv1.StateLease]
 }
 
-// Get returns the link, or nil.
+// Get returns the recorded status, or nil if there is none.
 func (l *StateLease) Get() *kvdv1.StateLease { return l.known.Load() }
 
 func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
@@ -30,7 +32,9 @@ func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
 	return lease, nil
 }
 
-// applyState reports whether op had any effect. The link changes last, because it lets clients in.
+// applyState applies op unless the lease status has changed since op was proposed, and reports
+// whether it did. It publishes the new status last, because nodes start to serve clients as soon as
+// they see one, and the namespaces and tokens must be there by then.
 func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err error) {
 	if !proto.Equal(op.GetPrevious(), s.StateLease.Get()) {
 		return false, nil
@@ -47,8 +51,8 @@ func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err
 	return true, putRecord(b, auxLease, nil, op.GetLease())
 }
 
-// load applies the namespaces of op. Readers see them all at once, so that none seems to have been dropped
-// because one with a higher ID exists.
+// load stores and drops the namespaces that op names. It publishes them all at once, because a
+// reader takes a missing namespace for dropped if one with a higher ID exists.
 func (n *Namespaces) load(b *engine.Batch, op *kvdv1.StateOp) error {
 	byID := map[uint32]*kvdv1.NamespaceInfo{}
 	for _, ns := range n.List() {
@@ -73,7 +77,7 @@ func (n *Namespaces) load(b *engine.Batch, op *kvdv1.StateOp) error {
 	return putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: n.LastID()})
 }
 
-// LastID returns the highest ID that has been issued.
+// LastID returns the highest namespace ID that has been issued.
 func (n *Namespaces) LastID() uint32 { return n.known.Load().lastID }
 
 func (t *Tokens) replace(b *engine.Batch, recs []*kvdv1.TokenRecord) error {
@@ -97,8 +101,8 @@ func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied b
 		"the state may or may not have been loaded")
 }
 
-// Restored reports whether a cluster has loaded the states that its spec names. Until then, it must
-// not tell a client that a token, namespace or revision does not exist.
+// Restored reports whether the cluster has loaded the states that its spec names. Until then, it
+// must not tell a client that a token, namespace or revision does not exist.
 func (l *StateLease) Restored(spec *kvdv1.ClusterSpec) bool {
 	return l.Get() != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
 }
