@@ -447,7 +447,8 @@ func (t *leaderTerm) losingQuorumLocked() bool {
 // markReplaced records in the meta group that the cluster which wrote r has taken the lease over.
 // It always returns an error, which is REASON_REPLACED once that is recorded.
 func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
-	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}); err != nil {
+	op := &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}
+	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), op); err != nil {
 		return err
 	}
 	t.cfg.Logger.Error("this cluster was replaced; it refuses writes and uploads nothing",

@@ -250,7 +250,11 @@ func (s *Service) Status() *kvdv1.StateStatus {
 		return nil
 	}
 	status := s.manager.status()
-	status.Lease = &kvdv1.StateLease{Name: s.cfg.name(), Status: s.cfg.leaseStatus(), LeaseHolder: s.cfg.StateLease.Get().GetLeaseHolder()}
+	status.Lease = &kvdv1.StateLease{
+		Name:        s.cfg.name(),
+		Status:      s.cfg.leaseStatus(),
+		LeaseHolder: s.cfg.StateLease.Get().GetLeaseHolder(),
+	}
 	return status
 }
 

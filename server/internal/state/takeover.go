@@ -165,7 +165,8 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 	}
 	if loaded == nil && !final {
 		t.cfg.Logger.Info("loaded the state; serving reads until its lease has run out",
-			"state", t.store.name, "lease_holder", describeLeaseHolder(r), "lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
+			"state", t.store.name, "lease_holder", describeLeaseHolder(r),
+			"lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
 	}
 	t.successor.loaded = r
 	return nil

@@ -105,7 +105,9 @@ func (f *Finder) locationIn(ns *kvdv1.NamespaceInfo, url string) Location {
 // resolveLinks returns either url or the URL that its symbolic links lead to. It prefers whichever
 // a writable namespace covers, and then url if a suitable namespace covers that. Otherwise it
 // returns the target, so that all paths to a directory share one new namespace.
-func (f *Finder) resolveLinks(ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool) (string, error) {
+func (f *Finder) resolveLinks(
+	ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool,
+) (string, error) {
 	caller := auth.FromContext(ctx)
 	ns, err := f.findCovering(all, url, caller)
 	if err != nil || ns.GetWritable() {
@@ -139,7 +141,9 @@ func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
 
 // findCovering returns the writable namespace that covers a URL, or else the best read-only one, or
 // nil. It returns an error if the URL contains a writable namespace.
-func (f *Finder) findCovering(all []*kvdv1.NamespaceInfo, url string, caller auth.Principal) (*kvdv1.NamespaceInfo, error) {
+func (f *Finder) findCovering(
+	all []*kvdv1.NamespaceInfo, url string, caller auth.Principal,
+) (*kvdv1.NamespaceInfo, error) {
 	var best, spanned *kvdv1.NamespaceInfo
 	for _, ns := range all {
 		root := f.urlOf(ns)
