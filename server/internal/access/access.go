@@ -46,7 +46,7 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Access holds the components of this group.
+// Access holds a node's components for authentication, admission control and sessions.
 type Access struct {
 	cfg Config
 
@@ -64,23 +64,22 @@ type Access struct {
 // New returns an Access with the components that a node needs before it has joined a cluster.
 func New(cfg Config) *Access {
 	members := cfg.Cluster.Members
-	trust := auth.NewTrust(cfg.FS, cfg.DataDir, cfg.Cluster.ReceivesRevocations, members.Clock())
+	trust := auth.NewTrust(cfg.FS, cfg.DataDir, cfg.Cluster, members.Clock())
 	return &Access{
 		cfg:      cfg,
 		Trust:    trust,
 		Limiter:  admission.NewLimiter(cfg.Limits),
 		Exporter: session.NewExporter(cfg.Exporter),
 		Authenticator: &auth.Authenticator{
-			Config:        cfg.Auth,
-			Credentials:   cfg.Credentials,
-			Tokens:        cfg.Cluster.Tokens,
-			PeerHosts:     members.Hosts,
-			Unjoined:      func() bool { return members.Identity() == nil },
-			Issuer:        auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, cfg.Logger),
-			TokensCurrent: cfg.Cluster.WouldKnowToken,
-			Trust:         trust,
-			Life:          cfg.Life,
-			Clock:         members.Clock(),
+			Config:      cfg.Auth,
+			Credentials: cfg.Credentials,
+			Tokens:      cfg.Cluster.Tokens,
+			Members:     members,
+			Issuer:      auth.NewIssuer(cfg.Auth.Kubernetes, cfg.FS, cfg.DataDir, cfg.Logger),
+			Freshness:   cfg.Cluster,
+			Trust:       trust,
+			Life:        cfg.Life,
+			Clock:       members.Clock(),
 		},
 	}
 }
@@ -142,8 +141,9 @@ func (a *Access) Start() {
 	})
 }
 
-// Tick records that the node's tokens are current. If the node has been unable to confirm them for too
-// long, it ends their sessions instead. Call it every second. It never waits for another node.
+// Tick records the time if the node's tokens are known to be current. If the node has been unable
+// to confirm that for too long, Tick ends the sessions of those tokens. Call it every second. It
+// never waits for another node.
 func (a *Access) Tick() {
 	if a.cfg.Auth.Mode != auth.ModeTokens {
 		return
@@ -151,7 +151,7 @@ func (a *Access) Tick() {
 	if err := a.Trust.Renew(); err != nil {
 		a.cfg.Logger.Warn("failed to save when the tokens were last confirmed; will retry", "err", err)
 	}
-	if !a.Trust.Holds() {
+	if !a.Trust.Valid() {
 		a.cfg.Cluster.Tokens.CancelAll()
 	}
 }

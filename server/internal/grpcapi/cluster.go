@@ -140,7 +140,8 @@ func (s clusterService) RevokeToken(
 		return nil, err
 	}
 	err := s.backend().Meta.RevokeToken(ctx, req)
-	// An earlier attempt may have revoked the token, so a client that retries takes its absence for success.
+	// A client that retries takes an unknown token for success, because its earlier attempt may
+	// have revoked it. That revocation must then have been saved in the cluster's state too.
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN && s.awaitSaved(ctx) != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
 			"no token has ID %q, but the cluster's state may still have it, and a successor would then accept it; "+
@@ -156,8 +157,8 @@ func (s clusterService) RevokeToken(
 	return &kvdv1.RevokeTokenResponse{}, s.awaitSaved(ctx)
 }
 
-// awaitSaved waits until the cluster's state has the namespaces and tokens, unless the node that has
-// forwarded the request does.
+// awaitSaved waits until the cluster's state in the bucket has the current namespaces and tokens.
+// It returns at once for a forwarded request, because the forwarding node waits instead.
 func (s *Server) awaitSaved(ctx context.Context) error {
 	if meta.IsForwarded(ctx) && auth.ClaimsPeer(ctx) {
 		return nil
@@ -165,23 +166,25 @@ func (s *Server) awaitSaved(ctx context.Context) error {
 	return s.backend().State.AwaitSaved(ctx, 0)
 }
 
-// change handles a request that changes namespaces or tokens. It waits for the state if that keeps what
-// the request is about.
-func change[Req, Resp any](
-	ctx context.Context, s *Server, kept bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
+// applyChange calls the handler of a request that changes namespaces or tokens, provided that the
+// cluster holds the lease on its state or has no state. If saved is true, the change belongs in
+// that state, and applyChange waits until it is there.
+func applyChange[Req, Resp any](
+	ctx context.Context, s *Server, saved bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
 	if err := s.backend().State.CheckChange(); err != nil {
 		return nil, err
 	}
 	resp, err := handler(ctx, req)
-	if err == nil && kept {
+	if err == nil && saved {
 		err = s.awaitSaved(ctx)
 	}
 	return resp, err
 }
 
-// isKept reports whether the cluster's state would have a namespace. It errs toward true.
-func (s *Server) isKept(namespace uint32) bool {
+// isSavedInState reports whether a namespace belongs in the cluster's state, as all cache
+// namespaces do. It returns true for a namespace that this node does not know.
+func (s *Server) isSavedInState(namespace uint32) bool {
 	ns := s.backend().Meta.Namespaces.ByID(namespace)
 	return ns == nil || ns.GetOrigin() != ""
 }
@@ -193,10 +196,11 @@ func (s clusterService) CreateNamespace(
 	create := func(ctx context.Context, req *kvdv1.CreateNamespaceRequest) (*kvdv1.CreateNamespaceResponse, error) {
 		return s.backend().Meta.CreateNamespace(ctx, req, origins)
 	}
-	return change(ctx, s.Server, req.GetOrigin() != "", req, create)
+	return applyChange(ctx, s.Server, req.GetOrigin() != "", req, create)
 }
 
-// CreateNamespace creates a namespace as a part of another request, whose caller must be an operator.
+// CreateNamespace implements locate.Creator. It creates a namespace while another request is being
+// served, and does not check that the caller is an operator.
 func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespaceRequest) error {
 	_, err := clusterService{Server: s}.CreateNamespace(ctx, req)
 	s.audit(ctx, auth.FromContext(ctx), kvdv1.Cluster_CreateNamespace_FullMethodName, req, err)
@@ -206,7 +210,7 @@ func (s *Server) CreateNamespace(ctx context.Context, req *kvdv1.CreateNamespace
 func (s clusterService) UpdateNamespace(
 	ctx context.Context, req *kvdv1.UpdateNamespaceRequest,
 ) (*kvdv1.UpdateNamespaceResponse, error) {
-	return change(ctx, s.Server, s.isKept(req.GetNamespaceId()), req, s.backend().Meta.UpdateNamespace)
+	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.UpdateNamespace)
 }
 
 func (s clusterService) DropNamespace(
@@ -217,13 +221,13 @@ func (s clusterService) DropNamespace(
 			return nil, err
 		}
 	}
-	return change(ctx, s.Server, s.isKept(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
+	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, s.backend().Meta.DropNamespace)
 }
 
 func (s clusterService) CreateToken(
 	ctx context.Context, req *kvdv1.CreateTokenRequest,
 ) (*kvdv1.CreateTokenResponse, error) {
-	return change(ctx, s.Server, true, req, s.backend().Meta.CreateToken)
+	return applyChange(ctx, s.Server, true, req, s.backend().Meta.CreateToken)
 }
 
 func (s clusterService) ListTokens(
@@ -235,7 +239,7 @@ func (s clusterService) ListTokens(
 func (s clusterService) GrantAccount(
 	ctx context.Context, req *kvdv1.GrantAccountRequest,
 ) (*kvdv1.GrantAccountResponse, error) {
-	return change(ctx, s.Server, true, req, s.backend().Meta.GrantAccount)
+	return applyChange(ctx, s.Server, true, req, s.backend().Meta.GrantAccount)
 }
 
 func (s clusterService) RotateKeys(

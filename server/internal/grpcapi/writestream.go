@@ -217,13 +217,14 @@ func (w *writeStream) start(
 		w.complete(sw, resp, err)
 		life.Requests.Leave()
 	}
-	// Deletes, and the puts that may have to wait, get their own goroutine.
+	// Deletes, and puts that may have to wait for a quota or an upload queue, run in their own
+	// goroutines so that they do not block the stream. All other puts join the Raft batch.
 	put := frame.GetPut()
 	ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId())
 	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetWritable() {
 		life.Go(func(context.Context) {
 			var resp *kvdv1.WriteResponse
-			err := w.srv.contain(kvdv1.KV_Write_FullMethodName, func() (err error) {
+			err := w.srv.recoverPanic(kvdv1.KV_Write_FullMethodName, func() (err error) {
 				resp, err = w.execute(p, frame, sw.deadline)
 				return err
 			})

@@ -1,12 +1,3 @@
-// Package auth authenticates clients and peers and decides what they may do.
-//
-// An Authenticator turns the credentials of an RPC into a Principal. Clients present a bearer
-// token, which is either kvd's own or that of a Kubernetes service account. Nodes present a
-// certificate signed by the peer CA or, without TLS, a proof derived from a shared secret.
-// Credentials that arrive in plaintext from another host are rejected by default.
-//
-// Components take the Principal as an explicit argument and authorize it themselves, so the same
-// rules apply to callers that do not go through gRPC.
 package auth
 
 import (
@@ -30,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/server/internal/base/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
@@ -70,8 +62,8 @@ func (c Credentials) Transport() credentials.TransportCredentials {
 	return c.TLS.creds()
 }
 
-// DialOptions returns the options that authenticate this node to its peers. They mark every RPC on
-// the connection as a node's, so that no caller has to.
+// DialOptions returns the options that authenticate this node to its peers. They attach the
+// credentials to the connection, so that no individual call can forget them.
 func (c Credentials) DialOptions() []grpc.DialOption {
 	var proof peerProof // empty with TLS, where the certificate is the proof
 	if c.TLS == nil {
@@ -89,6 +81,23 @@ func (p peerProof) GetRequestMetadata(context.Context, ...string) (map[string]st
 
 func (peerProof) RequireTransportSecurity() bool { return false }
 
+// Members describes the nodes of the cluster. membership.Manager implements it.
+type Members interface {
+	// Hosts returns the hosts of all known nodes.
+	Hosts() []string
+	// Identity returns this node's identity, or nil if it has not joined a cluster yet.
+	Identity() *datadir.Identity
+}
+
+// Freshness reports whether this node has the latest tokens, as far as the node can tell without
+// waiting. cluster.Cluster implements it.
+type Freshness interface {
+	// WouldKnowToken reports whether this node would have the token with the given ID if it existed.
+	WouldKnowToken(id string) bool
+	// ReceivesRevocations reports whether this node would know that a token was revoked.
+	ReceivesRevocations() bool
+}
+
 // Authenticator verifies the credentials of incoming RPCs. Its fields must not change
 // after first use.
 type Authenticator struct {
@@ -96,18 +105,12 @@ type Authenticator struct {
 	Credentials Credentials
 	Tokens      *meta.Tokens
 	Issuer      *Issuer
-	// PeerHosts returns the hosts of all known nodes. A peer's certificate must match one of them.
-	PeerHosts func() []string
-	// Unjoined, which is optional, reports whether this node has no cluster yet. It then knows only its
-	// seeds, but must hear any node, and so accepts every certificate with which one could join.
-	Unjoined func() bool
-	// TokensCurrent reports whether Tokens would have the token with the given ID if it existed, as
-	// far as this node can tell without waiting. It is called only once Life is ready.
-	TokensCurrent func(id string) bool
-	// Trust, like TokensCurrent, is used only once Life is ready.
-	Trust *Trust
-	Life  *lifecycle.State
-	Clock clock.Clock
+	Members     Members
+	// Freshness and Trust are used only once Life is ready.
+	Freshness Freshness
+	Trust     *Trust
+	Life      *lifecycle.State
+	Clock     clock.Clock
 }
 
 // Client authenticates a client by its token.
@@ -176,23 +179,25 @@ func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 	return token, err
 }
 
-// lookUp returns the token with the given ID that find returns, or nil if it is certain that no valid
-// one exists.
+// lookUp calls find to get the token with the given ID, and checks that the token is valid. It
+// returns (nil, nil) if it is certain that no valid token exists, and a retryable error if this
+// node cannot tell.
 func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token, error) {
 	if id != meta.RootTokenID && !a.Life.Ready() {
 		return nil, rpcerr.ErrStarting
 	}
-	if id != meta.RootTokenID && !a.Trust.Holds() {
+	if id != meta.RootTokenID && !a.Trust.Valid() {
 		return nil, errTokensOutdated
 	}
 	token := find()
 	if token == nil && id != meta.RootTokenID {
-		// Clients do not retry a denial, so a node that may have missed the token's creation must
-		// send them to another.
-		if !a.TokensCurrent(id) {
+		// Clients do not retry a denial. A node that may have missed the token's creation therefore
+		// returns an error that sends the client to another node.
+		if !a.Freshness.WouldKnowToken(id) {
 			return nil, errTokenUnverified
 		}
-		token = find() // it may have arrived since the first attempt
+		// The token may have arrived between the first attempt and the check above.
+		token = find()
 	}
 	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {
 		return nil, nil
@@ -210,6 +215,7 @@ func (a *Authenticator) findToken(id string, secret [32]byte) *meta.Token {
 }
 
 var (
+	// decoyToken stands in for an unknown token, so that checking its secret takes the usual time.
 	decoyToken         = &meta.Token{Record: &kvdv1.TokenRecord{SecretSha256: make([]byte, sha256.Size)}}
 	errInvalidToken    = unauthenticated("token is invalid, revoked or expired")
 	errTokenUnverified = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 50*time.Millisecond,
@@ -218,10 +224,12 @@ var (
 
 // Peer authenticates a node of this cluster.
 func (a *Authenticator) Peer(ctx context.Context) (Principal, error) {
-	if a.Unjoined != nil && a.Unjoined() {
+	// A node that has not joined does not know the members yet, but any of them may contact it. It
+	// therefore accepts a certificate of the peer CA for any host, as it would from a joining node.
+	if a.Members.Identity() == nil {
 		return a.peerOn(ctx, connectionOf(ctx).certifiedHosts())
 	}
-	return a.peerOn(ctx, a.PeerHosts())
+	return a.peerOn(ctx, a.Members.Hosts())
 }
 
 // Joiner authenticates a node that requests to join with the given address. Its host is not yet
@@ -233,6 +241,8 @@ func (a *Authenticator) Joiner(ctx context.Context, addr string) (Principal, err
 	return a.Peer(ctx)
 }
 
+// peerOn authenticates the caller as a node. With TLS, its certificate must be valid for one of the
+// hosts.
 func (a *Authenticator) peerOn(ctx context.Context, hosts []string) (Principal, error) {
 	conn := connectionOf(ctx)
 	if err := a.verifyPeer(conn, header(ctx, PeerProofKey), hosts); err != nil {

@@ -1,17 +1,3 @@
-// Package session grants clients direct read access to a node's memory.
-//
-// A session is a gRPC stream bound to one namespace and one principal. The [Manager] hands out
-// connections, region keys and index locations only within a session. The [Exporter] registers the
-// arena with the transports, and the [Topology] supplies the routing changes that sessions stream
-// to their clients.
-//
-// One-sided reads bypass the node's CPU, so access control depends on these invariants:
-//
-//   - When a session ends for any reason, the node closes its connections, even if the client has
-//     stopped reading the stream.
-//   - A protection domain contains only the control table and the regions of one namespace.
-//   - Memory is freed only after all its registrations are gone, including those in progress and
-//     those in a domain that is closing.
 package session
 
 import (
@@ -50,12 +36,13 @@ type NamespaceWatcher interface {
 
 // Config configures a Manager.
 type Config struct {
-	// BootID, HostID, MaxInlineBytes and ChunkGrace are reported to clients when they open a session.
+	// BootID, HostID, MaxInlineBytes, ChunkGrace and OriginTTL are reported to clients when they
+	// open a session.
 	BootID         uint64
 	HostID         string
 	MaxInlineBytes int
 	ChunkGrace     time.Duration
-	OriginTTL      time.Duration // likewise
+	OriginTTL      time.Duration
 
 	// Stores are the configured stores, which limit the length of names in writable namespaces.
 	Stores []origin.Store
@@ -132,12 +119,12 @@ func (m *Manager) RotateKeys(ctx context.Context, req *kvdv1.RotateKeysRequest) 
 	return &kvdv1.RotateKeysResponse{Sessions: uint32(evicted)}, nil
 }
 
-func (m *Manager) placeOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Place, error) {
+func (m *Manager) locationOf(ctx context.Context, req *kvdv1.OpenSessionRequest) (locate.Location, error) {
 	if size := len(req.GetUrlPrefix()); size > locate.MaxURLBytes {
-		return locate.Place{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
+		return locate.Location{}, rpcerr.Invalid("the prefix is %d bytes long; the limit is %d", size, locate.MaxURLBytes)
 	}
 	if req.GetUrl() == "" {
-		return locate.Place{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
+		return locate.Location{Namespace: req.GetNamespace(), Prefix: req.GetUrlPrefix()}, nil
 	}
 	return m.cfg.URLs.Find(ctx, req.GetUrl(), req.GetWritable())
 }
@@ -159,12 +146,12 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		return rpcerr.Invalid("client name is %d bytes long; the limit is %d",
 			len(req.GetClientName()), maxClientNameBytes)
 	}
-	place, err := m.placeOf(ctx, req)
+	location, err := m.locationOf(ctx, req)
 	if err != nil {
 		return err
 	}
 	p := auth.FromContext(ctx)
-	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, place.Namespace)
+	ns, err := p.AuthorizeName(ctx, m.cfg.Namespaces, meta.RightRead|meta.RightWrite, location.Namespace)
 	if err != nil {
 		return err
 	}
@@ -174,10 +161,10 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	}
 	defer m.sessions.close(s)
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
-		s.urlPrefix = &place.Prefix
+		s.urlPrefix = &location.Prefix
 	}
-	// Check for a duplicate node only after adding the session to the table. A conflict that starts
-	// after this check then ends the session through EvictAll.
+	// Check whether another process has this node's identity only after adding the session to the
+	// table. A conflict that starts after this check then ends the session through EvictAll.
 	if m.cfg.Life.Conflicted() {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
 			"another process is running as node %d; sessions are disabled until the duplicate stops",
@@ -192,7 +179,7 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 		BootId:         m.cfg.BootID,
 		NamespaceId:    ns.GetId(),
 		Namespace:      ns.GetName(),
-		Prefix:         place.Prefix,
+		Prefix:         location.Prefix,
 		Origin:         ns.GetOrigin(),
 		Writable:       ns.GetWritable(),
 		Immutable:      ns.GetImmutable(),
@@ -236,15 +223,15 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 func (m *Manager) transportsFor(s *session) []string {
 	var names []string
 	for _, t := range m.cfg.Exporter.targets {
-		if s.canRead && mayCarry(t.Target, s.namespace) {
+		if s.canRead && meetsEncryption(t.Target, s.namespace) {
 			names = append(names, t.name)
 		}
 	}
 	return names
 }
 
-// mayCarry reports whether the transport satisfies the namespace's encryption requirement.
-func mayCarry(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
+// meetsEncryption reports whether the transport satisfies the namespace's encryption requirement.
+func meetsEncryption(t rdma.Target, ns *kvdv1.NamespaceInfo) bool {
 	if !ns.GetRequireTls() || ns.GetPlaintextReads() {
 		return true
 	}
@@ -266,7 +253,9 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 		s.unreserve()
 		return nil, transportError("connect over transport "+req.GetTransport(), err)
 	}
-	if ep == nil { // the offer added a rail to an existing connection
+	// There is no new endpoint if the offer only added a rail (a path over another RDMA port) to an
+	// existing connection.
+	if ep == nil {
 		s.unreserve()
 		return &kvdv1.ConnectResponse{Answer: answer}, nil
 	}
@@ -281,7 +270,8 @@ func (m *Manager) Connect(ctx context.Context, req *kvdv1.ConnectRequest) (*kvdv
 	return &kvdv1.ConnectResponse{Answer: answer}, nil
 }
 
-// ReadLent fills dst from the memory that one of the caller's sessions has lent; see rdma.Lender.
+// ReadLent fills dst from client memory that is exposed to this node over a connection of the given
+// session, which must be the caller's; see rdma.Lender.
 func (m *Manager) ReadLent(ctx context.Context, session, dst []byte, offset uint64) error {
 	s, err := m.sessions.get(session, auth.FromContext(ctx))
 	if err != nil {
@@ -305,7 +295,7 @@ func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string
 			"one-sided reads are disabled for namespace %s; use gRPC", s.namespace.GetName())
 	}
 	for _, t := range m.cfg.Exporter.targets {
-		if t.name == transport && !mayCarry(t.Target, s.namespace) {
+		if t.name == transport && !meetsEncryption(t.Target, s.namespace) {
 			return nil, nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DENIED,
 				"namespace %s requires TLS, but transport %s is not encrypted; use gRPC or one of %v",
 				s.namespace.GetName(), transport, m.transportsFor(s))
@@ -391,9 +381,10 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
-// warnOfBypass tells a client that has asked for a URL if a writable namespace has since been created there.
-// Ending the session instead would fail a job whose revision is as good as before. If another call could be
-// needed, it returns a channel that is closed when it is.
+// warnOfBypass warns a client that opened a read-only namespace by URL if a writable namespace has
+// since been created there. It does not end the session, because the revision that the job reads is
+// still valid. If a warning may become necessary later, it returns a channel that is closed when
+// the check should be repeated.
 func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
 	if s.urlPrefix == nil || s.namespace.GetWritable() {
 		return nil

@@ -1,0 +1,601 @@
+package state
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/syncutil"
+	"github.com/kvd-io/kvd/raft"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+const (
+	// leaderPollInterval is how often a node checks whether it leads the meta group.
+	leaderPollInterval = 50 * time.Millisecond
+	// minStoreTimeout is the shortest timeout for reading or appending a record.
+	minStoreTimeout = 3 * time.Second
+)
+
+// A leaseManager runs a leaderTerm whenever this node leads the meta group, and passes requests to
+// it.
+type leaseManager struct {
+	cfg *Config
+
+	mu sync.Mutex
+	// current is nil while no term is running.
+	current *leaderTerm
+}
+
+func newLeaseManager(cfg *Config) *leaseManager { return &leaseManager{cfg: cfg} }
+
+func (m *leaseManager) run(ctx context.Context) {
+	for syncutil.Sleep(ctx, leaderPollInterval) {
+		status := m.cfg.Meta.Group.Status()
+		if !status.Leading || (m.cfg.name() == "" && m.cfg.restored()) {
+			continue
+		}
+		t := newLeaderTerm(m.cfg, status.Term)
+		m.set(t)
+		t.run(ctx)
+		m.set(nil)
+	}
+}
+
+func (m *leaseManager) set(t *leaderTerm) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.current = t
+}
+
+func (m *leaseManager) get() *leaderTerm {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.current
+}
+
+// withTerm calls f with the current term and a context that ends with that term. It returns
+// REASON_NOT_LEADER if no term is running, or if the term ends before f succeeds.
+func (m *leaseManager) withTerm(ctx context.Context, f func(context.Context, *leaderTerm) error) error {
+	t := m.get()
+	if t == nil {
+		return rpcerr.NotLeader(0, m.cfg.Meta.Group)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(t.ctx, cancel)()
+	err := f(ctx, t)
+	if err != nil && t.ctx.Err() != nil {
+		return rpcerr.NotLeader(0, m.cfg.Meta.Group)
+	}
+	return err
+}
+
+func (m *leaseManager) permit(ctx context.Context, namespace uint32) (resp *kvdv1.PermitResponse, err error) {
+	err = m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error {
+		resp, err = t.permit(ctx, namespace)
+		return err
+	})
+	return resp, err
+}
+
+func (m *leaseManager) awaitSaved(ctx context.Context, namespace uint32) error {
+	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.awaitSaved(ctx, namespace) })
+}
+
+func (m *leaseManager) stop(ctx context.Context, node uint64) error {
+	return m.withTerm(ctx, func(ctx context.Context, t *leaderTerm) error { return t.stop(ctx, node) })
+}
+
+func (m *leaseManager) status() *kvdv1.StateStatus {
+	t := m.get()
+	if t == nil {
+		return &kvdv1.StateStatus{}
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if m.cfg.leaseStatus() == replaced {
+		return &kvdv1.StateStatus{}
+	}
+	return &kvdv1.StateStatus{
+		Fault:     rpcerr.Item(t.mu.fault).GetMessage(),
+		SaveFault: rpcerr.Item(t.mu.saveFault).GetMessage(),
+		Contested: t.mu.contested,
+	}
+}
+
+// A leaderTerm acquires and renews the lease, grants permits and saves snapshots. It ends when this
+// node's Raft term as the meta group's leader ends, or when it finds that the state was rolled
+// back. The next leaderTerm reads everything from the state again.
+type leaderTerm struct {
+	cfg *Config
+	// id is random. It marks the records that this term appends.
+	id string
+	// term is the Raft term of the meta group.
+	term uint64
+	// began is when this term began. All permits of earlier terms were requested before that time.
+	began time.Time
+	// store is nil if the state cannot be opened, or if the cluster only copies a source state.
+	store *store
+
+	// ctx is done once the term has ended.
+	ctx context.Context
+	end context.CancelFunc
+
+	renewals *rounds[error]
+	saves    *rounds[saveResult]
+	// appending serializes the appends, and guards stoppingAt.
+	appending *semaphore.Weighted
+	// stoppingAt is when the cluster was last known to be stopping.
+	stoppingAt time.Time
+
+	// Only the goroutine that runs renewals uses successor, and only the one that runs saves uses
+	// saver.
+	successor successor
+	saver     saver
+
+	mu struct {
+		sync.Mutex
+		// record is the latest record that this term has appended, or nil.
+		record *kvdv1.StateRecord
+		// lease is when the lease ends unless it is renewed.
+		lease deadline
+		// listed has the namespaces that are certainly in the newest record's dirty list, whether
+		// or not an append with an unknown outcome has taken effect.
+		listed []uint32
+		// requested has the time of the latest request for a permit, by namespace ID. The next
+		// record lists all of these namespaces as dirty.
+		requested map[uint32]time.Time
+		// stopping counts the Stop requests in flight, by node ID.
+		stopping map[uint64]int
+		// fault is the error of the latest renewal. Until faultEnd, a request for a permit that
+		// needs a renewal gets this error instead of waiting for the next attempt.
+		fault    error
+		faultEnd deadline
+		// saveFault is the error of the latest save.
+		saveFault error
+		// contested is set once another cluster has renewed the lease while this one waits for it.
+		contested bool
+	}
+}
+
+func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
+	t := &leaderTerm{
+		cfg:        cfg,
+		id:         rand.Text(),
+		term:       term,
+		began:      time.Now(),
+		stoppingAt: time.Now(),
+		renewals:   newRounds[error](),
+		saves:      newRounds[saveResult](),
+		appending:  semaphore.NewWeighted(1),
+	}
+	t.ctx, t.end = context.WithCancel(cfg.Life.Context())
+	t.mu.requested = map[uint32]time.Time{}
+	t.mu.stopping = map[uint64]int{}
+	return t
+}
+
+// run renews the lease and saves snapshots until the term ends.
+func (t *leaderTerm) run(ctx context.Context) {
+	var openErr error
+	if name := t.cfg.name(); name != "" {
+		t.store, openErr = openStore(t.cfg.Settings.Stores, name)
+	}
+	if t.store != nil {
+		defer t.store.close()
+	}
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	defer t.end()
+	t.renewals.wake.Notify()
+	wg.Go(func() {
+		t.renewals.run(t.ctx, t.cfg.renewInterval(), func(bool) error {
+			began := time.Now()
+			err := openErr
+			if err == nil {
+				err = t.renew(t.ctx)
+			}
+			t.recordRenewal(began, err)
+			return err
+		})
+	})
+	wg.Go(func() {
+		t.saves.run(t.ctx, t.cfg.renewInterval(), func(demanded bool) saveResult { return t.save(t.ctx, demanded) })
+		t.saver.uploading.Wait()
+	})
+	wg.Go(func() {
+		for syncutil.Sleep(t.ctx, t.cfg.renewInterval()) {
+			t.transferIfFailing(t.ctx)
+		}
+	})
+	for syncutil.Sleep(ctx, leaderPollInterval) && t.ctx.Err() == nil {
+		if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
+			return
+		}
+	}
+}
+
+// confirmLeadership returns nil if this node has led the meta group throughout the term, and has
+// applied every change that was acknowledged before the call.
+func (t *leaderTerm) confirmLeadership(ctx context.Context) error {
+	err := t.cfg.Meta.Barrier(ctx)
+	if status := t.cfg.Meta.Group.Status(); !status.Leading || status.Term != t.term {
+		t.end()
+	}
+	if t.ctx.Err() != nil {
+		return rpcerr.NotLeader(0, t.cfg.Meta.Group)
+	}
+	return err
+}
+
+// renew takes the next step toward holding the lease, or extends it.
+func (t *leaderTerm) renew(ctx context.Context) error {
+	if err := t.confirmLeadership(ctx); err != nil {
+		return err
+	}
+	switch {
+	case t.store == nil:
+		defer t.endIfRestored()
+		return t.copySource(ctx)
+	case t.cfg.leaseStatus() == replaced:
+		return nil
+	case t.cfg.leaseStatus() == held:
+		return t.append(ctx, nil)
+	}
+	return t.acquireLease(ctx)
+}
+
+func (t *leaderTerm) endIfRestored() {
+	if t.cfg.restored() {
+		t.end()
+	}
+}
+
+// recordRenewal stores the outcome of a renewal for permits and health checks. It stops the node if
+// a new cluster finds that it can never load its state.
+func (t *leaderTerm) recordRenewal(began time.Time, err error) {
+	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
+		return
+	}
+	if isLeaseError(err) {
+		// Not holding the lease is no fault of the store, and the lease status already reports it.
+		err = nil
+	}
+	t.mu.Lock()
+	t.mu.fault = err
+	t.mu.faultEnd = deadline{began.Add(t.cfg.storeTimeout() + t.cfg.renewInterval())}
+	t.mu.Unlock()
+	switch {
+	case errors.Is(err, ErrInvalid) && !t.cfg.restored():
+		t.cfg.Life.Fail(err)
+	case err != nil:
+		t.cfg.Logger.Warn("failed to reach the state; will retry", "err", rpcerr.Item(err).GetMessage())
+	}
+}
+
+func (c *Config) storeTimeout() time.Duration { return max(c.LeaseDuration/2, minStoreTimeout) }
+
+// newest returns the newest record, after checking that the state is this cluster's and has lost no
+// record that the cluster knows of. It returns nil if the state does not exist and the cluster may
+// create it.
+func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, error) {
+	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
+	defer cancel()
+	var known uint64 // the number of a record that the state has had
+	if lease := cfg.StateLease.Get(); lease.GetName() == s.name {
+		known = lease.GetNumber()
+	} else if cfg.Spec.GetState() == s.name {
+		known = 1
+	}
+	read := s.newest
+	if known == 0 {
+		read = s.newestOrPrepare
+	}
+	r, err := read(ctx)
+	switch {
+	case err != nil:
+		return nil, explainTimeout(s, err)
+	case r != nil && r.GetHashSeed() != cfg.Spec.GetHashSeed():
+		return nil, s.invalid("it belongs to %s, which is not related to this cluster; "+
+			"start the servers with an empty prefix, or with empty disks to load it", describeLeaseHolder(r))
+	case r.GetNumber() < known:
+		return nil, s.invalid("node %d does not see the records that it has had; give every node the same "+
+			"directory or bucket, or, if they were deleted, start the servers with another prefix", cfg.NodeID)
+	}
+	return r, nil
+}
+
+func explainTimeout(s *store, err error) error {
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("state %s does not answer; check the network or mount: %w", s.name, err)
+	}
+	return err
+}
+
+func describeLeaseHolder(r *kvdv1.StateRecord) string {
+	if r.GetClusterId() == "" {
+		return "a cluster that has not started"
+	}
+	return fmt.Sprintf("cluster %s at %s", r.GetClusterId(), r.GetAddress())
+}
+
+// append renews the lease by appending a record. If edit is not nil, it is called with t.mu held to
+// change that record first. If another cluster has taken the lease over, append marks this one as
+// replaced instead.
+func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) error {
+	if err := t.appending.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer t.appending.Release(1)
+	last, err := newest(ctx, t.cfg, t.store)
+	if err != nil {
+		return err
+	}
+	// Leadership is confirmed after the read, so that a deposed leader cannot append to a record
+	// that the next leader has written.
+	if err := t.confirmLeadership(ctx); err != nil {
+		return err
+	}
+	if last.GetClusterId() != t.cfg.Spec.GetClusterId() {
+		return t.markReplaced(ctx, last)
+	}
+	if own := t.appended(); own != nil && (last.GetTermId() != t.id || last.GetNumber() < own.GetNumber()) {
+		// The state was rolled back, so what this term knows about its contents is wrong.
+		t.end()
+		return errSuperseded
+	}
+	next := t.nextRecord(last, edit)
+	if err := t.write(ctx, next); err != nil {
+		return err
+	}
+	if last.GetTermId() != t.id {
+		t.saves.wake.Notify()
+	}
+	return nil
+}
+
+// nextRecord builds the record that renews the lease after last. It lists every namespace for which
+// a permit was requested as dirty, and releases the lease if the cluster is stopping with nothing
+// dirty.
+func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
+	next := t.recordAfter(last)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if edit != nil {
+		edit(next)
+	}
+	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
+	slices.Sort(next.Dirty)
+	next.Dirty = slices.Compact(next.Dirty)
+	// An append that returns an error may still take effect, so stop granting permits now for the
+	// namespaces that this record no longer lists.
+	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
+
+	losingQuorum := t.losingQuorumLocked()
+	if losingQuorum {
+		t.stoppingAt = time.Now()
+	}
+	// Nodes do not all stop at once. A released lease stays released for one more renewal interval,
+	// so that the last nodes do not take it back.
+	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
+	next.Released = len(next.Dirty) == 0 && (losingQuorum || stillReleased)
+	return next
+}
+
+// recordAfter returns a copy of last that has the next number and names this cluster and term.
+func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
+	next := proto.CloneOf(last)
+	next.Number++
+	next.ClusterId = t.cfg.Spec.GetClusterId()
+	next.TermId = t.id
+	next.Address = t.cfg.Members.Address()
+	next.LeaseMs = t.cfg.LeaseDuration.Milliseconds()
+	next.Released = false
+	return next
+}
+
+// write appends r to the log and extends the lease. The lease counts from before the request,
+// because a successor can see the record at any time after that.
+func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
+	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
+	defer cancel()
+	sent := time.Now()
+	if err := t.store.append(ctx, r); err != nil {
+		return explainTimeout(t.store, err)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.record = r
+	t.mu.listed = slices.Clone(r.GetDirty())
+	// The lease ends a fifth earlier here than a successor assumes. That margin is for clocks that
+	// run at different rates, and for requests on their way to an origin.
+	t.mu.lease = deadline{sent.Add(t.cfg.LeaseDuration * 4 / 5)}
+	return nil
+}
+
+// appended returns the latest record that this term is known to have appended, or nil.
+func (t *leaderTerm) appended() *kvdv1.StateRecord {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mu.record
+}
+
+// losingQuorumLocked reports whether so many voters are stopping that the meta group will have no
+// quorum.
+func (t *leaderTerm) losingQuorumLocked() bool {
+	voters := t.cfg.Meta.Group.Status().Conf.GetVoters()
+	remaining := 0
+	for _, id := range voters {
+		if t.mu.stopping[id] == 0 && (id == t.cfg.NodeID || t.cfg.Members.Connected(id)) {
+			remaining++
+		}
+	}
+	return len(t.mu.stopping) > 0 && remaining <= len(voters)/2
+}
+
+// markReplaced records in the meta group that the cluster which wrote r has taken the lease over.
+// It always returns an error, which is REASON_REPLACED once that is recorded.
+func (t *leaderTerm) markReplaced(ctx context.Context, r *kvdv1.StateRecord) error {
+	op := &kvdv1.StateOp{Lease: t.newStateLease(replaced, r)}
+	if err := t.proposeLease(ctx, t.cfg.StateLease.Get(), op); err != nil {
+		return err
+	}
+	t.cfg.Logger.Error("this cluster was replaced; it refuses writes and uploads nothing",
+		"state", t.store.name, "by", describeLeaseHolder(r))
+	return t.cfg.checkLeaseHeld()
+}
+
+func (t *leaderTerm) newStateLease(status kvdv1.StateLease_Status, r *kvdv1.StateRecord) *kvdv1.StateLease {
+	lease := &kvdv1.StateLease{
+		Name:      t.cfg.name(),
+		ClusterId: t.cfg.Spec.GetClusterId(),
+		Status:    status,
+		Number:    r.GetNumber(),
+	}
+	if status != held {
+		lease.LeaseHolder = describeLeaseHolder(r)
+	}
+	return lease
+}
+
+// proposeLease commits op to the meta group. It returns errSuperseded if the recorded lease status
+// is no longer previous.
+func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLease, op *kvdv1.StateOp) error {
+	op.Previous = previous
+	applied, err := t.cfg.Meta.ProposeState(ctx, op)
+	if err == nil && !applied {
+		return errSuperseded
+	}
+	return err
+}
+
+// permit grants a permit for a namespace. If the lease has ended or the namespace is not in the
+// dirty list yet, it first waits for a renewal. If the renewal fails, the response has the error
+// instead of a permit.
+func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
+	var renewErr error
+	for renewed := false; ; renewed = true {
+		if err := t.confirmLeadership(ctx); err != nil {
+			return nil, err
+		}
+		if err := t.cfg.checkLeaseHeld(); err != nil {
+			return nil, err
+		}
+		duration, recentFault := t.grant(namespace)
+		if duration > 0 {
+			return &kvdv1.PermitResponse{DurationMs: duration.Milliseconds()}, nil
+		}
+		if renewed && renewErr == nil {
+			renewErr = fmt.Errorf("state %s takes longer to renew than its lease lasts", t.cfg.name())
+		}
+		if cause := cmp.Or(renewErr, recentFault); cause != nil && !errors.Is(cause, errSuperseded) {
+			t.renewals.wake.Notify()
+			return &kvdv1.PermitResponse{Error: rpcerr.Item(cause).GetMessage()}, nil
+		}
+		var ok bool
+		if renewErr, ok = t.renewals.await(ctx); !ok {
+			return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY, "state %s does not answer", t.cfg.name())
+		}
+	}
+}
+
+// grant records a request for a permit and returns the permit's duration, which is zero if a record
+// must be appended first. It also returns the latest renewal's error, if that is recent.
+func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFault error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.requested[namespace] = time.Now()
+	if t.mu.faultEnd.remaining() > 0 {
+		recentFault = t.mu.fault
+	}
+	if !slices.Contains(t.mu.listed, namespace) {
+		return 0, recentFault
+	}
+	return min(t.cfg.permitDuration(), t.mu.lease.remaining()).Truncate(time.Millisecond), recentFault
+}
+
+// stop handles a Stop request. It counts the node as stopping and saves the state, which releases
+// the lease if no quorum will remain and no namespace is dirty.
+func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
+	t.mu.Lock()
+	t.mu.stopping[node]++
+	t.mu.Unlock()
+	defer func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.mu.stopping[node]--
+		if t.mu.stopping[node] == 0 {
+			delete(t.mu.stopping, node)
+		}
+	}()
+	// Wait for the current permits to end, so that their namespaces can leave the dirty list. This
+	// also gives other nodes that are being stopped the time to send their Stop requests.
+	syncutil.Sleep(ctx, t.cfg.permitsEndAfter())
+	return t.awaitSaved(ctx, 0)
+}
+
+// permitsEndAfter returns the time from the request for a permit until that permit has certainly
+// ended, even on a node with a slow clock.
+func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
+
+// transferIfFailing transfers the leadership of the meta group if this node cannot use the state
+// but another voter can.
+func (t *leaderTerm) transferIfFailing(ctx context.Context) {
+	t.mu.Lock()
+	fault := t.mu.fault
+	t.mu.Unlock()
+	if fault == nil {
+		return
+	}
+	for _, voter := range t.cfg.Meta.Group.Status().Conf.GetVoters() {
+		if voter == t.cfg.NodeID || t.probeAt(ctx, voter) != nil {
+			continue
+		}
+		if probe(ctx, t.cfg) == nil {
+			// This node can use the state again, so a transfer would not help.
+			return
+		}
+		if err := t.cfg.Leader.TransferMetaLeader(ctx, raft.NodeID(voter)); err == nil {
+			t.cfg.Logger.Warn("transferred the leadership of the meta group, because this node cannot use the state",
+				"node", voter, "err", rpcerr.Item(fault).GetMessage())
+			return
+		}
+	}
+}
+
+func (t *leaderTerm) probeAt(ctx context.Context, node uint64) error {
+	conn, err := t.cfg.Dialer.ConnTo(raft.NodeID(node))
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
+	defer cancel()
+	_, err = kvdv1.NewStateClient(conn).Probe(ctx, &kvdv1.ProbeStateRequest{})
+	return err
+}
+
+// probe returns nil if this node can read and write the cluster's state.
+func probe(ctx context.Context, cfg *Config) error {
+	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
+	defer cancel()
+	s, err := openStore(cfg.Settings.Stores, cfg.name())
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	if _, err := newest(ctx, cfg, s); err != nil {
+		return err
+	}
+	return s.checkAtomic(ctx)
+}

@@ -1,0 +1,318 @@
+package state
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
+)
+
+// skippedIDs is the number of namespace IDs that a successor leaves unused. Its predecessor may
+// have issued them after its last save, and the drives of cache nodes may still have chunks under
+// those IDs.
+const skippedIDs = 100
+
+// lossCause is the value of NamespaceInfo.possible_loss for a namespace that was dirty at a
+// takeover.
+const lossCause = "the loss of the previous cluster"
+
+// successor holds what a leaderTerm has observed while it waits for another cluster's lease to end.
+type successor struct {
+	// watched is the number of the newest record that has been read.
+	watched uint64
+	// since is when the first read of that record returned.
+	since time.Time
+	// loaded is the record whose snapshot this term has loaded last, or nil.
+	loaded *kvdv1.StateRecord
+}
+
+// acquireLease makes one attempt to get the lease. It loads the newest record, and takes the lease
+// over if that record is released or has been the newest for the whole lease duration that it
+// states.
+func (t *leaderTerm) acquireLease(ctx context.Context) error {
+	asked := time.Now()
+	r, err := newest(ctx, t.cfg, t.store)
+	if err != nil {
+		return err
+	}
+	if err := t.confirmLeadership(ctx); err != nil {
+		return err
+	}
+	lease := t.cfg.StateLease.Get()
+	recordedByThisCluster := lease.GetClusterId() == t.cfg.Spec.GetClusterId()
+	switch {
+	case r == nil:
+		return t.createState(ctx, lease)
+	// An earlier attempt has appended this cluster's record, but has not recorded that in the meta
+	// group.
+	case r.GetClusterId() == t.cfg.Spec.GetClusterId():
+		return t.markHeld(ctx, lease, r)
+	case recordedByThisCluster && t.cfg.leaseStatus() != waiting:
+		return t.store.invalid("this cluster has been running without it, and it belongs to %s; "+
+			"start the servers with an empty prefix, or with empty disks to load it", describeLeaseHolder(r))
+	}
+	t.watch(r)
+	left := time.Duration(r.GetLeaseMs())*time.Millisecond - asked.Sub(t.successor.since)
+	if !r.GetReleased() && left > 0 {
+		// Try again as soon as the lease ends. The timer is harmless if the term has ended by then.
+		time.AfterFunc(left, t.renewals.wake.Notify)
+		return t.load(ctx, lease, r, false)
+	}
+	if err := t.load(ctx, lease, r, true); err != nil {
+		return err
+	}
+	return t.takeOver(ctx, r)
+}
+
+// watch restarts the wait for the lease if r is not the record that was read last.
+func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
+	s := &t.successor
+	if r.GetNumber() == s.watched {
+		return
+	}
+	t.mu.Lock()
+	t.mu.contested = s.watched != 0
+	t.mu.Unlock()
+	s.watched = r.GetNumber()
+	s.since = time.Now()
+}
+
+// createState appends the first record of a state, for a cluster that has been running without one.
+func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) error {
+	if err := t.checkNoOverlap(t.cfg.Meta.Namespaces.List()); err != nil {
+		return err
+	}
+	r := t.recordAfter(firstRecord(t.cfg.Spec))
+	r.Number = 1
+	r.Generation = max(t.cfg.Spec.GetGeneration(), 1)
+	r.Dirty = t.writableNamespaces()
+	if err := t.write(ctx, r); err != nil {
+		return err
+	}
+	return t.markHeld(ctx, lease, r)
+}
+
+// writableNamespaces returns the IDs of all writable namespaces. A cluster that ran before it had
+// the lease lists them all as dirty, because any of them may have queued writes.
+func (t *leaderTerm) writableNamespaces() (ids []uint32) {
+	for _, ns := range t.cfg.Meta.Namespaces.List() {
+		if ns.GetWritable() {
+			ids = append(ids, ns.GetId())
+		}
+	}
+	return ids
+}
+
+func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
+
+// takeOver takes the lease by appending this cluster's first record after last. The record keeps
+// the predecessor's dirty list, because no snapshot marks those namespaces with their possible loss
+// yet.
+func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
+	r := t.recordAfter(last)
+	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
+	if t.recovered() {
+		r.Dirty = slices.Compact(slices.Sorted(slices.Values(append(r.Dirty, t.writableNamespaces()...))))
+	}
+	if err := t.write(ctx, r); err != nil {
+		return err
+	}
+	return t.markHeld(ctx, t.cfg.StateLease.Get(), r)
+}
+
+// markHeld records in the meta group that this cluster holds the lease, which lets it grant
+// permits.
+func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r *kvdv1.StateRecord) error {
+	op := &kvdv1.StateOp{Lease: t.newStateLease(held, r)}
+	if r.GetGeneration() > 1 {
+		op.LastNamespaceId = t.cfg.Meta.Namespaces.LastID() + skippedIDs
+	}
+	if err := t.proposeLease(ctx, previous, op); err != nil {
+		return err
+	}
+	t.cfg.Logger.Info("this cluster holds the lease on the state", "state", t.store.name, "generation", r.GetGeneration())
+	t.saves.wake.Notify()
+	return nil
+}
+
+// load replaces the cluster's cache namespaces, tokens and catalogs with those in the snapshot of
+// r. The argument final is true for the load just before the takeover, when the cluster that wrote
+// r can upload nothing more.
+func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1.StateRecord, final bool) error {
+	loaded := t.successor.loaded
+	unchanged := loaded.GetSnapshotNumber() == r.GetSnapshotNumber() && slices.Equal(loaded.GetDirty(), r.GetDirty())
+	if loaded != nil && unchanged && !final {
+		return nil
+	}
+	op := &kvdv1.StateOp{Lease: t.newStateLease(waiting, r)}
+	var err error
+	switch {
+	case r.GetSnapshot() != nil:
+		err = t.store.supersededIfCollected(ctx, r, t.loadSnapshot(ctx, r, final, op))
+	case !t.cfg.restored():
+		err = t.loadSource(ctx, op)
+	}
+	if err != nil {
+		return err
+	}
+	if err := t.proposeLease(ctx, lease, op); err != nil {
+		return err
+	}
+	if loaded == nil && !final {
+		t.cfg.Logger.Info("loaded the state; serving reads until its lease has run out",
+			"state", t.store.name, "lease_holder", describeLeaseHolder(r),
+			"lease", time.Duration(r.GetLeaseMs())*time.Millisecond)
+	}
+	t.successor.loaded = r
+	return nil
+}
+
+// loadSnapshot restores the catalogs in the snapshot of r, and adds its namespaces and tokens to
+// op.
+func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
+	snapshot, err := t.store.snapshot(ctx, r)
+	if err != nil {
+		return err
+	}
+	namespaces := snapshot.GetCluster().GetNamespaces()
+	if err := t.checkNoOverlap(namespaces); err != nil {
+		return err
+	}
+	if err := t.mergeNamespaces(r, namespaces, op); err != nil {
+		return err
+	}
+	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
+	op.ReplaceTokens = true
+	op.Tokens = snapshot.GetCluster().GetTokens()
+	// After "kvd recover", either the state or the recovered data may lack a revocation, so keep
+	// only the tokens that both have.
+	if t.recovered() {
+		op.Tokens = slices.DeleteFunc(op.Tokens, func(rec *kvdv1.TokenRecord) bool {
+			return t.cfg.Meta.Tokens.Find(rec.GetInfo().GetId()) == nil
+		})
+	}
+	for _, ns := range namespaces {
+		// A catalog is restored only if its order is higher than at the previous restore. The lease
+		// holder's uploads change a writable namespace's origin even if the snapshot stays the
+		// same, so the final load uses a higher order to discard what this cluster has listed there
+		// meanwhile.
+		order := 2 * r.GetSnapshotNumber()
+		if final && ns.GetWritable() {
+			order = 2*r.GetNumber() + 1
+		}
+		if err := t.restoreCatalog(ctx, t.store, snapshot, ns, order); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// mergeNamespaces adds to op the changes that replace the cluster's cache namespaces with the saved
+// ones, and marks those that r lists as dirty with a possible loss. A cluster that "kvd recover"
+// has built also keeps its own namespaces, because their upload queues may hold writes.
+func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceInfo, op *kvdv1.StateOp) error {
+	local := t.cfg.Meta.Namespaces
+	for _, ns := range saved {
+		have := local.ByID(ns.GetId())
+		if t.recovered() && have == nil && local.Dropped(ns.GetId()) {
+			continue
+		}
+		conflicts := have != local.ByName(ns.GetName()) || (have != nil && have.GetOrigin() != ns.GetOrigin())
+		if t.recovered() && conflicts {
+			return t.store.invalid("its namespace %s is not the one that was recovered; "+
+				"start the servers with an empty prefix", ns.GetName())
+		}
+		ns = proto.CloneOf(ns)
+		if t.recovered() && have != nil {
+			ns.PossibleLoss = have.GetPossibleLoss()
+		}
+		queueSurvives := have != nil && r.GetClusterId() == t.cfg.Spec.GetRecoveredFrom()
+		if slices.Contains(r.GetDirty(), ns.GetId()) && !queueSurvives {
+			ns.PossibleLoss = lossCause
+		}
+		op.Namespaces = append(op.Namespaces, ns)
+	}
+	for _, have := range local.List() {
+		isSaved := slices.ContainsFunc(saved, func(ns *kvdv1.NamespaceInfo) bool { return ns.GetId() == have.GetId() })
+		if have.GetOrigin() != "" && !isSaved && !t.recovered() {
+			op.Dropped = append(op.Dropped, have.GetId())
+		}
+	}
+	return nil
+}
+
+func (t *leaderTerm) checkNoOverlap(namespaces []*kvdv1.NamespaceInfo) error {
+	own := Settings{Stores: t.cfg.Settings.Stores, Name: t.cfg.name()}
+	for _, ns := range namespaces {
+		if err := own.checkNoOverlap(ns); err != nil {
+			return t.store.invalid("%s", rpcerr.Item(err).GetMessage())
+		}
+	}
+	return nil
+}
+
+func (t *leaderTerm) restoreCatalog(
+	ctx context.Context, from *store, snapshot *kvdv1.StateSnapshot, ns *kvdv1.NamespaceInfo, order uint64,
+) error {
+	saved := snapshot.GetCatalogs()[ns.GetId()]
+	segments := newSegmentCache(from)
+	putIndex := func(id uint64) error {
+		return t.cfg.Catalogs.PutIndex(ctx, ns.GetId(), id, segments.open(ctx, snapshot.GetIndexes()[id]))
+	}
+	if err := t.cfg.Catalogs.Restore(ctx, ns, saved, order, putIndex); err != nil {
+		return fmt.Errorf("load namespace %s: %w", ns.GetName(), err)
+	}
+	return nil
+}
+
+// copySource loads the source state (--state-from) into a new cluster that has no state of its own.
+func (t *leaderTerm) copySource(ctx context.Context) error {
+	if t.cfg.restored() {
+		return nil
+	}
+	op := &kvdv1.StateOp{Lease: &kvdv1.StateLease{ClusterId: t.cfg.Spec.GetClusterId()}}
+	if err := t.loadSource(ctx, op); err != nil {
+		return err
+	}
+	return t.proposeLease(ctx, nil, op)
+}
+
+// loadSource restores the catalogs of the read-only namespaces in the source state (--state-from),
+// if there is one, and adds those namespaces to op. It copies no tokens, because this cluster would
+// never learn of their revocation.
+func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
+	if t.cfg.Spec.GetStateFrom() == "" {
+		return nil
+	}
+	source, err := openStore(t.cfg.Settings.Stores, t.cfg.Spec.GetStateFrom())
+	if err != nil {
+		return err
+	}
+	defer source.close()
+	r, err := source.newestToCopy(ctx)
+	if err != nil {
+		return err
+	}
+	snapshot, err := source.snapshot(ctx, r)
+	if err != nil {
+		return source.supersededIfCollected(ctx, r, err)
+	}
+	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
+	op.Namespaces = slices.DeleteFunc(snapshot.GetCluster().GetNamespaces(), (*kvdv1.NamespaceInfo).GetWritable)
+	if err := t.checkNoOverlap(op.Namespaces); err != nil {
+		return err
+	}
+	for _, ns := range op.Namespaces {
+		// Restore with order 1, so that any snapshot of the cluster's own state replaces these
+		// catalogs.
+		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
+			return source.supersededIfCollected(ctx, r, err)
+		}
+	}
+	return nil
+}
