@@ -267,8 +267,8 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 			_, err := sdk.Put(t.Context(), fmt.Append(nil, i), randomValue(2<<20))
 			require.NoError(t, err)
 		}
-		require.False(t, small.cluster.Disk.CanBorrow(2<<20))
-		require.True(t, small.cluster.Disk.CanBorrow(0), "the node must keep space to recover with")
+		require.False(t, small.cluster.Disk.HasTemporarySpace(2<<20))
+		require.True(t, small.cluster.Disk.HasTemporarySpace(0), "the node must keep space to recover with")
 		require.Contains(t, fmt.Sprint(c.awaitHealth(health.Degraded, health.ReadOnly)), c.cfgs[2].DataDir)
 
 		for i := range 14 {
@@ -282,7 +282,7 @@ func TestSmallFollowerRecoversAfterDeletes(t *testing.T) {
 					return false
 				}
 			}
-			return small.cluster.Disk.CanBorrow(room / 2)
+			return small.cluster.Disk.HasTemporarySpace(room / 2)
 		})
 	})
 }

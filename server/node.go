@@ -111,7 +111,7 @@ func (n *Node) load(ctx context.Context) (err error) {
 	if err := n.dir.Fence(ctx, fenceDelay, n.log); err != nil {
 		return err
 	}
-	if err := n.dir.SetAside(); err != nil {
+	if err := n.dir.MoveToQuarantine(); err != nil {
 		return err
 	}
 	if err := n.dir.DiscardObsolete(); err != nil {

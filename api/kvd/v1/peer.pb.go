@@ -239,8 +239,8 @@ func (x *BootHistory) GetProgress() []uint64 {
 	return nil
 }
 
-// Sighting is how far one node has seen another get.
-type Sighting struct {
+// PeerProgress is the latest boot and progress of a node that one of its peers has seen.
+type PeerProgress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BootCount     uint64                 `protobuf:"varint,1,opt,name=boot_count,json=bootCount,proto3" json:"boot_count,omitempty"`
 	BootId        uint64                 `protobuf:"fixed64,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
@@ -249,20 +249,20 @@ type Sighting struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Sighting) Reset() {
-	*x = Sighting{}
+func (x *PeerProgress) Reset() {
+	*x = PeerProgress{}
 	mi := &file_kvd_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Sighting) String() string {
+func (x *PeerProgress) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Sighting) ProtoMessage() {}
+func (*PeerProgress) ProtoMessage() {}
 
-func (x *Sighting) ProtoReflect() protoreflect.Message {
+func (x *PeerProgress) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -274,54 +274,54 @@ func (x *Sighting) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Sighting.ProtoReflect.Descriptor instead.
-func (*Sighting) Descriptor() ([]byte, []int) {
+// Deprecated: Use PeerProgress.ProtoReflect.Descriptor instead.
+func (*PeerProgress) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Sighting) GetBootCount() uint64 {
+func (x *PeerProgress) GetBootCount() uint64 {
 	if x != nil {
 		return x.BootCount
 	}
 	return 0
 }
 
-func (x *Sighting) GetBootId() uint64 {
+func (x *PeerProgress) GetBootId() uint64 {
 	if x != nil {
 		return x.BootId
 	}
 	return 0
 }
 
-func (x *Sighting) GetProgress() uint64 {
+func (x *PeerProgress) GetProgress() uint64 {
 	if x != nil {
 		return x.Progress
 	}
 	return 0
 }
 
-// Sightings is what a node stores about its peers.
-type Sightings struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ByNode        map[uint64]*Sighting   `protobuf:"bytes,1,rep,name=by_node,json=byNode,proto3" json:"by_node,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+// PeerProgressMap is what a node stores about its peers.
+type PeerProgressMap struct {
+	state         protoimpl.MessageState   `protogen:"open.v1"`
+	ByNode        map[uint64]*PeerProgress `protobuf:"bytes,1,rep,name=by_node,json=byNode,proto3" json:"by_node,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Sightings) Reset() {
-	*x = Sightings{}
+func (x *PeerProgressMap) Reset() {
+	*x = PeerProgressMap{}
 	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Sightings) String() string {
+func (x *PeerProgressMap) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Sightings) ProtoMessage() {}
+func (*PeerProgressMap) ProtoMessage() {}
 
-func (x *Sightings) ProtoReflect() protoreflect.Message {
+func (x *PeerProgressMap) ProtoReflect() protoreflect.Message {
 	mi := &file_kvd_v1_peer_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -333,12 +333,12 @@ func (x *Sightings) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Sightings.ProtoReflect.Descriptor instead.
-func (*Sightings) Descriptor() ([]byte, []int) {
+// Deprecated: Use PeerProgressMap.ProtoReflect.Descriptor instead.
+func (*PeerProgressMap) Descriptor() ([]byte, []int) {
 	return file_kvd_v1_peer_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *Sightings) GetByNode() map[uint64]*Sighting {
+func (x *PeerProgressMap) GetByNode() map[uint64]*PeerProgress {
 	if x != nil {
 		return x.ByNode
 	}
@@ -410,9 +410,9 @@ type HelloResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Self  *Identity              `protobuf:"bytes,1,opt,name=self,proto3" json:"self,omitempty"`
 	// Boot IDs of other processes that are sending Raft messages under the caller's node ID.
-	OtherBoots []uint64  `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
-	LastSeen   *Sighting `protobuf:"bytes,22,opt,name=last_seen,json=lastSeen,proto3" json:"last_seen,omitempty"` // How far this node has seen the caller get.
-	Damaged    bool      `protobuf:"varint,21,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // Whether this node has found damage in its data directory.
+	OtherBoots []uint64      `protobuf:"fixed64,4,rep,packed,name=other_boots,json=otherBoots,proto3" json:"other_boots,omitempty"`
+	LastSeen   *PeerProgress `protobuf:"bytes,22,opt,name=last_seen,json=lastSeen,proto3" json:"last_seen,omitempty"` // How far this node has seen the caller get.
+	Damaged    bool          `protobuf:"varint,21,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // Whether this node has found damage in its data directory.
 	// This node's copy of the registry, as of the meta group's log index nodes_index.
 	Nodes      []*NodeRecord `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesIndex uint64        `protobuf:"varint,6,opt,name=nodes_index,json=nodesIndex,proto3" json:"nodes_index,omitempty"`
@@ -466,7 +466,7 @@ func (x *HelloResponse) GetOtherBoots() []uint64 {
 	return nil
 }
 
-func (x *HelloResponse) GetLastSeen() *Sighting {
+func (x *HelloResponse) GetLastSeen() *PeerProgress {
 	if x != nil {
 		return x.LastSeen
 	}
@@ -2579,27 +2579,27 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\vBootHistory\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x19\n" +
 	"\bboot_ids\x18\x02 \x03(\x06R\abootIds\x12\x1a\n" +
-	"\bprogress\x18\x03 \x03(\x04R\bprogress\"^\n" +
-	"\bSighting\x12\x1d\n" +
+	"\bprogress\x18\x03 \x03(\x04R\bprogress\"b\n" +
+	"\fPeerProgress\x12\x1d\n" +
 	"\n" +
 	"boot_count\x18\x01 \x01(\x04R\tbootCount\x12\x17\n" +
 	"\aboot_id\x18\x02 \x01(\x06R\x06bootId\x12\x1a\n" +
-	"\bprogress\x18\x03 \x01(\x04R\bprogress\"\x90\x01\n" +
-	"\tSightings\x126\n" +
-	"\aby_node\x18\x01 \x03(\v2\x1d.kvd.v1.Sightings.ByNodeEntryR\x06byNode\x1aK\n" +
+	"\bprogress\x18\x03 \x01(\x04R\bprogress\"\xa0\x01\n" +
+	"\x0fPeerProgressMap\x12<\n" +
+	"\aby_node\x18\x01 \x03(\v2#.kvd.v1.PeerProgressMap.ByNodeEntryR\x06byNode\x1aO\n" +
 	"\vByNodeEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\x04R\x03key\x12&\n" +
-	"\x05value\x18\x02 \x01(\v2\x10.kvd.v1.SightingR\x05value:\x028\x01\"\x81\x01\n" +
+	"\x03key\x18\x01 \x01(\x04R\x03key\x12*\n" +
+	"\x05value\x18\x02 \x01(\v2\x14.kvd.v1.PeerProgressR\x05value:\x028\x01\"\x81\x01\n" +
 	"\fHelloRequest\x12$\n" +
 	"\x04from\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04from\x12*\n" +
 	"\x06record\x18\x03 \x01(\v2\x12.kvd.v1.NodeRecordR\x06record\x12\x1f\n" +
 	"\vnodes_index\x18\x04 \x01(\x04R\n" +
-	"nodesIndex\"\x96\x02\n" +
+	"nodesIndex\"\x9a\x02\n" +
 	"\rHelloResponse\x12$\n" +
 	"\x04self\x18\x01 \x01(\v2\x10.kvd.v1.IdentityR\x04self\x12\x1f\n" +
 	"\vother_boots\x18\x04 \x03(\x06R\n" +
-	"otherBoots\x12-\n" +
-	"\tlast_seen\x18\x16 \x01(\v2\x10.kvd.v1.SightingR\blastSeen\x12\x18\n" +
+	"otherBoots\x121\n" +
+	"\tlast_seen\x18\x16 \x01(\v2\x14.kvd.v1.PeerProgressR\blastSeen\x12\x18\n" +
 	"\adamaged\x18\x15 \x01(\bR\adamaged\x12(\n" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x12\x1f\n" +
 	"\vnodes_index\x18\x06 \x01(\x04R\n" +
@@ -2812,8 +2812,8 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*WriteRecordRequest)(nil),       // 0: kvd.v1.WriteRecordRequest
 	(*Identity)(nil),                 // 1: kvd.v1.Identity
 	(*BootHistory)(nil),              // 2: kvd.v1.BootHistory
-	(*Sighting)(nil),                 // 3: kvd.v1.Sighting
-	(*Sightings)(nil),                // 4: kvd.v1.Sightings
+	(*PeerProgress)(nil),             // 3: kvd.v1.PeerProgress
+	(*PeerProgressMap)(nil),          // 4: kvd.v1.PeerProgressMap
 	(*HelloRequest)(nil),             // 5: kvd.v1.HelloRequest
 	(*HelloResponse)(nil),            // 6: kvd.v1.HelloResponse
 	(*ClusterSpec)(nil),              // 7: kvd.v1.ClusterSpec
@@ -2848,7 +2848,7 @@ var file_kvd_v1_peer_proto_goTypes = []any{
 	(*ExchangeUsageRequest)(nil),     // 36: kvd.v1.ExchangeUsageRequest
 	(*ExchangeUsageResponse)(nil),    // 37: kvd.v1.ExchangeUsageResponse
 	(*StoredBytes)(nil),              // 38: kvd.v1.StoredBytes
-	nil,                              // 39: kvd.v1.Sightings.ByNodeEntry
+	nil,                              // 39: kvd.v1.PeerProgressMap.ByNodeEntry
 	nil,                              // 40: kvd.v1.Metadata.ShardsEntry
 	nil,                              // 41: kvd.v1.ReplicaStats.CopiesEntry
 	nil,                              // 42: kvd.v1.ExchangeUsageRequest.LeadingEntry
@@ -2871,11 +2871,11 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	46, // 0: kvd.v1.WriteRecordRequest.command:type_name -> kvd.v1.Command
 	2,  // 1: kvd.v1.Identity.boots:type_name -> kvd.v1.BootHistory
 	47, // 2: kvd.v1.Identity.role:type_name -> kvd.v1.Role
-	39, // 3: kvd.v1.Sightings.by_node:type_name -> kvd.v1.Sightings.ByNodeEntry
+	39, // 3: kvd.v1.PeerProgressMap.by_node:type_name -> kvd.v1.PeerProgressMap.ByNodeEntry
 	1,  // 4: kvd.v1.HelloRequest.from:type_name -> kvd.v1.Identity
 	48, // 5: kvd.v1.HelloRequest.record:type_name -> kvd.v1.NodeRecord
 	1,  // 6: kvd.v1.HelloResponse.self:type_name -> kvd.v1.Identity
-	3,  // 7: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.Sighting
+	3,  // 7: kvd.v1.HelloResponse.last_seen:type_name -> kvd.v1.PeerProgress
 	48, // 8: kvd.v1.HelloResponse.nodes:type_name -> kvd.v1.NodeRecord
 	48, // 9: kvd.v1.HelloResponse.record:type_name -> kvd.v1.NodeRecord
 	48, // 10: kvd.v1.ClusterSpec.nodes:type_name -> kvd.v1.NodeRecord
@@ -2917,7 +2917,7 @@ var file_kvd_v1_peer_proto_depIdxs = []int32{
 	43, // 46: kvd.v1.StoredBytes.physical:type_name -> kvd.v1.StoredBytes.PhysicalEntry
 	44, // 47: kvd.v1.StoredBytes.logical:type_name -> kvd.v1.StoredBytes.LogicalEntry
 	45, // 48: kvd.v1.StoredBytes.chunks:type_name -> kvd.v1.StoredBytes.ChunksEntry
-	3,  // 49: kvd.v1.Sightings.ByNodeEntry.value:type_name -> kvd.v1.Sighting
+	3,  // 49: kvd.v1.PeerProgressMap.ByNodeEntry.value:type_name -> kvd.v1.PeerProgress
 	53, // 50: kvd.v1.Metadata.ShardsEntry.value:type_name -> kvd.v1.ShardRecord
 	38, // 51: kvd.v1.ExchangeUsageRequest.LeadingEntry.value:type_name -> kvd.v1.StoredBytes
 	5,  // 52: kvd.v1.Peer.Hello:input_type -> kvd.v1.HelloRequest

@@ -197,7 +197,7 @@ func (c *Cluster) Attach(cfg AttachConfig) {
 // record. Raft must be running.
 func (c *Cluster) Register(ctx context.Context) error {
 	c.Members.ConnectPeers()
-	c.cfg.Life.Go(c.Members.KeepProgress)
+	c.cfg.Life.Go(c.Members.RunProgressSaver)
 	c.cfg.Life.Go(c.Registrar.Run)
 	if c.IsCacheNode() {
 		c.cfg.Life.Go(func(ctx context.Context) { c.Mirror.Run(ctx, c.Registrar) })

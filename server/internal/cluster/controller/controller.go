@@ -97,7 +97,7 @@ func New(cfg Config) *Controller {
 func (c *Controller) Start() {
 	c.cfg.Life.Go(c.runScheduler)
 	c.cfg.Life.Go(c.runReconciler)
-	c.cfg.Life.Go(c.runJanitor)
+	c.cfg.Life.Go(c.runCacheNodeCleanup)
 }
 
 // Wake notifies the scheduler and the reconciler that the node registry has changed. It does not

@@ -246,7 +246,7 @@ func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint
 			for i := range slices.Backward(voters) {
 				next := slices.Clone(voters)
 				next[i] = candidate
-				if !slices.Contains(voters, candidate) && slices.Compare(sharing(nodes, next), sharing(nodes, voters)) < 0 {
+				if !slices.Contains(voters, candidate) && slices.Compare(sharedDomains(nodes, next), sharedDomains(nodes, voters)) < 0 {
 					voters = next
 					improved = true
 				}
@@ -258,7 +258,7 @@ func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint
 
 // sharing returns how many pairs of the given nodes share a zone, a rack and a host. Domains nest as in
 // placement.Node.
-func sharing(nodes []*kvdv1.NodeRecord, ids []uint64) []int {
+func sharedDomains(nodes []*kvdv1.NodeRecord, ids []uint64) []int {
 	var zones, racks, hosts int
 	for i, id := range ids {
 		a := meta.FindNode(nodes, id)

@@ -113,7 +113,7 @@ func (v *view) placementInput() placement.Cluster {
 			n.State = placement.Draining
 			n.LeadersOnly = v.shedsLeadersOnly(n.ID)
 		}
-		if v.downFor(n.ID) > v.replaceAfter || v.lost(n.ID) {
+		if v.downFor(n.ID) > v.replaceAfter || v.replaced(n.ID) {
 			n.State = placement.Dead
 		}
 		if s := v.stats[n.ID]; s != nil && s.AvailableBytes != nil {
@@ -183,7 +183,7 @@ func (v *view) stalled(s *shard, target uint64) bool {
 		// because this move's own snapshot may be what filled the disk.
 		return !slices.Contains(s.config().GetLearners(), target) || v.at.Sub(since) > meta.LearnerTimeout
 	}
-	return v.downFor(target) > meta.LearnerTimeout || v.lost(target)
+	return v.downFor(target) > meta.LearnerTimeout || v.replaced(target)
 }
 
 // urgentTransfers returns the leadership transfers that cannot wait until a shard's replica move

@@ -157,7 +157,7 @@ func (v *view) healthy(node uint64) bool {
 }
 
 // lost reports whether a node has been replaced, so that waiting for it to return is pointless.
-func (v *view) lost(node uint64) bool {
+func (v *view) replaced(node uint64) bool {
 	return meta.FindNode(v.nodes, node).GetReplacedBy() != 0 && !v.responded(node)
 }
 

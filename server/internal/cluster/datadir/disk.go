@@ -123,9 +123,9 @@ func (d *DiskMonitor) Available() uint64 {
 	return math.MaxUint64
 }
 
-// CanBorrow reports whether the given number of bytes can be written temporarily while leaving
+// HasTemporarySpace reports whether the given number of bytes can be written temporarily while leaving
 // enough free space to accept deletes. It measures free space on every call.
-func (d *DiskMonitor) CanBorrow(bytes uint64) bool {
+func (d *DiskMonitor) HasTemporarySpace(bytes uint64) bool {
 	free, err := d.free()
 	return err == nil && free >= bytes && free-bytes >= d.deleteReserve()
 }

@@ -33,7 +33,7 @@ var NodeFiles = []string{
 	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "incoming",
 }
 
-// Quarantine describes damaged data that a node has moved into a subdirectory (see SetAside). The
+// Quarantine describes damaged data that a node has moved into a subdirectory (see MoveToQuarantine). The
 // identity fields are zero if the identity file was lost.
 type Quarantine struct {
 	Path        string   `json:"-"` // the subdirectory, which is laid out like a data directory
@@ -45,7 +45,7 @@ type Quarantine struct {
 }
 
 // MarkDamaged durably records that the data must not be used again. It moves no files, because the
-// storage engine may still be open. The next call to SetAside moves them.
+// storage engine may still be open. The next call to MoveToQuarantine moves them.
 func (d *Dir) MarkDamaged(q Quarantine) error {
 	if err := os.MkdirAll(filepath.Join(d.path, pendingDir), 0o700); err != nil {
 		return invalid(err)
@@ -56,10 +56,10 @@ func (d *Dir) MarkDamaged(q Quarantine) error {
 	return d.WriteJSON(filepath.Join(pendingDir, quarantineFile), q)
 }
 
-// SetAside moves data that was marked as damaged into a subdirectory, so that the node starts
+// MoveToQuarantine moves data that was marked as damaged into a subdirectory, so that the node starts
 // without data. If a crash interrupts it, the next call finishes the move. It does nothing if the
 // data is not marked.
-func (d *Dir) SetAside() error {
+func (d *Dir) MoveToQuarantine() error {
 	pending := filepath.Join(d.path, pendingDir)
 	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -109,7 +109,7 @@ func (d *Dir) DiscardObsolete() error {
 	return d.sync(".") // the mark must not outlast the next identity
 }
 
-// Quarantined returns the copies of damaged data that SetAside has created, oldest first.
+// Quarantined returns the copies of damaged data that MoveToQuarantine has created, oldest first.
 func (d *Dir) Quarantined() (all []Quarantine) {
 	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // the pattern is valid
 	for _, name := range names {
@@ -125,7 +125,7 @@ func (d *Dir) Quarantined() (all []Quarantine) {
 
 // Copies returns the data directory path and those of its subdirectories that hold quarantined
 // data. It does not need the directory's lock.
-func Copies(path string) []string {
+func WithQuarantined(path string) []string {
 	copies := []string{path}
 	for _, q := range (&Dir{path: path}).Quarantined() {
 		copies = append(copies, q.Path)

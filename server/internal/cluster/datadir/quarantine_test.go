@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestSetAsideResumesAfterCrash(t *testing.T) {
+func TestMoveToQuarantineResumesAfterCrash(t *testing.T) {
 	d, err := Open(t.TempDir())
 	require.NoError(t, err)
 	defer func() { require.NoError(t, d.Close()) }()
@@ -17,14 +17,14 @@ func TestSetAsideResumesAfterCrash(t *testing.T) {
 		for _, name := range append([]string{"node.pem"}, files...) {
 			require.NoError(t, os.WriteFile(filepath.Join(d.path, name), nil, 0o600))
 		}
-		require.NoError(t, d.SetAside())
+		require.NoError(t, d.MoveToQuarantine())
 		require.Len(t, d.Quarantined(), moved, "unmarked data stays in place")
 
 		require.NoError(t, d.MarkDamaged(Quarantine{NodeID: uint64(moved)}))
 		for _, name := range files[:moved] {
 			require.NoError(t, os.Rename(filepath.Join(d.path, name), filepath.Join(d.path, pendingDir, name)))
 		}
-		require.NoError(t, d.SetAside())
+		require.NoError(t, d.MoveToQuarantine())
 		q := d.Quarantined()[moved]
 		require.EqualValues(t, moved, q.NodeID)
 		for _, name := range files {

@@ -45,27 +45,27 @@ type bootLog struct {
 	progressed syncutil.Signal                   // a peer has made progress
 
 	mu    sync.Mutex
-	peers map[uint64]*sighting // latest known boot of each peer, by node ID
+	peers map[uint64]*peerProgress // latest known boot of each peer, by node ID
 	// witnesses holds the responses that Verify received before this node knew its own progress.
-	witnesses []*kvdv1.HelloResponse
-	save      func() error // nil until LoadBoots
+	startupResponses []*kvdv1.HelloResponse
+	save             func() error // nil until LoadBoots
 }
 
 // sighting is a boot of a peer. Its progress changes with every batch of messages, so it has no lock.
-type sighting struct {
+type peerProgress struct {
 	count, id uint64
 	progress  atomic.Uint64
 }
 
-func (s *sighting) proto() *kvdv1.Sighting {
+func (s *peerProgress) proto() *kvdv1.PeerProgress {
 	if s == nil {
 		return nil
 	}
-	return &kvdv1.Sighting{BootCount: s.count, BootId: s.id, Progress: s.progress.Load()}
+	return &kvdv1.PeerProgress{BootCount: s.count, BootId: s.id, Progress: s.progress.Load()}
 }
 
 // advance raises the progress and reports whether it changed.
-func (s *sighting) advance(progress uint64) bool {
+func (s *peerProgress) advance(progress uint64) bool {
 	for old := s.progress.Load(); old < progress; old = s.progress.Load() {
 		if s.progress.CompareAndSwap(old, progress) {
 			return true
@@ -75,14 +75,14 @@ func (s *sighting) advance(progress uint64) bool {
 }
 
 type bootsJSON struct {
-	Own   *kvdv1.BootHistory         `json:"own"`
-	Peers map[uint64]*kvdv1.Sighting `json:"peers"`
+	Own   *kvdv1.BootHistory             `json:"own"`
+	Peers map[uint64]*kvdv1.PeerProgress `json:"peers"`
 }
 
 // rolledBack compares a node's own boot history with what a peer has seen. It reports whether the
 // node lacks the latest boot that the peer knows of, or progress that it made in that boot. It
 // returns false if that boot is older than the node's retained history.
-func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.Sighting) bool {
+func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.PeerProgress) bool {
 	if seen.GetBootCount() == 0 {
 		return false
 	}
@@ -98,7 +98,7 @@ func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.Sighting) bool {
 	return age > 0 && age < uint64(len(survived)) && survived[age] < seen.GetProgress()
 }
 
-func (b *bootLog) lastSeen(node uint64) *kvdv1.Sighting {
+func (b *bootLog) lastSeen(node uint64) *kvdv1.PeerProgress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.peers[node].proto()
@@ -110,8 +110,8 @@ func (b *bootLog) forget(node uint64) {
 	delete(b.peers, node)
 }
 
-func (b *bootLog) sightingsLocked() map[uint64]*kvdv1.Sighting {
-	all := make(map[uint64]*kvdv1.Sighting, len(b.peers))
+func (b *bootLog) peerProgressLocked() map[uint64]*kvdv1.PeerProgress {
+	all := make(map[uint64]*kvdv1.PeerProgress, len(b.peers))
 	for node, s := range b.peers {
 		all[node] = s.proto()
 	}
@@ -119,10 +119,10 @@ func (b *bootLog) sightingsLocked() map[uint64]*kvdv1.Sighting {
 }
 
 // mergeLocked adopts the stored sightings that are newer than those in b.
-func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.Sighting) {
+func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.PeerProgress) {
 	for node, s := range stored {
 		if known := b.peers[node]; known == nil || known.count < s.GetBootCount() {
-			b.peers[node] = &sighting{count: s.GetBootCount(), id: s.GetBootId()}
+			b.peers[node] = &peerProgress{count: s.GetBootCount(), id: s.GetBootId()}
 		}
 		if known := b.peers[node]; known.id == s.GetBootId() {
 			known.advance(s.GetProgress())
@@ -140,9 +140,9 @@ func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	var stored bootsJSON
 	err := datadir.ReadRecord(fs, path, &stored)
 	b.own.Store(stored.Own)
-	b.peers = map[uint64]*sighting{}
+	b.peers = map[uint64]*peerProgress{}
 	b.mergeLocked(stored.Peers)
-	b.save = func() error { return datadir.WriteRecord(fs, path, bootsJSON{b.own.Load(), b.sightingsLocked()}) }
+	b.save = func() error { return datadir.WriteRecord(fs, path, bootsJSON{b.own.Load(), b.peerProgressLocked()}) }
 	return err
 }
 
@@ -154,7 +154,7 @@ func (m *Manager) RecordBoot(log Log) error {
 	if err != nil {
 		return err
 	}
-	stored := &kvdv1.Sightings{}
+	stored := &kvdv1.PeerProgressMap{}
 	if err := proto.Unmarshal(note, stored); err != nil {
 		return fmt.Errorf("%w: decode the progress of other nodes: %w", datadir.ErrDamaged, err)
 	}
@@ -172,16 +172,16 @@ func (m *Manager) RecordBoot(log Log) error {
 		Count: old.GetCount() + 1, BootIds: ids, Progress: progress[:min(len(progress), len(ids))],
 	})
 	err = b.save()
-	for _, resp := range b.witnesses {
+	for _, resp := range b.startupResponses {
 		err = cmp.Or(err, m.checkNotRolledBack(resp))
 	}
 	return err
 }
 
-func (b *bootLog) setWitnesses(responses []*kvdv1.HelloResponse) {
+func (b *bootLog) setStartupResponses(responses []*kvdv1.HelloResponse) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.witnesses = responses
+	b.startupResponses = responses
 }
 
 // Progress returns the progress of this node's log, or 0 before RecordBoot.
@@ -201,12 +201,12 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 	history := from.GetBoots()
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	seen := cmp.Or(b.peers[id], &sighting{})
+	seen := cmp.Or(b.peers[id], &peerProgress{})
 	if rolledBack(history, seen.proto()) {
 		return nil, rolledBackStatus(id)
 	}
 	if history.GetCount() > seen.count {
-		seen = &sighting{count: history.GetCount(), id: from.GetBootId()}
+		seen = &peerProgress{count: history.GetCount(), id: from.GetBootId()}
 		b.peers[id] = seen
 		if err := b.save(); err != nil {
 			// Accept the peer anyway. Otherwise a full disk would cut this node off from every peer
@@ -225,9 +225,9 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 func (m *Manager) SaveProgress() error {
 	b := &m.boots
 	b.mu.Lock()
-	sightings := &kvdv1.Sightings{ByNode: b.sightingsLocked()}
+	progress := &kvdv1.PeerProgressMap{ByNode: b.peerProgressLocked()}
 	b.mu.Unlock()
-	note, err := proto.MarshalOptions{Deterministic: true}.Marshal(sightings)
+	note, err := proto.MarshalOptions{Deterministic: true}.Marshal(progress)
 	if err != nil {
 		return fmt.Errorf("encode the progress of other nodes: %w", err)
 	}
@@ -235,7 +235,7 @@ func (m *Manager) SaveProgress() error {
 }
 
 // KeepProgress calls SaveProgress whenever a peer has made progress, and once more when ctx is done.
-func (m *Manager) KeepProgress(ctx context.Context) {
+func (m *Manager) RunProgressSaver(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
 		case <-m.boots.progressed:

@@ -12,7 +12,7 @@ func TestRolledBack(t *testing.T) {
 	boots := func(count uint64, ids ...uint64) *kvdv1.BootHistory {
 		return &kvdv1.BootHistory{Count: count, BootIds: ids}
 	}
-	seen := &kvdv1.Sighting{BootCount: 2, BootId: 20, Progress: 7}
+	seen := &kvdv1.PeerProgress{BootCount: 2, BootId: 20, Progress: 7}
 	require.False(t, rolledBack(boots(1, 10), nil), "never seen")
 	require.False(t, rolledBack(boots(2, 20, 10), seen), "same start")
 	require.False(t, rolledBack(boots(4, 40, 30, 20), seen), "restarted while the peer was away")

@@ -27,31 +27,31 @@ func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
 
 // callMemory is how long a server's call keeps a node from creating a cluster. A server that misses a
 // member calls it every few seconds.
-const callMemory = 5 * time.Second
+const serverRequestTTL = 5 * time.Second
 
 // A call is a request from a server of an existing cluster.
-type call struct {
+type serverRequest struct {
 	from *kvdv1.Identity
 	host string
 	at   time.Time
 }
 
 // noteCall remembers a request if it comes from a server while this node has no cluster.
-func (m *Manager) noteCall(ctx context.Context, from *kvdv1.Identity) {
+func (m *Manager) recordServerRequest(ctx context.Context, from *kvdv1.Identity) {
 	if m.Identity() != nil || from.GetClusterId() == "" || from.GetRole() != kvdv1.Role_ROLE_SERVER {
 		return
 	}
-	c := &call{from: from, host: "an unknown host", at: time.Now()}
+	c := &serverRequest{from: from, host: "an unknown host", at: time.Now()}
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		c.host, _, _ = net.SplitHostPort(p.Addr.String())
 	}
-	m.lastCall.Store(c)
+	m.lastServerRequest.Store(c)
 }
 
 // checkNoSurvivor returns an error unless this node has listened for long enough without hearing from a
 // server. The seeds can all be empty although their cluster lives on in servers that are not seeds.
-func (m *Manager) checkNoSurvivor() error {
-	if c := m.lastCall.Load(); c != nil && time.Since(c.at) < callMemory {
+func (m *Manager) checkNoExistingCluster() error {
+	if c := m.lastServerRequest.Load(); c != nil && time.Since(c.at) < serverRequestTTL {
 		return fmt.Errorf("refusing to create a second cluster: server %d of cluster %s is still running on %s and "+
 			"expects a member at this address; add its address to --join, restore this node's data directory, "+
 			"or stop that cluster's servers (kvd recover can salvage their data)",
@@ -69,7 +69,7 @@ func (m *Manager) checkNoSurvivor() error {
 func (m *Manager) bootstrap(ctx context.Context, seeds []*kvdv1.Candidate) error {
 	self := m.candidate.Load()
 	founders, err := selectFounders(self, seeds, m.cfg.BootstrapExpect)
-	if err := cmp.Or(m.checkNoSurvivor(), err); err != nil {
+	if err := cmp.Or(m.checkNoExistingCluster(), err); err != nil {
 		m.nominate(self.GetNode(), 0)
 		return err
 	}
@@ -131,7 +131,7 @@ func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, 
 		}
 	}
 	if len(m.cfg.Join) > 0 { // a server may have called while this node waited for the state
-		if err := m.checkNoSurvivor(); err != nil {
+		if err := m.checkNoExistingCluster(); err != nil {
 			return err
 		}
 	}

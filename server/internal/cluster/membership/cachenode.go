@@ -20,7 +20,7 @@ func RoleName(r kvdv1.Role) string { return strings.ToLower(strings.TrimPrefix(r
 func (m *Manager) isCache() bool { return m.cfg.Role == kvdv1.Role_ROLE_CACHE }
 
 // hearsServer reports whether a server of this node's cluster is connected to it.
-func (m *Manager) hearsServer() bool {
+func (m *Manager) connectedToServer() bool {
 	return slices.ContainsFunc(m.Servers(), func(p Peer) bool { return m.Connected(p.NodeID) })
 }
 

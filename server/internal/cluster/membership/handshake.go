@@ -60,7 +60,7 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 			"node %d has incarnation (data directory ID) %016x, but %016x is registered; its data directory was replaced",
 			id, from.GetIncarnation(), r.GetIncarnation())
 	case removed(r):
-		return wrongCluster("%s", retiredMessage(r))
+		return wrongCluster("%s", removedMessage(r))
 	case rolledBack(from.GetBoots(), m.boots.lastSeen(id)) && !m.HasOtherBoot(from):
 		return rolledBackStatus(id)
 	case toIncarnation != self.Incarnation():
@@ -73,7 +73,7 @@ func (m *Manager) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 // Hello implements kvdv1.PeerServer.
 func (m *Manager) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.HelloResponse, error) {
 	from := req.GetFrom()
-	m.noteCall(ctx, from)
+	m.recordServerRequest(ctx, from)
 	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record(), Damaged: m.cfg.Life.Damage() != nil}
 	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())

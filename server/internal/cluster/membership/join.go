@@ -94,7 +94,7 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 			candidates = append(candidates, resp.GetCandidate())
 		}
 	}
-	err := appendError(resolveErr, unreached(seeds, errs))
+	err := appendError(resolveErr, seedErrors(seeds, errs))
 	switch {
 	case err != nil:
 		return err

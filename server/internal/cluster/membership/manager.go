@@ -82,11 +82,11 @@ type Manager struct {
 
 	cacheBytes atomic.Uint64
 
-	identityMu sync.Mutex // serializes changes to identity and its file
-	identity   atomic.Pointer[datadir.Identity]
-	candidate  atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
-	lastCall   atomic.Pointer[call]            // nil unless a server called before this node had an identity
-	started    time.Time
+	identityMu        sync.Mutex // serializes changes to identity and its file
+	identity          atomic.Pointer[datadir.Identity]
+	candidate         atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
+	lastServerRequest atomic.Pointer[serverRequest]   // nil unless a server called before this node had an identity
+	started           time.Time
 
 	viewMu      sync.Mutex // serializes changes to view and its file, and guards the callbacks
 	view        atomic.Pointer[view]

@@ -84,7 +84,7 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 		return nil, rpcerr.Invalid("a joining node cannot request ID %d; the cluster assigns IDs", node.GetNodeId())
 	case node.GetIncarnation() == 0:
 		return nil, rpcerr.Invalid("join request has no incarnation (data directory ID)")
-	case m.isCache() && !m.hearsServer():
+	case m.isCache() && !m.connectedToServer():
 		return &kvdv1.JoinResponse{Candidate: &kvdv1.Candidate{Node: m.record()}}, nil
 	case spec == nil && m.candidate.Load() != nil:
 		return &kvdv1.JoinResponse{Candidate: m.candidate.Load()}, nil
@@ -130,7 +130,7 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 	}
 	// The node must never see a member list in which its predecessor still has its share of chunks.
 	for _, old := range nodes {
-		if meta.IsCache(old) && (r.succeeds(req, old) || r.inheritsDrives(ctx, req.GetNode(), old)) {
+		if meta.IsCache(old) && (r.replaces(req, old) || r.takesOverShare(ctx, req.GetNode(), old)) {
 			if _, err := r.meta.ProposeNode(ctx, meta.Forget(old.GetNodeId())); err != nil {
 				return nil, err
 			}
@@ -145,14 +145,14 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 	}
 	node := result.Node
 	if removed(node) || node.GetState() == meta.Decommissioning {
-		return nil, wrongCluster("%s", retiredMessage(node))
+		return nil, wrongCluster("%s", removedMessage(node))
 	}
 	if r.gossip.enabled() && !req.GetGossipEnabled() {
 		r.members.log.Warn("joining node has gossip disabled; set --gossip-listen on it",
 			"peer", node.GetNodeId(), "address", node.GetAddress())
 	}
 	for _, old := range meta.Servers(nodes) {
-		if err := r.replace(ctx, req, old, node.GetNodeId()); err != nil {
+		if err := r.decommissionIfReplaced(ctx, req, old, node.GetNodeId()); err != nil {
 			return nil, err
 		}
 	}
@@ -161,7 +161,7 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 
 // succeeds reports whether a joining node takes the place of another member: it has that
 // member's address, or names it as its previous identity.
-func (r *Registrar) succeeds(req *kvdv1.JoinRequest, old *kvdv1.NodeRecord) bool {
+func (r *Registrar) replaces(req *kvdv1.JoinRequest, old *kvdv1.NodeRecord) bool {
 	node := req.GetNode()
 	if old.GetIncarnation() == node.GetIncarnation() {
 		return false
@@ -170,7 +170,7 @@ func (r *Registrar) succeeds(req *kvdv1.JoinRequest, old *kvdv1.NodeRecord) bool
 }
 
 // inheritsDrives reports whether a joining node asks for the share of a cache node that is gone.
-func (r *Registrar) inheritsDrives(ctx context.Context, node, old *kvdv1.NodeRecord) bool {
+func (r *Registrar) takesOverShare(ctx context.Context, node, old *kvdv1.NodeRecord) bool {
 	if old.GetCacheId() != node.GetCacheId() || old.GetIncarnation() == node.GetIncarnation() {
 		return false
 	}
@@ -180,9 +180,9 @@ func (r *Registrar) inheritsDrives(ctx context.Context, node, old *kvdv1.NodeRec
 
 // replace decommissions a server if the joining node succeeds it. Matching the wrong member loses no
 // data, because a decommissioning node keeps its replicas and votes until they have moved.
-func (r *Registrar) replace(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
+func (r *Registrar) decommissionIfReplaced(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
 	id := old.GetNodeId()
-	if !r.succeeds(req, old) || removed(old) || old.GetReplacedBy() != 0 {
+	if !r.replaces(req, old) || removed(old) || old.GetReplacedBy() != 0 {
 		return nil
 	}
 	change := &kvdv1.NodeStateChange{

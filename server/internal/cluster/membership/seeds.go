@@ -82,23 +82,23 @@ func (m *Manager) callSeed(s seed, f func(kvdv1.PeerClient) error) error {
 
 // group identifies the seed addresses that were resolved from the same --join name and have the
 // same IP version.
-type group struct {
+type seedGroup struct {
 	name string
 	ipv6 bool
 }
 
-func (s seed) group() group { return group{s.authority, strings.HasPrefix(s.address, "[")} }
+func (s seed) group() seedGroup { return seedGroup{s.authority, strings.HasPrefix(s.address, "[")} }
 
 // unreached combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
 // name may resolve to both IPv4 and IPv6 addresses although its nodes listen on only one address
 // family, so errors for one family are ignored if all addresses of the other family responded.
-func unreached(seeds []seed, errs []error) (err error) {
-	failures := map[group]error{}
+func seedErrors(seeds []seed, errs []error) (err error) {
+	failures := map[seedGroup]error{}
 	for i, s := range seeds {
 		failures[s.group()] = cmp.Or(failures[s.group()], errs[i])
 	}
 	for i, s := range seeds {
-		if failure, exists := failures[group{s.authority, !s.group().ipv6}]; !exists || failure != nil {
+		if failure, exists := failures[seedGroup{s.authority, !s.group().ipv6}]; !exists || failure != nil {
 			err = appendError(err, errs[i])
 		}
 	}

@@ -76,7 +76,7 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 // responds at the node's address wins. If neither does, the first to connect wins.
 func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation uint64) (*inboundStream, error) {
 	id := from.GetNodeId()
-	m.noteCall(ctx, from)
+	m.recordServerRequest(ctx, from)
 	if m.cfg.Life.Hosting() && from.GetClusterId() == m.ClusterID() && m.Node(id) == nil {
 		// The sender is unknown and may have joined during a partition, so fetch the registry from
 		// the peers. If the sender now leads the meta group, its registry record cannot arrive

@@ -80,7 +80,7 @@ func (m *Manager) logConfigChanges() {
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
 	var rollback error
-	var witnesses []*kvdv1.HelloResponse
+	var responses []*kvdv1.HelloResponse
 	for _, p := range m.Servers() {
 		if p.Address == m.address {
 			continue // this node now listens at that peer's former address
@@ -107,9 +107,9 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 			evidence = reportedBy(p)
 		}
 		rollback = cmp.Or(rollback, m.checkNotRolledBack(resp))
-		witnesses = append(witnesses, resp)
+		responses = append(responses, resp)
 	}
-	m.boots.setWitnesses(witnesses)
+	m.boots.setStartupResponses(responses)
 	if evidence == "" && rollback != nil {
 		return "", false, rollback
 	}

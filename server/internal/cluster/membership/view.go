@@ -97,18 +97,18 @@ func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 // cluster, and datadir.ErrDamaged if the directory belongs to a node that has since been replaced.
 func (m *Manager) CheckNotRemoved() error {
 	switch r := m.Node(m.NodeID()); {
-	case removed(r) && r.GetReplacedBy() != 0, m.succeededAt(r, m.address):
+	case removed(r) && r.GetReplacedBy() != 0, m.replacementHasAddress(r, m.address):
 		return fmt.Errorf("%w: the directory belongs to node %d, which node %d has replaced",
 			datadir.ErrDamaged, r.GetNodeId(), r.GetReplacedBy())
 	case removed(r):
-		return refused("%s", retiredMessage(r))
+		return refused("%s", removedMessage(r))
 	}
 	return nil
 }
 
 func removed(r *kvdv1.NodeRecord) bool { return r.GetState() == meta.Removed }
 
-func retiredMessage(r *kvdv1.NodeRecord) string {
+func removedMessage(r *kvdv1.NodeRecord) string {
 	return fmt.Sprintf("node %d is %s and its ID cannot be reused; start it with an empty directory and --join",
 		r.GetNodeId(), meta.StateName(r.GetState()))
 }
@@ -149,7 +149,7 @@ func (m *Manager) Redundant() bool {
 }
 
 // succeededAt reports whether the node that replaced r has the given address.
-func (m *Manager) succeededAt(r *kvdv1.NodeRecord, addr string) bool {
+func (m *Manager) replacementHasAddress(r *kvdv1.NodeRecord, addr string) bool {
 	return r.GetReplacedBy() != 0 && m.Node(r.GetReplacedBy()).GetAddress() == addr
 }
 
@@ -183,7 +183,7 @@ func (m *Manager) AddressOf(id uint64) (string, bool) {
 	if reported, ok := m.reported.Load(id); ok && reported != addr && !m.transport.Failing(reported.(string)) {
 		addr = reported.(string)
 	}
-	return addr, addr != "" && !m.succeededAt(r, addr)
+	return addr, addr != "" && !m.replacementHasAddress(r, addr)
 }
 
 // resolve returns the address to dial for a node. It is like AddressOf, but falls back to the

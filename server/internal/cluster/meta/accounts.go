@@ -50,7 +50,7 @@ func (t *Token) extends(old *Token) bool {
 }
 
 // granted returns the record of a service account after a request. It may have no grants.
-func (t *Tokens) granted(req *kvdv1.GrantAccountRequest, now int64) *kvdv1.TokenRecord {
+func (t *Tokens) recordAfterGrant(req *kvdv1.GrantAccountRequest, now int64) *kvdv1.TokenRecord {
 	info := &kvdv1.TokenInfo{Id: AccountTokenID(req.GetAccount()), Name: req.GetAccount(), CreatedUnixMs: now}
 	if have := t.FindAccount(req.GetAccount()); have != nil {
 		info.CreatedUnixMs = have.Record.GetInfo().GetCreatedUnixMs()
@@ -93,7 +93,7 @@ func (c *Client) grantAccount(
 	if c.Tokens.FindAccount(req.GetAccount()) == nil && len(c.Tokens.Records()) >= maxTokens {
 		return nil, errTooManyTokens
 	}
-	if n := len(c.Tokens.granted(req, 0).GetInfo().GetGrants()); n > maxGrants {
+	if n := len(c.Tokens.recordAfterGrant(req, 0).GetInfo().GetGrants()); n > maxGrants {
 		return nil, rpcerr.Invalid("service account would have %d grants; the limit is %d", n, maxGrants)
 	}
 	r, err := c.proposeToken(ctx, &kvdv1.TokenOp{Grant: req})

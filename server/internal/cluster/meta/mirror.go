@@ -22,9 +22,9 @@ const (
 	// pollTimeout bounds one request for metadata.
 	pollTimeout = metadataWait + 2*time.Second
 	// pollPause separates requests, so that a burst of changes costs few copies.
-	pollPause = 50 * time.Millisecond
+	pollDelay = 50 * time.Millisecond
 	// lostPause is the delay after no server has been able to name a leader.
-	lostPause = 250 * time.Millisecond
+	noLeaderDelay = 250 * time.Millisecond
 	// maxUnknownTokens bounds the memory that callers with invalid tokens can take.
 	maxUnknownTokens = 4096
 
@@ -90,14 +90,14 @@ func (m *Mirror) Run(ctx context.Context, registrar Registrar) {
 	for ctx.Err() == nil {
 		answered := false
 		for _, server := range m.servers() {
-			answered = m.follow(ctx, server) || answered
+			answered = m.pollWhileLeaderKnown(ctx, server) || answered
 		}
 		if !answered {
 			if err := registrar.Rejoin(ctx); err != nil && ctx.Err() == nil {
 				m.cfg.Logger.Warn("no server sends the cluster's metadata; will retry", "err", err)
 			}
 		}
-		syncutil.Sleep(ctx, lostPause)
+		syncutil.Sleep(ctx, noLeaderDelay)
 	}
 }
 
@@ -110,7 +110,7 @@ func (m *Mirror) servers() []*kvdv1.NodeRecord {
 }
 
 // follow polls a server for as long as it has a leader. It reports whether the server answered at all.
-func (m *Mirror) follow(ctx context.Context, server *kvdv1.NodeRecord) (answered bool) {
+func (m *Mirror) pollWhileLeaderKnown(ctx context.Context, server *kvdv1.NodeRecord) (answered bool) {
 	for {
 		sent := time.Now()
 		resp, err := m.poll(ctx, server)
@@ -122,7 +122,7 @@ func (m *Mirror) follow(ctx context.Context, server *kvdv1.NodeRecord) (answered
 		m.save()
 		leader := raft.NodeID(resp.GetLeaderNode())
 		m.noteLeader(leader, sent)
-		if leader == 0 || !syncutil.Sleep(ctx, pollPause) {
+		if leader == 0 || !syncutil.Sleep(ctx, pollDelay) {
 			return answered
 		}
 	}

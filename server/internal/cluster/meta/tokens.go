@@ -338,7 +338,7 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 			return r, err
 		}
 	case op.GetGrant() != nil:
-		rec := t.granted(op.GetGrant(), now)
+		rec := t.recordAfterGrant(op.GetGrant(), now)
 		r.Info = rec.GetInfo()
 		if have := t.Find(r.Info.GetId()); have != nil && have.Name() != r.Info.GetName() {
 			return TokenResult{Info: have.Record.GetInfo(), Existed: true}, nil

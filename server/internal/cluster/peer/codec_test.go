@@ -31,7 +31,7 @@ func TestCodec(t *testing.T) {
 		}})
 	}
 	msgs[3].Message.Reject, msgs[3].Message.Context = new(true), []byte("uncommon fields")
-	l := newLane()
+	l := newSendQueue()
 	require.Zero(t, l.enqueue(msgs, defaultQueueBytes))
 	batch := takeBatch(t, l).GetMessages()
 	require.Len(t, batch, len(msgs))

@@ -28,11 +28,11 @@ const (
 	largeProbeBytes = 16 << 10
 )
 
-// watchEntries keeps l.stalled current until ctx is done. conn carries l.entries.
-func (t *Transport) watchEntries(ctx context.Context, l *link, conn *grpc.ClientConn) {
+// watchEntries keeps snd.stalled current until ctx is done. conn carries snd.entries.
+func (t *Transport) watchEntries(ctx context.Context, snd *sender, conn *grpc.ClientConn) {
 	for {
-		if l.used.Swap(false) || l.stalled.Load() {
-			t.probe(ctx, l, conn)
+		if snd.used.Swap(false) || snd.stalled.Load() {
+			t.probe(ctx, snd, conn)
 		}
 		if !syncutil.Sleep(ctx, probeInterval) {
 			return
@@ -41,9 +41,9 @@ func (t *Transport) watchEntries(ctx context.Context, l *link, conn *grpc.Client
 }
 
 // probe sends a request behind the entries, and waits for its outcome.
-func (t *Transport) probe(ctx context.Context, l *link, conn *grpc.ClientConn) {
+func (t *Transport) probe(ctx context.Context, snd *sender, conn *grpc.ClientConn) {
 	req := &healthpb.HealthCheckRequest{}
-	if l.stalled.Load() {
+	if snd.stalled.Load() {
 		req.Service = strings.Repeat("x", largeProbeBytes)
 	}
 	sent := time.Now()
@@ -56,16 +56,16 @@ func (t *Transport) probe(ctx context.Context, l *link, conn *grpc.ClientConn) {
 		select {
 		case code := <-outcome:
 			answered := code != codes.Unavailable && code != codes.Canceled
-			if answered && l.stalled.Swap(false) {
-				t.cfg.Logger.Info("entries reach the peer again", "peer", uint64(l.to))
+			if answered && snd.stalled.Swap(false) {
+				t.cfg.Logger.Info("entries reach the peer again", "peer", uint64(snd.to))
 			}
 			return
 		case <-time.After(stallAfter / 10):
 		}
 		silent := time.Now().After(t.socketInfo(conn).Deadline(sent, stallAfter))
-		if silent && !l.stalled.Swap(true) {
+		if silent && !snd.stalled.Swap(true) {
 			t.cfg.Logger.Warn("entries do not reach the peer; if it is running, check the network's MTU",
-				"peer", uint64(l.to))
+				"peer", uint64(snd.to))
 		}
 	}
 }

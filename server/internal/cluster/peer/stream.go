@@ -33,36 +33,36 @@ const (
 )
 
 // run keeps the streams to the peer open until ctx is canceled or the peer leaves the cluster.
-func (t *Transport) run(ctx context.Context, l *link) {
+func (t *Transport) run(ctx context.Context, snd *sender) {
 	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff}
 	var lastLogged string
-	for ctx.Err() == nil && !t.dropIfGone(l) {
+	for ctx.Err() == nil && !t.dropIfGone(snd) {
 		opened := time.Now()
-		err := t.stream(ctx, l)
+		err := t.stream(ctx, snd)
 		if ctx.Err() != nil {
 			return
 		}
-		l.entries.clear()
-		l.control.clear()
-		t.cfg.OnUnreachable(l.to)
-		t.cfg.OnStreamEnd(ctx, l.to, opened, err)
+		snd.entries.clear()
+		snd.control.clear()
+		t.cfg.OnUnreachable(snd.to)
+		t.cfg.OnStreamEnd(ctx, snd.to, opened, err)
 		if msg := fmt.Sprint(err); msg != lastLogged {
-			t.cfg.Logger.Warn("message stream to peer ended", "peer", uint64(l.to), "err", err)
+			t.cfg.Logger.Warn("message stream to peer ended", "peer", uint64(snd.to), "err", err)
 			lastLogged = msg
 		}
 		if time.Since(opened) > stableAfter {
 			delay.Reset()
 			lastLogged = ""
 		}
-		if l.backOff(ctx, delay.Next()) {
+		if snd.backOff(ctx, delay.Next()) {
 			delay.Reset()
 		}
 	}
 }
 
 // stream opens a stream for each lane, and sends queued messages until either fails.
-func (t *Transport) stream(ctx context.Context, l *link) error {
-	shared, err := t.uncheckedConn(l.to) // the peer checks its incarnation in the first batch
+func (t *Transport) stream(ctx context.Context, snd *sender) error {
+	shared, err := t.uncheckedConn(snd.to) // the peer checks its incarnation in the first batch
 	if err != nil {
 		return err
 	}
@@ -70,20 +70,20 @@ func (t *Transport) stream(ctx context.Context, l *link) error {
 	defer control.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	entries, err := t.open(ctx, shared, l.to)
+	entries, err := t.open(ctx, shared, snd.to)
 	if err != nil {
 		return err
 	}
-	control.Go(func() { fail(t.streamControl(ctx, l, shared)) })
+	control.Go(func() { fail(t.streamControl(ctx, snd, shared)) })
 	if conn, ok := shared.(*grpc.ClientConn); ok {
-		control.Go(func() { t.watchEntries(ctx, l, conn) })
+		control.Go(func() { t.watchEntries(ctx, snd, conn) })
 	}
-	fail(t.pump(ctx, l.entries, entries))
+	fail(t.sendLoop(ctx, snd.entries, entries))
 	return context.Cause(ctx)
 }
 
 // streamControl sends the control lane over a connection of its own.
-func (t *Transport) streamControl(ctx context.Context, l *link, shared grpc.ClientConnInterface) error {
+func (t *Transport) streamControl(ctx context.Context, snd *sender, shared grpc.ClientConnInterface) error {
 	conn := shared // the simulator has no connections to queue in
 	if c, ok := shared.(*grpc.ClientConn); ok {
 		own, err := t.NewConn(strings.TrimPrefix(c.Target(), targetScheme), grpc.WithWriteBufferSize(controlBufferBytes))
@@ -93,11 +93,11 @@ func (t *Transport) streamControl(ctx context.Context, l *link, shared grpc.Clie
 		defer func() { _ = own.Close() }()
 		conn = own
 	}
-	s, err := t.open(ctx, conn, l.to)
+	s, err := t.open(ctx, conn, snd.to)
 	if err != nil {
 		return err
 	}
-	return t.pump(ctx, l.control, s)
+	return t.sendLoop(ctx, snd.control, s)
 }
 
 // An outStream is an open Raft stream.
@@ -121,19 +121,19 @@ func (t *Transport) open(ctx context.Context, conn grpc.ClientConnInterface, to 
 	return s, nil
 }
 
-// pump sends the messages that are queued on l until the stream ends.
-func (t *Transport) pump(ctx context.Context, l *lane, s outStream) error {
+// pump sends the messages that are queued on q until the stream ends.
+func (t *Transport) sendLoop(ctx context.Context, q *sendQueue, s outStream) error {
 	ticker := time.NewTicker(clockInterval)
 	defer ticker.Stop()
 	stamps := stamper{cfg: &t.cfg, clockDue: true}
 	for {
-		for batch := stamps.add(l.take()); batch != nil; batch = stamps.add(l.take()) {
+		for batch := stamps.add(q.take()); batch != nil; batch = stamps.add(q.take()) {
 			if err := s.SendMsg(batch); err != nil {
 				return <-s.ended
 			}
 		}
 		select {
-		case <-l.wake:
+		case <-q.wake:
 		case <-ticker.C:
 			stamps.clockDue = true
 		case err := <-s.ended:

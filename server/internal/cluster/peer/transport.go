@@ -62,8 +62,8 @@ type Transport struct {
 	cfg Config
 	// linkBytes is the size limit of each peer's send queue, which is its share of
 	// Config.QueueBytes.
-	linkBytes atomic.Int64
-	sockets   sync.Map // the latest net.Conn of each shared connection, by address
+	queueLimit atomic.Int64
+	sockets    sync.Map // the latest net.Conn of each shared connection, by address
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -71,9 +71,9 @@ type Transport struct {
 
 	mu struct {
 		sync.Mutex
-		conns  map[string]*grpc.ClientConn
-		links  map[raft.NodeID]*link
-		closed bool
+		conns   map[string]*grpc.ClientConn
+		senders map[raft.NodeID]*sender
+		closed  bool
 	}
 }
 
@@ -82,67 +82,67 @@ func New(cfg Config) *Transport {
 	t := &Transport{cfg: cfg}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.mu.conns = map[string]*grpc.ClientConn{}
-	t.mu.links = map[raft.NodeID]*link{}
+	t.mu.senders = map[raft.NodeID]*sender{}
 	return t
 }
 
 // link returns the send queue for a node, and starts its sending goroutine if necessary. It may
 // return nil after Close.
-func (t *Transport) link(id raft.NodeID) *link {
+func (t *Transport) senderFor(id raft.NodeID) *sender {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.mu.links[id] == nil && !t.mu.closed {
-		l := newLink(id)
-		t.mu.links[id] = l
+	if t.mu.senders[id] == nil && !t.mu.closed {
+		snd := newSender(id)
+		t.mu.senders[id] = snd
 		t.divideQueueLocked()
-		t.wg.Go(func() { t.run(t.ctx, l) })
+		t.wg.Go(func() { t.run(t.ctx, snd) })
 	}
-	return t.mu.links[id]
+	return t.mu.senders[id]
 }
 
 // divideQueueLocked divides Config.QueueBytes among the links to servers. The others carry no entries.
 func (t *Transport) divideQueueLocked() {
 	servers := 0
-	for id := range t.mu.links {
+	for id := range t.mu.senders {
 		if t.cfg.Record(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
 			servers++
 		}
 	}
-	t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minLinkBytes)))
+	t.queueLimit.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minQueueBytes)))
 }
 
 // dropIfGone discards the link to a node that is not a member, and reports whether it did. If the node
 // becomes one, it gets a new link.
-func (t *Transport) dropIfGone(l *link) bool {
+func (t *Transport) dropIfGone(snd *sender) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r := t.cfg.Record(uint64(l.to))
+	r := t.cfg.Record(uint64(snd.to))
 	gone := r == nil || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED
 	if gone {
-		delete(t.mu.links, l.to)
+		delete(t.mu.senders, snd.to)
 	}
 	return gone
 }
 
 // Connect opens the stream to a node even if there is nothing to send. The stream's handshake
 // carries this process's boot ID, which the other node needs to detect duplicate nodes.
-func (t *Transport) Connect(id raft.NodeID) { t.link(id) }
+func (t *Transport) Connect(id raft.NodeID) { t.senderFor(id) }
 
 // Send queues messages for a node, or drops them if its queue is full.
 func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
-	l := t.link(to)
-	if l == nil {
+	snd := t.senderFor(to)
+	if snd == nil {
 		return
 	}
-	if dropped := l.enqueue(msgs, int(t.linkBytes.Load())); dropped > 0 {
+	if dropped := snd.enqueue(msgs, int(t.queueLimit.Load())); dropped > 0 {
 		t.cfg.OnUnreachable(to)
 	}
 }
 
 // SendHeartbeat sends a heartbeat ahead of queued messages, replacing any unsent heartbeat.
 func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
-	if l := t.link(to); l != nil && !l.stalled.Load() {
-		l.control.setHeartbeat(hb)
+	if snd := t.senderFor(to); snd != nil && !snd.stalled.Load() {
+		snd.control.setHeartbeat(hb)
 	}
 }
 
@@ -150,8 +150,8 @@ func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
 // restarted node would receive nothing from its leaders until the backoff expired.
 func (t *Transport) ReportUp(id raft.NodeID) {
 	t.mu.Lock()
-	if l := t.mu.links[id]; l != nil {
-		notify(l.retry)
+	if snd := t.mu.senders[id]; snd != nil {
+		notify(snd.retry)
 	}
 	t.mu.Unlock()
 	if c, err := t.uncheckedConn(id); err == nil {

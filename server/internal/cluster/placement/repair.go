@@ -69,7 +69,7 @@ func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	}
 	from := sh.draining
 	if len(from) == 0 && enough {
-		from = sh.staying
+		from = sh.leadersOnly
 	}
 	for _, n := range from {
 		if n != sh.leader {
@@ -96,12 +96,12 @@ func (s *state) repair() {
 		case !sh.quorum():
 			sh.taken, sh.leader = true, -1
 			lost = append(lost, sh)
-		case len(sh.active)+len(sh.staying) < s.replication:
+		case len(sh.active)+len(sh.leadersOnly) < s.replication:
 			todo = append(todo, sh)
 		}
 	}
 	// Start with the shards that can tolerate the fewest further failures.
-	spare := func(sh *shard) int { return sh.living() - (len(sh.Voters)/2 + 1) }
+	spare := func(sh *shard) int { return sh.liveVoters() - (len(sh.Voters)/2 + 1) }
 	slices.SortStableFunc(todo, func(a, b *shard) int { return spare(a) - spare(b) })
 	for _, sh := range todo {
 		add, candidates, noSpace := s.destination(sh)
@@ -187,7 +187,7 @@ func (s *state) surplus() {
 		case deadID != 0:
 			s.move(Surplus, sh, -1, -1, deadID, "shard has %d voters but needs %d, and node %d is dead",
 				len(sh.Voters), s.replication, deadID)
-		case len(sh.active)+len(sh.staying) < s.replication: // the draining voters are still needed
+		case len(sh.active)+len(sh.leadersOnly) < s.replication: // the draining voters are still needed
 		case remove >= 0:
 			if !s.busy(remove) {
 				s.move(Surplus, sh, -1, remove, 0, "shard has %d voters but needs %d, and node %d is draining",

@@ -24,7 +24,7 @@ type shard struct {
 	active, draining, learners []int
 	// staying lists the voters on nodes that are draining only their leadership, not their
 	// replicas.
-	staying []int
+	leadersOnly []int
 	// dead lists the voters on dead nodes. It holds node IDs rather than indexes, because those
 	// nodes may be missing from Cluster.Nodes.
 	dead   []uint64
@@ -125,7 +125,7 @@ func (s *state) addShards(shards []Shard) error {
 			case !known || s.nodes[n].State == Dead:
 				sh.dead = append(sh.dead, id)
 			case s.nodes[n].State == Draining && s.nodes[n].LeadersOnly:
-				sh.staying = append(sh.staying, n)
+				sh.leadersOnly = append(sh.leadersOnly, n)
 			case s.nodes[n].State == Draining:
 				sh.draining = append(sh.draining, n)
 			default:
@@ -140,7 +140,7 @@ func (s *state) addShards(shards []Shard) error {
 		}
 		slices.Sort(sh.active)
 		slices.Sort(sh.draining)
-		slices.Sort(sh.staying)
+		slices.Sort(sh.leadersOnly)
 		slices.Sort(sh.dead)
 		s.shards = append(s.shards, sh)
 	}
@@ -192,17 +192,17 @@ func (s *state) costOf(n int, sh *shard, by int) float64 {
 
 // quorum reports whether a majority of the voters is alive.
 func (sh *shard) quorum() bool {
-	return sh.living() > len(sh.Voters)/2
+	return sh.liveVoters() > len(sh.Voters)/2
 }
 
-func (sh *shard) living() int { return len(sh.active) + len(sh.draining) + len(sh.staying) }
+func (sh *shard) liveVoters() int { return len(sh.active) + len(sh.draining) + len(sh.leadersOnly) }
 
 // kept returns the voters that do not need to move.
 func (sh *shard) kept() []int {
-	if len(sh.staying) == 0 {
+	if len(sh.leadersOnly) == 0 {
 		return sh.active
 	}
-	return slices.Concat(sh.active, sh.staying)
+	return slices.Concat(sh.active, sh.leadersOnly)
 }
 
 // mayMove reports whether the limits allow another move.

@@ -54,7 +54,7 @@ func (s *survivors) open(dirs []string, report *Report) error {
 		} else if err == nil {
 			s.cleanup = append(s.cleanup, dir.Close)
 		}
-		for _, data := range datadir.Copies(path) {
+		for _, data := range datadir.WithQuarantined(path) {
 			switch err := s.add(data, report); {
 			case errors.Is(err, errNoData) && hasPieces(data):
 			case errors.Is(err, errNoData), errors.Is(err, datadir.ErrDamaged), errors.Is(err, engine.ErrCorrupt):

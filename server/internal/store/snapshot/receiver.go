@@ -313,7 +313,7 @@ func (r *Receiver) endStream(sm *fsm.StateMachine, s *stream) {
 func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 	size, n := binary.Uvarint(m.GetSnapshot().GetData())
 	current, err := sm.Store.Meta()
-	return n > 0 && err == nil && size < current.Bytes && r.cfg.Disk.CanBorrow(size)
+	return n > 0 && err == nil && size < current.Bytes && r.cfg.Disk.HasTemporarySpace(size)
 }
 
 // checkDisk returns an error if disk space is too low to continue a transfer from pos. If some
@@ -321,7 +321,7 @@ func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 // can resume. The meta group is exempt: it is small and carries token revocations.
 func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) error {
 	full := r.cfg.Disk.FullReason()
-	if full == "" || sm.ID == 0 || (shrinks && r.cfg.Disk.CanBorrow(0)) {
+	if full == "" || sm.ID == 0 || (shrinks && r.cfg.Disk.HasTemporarySpace(0)) {
 		return nil
 	}
 	reason := kvdv1.ErrorDetail_REASON_EXHAUSTED

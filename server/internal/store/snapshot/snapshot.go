@@ -66,7 +66,7 @@ type Members interface {
 type Disk interface {
 	FullReason() string
 	ReadOnlyReason() string
-	CanBorrow(bytes uint64) bool
+	HasTemporarySpace(bytes uint64) bool
 }
 
 // Config configures a Manager.

@@ -46,7 +46,7 @@ type testNode struct {
 	logHolds atomic.Int64
 	received counter
 	capacity atomic.Int64 // the disk is full once this many bytes have been received
-	spare    uint64       // bytes that CanBorrow allows even if the disk is full
+	spare    uint64       // bytes that HasTemporarySpace allows even if the disk is full
 	readOnly string
 }
 
@@ -195,7 +195,7 @@ func (n *testNode) CheckPeer(from *kvdv1.Identity, toIncarnation uint64) error {
 	return nil
 }
 
-func (n *testNode) CanBorrow(bytes uint64) bool { return bytes < n.spare }
+func (n *testNode) HasTemporarySpace(bytes uint64) bool { return bytes < n.spare }
 
 func (n *testNode) FullReason() string {
 	if n.received.n.Load() >= n.capacity.Load() {

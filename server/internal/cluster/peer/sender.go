@@ -20,7 +20,7 @@ const (
 	defaultQueueBytes = 128 << 20
 	// minLinkBytes is the minimum size of one peer's send queue, however many peers share
 	// Config.QueueBytes.
-	minLinkBytes = 2 << 20
+	minQueueBytes = 2 << 20
 	// maxBatchBytes is the size at which a batch takes no further messages.
 	maxBatchBytes = 128 << 10
 )
@@ -28,44 +28,44 @@ const (
 // A link holds the messages for one node, in two lanes with a connection each. Entries may wait for
 // seconds on a congested network, in buffers where nothing can overtake them. Heartbeats behind them
 // would cause elections.
-type link struct {
+type sender struct {
 	to      raft.NodeID
-	entries *lane
-	control *lane
+	entries *sendQueue
+	control *sendQueue
 	retry   chan struct{} // signaled to cut the reconnection backoff short
 
-	used    atomic.Bool // the entries lane has had messages since the last probe
+	used    atomic.Bool // the entries queue has had messages since the last probe
 	stalled atomic.Bool // see Transport.watchEntries
 }
 
-func newLink(to raft.NodeID) *link {
-	return &link{to: to, entries: newLane(), control: newLane(), retry: make(chan struct{}, 1)}
+func newSender(to raft.NodeID) *sender {
+	return &sender{to: to, entries: newSendQueue(), control: newSendQueue(), retry: make(chan struct{}, 1)}
 }
 
 // laneOf returns the lane for a message. Acknowledgments of entries stay with the entries, because
 // they can then share a write.
-func (l *link) laneOf(m raft.GroupMessage) *lane {
+func (s *sender) queueFor(m raft.GroupMessage) *sendQueue {
 	switch m.Message.GetType() {
 	case raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp,
 		raftpb.MsgPreVote, raftpb.MsgPreVoteResp, raftpb.MsgVote, raftpb.MsgVoteResp:
-		return l.control
+		return s.control
 	}
-	return l.entries
+	return s.entries
 }
 
 // enqueue is lane.enqueue for messages of any kind.
-func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
+func (s *sender) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	for len(msgs) > 0 {
-		lane := l.laneOf(msgs[0])
+		queue := s.queueFor(msgs[0])
 		n := 1
-		for n < len(msgs) && l.laneOf(msgs[n]) == lane {
+		for n < len(msgs) && s.queueFor(msgs[n]) == queue {
 			n++
 		}
-		if lane == l.entries {
-			l.used.Store(true)
+		if queue == s.entries {
+			s.used.Store(true)
 		}
-		if lane == l.entries || !l.stalled.Load() {
-			dropped += lane.enqueue(msgs[:n], limit)
+		if queue == s.entries || !s.stalled.Load() {
+			dropped += queue.enqueue(msgs[:n], limit)
 		}
 		msgs = msgs[n:]
 	}
@@ -73,7 +73,7 @@ func (l *link) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 }
 
 // A lane is the send queue of one stream.
-type lane struct {
+type sendQueue struct {
 	wake chan struct{} // signaled when there is something to send
 
 	mu struct {
@@ -84,7 +84,7 @@ type lane struct {
 	}
 }
 
-func newLane() *lane { return &lane{wake: make(chan struct{}, 1)} }
+func newSendQueue() *sendQueue { return &sendQueue{wake: make(chan struct{}, 1)} }
 
 func notify(c chan<- struct{}) {
 	select {
@@ -93,20 +93,20 @@ func notify(c chan<- struct{}) {
 	}
 }
 
-func (l *lane) setHeartbeat(hb raft.NodeHeartbeat) {
-	l.mu.Lock()
-	l.mu.heartbeat = &kvdv1.NodeHeartbeat{Boot: hb.Boot}
-	l.mu.Unlock()
-	notify(l.wake)
+func (q *sendQueue) setHeartbeat(hb raft.NodeHeartbeat) {
+	q.mu.Lock()
+	q.mu.heartbeat = &kvdv1.NodeHeartbeat{Boot: hb.Boot}
+	q.mu.Unlock()
+	notify(q.wake)
 }
 
 // enqueue appends msgs to the queue and returns the number that it dropped. Messages with entries
 // are dropped once the queue reaches the given limit in bytes. Other messages may fill it to twice
 // the limit, so that bulk data cannot displace acknowledgments.
-func (l *lane) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
-	l.mu.Lock()
-	queued := l.mu.bytes
-	l.mu.Unlock()
+func (q *sendQueue) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
+	q.mu.Lock()
+	queued := q.mu.bytes
+	q.mu.Unlock()
 	encoded := make([]mem.BufferSlice, 0, 4)
 	size := 0
 	for len(msgs) > 0 {
@@ -119,56 +119,56 @@ func (l *lane) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 		size += b.Len()
 		encoded = append(encoded, b)
 	}
-	l.mu.Lock()
-	l.mu.queue = append(l.mu.queue, encoded...)
-	l.mu.bytes += size
-	l.mu.Unlock()
-	notify(l.wake)
+	q.mu.Lock()
+	q.mu.queue = append(q.mu.queue, encoded...)
+	q.mu.bytes += size
+	q.mu.Unlock()
+	notify(q.wake)
 	return dropped
 }
 
 // take dequeues pending messages and returns them as an encoded RaftBatch. It returns nil if there
 // is nothing to send.
-func (l *lane) take() mem.BufferSlice {
-	l.mu.Lock()
-	defer l.mu.Unlock()
+func (q *sendQueue) take() mem.BufferSlice {
+	q.mu.Lock()
+	defer q.mu.Unlock()
 	size, n := 0, 0
-	for n < len(l.mu.queue) && (n == 0 || size < maxBatchBytes) {
-		size += l.mu.queue[n].Len()
+	for n < len(q.mu.queue) && (n == 0 || size < maxBatchBytes) {
+		size += q.mu.queue[n].Len()
 		n++
 	}
-	if n == 0 && l.mu.heartbeat == nil {
+	if n == 0 && q.mu.heartbeat == nil {
 		return nil
 	}
-	batch := slices.Concat(l.mu.queue[:n]...)
-	if l.mu.heartbeat != nil {
-		batch = append(batch, must(protoalias.Marshal(&kvdv1.RaftBatch{Heartbeat: l.mu.heartbeat}))...)
+	batch := slices.Concat(q.mu.queue[:n]...)
+	if q.mu.heartbeat != nil {
+		batch = append(batch, must(protoalias.Marshal(&kvdv1.RaftBatch{Heartbeat: q.mu.heartbeat}))...)
 	}
-	l.mu.heartbeat = nil
-	clear(l.mu.queue[:n]) // the array would otherwise keep sent messages alive
-	l.mu.queue = l.mu.queue[n:]
-	l.mu.bytes -= size
-	if len(l.mu.queue) == 0 {
-		l.mu.queue, l.mu.bytes = nil, 0
+	q.mu.heartbeat = nil
+	clear(q.mu.queue[:n]) // the array would otherwise keep sent messages alive
+	q.mu.queue = q.mu.queue[n:]
+	q.mu.bytes -= size
+	if len(q.mu.queue) == 0 {
+		q.mu.queue, q.mu.bytes = nil, 0
 	}
 	return batch
 }
 
-func (l *lane) clear() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.mu.queue = nil
-	l.mu.bytes = 0
-	l.mu.heartbeat = nil
+func (q *sendQueue) clear() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.mu.queue = nil
+	q.mu.bytes = 0
+	q.mu.heartbeat = nil
 }
 
 // backOff sleeps for duration d. If the peer is reported to be up in the meantime, backOff returns
 // true immediately.
-func (l *link) backOff(ctx context.Context, d time.Duration) bool {
+func (s *sender) backOff(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {
-	case <-l.retry:
+	case <-s.retry:
 		return true
 	case <-t.C:
 	case <-ctx.Done():

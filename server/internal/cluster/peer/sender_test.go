@@ -11,15 +11,15 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-func takeBatch(t *testing.T, l *lane) *kvdv1.RaftBatch {
+func takeBatch(t *testing.T, l *sendQueue) *kvdv1.RaftBatch {
 	batch := &kvdv1.RaftBatch{}
 	require.NoError(t, proto.Unmarshal(l.take().Materialize(), batch))
 	return batch
 }
 
 // The queue is bounded, preserves order and is drained in batches.
-func TestLinkQueue(t *testing.T) {
-	l := newLane()
+func TestSendQueue(t *testing.T) {
+	l := newSendQueue()
 	message := func(group uint64, size int) raft.GroupMessage {
 		return raft.GroupMessage{Group: raft.GroupID(group), Message: &raftpb.Message{Context: make([]byte, size)}}
 	}
@@ -50,10 +50,10 @@ func TestLinkQueue(t *testing.T) {
 }
 
 // A heartbeat overtakes queued messages and is discarded when the stream breaks.
-func TestLinkHeartbeat(t *testing.T) {
+func TestSendHeartbeat(t *testing.T) {
 	p := &Transport{}
-	l := newLane()
-	p.mu.links = map[raft.NodeID]*link{2: {control: l}}
+	l := newSendQueue()
+	p.mu.senders = map[raft.NodeID]*sender{2: {control: l}}
 	for i := range 3 {
 		require.Zero(t, l.enqueue([]raft.GroupMessage{{
 			Group: 1, Message: &raftpb.Message{Context: make([]byte, maxBatchBytes)}, Quiesce: uint64(i),

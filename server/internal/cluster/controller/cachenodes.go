@@ -14,12 +14,12 @@ const (
 	// forgetAfter is how long a cache node may be silent. It can be short, because clients have long
 	// since failed over to the owners that remain, and a node that returns gets its chunks back.
 	forgetAfter     = time.Minute
-	janitorInterval = time.Second
+	cleanupInterval = time.Second
 )
 
 // runJanitor takes the cache nodes that are silent or decommissioned off the member list.
-func (c *Controller) runJanitor(ctx context.Context) {
-	ticker := c.cfg.Clock.NewTicker(janitorInterval)
+func (c *Controller) runCacheNodeCleanup(ctx context.Context) {
+	ticker := c.cfg.Clock.NewTicker(cleanupInterval)
 	defer ticker.Stop()
 	var silences map[uint64]time.Duration
 	for {
@@ -36,7 +36,7 @@ func (c *Controller) runJanitor(ctx context.Context) {
 		shards := sync.OnceValue(func() *view { return c.view(c.poll(ctx)) })
 		for _, node := range c.cfg.Registry.Nodes() {
 			if silence, ok := silences[node.GetNodeId()]; ok {
-				c.dismissIfDue(ctx, node, silence, shards)
+				c.removeIfDue(ctx, node, silence, shards)
 			}
 		}
 	}
@@ -52,7 +52,7 @@ func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint
 			continue
 		}
 		id := node.GetNodeId()
-		silences[id] = previous[id] + janitorInterval
+		silences[id] = previous[id] + cleanupInterval
 		if since, seen := c.cfg.Members.SinceLastSeen(id); seen {
 			silences[id] = min(silences[id], since)
 		}
@@ -62,7 +62,7 @@ func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint
 
 // dismissIfDue removes a cache node that an operator has decommissioned, and forgets one that has been
 // silent for too long. Both wait until repair has moved its pieces, unless the node seems gone for good.
-func (c *Controller) dismissIfDue(
+func (c *Controller) removeIfDue(
 	ctx context.Context, node *kvdv1.NodeRecord, silence time.Duration, shards func() *view,
 ) {
 	var op *kvdv1.NodeOp
