@@ -74,7 +74,7 @@ func (n *Node) markIfDamaged(cause error) error {
 	if err := repair.Mark(n.dir, n.cluster.Members, cause); err != nil {
 		return err
 	}
-	n.log.Error("data is damaged; setting it aside and rebuilding this node from its peers", "err", cause)
+	n.log.Error("data is damaged; quarantining it and rebuilding this node from its peers", "err", cause)
 	return ErrRestart
 }
 

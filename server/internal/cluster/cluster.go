@@ -35,10 +35,11 @@ import (
 
 // Config configures a Cluster. All fields except RootToken are required.
 type Config struct {
-	// Membership describes this node. The Cluster supplies its Transport.OnUnreachable.
+	// Membership describes this node. New sets its Transport.OnUnreachable, so the caller need not.
 	Membership membership.Config
 	Gossip     membership.GossipConfig
-	// RootToken, if set, is the token that a new cluster starts with.
+	// RootToken, if set, is the administrator's token that this node has read from a file. It is
+	// valid in addition to the tokens that the meta group stores.
 	RootToken *meta.Token
 
 	FS      vfs.FS
@@ -50,9 +51,10 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// A Cluster holds the components of this group. They come into being in three steps, because a node
-// needs its peers to get an identity, an identity to open its storage, and storage to follow the meta
-// group. Once Attach has returned, no field changes.
+// A Cluster holds the components of this package's subpackages. They are created in three steps, by
+// New, OpenMetadata and Attach, because a node needs its peers to get an identity, an identity to
+// open its storage, and storage to run its replica of the meta group. Once Attach has returned, no
+// field changes.
 type Cluster struct {
 	cfg Config
 
@@ -70,7 +72,7 @@ type Cluster struct {
 	Registry   *meta.Registry
 	ShardMap   *meta.ShardMap
 	Router     *router.Router
-	Mirror     *meta.Mirror // nil on a server
+	Mirror     *meta.Mirror // nil unless this node is a cache node
 	// PlacementChanged is notified whenever ShardMap changes.
 	PlacementChanged syncutil.Signal
 
@@ -90,7 +92,8 @@ func New(cfg Config) *Cluster {
 		Tokens: meta.NewTokens(cfg.RootToken),
 		Link:   new(meta.Link),
 	}
-	// Only the Raft host's messages can fail to reach a peer, and it sends none before Attach.
+	// The transport reports an unreachable peer only after a Raft stream has been opened, which
+	// never happens before Attach has set c.host.
 	cfg.Membership.Transport.OnUnreachable = func(id raft.NodeID) { c.host.ReportUnreachable(id) }
 	c.Members = membership.New(cfg.Membership)
 	c.Peers = c.Members.Transport()
@@ -144,10 +147,11 @@ type AttachConfig struct {
 	Replicas    controller.Replicas
 	Arena       *arena.Arena
 
-	// TLSEnabled and Overlaps are those of [meta.Client].
+	// TLSEnabled and Overlaps are passed to the fields of [meta.Client] with the same names.
 	TLSEnabled bool
 	Overlaps   meta.Overlaps
-	// ReplaceAfter and DisableBalancing are those of [controller.Config].
+	// ReplaceAfter and DisableBalancing are passed to the fields of [controller.Config] with the
+	// same names.
 	ReplaceAfter     time.Duration
 	DisableBalancing bool
 }
@@ -215,7 +219,7 @@ func (c *Cluster) Start() {
 // MetaLeader returns the leader of the meta group as far as this node knows, or 0.
 func (c *Cluster) MetaLeader() raft.NodeID { return c.Meta.Group.Status().Leader }
 
-// TransferMetaLeader hands the meta group, which this node must lead, to another voter.
+// TransferMetaLeader transfers the leadership of the meta group from this node to another voter.
 func (c *Cluster) TransferMetaLeader(ctx context.Context, to raft.NodeID) error {
 	group := c.host.Group(0)
 	if group == nil { // The node is stopping.
@@ -224,8 +228,9 @@ func (c *Cluster) TransferMetaLeader(ctx context.Context, to raft.NodeID) error 
 	return group.TransferLeader(ctx, to)
 }
 
-// WouldKnowToken reports whether this node would have the token with the given ID if it existed, as far
-// as the node can tell without waiting.
+// WouldKnowToken reports whether this node's set of tokens is recent enough to contain the token
+// with the given ID, if that token exists. The caller uses it to tell an invalid token from one
+// that was created too recently to have arrived here. It does not block.
 func (c *Cluster) WouldKnowToken(id string) bool {
 	if !c.Link.Restored(c.Members.Spec()) {
 		return false
@@ -236,8 +241,9 @@ func (c *Cluster) WouldKnowToken(id string) bool {
 	return c.metaIsCurrent()
 }
 
-// ReceivesRevocations reports whether this node would know that a token was revoked. Once a cluster has
-// been replaced, it would not, because operators then revoke tokens in its successor.
+// ReceivesRevocations reports whether this node would learn that a token was revoked. It would not
+// while it is out of date with the meta group. Nor would it after another cluster has taken over
+// from this one, because operators then revoke tokens in that other cluster.
 func (c *Cluster) ReceivesRevocations() bool {
 	link := c.Link.Get()
 	replaced := link.GetStanding() == kvdv1.StateLink_STANDING_REPLACED && link.GetClusterId() == c.Members.ClusterID()

@@ -11,13 +11,15 @@ import (
 )
 
 const (
-	// forgetAfter is how long a cache node may be silent. It can be short, because clients have long
-	// since failed over to the owners that remain, and a node that returns gets its chunks back.
+	// forgetAfter is how long a cache node that stores no pieces may be silent before its record is
+	// deleted. It can be short, because clients have already failed over to other nodes, and a node
+	// that returns owns the same chunks as before.
 	forgetAfter     = time.Minute
 	cleanupInterval = time.Second
 )
 
-// runJanitor takes the cache nodes that are silent or decommissioned off the member list.
+// runCacheNodeCleanup takes silent and decommissioned cache nodes off the member list, until ctx is
+// done. It acts only while this node leads the meta group.
 func (c *Controller) runCacheNodeCleanup(ctx context.Context) {
 	ticker := c.cfg.Clock.NewTicker(cleanupInterval)
 	defer ticker.Stop()
@@ -42,9 +44,9 @@ func (c *Controller) runCacheNodeCleanup(ctx context.Context) {
 	}
 }
 
-// measureSilences returns how long each cache node has been silent, given the result of the previous
-// round. It counts rounds, so that neither a pause of this process nor the time before it led is held
-// against a node.
+// measureSilences returns how long each cache node has sent nothing, given the result of the
+// previous round. A silence grows by at most cleanupInterval per round. Time during which this
+// process was paused, or did not lead the meta group, therefore does not count.
 func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint64]time.Duration {
 	silences := map[uint64]time.Duration{}
 	for _, node := range c.cfg.Registry.Nodes() {
@@ -60,8 +62,10 @@ func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint
 	return silences
 }
 
-// dismissIfDue removes a cache node that an operator has decommissioned, and forgets one that has been
-// silent for too long. Both wait until repair has moved its pieces, unless the node seems gone for good.
+// removeIfDue marks a decommissioning cache node as removed, or deletes the record of a cache node
+// that has been silent for too long. In both cases it first waits until the node's copies of pieces
+// have been recreated elsewhere, unless the node has been silent for so long that it is presumed
+// dead. The shards function polls the servers, so it is called only when necessary.
 func (c *Controller) removeIfDue(
 	ctx context.Context, node *kvdv1.NodeRecord, silence time.Duration, shards func() *view,
 ) {
@@ -79,7 +83,8 @@ func (c *Controller) removeIfDue(
 	}
 	ctx, cancel := context.WithTimeout(ctx, meta.Timeout)
 	defer cancel()
-	if _, err := c.cfg.Meta.ProposeNode(ctx, op); err == nil { // otherwise the next round retries
+	// An error needs no handling, because the next round proposes the change again.
+	if _, err := c.cfg.Meta.ProposeNode(ctx, op); err == nil {
 		c.cfg.Logger.Info(message, "member", node.GetNodeId(), "address", node.GetAddress())
 	}
 }

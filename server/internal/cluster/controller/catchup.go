@@ -8,15 +8,17 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// CheckCaughtUp returns nil if this server has got what it missed while it was away, so that another can
-// be restarted. Only a shard's leader knows that, so the leaders are asked. After its first success it
-// asks nobody, and thus never fails because of another node.
+// CheckCaughtUp returns nil if all of this server's replicas have caught up with their leaders, so
+// that a rolling restart can go on to the next server. It asks the shards' leaders, because only
+// they know. Once it has succeeded it always does, so that a later failure of another node does not
+// make this one unready.
 func (c *Controller) CheckCaughtUp(ctx context.Context) error {
 	if c.caughtUp.Load() {
 		return nil
 	}
 	self := c.cfg.Members.NodeID()
-	// A server that has lost its data has a new ID, and takes over the replicas of the old one.
+	// A server that has lost its data rejoins with a new ID. It has not caught up while its old ID
+	// is still a voter.
 	isPredecessor := func(id uint64) bool { return c.cfg.Registry.Find(id).GetReplacedBy() == self }
 	lacksSelf := func(s *kvdv1.ReplicaStats) bool {
 		return slices.Contains(s.GetLagging(), self) || slices.Contains(s.GetReport().GetLearners(), self) ||

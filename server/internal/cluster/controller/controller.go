@@ -1,15 +1,3 @@
-// Package controller decides where replicas and leaders belong, and implements the operator RPCs
-// that influence that. Every server runs its three loops, but they act only on the meta group's leader:
-//
-//   - The scheduler polls all nodes, records the shard configurations it observes and proposes new
-//     placements. Each shard's leader then carries out its own move (see package replica).
-//   - The reconciler keeps the meta group's voters and learners in line with the node registry.
-//   - The janitor forgets silent cache nodes, which the other two ignore.
-//
-// The first two compute their next step with a pure function, view.schedule and planMeta. They act only on a
-// result computed after a read barrier, which confirms leadership and includes the decisions of
-// earlier leaders. All durable state is in the meta group; a leader change loses only the times at
-// which nodes were last seen, which delays the replacement of a dead node.
 package controller
 
 import (
@@ -29,7 +17,8 @@ import (
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
-// Members provides the identity and liveness of the cluster's nodes.
+// Members provides the identity and liveness of the cluster's nodes. membership.Manager implements
+// it.
 type Members interface {
 	NodeID() uint64
 	Self() *kvdv1.Identity
@@ -50,7 +39,8 @@ type Replicas interface {
 // Config configures a Controller.
 type Config struct {
 	// ReplaceAfter is how long a node may be unreachable before other nodes take over its replicas
-	// and its role as a meta group voter. A cache node is forgotten after at most that long.
+	// and its role as a meta group voter. The record of an unreachable cache node is deleted after
+	// at most the same time.
 	ReplaceAfter time.Duration
 	// DisableBalancing limits the scheduler to repairs and drains until Rebalance is called.
 	DisableBalancing bool
@@ -70,13 +60,14 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Controller runs the scheduler and the reconciler. It is safe for concurrent use.
+// Controller runs the scheduler, the reconciler and the cleanup of cache nodes. It is safe for
+// concurrent use.
 type Controller struct {
 	cfg Config
 
 	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
 	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
-	caughtUp    atomic.Bool          // CheckCaughtUp has succeeded
+	caughtUp    atomic.Bool          // set once CheckCaughtUp has succeeded
 	problems    []string             // placement problems last logged; used only by the scheduler
 	wake        syncutil.Signal      // wakes the reconciler
 	reschedule  syncutil.Signal      // wakes the scheduler

@@ -237,12 +237,14 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	}
 }
 
-// spreadVoters replaces voters by candidates for as long as fewer voters then share a failure domain.
+// spreadVoters swaps voters for candidates for as long as a swap reduces the number of voters that
+// share a failure domain. It returns the resulting voters.
 func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint64 {
 	for improved := true; improved; {
 		improved = false
 		for _, candidate := range candidates {
-			// Try the voters that are about to be promoted first, because replacing those costs nothing.
+			// Iterate backward, because the slice ends with the learners that are only about to be
+			// promoted. Swapping one of them demotes no current voter.
 			for i := range slices.Backward(voters) {
 				next := slices.Clone(voters)
 				next[i] = candidate
@@ -256,8 +258,8 @@ func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint
 	return voters
 }
 
-// sharing returns how many pairs of the given nodes share a zone, a rack and a host. Domains nest as in
-// placement.Node.
+// sharedDomains returns how many pairs of the given nodes share a zone, a rack and a host, in that
+// order. Nodes share a rack only if they share a zone, and a host only if they share a rack.
 func sharedDomains(nodes []*kvdv1.NodeRecord, ids []uint64) []int {
 	var zones, racks, hosts int
 	for i, id := range ids {

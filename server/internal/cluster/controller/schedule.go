@@ -174,6 +174,8 @@ func (v *view) cancelStalledMoves() (moves []move) {
 	return moves
 }
 
+// stalled reports whether the move of a replica of s to the target node should be given up, because
+// the target is full, unreachable or replaced.
 func (v *view) stalled(s *shard, target uint64) bool {
 	if slices.Contains(s.config().GetVoters(), target) {
 		return false
@@ -203,14 +205,16 @@ func (v *view) urgentTransfers() (transfers []placement.Transfer) {
 	return transfers
 }
 
-// removable returns the decommissioning nodes that hold no replica or piece and do not vote in metaConf.
-// Removal is final, so every shard's leader must have responded to the latest poll. A follower's
-// report is not enough, because it may not know that a replica was moved back to the node.
+// removable returns the decommissioning servers that hold no replica and no copy of a piece, and do
+// not vote in metaConf. Removal is final, so every shard's leader must have responded to the latest
+// poll. A follower's report is not enough, because it may not know that a replica was moved back to
+// the node.
 func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 	for _, r := range v.nodes {
 		id := r.GetNodeId()
 		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
-		// The copies of a dead node cannot be saved, and must not keep an operator from removing it.
+		// Ignore the copies of pieces on a dead node. They can no longer be read, and waiting for them
+		// to move would block the node's removal forever.
 		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < health.DeadAfter
 		empty := !hasCopies && !slices.ContainsFunc(v.shards, mayHaveReplica)
 		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && empty {

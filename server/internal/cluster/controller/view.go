@@ -77,7 +77,7 @@ type shard struct {
 	leader       uint64             // 0 if unknown
 	bytes        uint64             // size of the largest replica
 	replicaBytes map[uint64]uint64  // size of each replica, by node ID
-	copies       map[uint64]uint64  // of its pieces, by node ID; known only if leader is
+	copies       map[uint64]uint64  // number of copies of the shard's pieces, by node ID; nil if leader is 0
 }
 
 // config returns the shard's newest known Raft configuration. That is usually the one reported by
@@ -156,7 +156,8 @@ func (v *view) healthy(node uint64) bool {
 	return meta.FindNode(v.nodes, node).GetState() == meta.Active && v.responded(node) && !v.shortOfSpace(node)
 }
 
-// lost reports whether a node has been replaced, so that waiting for it to return is pointless.
+// replaced reports whether a node is unreachable and a newer member has taken its place, so that
+// waiting for it to return is pointless.
 func (v *view) replaced(node uint64) bool {
 	return meta.FindNode(v.nodes, node).GetReplacedBy() != 0 && !v.responded(node)
 }
@@ -174,7 +175,8 @@ func (v *view) bytesOn(node uint64) (bytes uint64) {
 	return bytes
 }
 
-// copiesOn returns the number of copies that pieces have on a node, in the shards that have a leader.
+// copiesOn returns how many copies of pieces (parts of large written values) a node stores. It
+// omits the shards whose leader did not respond, because only a shard's leader reports its pieces.
 func (v *view) copiesOn(node uint64) (copies uint64) {
 	for _, s := range v.shards {
 		copies += s.copies[node]
@@ -182,7 +184,8 @@ func (v *view) copiesOn(node uint64) (copies uint64) {
 	return copies
 }
 
-// hasNoCopies reports whether every shard's leader has said that none of its pieces is on a node.
+// hasNoCopies reports whether a node is certain to store no copy of any piece. That requires a
+// response from every shard's leader.
 func (v *view) hasNoCopies(node uint64) bool {
 	return !slices.ContainsFunc(v.shards, func(s *shard) bool { return s.leader == 0 || s.copies[node] > 0 })
 }

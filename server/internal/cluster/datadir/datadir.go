@@ -1,9 +1,3 @@
-// Package datadir manages a node's data directory: the exclusive lock, fencing of the process that
-// last used it, the identity file and free disk space.
-//
-// A node takes the lock before it opens anything that can serve its memory and releases it last, so
-// two processes never serve the same directory. Files are replaced atomically. A file with an
-// unknown format number is rejected and left unchanged.
 package datadir
 
 import (

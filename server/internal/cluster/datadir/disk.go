@@ -14,7 +14,8 @@ import (
 // enough to write deletes to the Raft log and flush them.
 const maxDeleteReserve = 32 << 20
 
-// maxDeleteBytes is the size up to which a follower assumes that an append may consist of deletes.
+// maxDeleteBytes is the size up to which a follower assumes that appended log entries may be
+// deletes. It accepts such appends even when its disk is nearly full, because deletes free space.
 const maxDeleteBytes = 16 << 10
 
 // DiskMonitor tracks free disk space so that a node can shed load before the disk fills up. Its
@@ -83,9 +84,10 @@ func (d *DiskMonitor) Low() bool { return d.low.Load() }
 // Critical reports whether disk space is so low that even deletes must be rejected.
 func (d *DiskMonitor) Critical() bool { return d.critical.Load() }
 
-// AdmitsAppend reports whether a follower may append size bytes to its log, after the bytes that
-// are queued. Its leader does not know of this disk, and would otherwise fill it and leave no space
-// to recover with.
+// AdmitsAppend reports whether a follower has room to append size bytes to its Raft log, in
+// addition to the queued bytes that it has not written yet. A leader does not know how full its
+// followers' disks are. Without this check it would fill them, leaving no room for the snapshot
+// that frees space.
 func (d *DiskMonitor) AdmitsAppend(size, queued int64) bool {
 	return size+queued <= d.logRoom.Load() || (size <= maxDeleteBytes && !d.Critical())
 }
@@ -103,7 +105,8 @@ func (d *DiskMonitor) FullReason() string {
 	return d.shortage(free, "a new replica needs")
 }
 
-// shortage explains that free is not above the resume threshold, and what to do about it.
+// shortage returns the message that the free bytes are too few for the purpose named by "need",
+// followed by the remedies.
 func (d *DiskMonitor) shortage(free uint64, need string) string {
 	return fmt.Sprintf("the disk of %s has %d MiB left, but %s more than %d MiB (1.5 times --min-free-disk); "+
 		"free disk space, enlarge the volume or restart the node with a lower --min-free-disk",

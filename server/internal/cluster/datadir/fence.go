@@ -25,12 +25,10 @@ const (
 // records this process as the directory's owner. It must be called before any RDMA device is
 // opened.
 //
-// A killed process may lose its lock while the kernel is still tearing down its queue pairs. A READ
-// on one of them would return a control record that no longer reflects the node's votes. Taking the
-// lock before opening devices makes the kernel close the devices first; in the opposite order,
-// Soft-RoCE serves READs for up to 20 ms after the lock is free. To allow for slower devices, Fence
-// also waits after an unclean shutdown until the old process has exited and the given delay has
-// passed.
+// A killed process may lose its lock while the kernel is still tearing down its RDMA connections,
+// over which clients could read stale data from its memory. After an unclean shutdown, Fence
+// therefore waits until the old process has exited and the given delay has passed. The package
+// documentation has the details.
 func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) error {
 	var previous process
 	// A clean shutdown removes ownerFile. Even a corrupt file therefore proves an unclean shutdown,
@@ -100,7 +98,7 @@ type process struct {
 	HostID   string `json:"host"` // kernel boot ID, mount namespace and PID namespace
 	Hostname string `json:"name"`
 	PID      int    `json:"pid"`
-	Start    uint64 `json:"start"` // clock ticks since boot
+	Start    uint64 `json:"start"` // when the process started, in clock ticks since the kernel booted
 }
 
 func currentProcess() process {

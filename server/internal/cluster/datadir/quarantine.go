@@ -21,7 +21,8 @@ const (
 	// been moved into it.
 	pendingDir     = quarantineDir + "/pending"
 	quarantineFile = "damage.json"
-	obsoleteFile   = "obsolete"
+	// obsoleteFile exists while the node's files are waiting to be deleted; see MarkObsolete.
+	obsoleteFile = "obsolete"
 )
 
 // NodeFiles lists the files and subdirectories that hold a node's identity and data. Other files
@@ -83,7 +84,7 @@ func (d *Dir) MoveToQuarantine() error {
 	return d.sync(quarantineDir)
 }
 
-// MarkObsolete durably records that the node's cluster is gone for good. The next call to
+// MarkObsolete durably records that the node's cluster no longer exists. The next call to
 // DiscardObsolete deletes the node's files.
 func (d *Dir) MarkObsolete() error { return d.WriteJSON(obsoleteFile, true) }
 
@@ -106,12 +107,14 @@ func (d *Dir) DiscardObsolete() error {
 	if err := d.Remove(obsoleteFile); err != nil {
 		return err
 	}
-	return d.sync(".") // the mark must not outlast the next identity
+	// If a crash brought obsoleteFile back, the next start would delete the node's new identity.
+	return d.sync(".")
 }
 
-// Quarantined returns the copies of damaged data that MoveToQuarantine has created, oldest first.
+// Quarantined returns the directories of damaged data that MoveToQuarantine has created, oldest
+// first.
 func (d *Dir) Quarantined() (all []Quarantine) {
-	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // the pattern is valid
+	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // Glob fails only for a malformed pattern
 	for _, name := range names {
 		var q Quarantine
 		if _, err := d.ReadJSON(filepath.Join(name, quarantineFile), &q); err != nil {
@@ -123,8 +126,8 @@ func (d *Dir) Quarantined() (all []Quarantine) {
 	return all
 }
 
-// Copies returns the data directory path and those of its subdirectories that hold quarantined
-// data. It does not need the directory's lock.
+// WithQuarantined returns the data directory path, followed by those of its subdirectories that
+// hold quarantined data. It does not need the directory's lock.
 func WithQuarantined(path string) []string {
 	copies := []string{path}
 	for _, q := range (&Dir{path: path}).Quarantined() {

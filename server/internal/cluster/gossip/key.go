@@ -14,7 +14,8 @@ type Key [32]byte
 func DeriveKey(secret []byte, clusterID string) (k Key) {
 	b, err := hkdf.Key(sha256.New, secret, nil, "kvd gossip key v1 "+clusterID, len(k))
 	if err != nil {
-		panic(fmt.Sprintf("gossip: derive key: %v", err)) // bug: HKDF fails only for lengths above 8160
+		// HKDF fails only for keys longer than 8160 bytes, so this error is a bug.
+		panic(fmt.Sprintf("gossip: derive key: %v", err))
 	}
 	copy(k[:], b)
 	return k

@@ -140,7 +140,7 @@ func (t *table) NotifyAlive(n *memberlist.Node) error {
 	case have == nil && len(t.mu.members) >= maxMembers:
 		err = fmt.Errorf("member limit of %d reached", maxMembers)
 	case have != nil && m.BootSeq < have.BootSeq:
-		// normal after a peer restarts, so not logged
+		// Messages from an earlier boot are normal after a peer restarts, so return without logging.
 		return fmt.Errorf("stale message from boot %d, but the current one is %d", m.BootSeq, have.BootSeq)
 	case have != nil && m.Leaving && m.BootSeq == have.BootSeq && have.State == Dead:
 		t.setStateLocked(n.Name, have, Left) // the peer was declared dead before its leave message arrived
@@ -307,7 +307,8 @@ func (t *table) NodeMeta(int) []byte {
 	defer t.mu.Unlock()
 	b, err := t.mu.meta.encode()
 	if err != nil {
-		panic(fmt.Sprintf("gossip: encode metadata: %v", err)) // bug: metadata is validated before it is stored
+		// Metadata is validated before it is stored, so this error is a bug.
+		panic(fmt.Sprintf("gossip: encode metadata: %v", err))
 	}
 	return b
 }

@@ -74,7 +74,7 @@ func newTransport(listen netip.AddrPort, advertise string, log slog.Handler) (*t
 	}
 	t.advertise = netip.AddrPortFrom(listen.Addr(), uint16(t.GetAutoBindPort()))
 	if advertise != "" {
-		t.advertise = netip.MustParseAddrPort(advertise) // checked by Config.Validate
+		t.advertise = netip.MustParseAddrPort(advertise) // Config.Validate has checked that the address parses
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.wg.Add(2)

@@ -20,38 +20,44 @@ const (
 	bootsFile = "boots.json"
 	// maxBoots is the number of its own boot IDs that a node remembers.
 	maxBoots = 32
-	// progressSaveInterval is the least time between two saves of the peers' progress. A crash
-	// forgets what the node has learned in that time.
+	// progressSaveInterval is the minimum time between two saves of how far the other nodes' logs
+	// have advanced. A crash loses what this node has learned since the last save.
 	progressSaveInterval = 100 * time.Millisecond
 )
 
-// Log is the part of engine.Engine that holds this node's progress and what it knows of its peers'.
+// Log is the node's Raft log store. engine.Engine implements it. LogProgress returns the node's
+// progress, a number that every synced write raises and no crash lowers. The note is a small
+// durable value, in which the Manager stores the progress of the other nodes.
 type Log interface {
 	LogProgress() uint64
 	Note() ([]byte, error)
 	SetNote([]byte) error
 }
 
-// bootLog detects a data directory that was replaced by an older copy of itself.
+// bootLog detects a data directory that was rolled back, that is, replaced by an older copy of
+// itself. A boot is one run of a node's process.
 //
 // Each time a node starts, it stores a new random boot ID before it takes part in Raft, along with
 // the progress that its log had made by the end of the previous boot. A peer stores that ID too
-// before it accepts the node's messages, and then follows the node's progress. A directory that
-// lacks a boot or progress that a peer has seen was therefore rolled back. Counting would not be
-// enough without the IDs, because an old copy could reach the same counts by running again.
+// before it accepts the node's messages, and then tracks the node's progress. A directory that
+// lacks a boot or progress that a peer has seen was therefore rolled back. Counting boots would not
+// be enough without the IDs, because an old directory could reach the same count by starting again.
 type bootLog struct {
-	own        atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
-	log        Log                               // set by RecordBoot, before any Raft stream opens
-	progressed syncutil.Signal                   // a peer has made progress
+	// own is this node's boot history. It is never modified, only replaced while mu is held.
+	own        atomic.Pointer[kvdv1.BootHistory]
+	log        Log             // set by RecordBoot, before any Raft stream opens
+	progressed syncutil.Signal // notified when a peer reports more progress
 
 	mu    sync.Mutex
 	peers map[uint64]*peerProgress // latest known boot of each peer, by node ID
-	// witnesses holds the responses that Verify received before this node knew its own progress.
+	// startupResponses holds the Hello responses that Verify received before the log was open.
+	// RecordBoot compares them with the log's progress, which is unknown until then.
 	startupResponses []*kvdv1.HelloResponse
-	save             func() error // nil until LoadBoots
+	save             func() error // writes bootsFile; nil until LoadBoots
 }
 
-// sighting is a boot of a peer. Its progress changes with every batch of messages, so it has no lock.
+// peerProgress is the latest known boot of a peer, and how far the peer's log has advanced during
+// that boot. The progress is atomic because every batch of Raft messages may raise it.
 type peerProgress struct {
 	count, id uint64
 	progress  atomic.Uint64
@@ -118,7 +124,8 @@ func (b *bootLog) peerProgressLocked() map[uint64]*kvdv1.PeerProgress {
 	return all
 }
 
-// mergeLocked adopts the stored sightings that are newer than those in b.
+// mergeLocked adds the boots and progress of peers that were read from disk, where they are newer
+// than the ones in memory.
 func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.PeerProgress) {
 	for node, s := range stored {
 		if known := b.peers[node]; known == nil || known.count < s.GetBootCount() {
@@ -147,8 +154,8 @@ func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 }
 
 // RecordBoot durably adds this process's boot ID to the node's boot history. It must be called
-// before anything is written to the log or a Raft stream is opened. It returns datadir.ErrDamaged if
-// a peer has told Verify of progress that the log lacks.
+// before anything is written to the log or a Raft stream is opened. It returns datadir.ErrDamaged
+// if a peer reported during Verify that this node's log had advanced further than it now has.
 func (m *Manager) RecordBoot(log Log) error {
 	note, err := log.Note()
 	if err != nil {
@@ -184,7 +191,8 @@ func (b *bootLog) setStartupResponses(responses []*kvdv1.HelloResponse) {
 	b.startupResponses = responses
 }
 
-// Progress returns the progress of this node's log, or 0 before RecordBoot.
+// Progress returns the sequence number of this node's log store, which every synced write raises
+// and no crash lowers. It returns 0 before RecordBoot.
 func (m *Manager) Progress() uint64 {
 	if m.boots.log == nil {
 		return 0
@@ -221,7 +229,8 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 	}, nil
 }
 
-// SaveProgress durably stores how far this node has seen its peers get.
+// SaveProgress durably stores the latest boot and log progress that this node has seen of each
+// peer.
 func (m *Manager) SaveProgress() error {
 	b := &m.boots
 	b.mu.Lock()
@@ -234,7 +243,8 @@ func (m *Manager) SaveProgress() error {
 	return b.log.SetNote(note)
 }
 
-// KeepProgress calls SaveProgress whenever a peer has made progress, and once more when ctx is done.
+// RunProgressSaver calls SaveProgress whenever a peer has made progress, and once more when ctx is
+// done.
 func (m *Manager) RunProgressSaver(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
@@ -242,7 +252,8 @@ func (m *Manager) RunProgressSaver(ctx context.Context) {
 		case <-ctx.Done():
 		}
 		if err := m.SaveProgress(); err != nil {
-			return // the log has failed, which stops the node
+			// A write to the log store has failed. That stops the node, so there is no point in retrying.
+			return
 		}
 		if ctx.Err() == nil && !syncutil.Sleep(ctx, progressSaveInterval) {
 			_ = m.SaveProgress()

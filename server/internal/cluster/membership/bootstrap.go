@@ -25,18 +25,20 @@ func (m *Manager) nominate(self *kvdv1.NodeRecord, coordinator uint64) {
 	m.candidate.Store(&kvdv1.Candidate{Node: self, Settings: settings, Coordinator: coordinator})
 }
 
-// callMemory is how long a server's call keeps a node from creating a cluster. A server that misses a
-// member calls it every few seconds.
+// serverRequestTTL is how long a request from a server of an existing cluster keeps this node from
+// creating a new cluster. A server retries an unreachable member more often than this, so the block
+// lasts for as long as that server runs.
 const serverRequestTTL = 5 * time.Second
 
-// A call is a request from a server of an existing cluster.
+// A serverRequest records that a server of an existing cluster has contacted this node.
 type serverRequest struct {
 	from *kvdv1.Identity
 	host string
 	at   time.Time
 }
 
-// noteCall remembers a request if it comes from a server while this node has no cluster.
+// recordServerRequest remembers an incoming request if it comes from a server of some cluster while
+// this node belongs to none. Such a request prevents bootstrap; see checkNoExistingCluster.
 func (m *Manager) recordServerRequest(ctx context.Context, from *kvdv1.Identity) {
 	if m.Identity() != nil || from.GetClusterId() == "" || from.GetRole() != kvdv1.Role_ROLE_SERVER {
 		return
@@ -48,8 +50,10 @@ func (m *Manager) recordServerRequest(ctx context.Context, from *kvdv1.Identity)
 	m.lastServerRequest.Store(c)
 }
 
-// checkNoSurvivor returns an error unless this node has listened for long enough without hearing from a
-// server. The seeds can all be empty although their cluster lives on in servers that are not seeds.
+// checkNoExistingCluster returns an error if a server of an existing cluster has recently contacted
+// this node, or if this node has not yet waited Config.BootstrapDelay for such a request. Without
+// this check, the nodes in --join could all lose their data and create a second cluster, while the
+// first one still runs on servers that --join does not name.
 func (m *Manager) checkNoExistingCluster() error {
 	if c := m.lastServerRequest.Load(); c != nil && time.Since(c.at) < serverRequestTTL {
 		return fmt.Errorf("refusing to create a second cluster: server %d of cluster %s is still running on %s and "+
@@ -130,7 +134,9 @@ func (m *Manager) createCluster(ctx context.Context, nodes []*kvdv1.NodeRecord, 
 			return err
 		}
 	}
-	if len(m.cfg.Join) > 0 { // a server may have called while this node waited for the state
+	// Check again, because a server of an existing cluster may have contacted this node while
+	// Config.Inherit was running.
+	if len(m.cfg.Join) > 0 {
 		if err := m.checkNoExistingCluster(); err != nil {
 			return err
 		}

@@ -101,12 +101,12 @@ func TestBootstrap(t *testing.T) {
 
 func TestBootstrapBlocked(t *testing.T) {
 	for name, change := range map[string]func(*env, *node){
-		"different settings": func(_ *env, n *node) { n.config.Shards++ },
-		"no expected size":   func(_ *env, n *node) { n.config.BootstrapExpect = 0 },
-		"too few seeds":      func(_ *env, n *node) { n.config.Join = n.config.Join[:2] },
-		"unreachable seed":   func(e *env, n *node) { n.config.Join = append(n.config.Join, e.net.FreeAddr()) },
-		"unresolved seed":    func(_ *env, n *node) { n.config.Join = append(n.config.Join, "missing.test") },
-		"data was set aside": func(_ *env, n *node) { n.previous = &datadir.Quarantine{} },
+		"different settings":   func(_ *env, n *node) { n.config.Shards++ },
+		"no expected size":     func(_ *env, n *node) { n.config.BootstrapExpect = 0 },
+		"too few seeds":        func(_ *env, n *node) { n.config.Join = n.config.Join[:2] },
+		"unreachable seed":     func(e *env, n *node) { n.config.Join = append(n.config.Join, e.net.FreeAddr()) },
+		"unresolved seed":      func(_ *env, n *node) { n.config.Join = append(n.config.Join, "missing.test") },
+		"data was quarantined": func(_ *env, n *node) { n.previous = &datadir.Quarantine{} },
 	} {
 		run(t, name, func(_ *testing.T, e *env) {
 			nodes := e.newCluster(3)

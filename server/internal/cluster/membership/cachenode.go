@@ -19,17 +19,20 @@ func RoleName(r kvdv1.Role) string { return strings.ToLower(strings.TrimPrefix(r
 
 func (m *Manager) isCache() bool { return m.cfg.Role == kvdv1.Role_ROLE_CACHE }
 
-// hearsServer reports whether a server of this node's cluster is connected to it.
+// connectedToServer reports whether a server of this node's cluster has a Raft stream open to this
+// node.
 func (m *Manager) connectedToServer() bool {
 	return slices.ContainsFunc(m.Servers(), func(p Peer) bool { return m.Connected(p.NodeID) })
 }
 
-// ErrReplaced means that a cache node should give up its identity and join again.
+// ErrReplaced means that the servers of a cache node now form a different cluster. The cache node
+// should discard its identity and join that cluster.
 var ErrReplaced = errors.New("the cluster has been replaced")
 
-// Rejoin registers a cache node again under its ID, in case the cluster has forgotten it. That is safe
-// because the node has never voted. If an operator has removed it, the node fails. If no server of its
-// cluster answers, but --join leads to a server of another, the node fails with ErrReplaced.
+// Rejoin registers a cache node again under its old ID, in case the cluster deleted its record
+// while it was unreachable. Reusing the ID is safe because a cache node never votes. If an operator
+// has removed the node, Rejoin stops it. If no server of its cluster responds, but --join leads to
+// a server of another cluster, Rejoin stops the node with ErrReplaced.
 func (r *Registrar) Rejoin(ctx context.Context) error {
 	m := r.members
 	names := slices.Clone(m.cfg.Join)
@@ -68,7 +71,9 @@ func (r *Registrar) Rejoin(ctx context.Context) error {
 	return err
 }
 
-// isJoinSeed reports whether --join names s. The address of a former server may be anybody's by now.
+// isJoinSeed reports whether --join names the address s. Only such an address may lead a cache node
+// to another cluster, because the address of a former server may have been reassigned to an
+// unrelated one.
 func (m *Manager) isJoinSeed(s seed) bool {
 	return slices.ContainsFunc(m.cfg.Join, func(name string) bool {
 		host, port, _ := SplitJoinAddress(name)
@@ -76,7 +81,9 @@ func (m *Manager) isJoinSeed(s seed) bool {
 	})
 }
 
-// forget releases what this node keeps about a cache node that is not among the given members anymore.
+// forget releases this node's state about the cache node r, whose record has been deleted from the
+// registry. It keeps the connection to r's address if one of the remaining members now has that
+// address.
 func (m *Manager) forget(r *kvdv1.NodeRecord, members []*kvdv1.NodeRecord) {
 	id := r.GetNodeId()
 	m.gossiped.Delete(id)

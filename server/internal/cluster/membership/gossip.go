@@ -165,8 +165,9 @@ func (g *Gossip) Start(ctx context.Context, metrics prometheus.Registerer) error
 	return nil
 }
 
-// forgetDeparted drops the dead peers that are no longer members. Gossip would keep trying to reach
-// them, and they would eventually fill its table.
+// forgetDeparted removes from the gossip agent the dead nodes that are no longer members of the
+// cluster. The agent would otherwise keep trying to reach them, and they would eventually fill its
+// table.
 func (g *Gossip) forgetDeparted() {
 	agent := g.agent.Load()
 	for _, member := range agent.Members() {
@@ -246,7 +247,9 @@ func (g *Gossip) peerAddresses(ctx context.Context) []string {
 // incarnation (data directory ID).
 func (g *Gossip) admit(member gossip.Meta) error {
 	switch r := g.members.Node(member.NodeID); {
-	case r == nil: // the node may have just joined
+	case r == nil:
+		// An unknown node is accepted, because it may have joined too recently to be in this node's
+		// registry.
 	case r.GetIncarnation() != member.Incarnation:
 		return fmt.Errorf("node %d has incarnation (data directory ID) %016x, but the cluster has registered %016x for it",
 			member.NodeID, member.Incarnation, r.GetIncarnation())
@@ -256,6 +259,9 @@ func (g *Gossip) admit(member gossip.Meta) error {
 	return nil
 }
 
+// handleEvent reacts to a change in a peer's gossip state. It records the peer's address,
+// reconnects at once to a peer that has returned or moved, and saves the gossip addresses for the
+// next start.
 func (g *Gossip) handleEvent(e gossip.Event, bootSeq uint64) {
 	g.members.gossiped.Store(e.Member.NodeID, e.Member.Address)
 	if (e.Member.State == gossip.Alive && e.Before.State != gossip.Alive) || e.Moved() {

@@ -101,7 +101,10 @@ func (m *Manager) call(ctx context.Context, addr string, f func(context.Context,
 // probe sends Hello to whichever process listens at addr.
 func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResponse, err error) {
 	req := &kvdv1.HelloRequest{From: m.Self()}
-	if _, index := m.Nodes(); m.cfg.Life.Hosting() { // Verify needs each server's own copy
+	// Passing the index lets the peer omit a registry that is not newer than this node's. A
+	// starting node omits the index, because Verify compares its identity with each server's own
+	// registry.
+	if _, index := m.Nodes(); m.cfg.Life.Hosting() {
 		req.NodesIndex = index
 	}
 	err = m.call(ctx, addr, func(ctx context.Context, c kvdv1.PeerClient) error {
@@ -111,8 +114,8 @@ func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResp
 	return resp, err
 }
 
-// hello sends Hello to a peer and adopts the peer's copy of the node registry if that is newer. If
-// a different node responds, hello returns both the response and an error.
+// hello sends Hello to a peer and adopts the peer's version of the node registry if that is newer.
+// If a different node responds, hello returns both the response and an error.
 func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, error) {
 	resp, err := m.probe(ctx, p.Address)
 	switch got := resp.GetSelf().GetNodeId(); {
@@ -130,7 +133,8 @@ func (m *Manager) hello(ctx context.Context, p Peer) (*kvdv1.HelloResponse, erro
 }
 
 // HelloAll returns the Hello responses of this node and of all members that respond within a
-// second, by node ID. It also adopts the newest copy of the node registry found in the responses.
+// second, by node ID. It also adopts the newest version of the node registry found in the
+// responses.
 func (m *Manager) HelloAll(ctx context.Context) map[uint64]*kvdv1.HelloResponse {
 	return m.helloEach(ctx, m.Peers())
 }

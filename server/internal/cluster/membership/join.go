@@ -63,7 +63,7 @@ func shorten(s string) string { return strings.ToValidUTF8(s[:min(len(s), meta.M
 
 func (m *Manager) joinThrough(ctx context.Context, names []string, req *kvdv1.JoinRequest) error {
 	if len(names) == 0 {
-		return refused("the damaged data in %s was set aside and no other node is known to rebuild it from; set --join",
+		return refused("the damaged data in %s was quarantined and no other node is known to rebuild it from; set --join",
 			m.dir.Path())
 	}
 	ctx, cancel := m.withStartupTimeout(ctx)
@@ -89,7 +89,8 @@ func (m *Manager) tryJoin(ctx context.Context, names []string, req *kvdv1.JoinRe
 			errs[i] = err
 		case resp.GetSpec() != nil:
 			return m.completeJoin(resp, req.GetNode().GetIncarnation())
-		case meta.IsCache(resp.GetCandidate().GetNode()): // it has no say in creating a cluster
+		case meta.IsCache(resp.GetCandidate().GetNode()):
+			// A cache node takes no part in creating a cluster, so it is not a candidate.
 		default:
 			candidates = append(candidates, resp.GetCandidate())
 		}

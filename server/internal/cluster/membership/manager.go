@@ -55,15 +55,17 @@ type Config struct {
 	DuplicateTimeout    time.Duration
 	Lookup              func(ctx context.Context, host string) ([]string, error)
 
-	// CacheID is the share of chunks that a cache node asks for when it joins. See meta.CacheShare.
+	// CacheID is the ID that a cache node asks for when it joins. It determines which chunks of
+	// cached objects the node owns; see meta.CacheShare.
 	CacheID uint64
-	// Inherit, if set, completes the spec of a cluster that this node is about to create. It is called
-	// until it returns nil or ErrRefused.
+	// Inherit, if set, is called with the spec of a cluster that this node is about to create. It
+	// may modify the spec so that the new cluster takes over the state that an earlier cluster
+	// saved in a bucket. It is retried until it returns nil or ErrRefused.
 	Inherit func(context.Context, *kvdv1.ClusterSpec) error
 	// BootID identifies this process. See RandomID.
 	BootID uint64
-	// Transport configures the connections to other nodes. The Manager supplies Self, Record,
-	// Resolve, Progress, Now and OnStreamEnd.
+	// Transport configures the connections to other nodes. New sets its Members field to the
+	// Manager.
 	Transport peer.Config
 
 	Life   *lifecycle.State
@@ -85,7 +87,7 @@ type Manager struct {
 	identityMu        sync.Mutex // serializes changes to identity and its file
 	identity          atomic.Pointer[datadir.Identity]
 	candidate         atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
-	lastServerRequest atomic.Pointer[serverRequest]   // nil unless a server called before this node had an identity
+	lastServerRequest atomic.Pointer[serverRequest]   // the latest one that arrived before this node had an identity
 	started           time.Time
 
 	viewMu      sync.Mutex // serializes changes to view and its file, and guards the callbacks
@@ -93,9 +95,9 @@ type Manager struct {
 	subscribers []func()
 	onConflict  []func()
 
-	reported sync.Map // node ID to the address that the node reported in a Hello request
-	gossiped sync.Map // node ID to the address it advertises through gossip
-	outbound sync.Map // node ID to *outboundState
+	reported sync.Map // maps a node ID to the address that the node reported in a Hello request
+	gossiped sync.Map // maps a node ID to the address that the node advertises through gossip
+	outbound sync.Map // maps a node ID to an *outboundState
 	inbound  *inboundStreams
 	boots    bootLog
 	clock    *clock.Cluster
@@ -121,11 +123,12 @@ func New(cfg Config) *Manager {
 // Transport returns the connections to the other members. The caller of New must close it.
 func (m *Manager) Transport() *peer.Transport { return m.transport }
 
-// Clock returns the time that the members agree on. Whatever deletes data or revokes access at a
-// stored time must use it instead of the local clock.
+// Clock returns the cluster's clock, which shows the median of the members' wall clocks. Code that
+// deletes data or revokes access at a stored time must use it, so that one wrong local clock cannot
+// make anything expire early.
 func (m *Manager) Clock() *clock.Cluster { return m.clock }
 
-// Load reads the node's identity and its cached copy of the node registry from dir. It writes
+// Load reads the node's identity and its cached version of the node registry from dir. It writes
 // nothing.
 func (m *Manager) Load(dir *datadir.Dir) error {
 	m.dir = dir
@@ -201,8 +204,8 @@ func (m *Manager) Self() *kvdv1.Identity {
 	return self
 }
 
-// SetCacheBytes sets the capacity for cached chunks that the node registers. Zero keeps the
-// registered one.
+// SetCacheBytes sets the capacity for cached chunks, in bytes, that the node publishes in its
+// registry record. If n is zero, the record keeps its current value.
 func (m *Manager) SetCacheBytes(n uint64) { m.cacheBytes.Store(n) }
 
 // record returns the registry record that describes this node's current configuration. A failure
@@ -267,7 +270,7 @@ func (m *Manager) saveIdentityLocked(id *datadir.Identity) error {
 // RandomID returns a random nonzero number.
 func RandomID() uint64 {
 	var b [8]byte
-	_, _ = rand.Read(b[:]) // never fails
+	_, _ = rand.Read(b[:]) // crypto/rand.Read never returns an error
 	return max(binary.LittleEndian.Uint64(b[:]), 1)
 }
 

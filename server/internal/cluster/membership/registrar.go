@@ -94,7 +94,9 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case founder != 0:
 		return m.joinResponse(founder), nil
 	case node.GetNodeId() != 0 && previous != spec.GetClusterId() && !m.isCache():
-		return &kvdv1.JoinResponse{Spec: spec}, nil // see Rejoin
+		// A cache node of another cluster is trying to rejoin. Return only this cluster's spec, from
+		// which Registrar.Rejoin decides whether to switch clusters.
+		return &kvdv1.JoinResponse{Spec: spec}, nil
 	case previous != "" && previous != spec.GetClusterId() && !rebuildsInRecovered:
 		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
@@ -128,7 +130,9 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 			return nil, err
 		}
 	}
-	// The node must never see a member list in which its predecessor still has its share of chunks.
+	// Delete the records of the cache nodes that the joining node replaces before adding its own. A
+	// share of the cached chunks goes to the oldest member that asks for it, so the joining node
+	// would otherwise start with a different share than the one on its drives.
 	for _, old := range nodes {
 		if meta.IsCache(old) && (r.replaces(req, old) || r.takesOverShare(ctx, req.GetNode(), old)) {
 			if _, err := r.meta.ProposeNode(ctx, meta.Forget(old.GetNodeId())); err != nil {
@@ -159,8 +163,8 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 	return r.members.joinResponse(node.GetNodeId()), nil
 }
 
-// succeeds reports whether a joining node takes the place of another member: it has that
-// member's address, or names it as its previous identity.
+// replaces reports whether a joining node takes the place of the member old. It does if it has that
+// member's address, or names that member as its previous identity.
 func (r *Registrar) replaces(req *kvdv1.JoinRequest, old *kvdv1.NodeRecord) bool {
 	node := req.GetNode()
 	if old.GetIncarnation() == node.GetIncarnation() {
@@ -169,7 +173,8 @@ func (r *Registrar) replaces(req *kvdv1.JoinRequest, old *kvdv1.NodeRecord) bool
 	return old.GetAddress() == node.GetAddress() || r.members.IsMember(req.GetPrevious(), old.GetNodeId())
 }
 
-// inheritsDrives reports whether a joining node asks for the share of a cache node that is gone.
+// takesOverShare reports whether a joining node asks for the same share of cached chunks (cache ID)
+// as the cache node old, and old no longer responds at its address.
 func (r *Registrar) takesOverShare(ctx context.Context, node, old *kvdv1.NodeRecord) bool {
 	if old.GetCacheId() != node.GetCacheId() || old.GetIncarnation() == node.GetIncarnation() {
 		return false
@@ -178,8 +183,9 @@ func (r *Registrar) takesOverShare(ctx context.Context, node, old *kvdv1.NodeRec
 	return !r.members.IsMember(resp.GetSelf(), old.GetNodeId())
 }
 
-// replace decommissions a server if the joining node succeeds it. Matching the wrong member loses no
-// data, because a decommissioning node keeps its replicas and votes until they have moved.
+// decommissionIfReplaced decommissions the server old if the joining node, whose new ID is "by",
+// takes its place. Matching the wrong member loses no data, because a decommissioning node keeps
+// its replicas and votes until they have moved.
 func (r *Registrar) decommissionIfReplaced(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
 	id := old.GetNodeId()
 	if !r.replaces(req, old) || removed(old) || old.GetReplacedBy() != 0 {
@@ -220,7 +226,9 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 	sameIncarnation := existing.GetIncarnation() == req.GetNode().GetIncarnation()
 	if sameAddress && !sameIncarnation && !removed(existing) {
 		switch {
-		case meta.IsCache(existing): // checkReachable has shown that it is gone
+		case meta.IsCache(existing):
+			// The cache node is gone, because the joining process has responded at its address in
+			// checkReachable.
 		case meta.IsCache(req.GetNode()) && existing.GetState() != meta.Decommissioning:
 			return rpcerr.Invalid("%s is the address of node %d, a server; start it without --role cache, "+
 				"or run kvctl decommission %[2]d first", addr, id)
@@ -312,6 +320,9 @@ func (r *Registrar) findMovedPeers(ctx context.Context) {
 	}
 }
 
+// announceSelf updates this node's record in the registry if it differs from the node's
+// configuration. It does nothing while another process has this node's identity, because the two
+// would overwrite each other's address.
 func (r *Registrar) announceSelf(ctx context.Context) error {
 	m := r.members
 	want := m.record()
@@ -327,8 +338,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 	req := &kvdv1.AnnounceRequest{Node: want}
 	for _, p := range m.Servers() {
 		err := m.call(ctx, p.Address, func(ctx context.Context, c kvdv1.PeerClient) error {
-			// Announce needs a quorum in the meta group. Send Hello first, so that the peer learns
-			// the new address even if there is no quorum. See noteAddress.
+			// Announce needs a quorum in the meta group. Send Hello first, so that the peer learns this
+			// node's new address even if there is no quorum.
 			_, _ = c.Hello(ctx, &kvdv1.HelloRequest{From: m.Self(), Record: want})
 			_, err := c.Announce(ctx, req)
 			return err
@@ -337,7 +348,9 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 			return nil
 		}
 	}
-	_ = m.refreshFromSeeds(ctx) // the peers' addresses may have changed too
+	// No peer accepted the request. Their addresses may have changed too, so ask the nodes in
+	// --join.
+	_ = m.refreshFromSeeds(ctx)
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
 	_, err := r.Announce(ctx, req)

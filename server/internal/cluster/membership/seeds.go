@@ -80,7 +80,7 @@ func (m *Manager) callSeed(s seed, f func(kvdv1.PeerClient) error) error {
 	return f(kvdv1.NewPeerClient(conn))
 }
 
-// group identifies the seed addresses that were resolved from the same --join name and have the
+// seedGroup identifies the seed addresses that were resolved from the same --join name and have the
 // same IP version.
 type seedGroup struct {
 	name string
@@ -89,7 +89,7 @@ type seedGroup struct {
 
 func (s seed) group() seedGroup { return seedGroup{s.authority, strings.HasPrefix(s.address, "[")} }
 
-// unreached combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
+// seedErrors combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
 // name may resolve to both IPv4 and IPv6 addresses although its nodes listen on only one address
 // family, so errors for one family are ignored if all addresses of the other family responded.
 func seedErrors(seeds []seed, errs []error) (err error) {
@@ -115,7 +115,8 @@ func appendError(errs, err error) error {
 
 // refreshFromSeeds exchanges addresses with the seeds (the nodes in --join), in case every known
 // member has changed its address or left. It fails only if all seeds other than this node belong to
-// other clusters. A cache node leaves that to Rejoin.
+// other clusters. On a cache node it never fails, because Registrar.Rejoin moves such a node to the
+// other cluster.
 func (m *Manager) refreshFromSeeds(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()

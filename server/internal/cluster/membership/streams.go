@@ -33,9 +33,10 @@ func (m *Manager) ConnectPeers() {
 	connect()
 }
 
-// ServeStream checks the handshake of an inbound Raft stream and delivers its messages to h. It
-// returns when the stream fails, when another process is verified as the rightful holder of the
-// sender's node ID, or at shutdown. h is not used before the node reaches the Hosting phase.
+// ServeStream checks the handshake of an inbound Raft stream and delivers its messages to the
+// handler that h returns. It returns when the stream fails, when another process proves that the
+// sender's node ID is its own, or at shutdown. h is not called before the node has opened its Raft
+// groups.
 func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) error {
 	handshake, err := s.Recv()
 	if err != nil {
@@ -131,11 +132,12 @@ func (m *Manager) SinceLastSeen(id uint64) (time.Duration, bool) { return m.inbo
 // outboundState tracks why one peer has been rejecting this node's streams.
 type outboundState struct {
 	duplicateSince time.Time // when the peer began rejecting this node as a duplicate
-	refreshedAt    time.Time // last time a rejection made this node ask the servers
+	refreshedAt    time.Time // when a rejection last made this node fetch the servers' registries
 }
 
-// streamEnded handles the error that ended an outbound Raft stream. Calls for the same peer must
-// not run concurrently.
+// StreamEnded implements peer.Members. It stops this node if the error that ended an outbound Raft
+// stream shows that the node was removed, was rolled back, or has been a duplicate for too long.
+// Calls for the same peer must not run concurrently.
 func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error) {
 	id := uint64(to)
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
@@ -166,9 +168,10 @@ func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.T
 	}
 }
 
-// beginConflict suspends one-sided reads until no peer sees a second process with this node's
-// identity. This process may be the one running on a copied data directory, in which case its
-// memory is stale. Linearizable reads over gRPC remain safe, as they consult a quorum.
+// beginConflict suspends one-sided reads, in which clients read this node's memory directly, until
+// no peer sees a second process with this node's identity. This process may be the one running on a
+// copied data directory, in which case its memory is stale. Linearizable reads over gRPC remain
+// safe, because they consult a quorum.
 func (m *Manager) beginConflict(reporter uint64) {
 	if !m.cfg.Life.SetConflicted(true) {
 		return
@@ -208,7 +211,7 @@ type inboundStream struct {
 	bootID   uint64
 	evicted  chan struct{} // closed when another process takes over the sender's node ID
 	lastSeen atomic.Pointer[time.Time]
-	advance  func(progress uint64) // see RecordPeerBoot
+	advance  func(progress uint64) // records the log progress that the sender reports
 }
 
 func (s *inboundStream) touch(now time.Time) { s.lastSeen.Store(&now) }

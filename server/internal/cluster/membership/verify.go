@@ -83,14 +83,14 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 	var responses []*kvdv1.HelloResponse
 	for _, p := range m.Servers() {
 		if p.Address == m.address {
-			continue // this node now listens at that peer's former address
+			continue // the request would reach this node, which now has the peer's former address
 		}
 		resp, err := m.hello(ctx, p)
 		conclusive = conclusive && !timedOut(err)
 		cluster := resp.GetSelf().GetClusterId()
 		switch {
 		case cluster == "":
-			continue // unreachable or still starting
+			continue // the peer is unreachable or still starting
 		case cluster != m.ClusterID():
 			m.log.Warn("a node of another cluster is using a peer's address",
 				"peer", p.NodeID, "address", p.Address, "cluster", cluster)
@@ -116,8 +116,8 @@ func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusi
 	return evidence, conclusive, nil
 }
 
-// checkRegistration checks this node against a member's copy of the registry. It is not an error if
-// that copy dates from before this node joined.
+// checkRegistration checks this node's identity against the registry in a member's Hello response.
+// It is not an error if that registry dates from before this node joined.
 func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 	self := m.Self()
 	if err := checkProtocol(self, resp.GetSelf()); err != nil {
@@ -128,7 +128,9 @@ func (m *Manager) checkRegistration(p Peer, resp *kvdv1.HelloResponse) error {
 	switch r := meta.FindNode(resp.GetNodes(), self.GetNodeId()); {
 	case removed(r):
 		return m.CheckNotRemoved()
-	case r == nil && (resp.GetNodesIndex() < index || m.isCache()): // see Rejoin
+	// The member does not know this node. Either its registry is out of date, or this is a cache
+	// node whose record was deleted, and which Registrar.Rejoin will register again.
+	case r == nil && (resp.GetNodesIndex() < index || m.isCache()):
 		return nil
 	case r.GetIncarnation() != self.GetIncarnation():
 		return refused("node %d at %s expects incarnation (data directory ID) %016x for node %d, but %s has %016x; "+

@@ -22,16 +22,16 @@ const (
 	bootstrapIndex = 1
 )
 
-// view is an immutable copy of the registry as of a log index of the meta group. It is cached on
-// disk because a node must find its peers before it can read the meta group. A stale view only
-// delays connections.
+// view is an immutable snapshot of the node registry as of a log index of the meta group. It is
+// cached on disk because a node must find its peers before it can read the meta group. A stale view
+// only delays connections.
 type view struct {
 	index uint64
 	nodes []*kvdv1.NodeRecord // sorted by ID
 }
 
-// Nodes returns the newest known copy of the registry, including removed nodes, and its log index.
-// The records must not be modified.
+// Nodes returns the newest known version of the node registry, including removed nodes, and the
+// meta group's log index of that version. The records must not be modified.
 func (m *Manager) Nodes() (nodes []*kvdv1.NodeRecord, index uint64) {
 	if v := m.view.Load(); v != nil {
 		return v.nodes, v.index
@@ -60,8 +60,8 @@ func (m *Manager) OnConflict(f func()) {
 	m.onConflict = append(m.onConflict, f)
 }
 
-// Update adopts the given copy of the node registry if it is newer than the current one. If the
-// copy marks this node as removed, the node fails.
+// Update adopts the given version of the node registry if its log index is higher than that of the
+// current one. If the new version marks this node as removed, the node stops.
 func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 	m.viewMu.Lock()
 	old, oldIndex := m.Nodes()
@@ -148,7 +148,8 @@ func (m *Manager) Redundant() bool {
 	return members >= minReplicas && max(spec.GetReplication(), spec.GetTargetReplication()) >= minReplicas
 }
 
-// succeededAt reports whether the node that replaced r has the given address.
+// replacementHasAddress reports whether the member r has been replaced by a node with the given
+// address.
 func (m *Manager) replacementHasAddress(r *kvdv1.NodeRecord, addr string) bool {
 	return r.GetReplacedBy() != 0 && m.Node(r.GetReplacedBy()).GetAddress() == addr
 }
@@ -186,8 +187,8 @@ func (m *Manager) AddressOf(id uint64) (string, bool) {
 	return addr, addr != "" && !m.replacementHasAddress(r, addr)
 }
 
-// resolve returns the address to dial for a node. It is like AddressOf, but falls back to the
-// address from gossip while the regular one is unreachable.
+// Resolve implements peer.Members. It is like AddressOf, but falls back to the address from gossip
+// while the regular one is unreachable.
 func (m *Manager) resolve(to raft.NodeID) (string, bool) {
 	id := uint64(to)
 	addr, ok := m.AddressOf(id)

@@ -13,7 +13,8 @@ import (
 )
 
 // The grants of a Kubernetes service account are stored as a token without a secret, whose name is
-// NAMESPACE/NAME. Whatever lists, copies, saves or revokes tokens thus covers them too.
+// NAMESPACE/NAME. The code that lists, backs up or revokes tokens therefore handles service
+// accounts too.
 
 var accountName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?/[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$`)
 
@@ -26,7 +27,8 @@ func AccountTokenID(account string) string {
 // IsAccount reports whether t holds the grants of a service account.
 func (t *Token) IsAccount() bool { return strings.Contains(t.Name(), "/") }
 
-// FindAccount returns the token of a service account, or nil if that has no grants.
+// FindAccount returns the token that holds the grants of a service account, or nil if the account
+// has no grants.
 func (t *Tokens) FindAccount(account string) *Token {
 	if x := t.Find(AccountTokenID(account)); x != nil && x.Name() == account {
 		return x
@@ -49,7 +51,8 @@ func (t *Token) extends(old *Token) bool {
 	return true
 }
 
-// granted returns the record of a service account after a request. It may have no grants.
+// recordAfterGrant returns the record that a service account would have after req, without storing
+// it. If the request takes away the account's last right, the record has no grants.
 func (t *Tokens) recordAfterGrant(req *kvdv1.GrantAccountRequest, now int64) *kvdv1.TokenRecord {
 	info := &kvdv1.TokenInfo{Id: AccountTokenID(req.GetAccount()), Name: req.GetAccount(), CreatedUnixMs: now}
 	if have := t.FindAccount(req.GetAccount()); have != nil {

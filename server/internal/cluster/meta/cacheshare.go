@@ -6,11 +6,12 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 )
 
-// A CacheShare determines which chunks of cache namespaces a node owns. See layout.KeyHash.Score.
+// A CacheShare holds a node's inputs to weighted rendezvous hashing, which determines the chunks of
+// cached objects that the node owns. See layout.KeyHash.Score.
 type CacheShare struct {
-	// ID is that of the first node in a line of replacements. A rebuilt node therefore takes over
-	// its predecessor's chunks, and the chunks of the other nodes stay where they are. A cache node
-	// asks for its ID instead, and gets it unless an older member has it.
+	// ID is hashed in place of the node ID. A server that replaces another has the ID of the one
+	// that it replaces, so it takes over the same chunks and no other chunk moves. A cache node
+	// asks for an ID when it joins, and gets it unless an older member has it.
 	ID     uint64
 	Weight uint64
 }
@@ -40,7 +41,9 @@ func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
 		}
 		if by := n.GetReplacedBy(); by != 0 && inherited[by] == 0 {
 			inherited[by] = share.ID
-			share.Weight = minCacheWeight // loses every chunk to its successor
+			// A replaced node has the same share ID as its replacement. The lower weight makes the
+			// replacement the owner of all their chunks.
+			share.Weight = minCacheWeight
 		}
 		shares[id] = share
 	}

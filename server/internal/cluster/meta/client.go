@@ -55,8 +55,8 @@ type Overlaps interface {
 //
 // All fields must be set before the first method call and must not change afterward.
 type Client struct {
-	// Group, Machine, Namespaces and Tokens belong to this node's replica of the meta group. On a
-	// cache node, the first two are its Mirror, and Store is nil.
+	// Group, Machine, Store, Namespaces and Tokens belong to this node's replica of the meta group.
+	// A cache node has no replica, so Group and Machine are its Mirror, and Store is nil.
 	Group      Group
 	Machine    Machine
 	Store      *engine.Group
@@ -65,15 +65,19 @@ type Client struct {
 	Router     *router.Router
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
-	// Overlaps, which is optional, keeps the origins of writable namespaces apart.
+	// Overlaps, if set, rejects a new writable namespace whose location in a bucket overlaps that of
+	// another writable namespace.
 	Overlaps Overlaps
 
 	Life   *lifecycle.State
 	Clock  clock.Clock
 	Logger *slog.Logger
 
+	// lastRead is the latest state that was read from Store for the cache nodes.
 	lastRead atomic.Pointer[kvdv1.Metadata]
-	creating sync.Mutex // keeps concurrent creations of writable namespaces from voiding each other's checks
+	// creating serializes the creation of writable namespaces. Concurrent creations would
+	// invalidate each other's overlap checks, and have to start over.
+	creating sync.Mutex
 }
 
 // Barrier waits until this node, which must be the leader, has applied every change that was
@@ -112,7 +116,8 @@ func (c *Client) AtLeader(
 		}
 		return local(ctx)
 	}
-	if IsForwarded(ctx) { // the node that has forwarded it retries
+	if IsForwarded(ctx) {
+		// Make only one attempt, because the node that forwarded the request does the retrying.
 		ctx, cancel := context.WithTimeout(ctx, Timeout)
 		defer cancel()
 		return ifLeading(ctx)

@@ -145,7 +145,9 @@ func (c *Client) tokensToImport(recs []*kvdv1.TokenRecord) (out []*kvdv1.TokenRe
 }
 
 func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
-	if ns.GetWritable() { // backups omit upload queues
+	if ns.GetWritable() {
+		// A backup omits the writes that were still waiting to be uploaded to the origin, so mark the
+		// namespace as having possibly lost some.
 		ns = withUpdate(ns, &kvdv1.UpdateNamespaceRequest{PossibleLoss: new("a restore from a backup")})
 	}
 	r, err := c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})

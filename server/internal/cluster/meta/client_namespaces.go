@@ -13,12 +13,13 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// Origins does the part of creating a namespace that needs access to its origin. Its errors are
-// status errors.
+// Origins does the part of creating a namespace that needs access to its origin, the bucket or
+// directory whose objects the namespace caches. Its errors are gRPC status errors.
 type Origins interface {
 	// Check returns an error unless a new namespace may use its origin.
 	Check(context.Context, *kvdv1.NamespaceInfo) error
-	// Mark stores the mark of a writable namespace in its origin, once the namespace exists.
+	// Mark writes a marker object into the origin of a newly created writable namespace. Nodes look
+	// for that object to verify that they are configured with the same location.
 	Mark(context.Context, *kvdv1.NamespaceInfo) error
 }
 
@@ -44,15 +45,18 @@ func (c *Client) CreateNamespace(
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
 	}
-	// That a namespace exists is the more useful error. A restore skips this check, so that it does not
-	// depend on any origin.
+	// Skip the check of the origin if the namespace already exists, because "already exists" is the
+	// more useful error. The check is not part of validateNamespace, because restoring a backup
+	// must not depend on any origin.
 	if ns.GetOrigin() != "" && c.Namespaces.ByName(ns.GetName()) == nil {
 		if err := origins.Check(ctx, ns); err != nil {
 			return nil, err
 		}
 	}
 	var resp *kvdv1.CreateNamespaceResponse
-	responseLost := false // an earlier attempt may have created the namespace
+	// responseLost is set if a forwarded attempt failed without a response, and so may have created
+	// the namespace.
+	responseLost := false
 	err := c.AtLeader(ctx, func(ctx context.Context) (err error) {
 		resp, err = c.createNamespace(ctx, ns)
 		return err
@@ -182,8 +186,9 @@ func (c *Client) createNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) (
 	return &kvdv1.CreateNamespaceResponse{Namespace: r.Info}, nil
 }
 
-// proposeCreation checks a writable namespace against all that precede it in the log. If one that the check
-// did not see gets there first, it starts over.
+// proposeCreation proposes the creation of ns. If ns is writable, it first checks that its origin
+// does not overlap that of another writable namespace. If such a namespace is committed between the
+// check and the proposal, the proposal has no effect and proposeCreation starts over.
 func (c *Client) proposeCreation(ctx context.Context, ns *kvdv1.NamespaceInfo) (NamespaceResult, error) {
 	if !ns.GetWritable() || c.Overlaps == nil {
 		return c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Create: ns})
@@ -224,7 +229,8 @@ func (c *Client) ListNamespaces(ctx context.Context) ([]*kvdv1.NamespaceInfo, er
 	return resp.GetNamespaces(), err
 }
 
-// LatestList returns the leader's namespaces, or this node's if there is no prompt answer.
+// LatestList returns all namespaces as the meta group's leader knows them. If the leader does not
+// respond within a second, it returns this node's own list, which may be stale.
 func (c *Client) LatestList(ctx context.Context) []*kvdv1.NamespaceInfo {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -235,7 +241,8 @@ func (c *Client) LatestList(ctx context.Context) []*kvdv1.NamespaceInfo {
 	return all
 }
 
-// Latest is like [Client.LatestList] for one namespace. It returns ns if that has been dropped.
+// Latest returns the current settings of ns, as found by [Client.LatestList]. It returns ns itself
+// if the namespace has been dropped.
 func (c *Client) Latest(ctx context.Context, ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceInfo {
 	all := c.LatestList(ctx)
 	i := slices.IndexFunc(all, func(other *kvdv1.NamespaceInfo) bool { return other.GetId() == ns.GetId() })

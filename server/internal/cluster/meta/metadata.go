@@ -11,7 +11,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// metadataWait is how long a request for metadata waits for a change.
+// metadataWait is how long a server waits for the meta group's state to change before it answers a
+// cache node's GetMetadata request without new state.
 const metadataWait = time.Second
 
 // A scanFunc calls f for each stored record of a kind, in key order, until f returns false.
@@ -60,7 +61,8 @@ func readRecords[R any](scan scanFunc, kind byte, decode func(key, value []byte)
 	return all, err
 }
 
-// install replaces the caches with md, which must not be modified afterward.
+// install replaces the in-memory namespaces, tokens, shard map and registry with the ones in md.
+// The caller must not modify md afterward.
 func (s State) install(md *kvdv1.Metadata) {
 	s.Namespaces.set(md.GetNamespaces(), md.GetLastNamespaceId())
 	s.Tokens.set(md.GetTokens())
@@ -69,7 +71,9 @@ func (s State) install(md *kvdv1.Metadata) {
 	s.Registry.set(md.GetIndex(), md.GetNodes())
 }
 
-// GetMetadata implements kvdv1.PeerServer for a caller that is known to be a member.
+// GetMetadata implements kvdv1.PeerServer. It waits briefly for the meta group's state to be newer
+// than the caller's, and returns the whole state if it is. The caller must already have been
+// verified as a member.
 func (c *Client) GetMetadata(ctx context.Context, req *kvdv1.GetMetadataRequest) (*kvdv1.GetMetadataResponse, error) {
 	if c.Store == nil {
 		return nil, rpcerr.NoReplica(0)
@@ -88,8 +92,8 @@ func (c *Client) GetMetadata(ctx context.Context, req *kvdv1.GetMetadataRequest)
 	return resp, nil
 }
 
-// metadata returns the state of the local replica. All cache nodes ask after each change, so they
-// share the result.
+// metadata returns the whole state of this node's replica of the meta group. It caches the result,
+// because every cache node asks for the same state after each change.
 func (c *Client) metadata() (*kvdv1.Metadata, error) {
 	if md := c.lastRead.Load(); md.GetIndex() >= c.Machine.AppliedIndex() {
 		return md, nil

@@ -21,17 +21,20 @@ import (
 const (
 	// pollTimeout bounds one request for metadata.
 	pollTimeout = metadataWait + 2*time.Second
-	// pollPause separates requests, so that a burst of changes costs few copies.
+	// pollDelay is the time between two requests, so that a burst of changes causes only a few
+	// transfers of the whole state.
 	pollDelay = 50 * time.Millisecond
-	// lostPause is the delay after no server has been able to name a leader.
+	// noLeaderDelay is the time to wait after every server has failed to respond or has reported
+	// that the meta group has no leader.
 	noLeaderDelay = 250 * time.Millisecond
-	// maxUnknownTokens bounds the memory that callers with invalid tokens can take.
+	// maxUnknownTokens limits how many unknown token IDs a Mirror remembers, so that clients with
+	// invalid tokens cannot exhaust the node's memory.
 	maxUnknownTokens = 4096
 
 	metadataFile = "metadata.json"
 )
 
-// Members is a node's view of the cluster.
+// Members provides this node's identity and the node registry. membership.Manager implements it.
 type Members interface {
 	Self() *kvdv1.Identity
 	Nodes() (nodes []*kvdv1.NodeRecord, index uint64)
@@ -39,44 +42,47 @@ type Members interface {
 
 // A Registrar registers this node with its cluster. membership.Registrar implements it.
 type Registrar interface {
-	// Rejoin registers the node again if the cluster has forgotten it. A Mirror calls it when no
-	// server has answered, because servers do not answer a node that they have forgotten.
+	// Rejoin registers this cache node again if the cluster has deleted its record. A Mirror calls
+	// it when no server has responded, because servers reject a node that has no record.
 	Rejoin(context.Context) error
 }
 
 // MirrorConfig configures a Mirror. All fields but State.Store are required.
 type MirrorConfig struct {
-	// State holds the caches that the Mirror fills.
+	// State holds the in-memory namespaces, tokens, registry and shard map that the Mirror fills.
 	State   State
 	Members Members
 	Dialer  peer.Dialer
-	// FS and Dir are where the copy is saved, so that the node can serve after a restart without servers.
+	// FS and Dir say where the Mirror saves the state, so that the node can serve after a restart
+	// even if no server is reachable.
 	FS     vfs.FS
 	Dir    string
 	Logger *slog.Logger
 }
 
-// Mirror keeps a cache node's copy of the meta group's state, by polling the servers. It never goes
-// back to an older log index. To a Client, it is a replica that never leads. It is safe for
-// concurrent use.
+// Mirror keeps a read-only duplicate of the meta group's state on a cache node, by polling the
+// servers. It never goes back to an older log index. It implements Group and Machine, so a Client
+// can treat it as a replica that is never the leader. It is safe for concurrent use.
 type Mirror struct {
 	cfg MirrorConfig
 
 	installMu sync.Mutex      // serializes Install
-	unsaved   *kvdv1.Metadata // only Run uses it
+	unsaved   *kvdv1.Metadata // the latest state, until it is on disk; used only by Run
 
 	mu struct {
 		sync.Mutex
-		index       uint64
-		changed     chan struct{} // closed and replaced when index changes
-		leader      raft.NodeID
+		index   uint64
+		changed chan struct{} // closed and replaced when index changes
+		leader  raft.NodeID
+		// confirmedAt is when the latest successful poll of a server that knew a leader was sent.
 		confirmedAt time.Time
-		// unknownSince holds when each unknown token ID was first presented.
+		// unknownSince maps the ID of each token that a client has presented, but that the mirror
+		// lacked, to the time of the first such request.
 		unknownSince map[string]time.Time
 	}
 }
 
-// NewMirror returns a Mirror that has no copy yet.
+// NewMirror returns an empty Mirror.
 func NewMirror(cfg MirrorConfig) *Mirror {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	m := &Mirror{cfg: cfg}
@@ -85,7 +91,7 @@ func NewMirror(cfg MirrorConfig) *Mirror {
 	return m
 }
 
-// Run keeps the copy current until ctx is done.
+// Run polls the servers to keep the mirror current, until ctx is done.
 func (m *Mirror) Run(ctx context.Context, registrar Registrar) {
 	for ctx.Err() == nil {
 		answered := false
@@ -101,7 +107,8 @@ func (m *Mirror) Run(ctx context.Context, registrar Registrar) {
 	}
 }
 
-// servers returns the servers in an order that spreads the cache nodes over them.
+// servers returns the servers in the order in which to poll them. The first one depends on this
+// node's ID, which spreads the cache nodes over the servers.
 func (m *Mirror) servers() []*kvdv1.NodeRecord {
 	nodes, _ := m.cfg.Members.Nodes()
 	servers := slices.DeleteFunc(Servers(nodes), func(r *kvdv1.NodeRecord) bool { return r.GetState() == Removed })
@@ -109,7 +116,8 @@ func (m *Mirror) servers() []*kvdv1.NodeRecord {
 	return slices.Concat(servers[first:], servers[:first])
 }
 
-// follow polls a server for as long as it has a leader. It reports whether the server answered at all.
+// pollWhileLeaderKnown polls one server and installs each new state, until a poll fails or the
+// server knows no leader of the meta group. It reports whether the server responded at all.
 func (m *Mirror) pollWhileLeaderKnown(ctx context.Context, server *kvdv1.NodeRecord) (answered bool) {
 	for {
 		sent := time.Now()
@@ -142,7 +150,8 @@ func (m *Mirror) poll(ctx context.Context, server *kvdv1.NodeRecord) (*kvdv1.Get
 	})
 }
 
-// noteLeader records the leader, or the lack of one, that a request sent at the given time has found.
+// noteLeader records the meta group's leader according to a poll that was sent at the given time.
+// The leader is zero if the poll failed or the server knew none.
 func (m *Mirror) noteLeader(leader raft.NodeID, sent time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -152,7 +161,8 @@ func (m *Mirror) noteLeader(leader raft.NodeID, sent time.Time) {
 	}
 }
 
-// Install adopts md if it is newer than the current copy. md must not be modified afterward.
+// Install replaces the mirrored state with md if md has a higher log index. The caller must not
+// modify md afterward.
 func (m *Mirror) Install(md *kvdv1.Metadata) {
 	m.installMu.Lock()
 	defer m.installMu.Unlock()
@@ -167,7 +177,8 @@ func (m *Mirror) Install(md *kvdv1.Metadata) {
 	m.mu.changed = make(chan struct{})
 }
 
-// Load installs the copy that an earlier process has saved, if there is an intact one.
+// Load installs the state that an earlier process has saved to disk, if that file exists and is
+// intact.
 func (m *Mirror) Load() {
 	var encoded []byte
 	md := &kvdv1.Metadata{}
@@ -182,7 +193,7 @@ func (m *Mirror) Load() {
 	m.Install(md)
 }
 
-// save writes the newest copy to disk, unless it is there.
+// save writes the mirrored state to disk if it has changed since the last successful save.
 func (m *Mirror) save() {
 	if m.unsaved == nil {
 		return
@@ -196,20 +207,25 @@ func (m *Mirror) save() {
 		return
 	}
 	m.cfg.Logger.Warn("failed to save the cluster's metadata; will retry", "err", err)
-	_ = m.cfg.FS.Remove(m.path()) // the older copy may have a token that is revoked by now
+	// Remove the outdated file. After a restart, it could make the node accept a token that has
+	// been revoked.
+	_ = m.cfg.FS.Remove(m.path())
 }
 
 func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, metadataFile) }
 
-// IsCurrent reports whether a server that has a leader has just confirmed the copy.
+// IsCurrent reports whether the mirror has recently been compared with a server that knows the meta
+// group's leader.
 func (m *Mirror) IsCurrent() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.leader != 0 && time.Since(m.mu.confirmedAt) < 2*pollTimeout
 }
 
-// WouldKnowToken reports whether the copy would have the token with the given ID if it existed. That is
-// so once the copy has been confirmed after the first call with that ID. It does not block.
+// WouldKnowToken reports whether the mirror is recent enough to contain the token with the given
+// ID, if that token exists. The first call for an ID returns false, because the token may have just
+// been created. Later calls return true once a poll that was sent after the first call has
+// succeeded. It does not block.
 func (m *Mirror) WouldKnowToken(id string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -247,7 +263,7 @@ func (m *Mirror) progress() (index uint64, changed <-chan struct{}) {
 	return m.mu.index, m.mu.changed
 }
 
-// Status implements Group. Only the leader is set.
+// Status implements Group. Only the Leader field of the result is set.
 func (m *Mirror) Status() raft.Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()

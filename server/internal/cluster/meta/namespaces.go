@@ -29,26 +29,32 @@ const (
 )
 
 const (
-	// defaultDirtyLimit holds a few checkpoints of a mid-sized model.
+	// defaultDirtyLimit is the default of DirtyLimit. It is enough for a few checkpoints of a
+	// mid-sized model.
 	defaultDirtyLimit = 64 << 30
 	// maxLimitBytes keeps sums and small multiples of limits from overflowing.
 	maxLimitBytes = 1 << 56
 
-	// The hard limit is hardLimitFactor times the dirty limit, and at least minHardLimit.
+	// HardLimit returns hardLimitFactor times a namespace's dirty limit, but at least minHardLimit
+	// bytes.
 	hardLimitFactor = 4
 	minHardLimit    = 1 << 30
 )
 
-// DirtyLimit returns the size in bytes of a writable namespace's upload queue at which new writes wait.
+// DirtyLimit returns how many bytes of a writable namespace may be waiting for their upload to the
+// origin before new writes have to wait.
 func DirtyLimit(ns *kvdv1.NamespaceInfo) int64 { return withinQuota(ns, configuredDirtyLimit(ns)) }
 
-// HardLimit returns the size in bytes that a writable namespace's upload queue and open uploads do not
-// exceed together. It is above the dirty limit, so that the writes that have begun can finish.
+// HardLimit returns the maximum number of bytes that a writable namespace may have outside its
+// origin, counting both completed writes that await their upload and writes in progress. It is
+// higher than DirtyLimit, so that the writes that have begun can finish.
 func HardLimit(ns *kvdv1.NamespaceInfo) int64 {
 	return withinQuota(ns, max(hardLimitFactor*configuredDirtyLimit(ns), minHardLimit))
 }
 
-// RaiseCommand returns the command that raises a namespace's limit of the given size in bytes.
+// RaiseCommand returns the kvctl command that an error message should suggest when a write has
+// reached the given limit in bytes. The command raises the storage quota if the limit equals that
+// quota, and otherwise the dirty limit.
 func RaiseCommand(ns *kvdv1.NamespaceInfo, limit int64) string {
 	flag := "dirty-limit"
 	if uint64(limit) == ns.GetStorageQuotaBytes() {
@@ -82,7 +88,7 @@ type namespaceSet struct {
 	byID   map[uint32]*kvdv1.NamespaceInfo
 	byName map[string]*kvdv1.NamespaceInfo
 	lastID uint32        // the highest ID ever issued
-	grown  chan struct{} // closed when a higher ID is issued
+	grown  chan struct{} // closed when a namespace is created
 }
 
 // NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
@@ -155,7 +161,9 @@ func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32) {
 type NamespaceResult struct {
 	Info    *kvdv1.NamespaceInfo // nil if the namespace does not exist afterwards
 	Existed bool
-	// Unchecked means that a creation had no effect because of NamespaceOp.checked_through.
+	// Unchecked means that the namespace was not created, because another writable namespace was
+	// created after the proposer had checked for overlapping origins. The proposer must check
+	// again.
 	Unchecked bool
 }
 
@@ -209,8 +217,9 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	return ns
 }
 
-// recordLoss sets the possible loss of the namespaces whose upload queues were in the given shards. The
-// chunks of a queued value need no such record, because its upload fails if one is missing.
+// recordLoss sets PossibleLoss on each writable namespace whose queue of pending uploads was stored
+// in one of the lost shards. A shard that held only chunks of a queued value needs no such record,
+// because the upload of that value fails visibly when a chunk is missing.
 func (n *Namespaces) recordLoss(b *engine.Batch, loss *kvdv1.ShardLoss) error {
 	for _, ns := range n.List() {
 		shard := layout.HashKey(loss.GetHashSeed(), layout.WatermarkKey(ns.GetId())).Shard(loss.GetShardCount())

@@ -23,8 +23,9 @@ const (
 	Removed         = kvdv1.NodeState_NODE_STATE_REMOVED
 )
 
-// Registry holds a record for every server that has ever been a member, and for the cache nodes that
-// have not been forgotten. A node ID is never given to another data directory.
+// Registry holds a record for every server that has ever been a member, and for the current cache
+// nodes. The record of a cache node is deleted when the node stays unreachable. A node ID is never
+// given to another data directory.
 type Registry struct {
 	// onChange is called when the registry changes, with the log index of the change and all node
 	// records. It must not block.
@@ -123,7 +124,7 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 	case *kvdv1.NodeOp_Join:
 		for _, n := range nodes {
 			if n.GetIncarnation() == c.Join.GetIncarnation() {
-				return NodeResult{Node: n}, nil // a retried join
+				return NodeResult{Node: n}, nil // the join is a retry, so return the ID that it was given before
 			}
 		}
 		last, err := lastNodeID(b, nodes)
@@ -136,7 +137,8 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 		changed = proto.Clone(c.Join).(*kvdv1.NodeRecord)
 		changed.NodeId = last + 1
 		changed.State = Joining
-		if IsCache(changed) { // it has nothing to catch up with
+		if IsCache(changed) {
+			// A cache node is active at once, because it has no Raft log to catch up with.
 			changed.NodeId = cmp.Or(c.Join.GetNodeId(), last+1)
 			changed.State = Active
 		}
@@ -189,7 +191,8 @@ func (r *Registry) apply(b *engine.Batch, index uint64, now int64, op *kvdv1.Nod
 	return NodeResult{Node: changed}, nil
 }
 
-// forget deletes the record of a cache node, unless an operator has removed that node for good.
+// forget deletes the record of a cache node. It keeps the record of a node that an operator has
+// removed, because that record prevents the node from joining again.
 func (r *Registry) forget(b *engine.Batch, index, id uint64) error {
 	node := r.Find(id)
 	if !IsCache(node) || node.GetState() == Removed {

@@ -19,7 +19,7 @@ import (
 // changes, and the observed configuration lets a node discover that its replica was removed.
 type ShardMap struct {
 	spec     *kvdv1.ClusterSpec
-	onChange func() // must not block
+	onChange func() // called after every change; must not block
 	known    atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
 }
 

@@ -1,10 +1,3 @@
-// Package meta holds the replicated state of the meta group: namespaces, tokens, the node registry
-// and the shard map. The meta group is Raft group 0, and every server has a replica of it.
-// A cache node has a Mirror instead.
-//
-// The state is small, so all of it is cached in memory. Only the state machine writes the caches,
-// and it replaces them instead of modifying them. Readers need no lock but must not modify the
-// records they receive. A local read may be stale unless it follows a read barrier.
 package meta
 
 import (
@@ -64,7 +57,7 @@ func ResetMembers(b *engine.Batch, m *kvdv1.ClusterSpec) (err error) {
 	return err
 }
 
-// Load rebuilds the caches from the store, at startup and after a snapshot is installed.
+// Load rebuilds the in-memory state from the store, at startup and after a snapshot is installed.
 func (s State) Load(m engine.Meta) error {
 	md, err := readMetadata(m.Applied, func(kind byte, f func(key, value []byte) (bool, error)) error {
 		return s.Store.ScanAux(kind, nil, nil, f)
@@ -94,9 +87,9 @@ func (State) Validate(it engine.Item) (err error) {
 	return err
 }
 
-// ApplyCommand applies cmd to the caches and to b. The result is a NamespaceResult, TokenResult or
-// NodeResult, a bool for a StateOp, or nil for a ShardOp. It depends only on the log, never on the
-// local clock.
+// ApplyCommand applies cmd to the in-memory state and adds the same changes to b. The result is a
+// NamespaceResult, TokenResult or NodeResult, a bool for a StateOp, or nil for a ShardOp. It
+// depends only on the log, never on the local clock.
 func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	switch op := cmd.GetOp().(type) {
 	case *kvdv1.Command_Namespace:

@@ -295,7 +295,7 @@ type TokenResult struct {
 	Info    *kvdv1.TokenInfo // the created token, or the conflicting one if Existed is set
 	Existed bool             // creation failed: another token has the same name or ID
 	Unknown bool             // the token to revoke does not exist
-	Index   uint64           // of the log entry that has changed a service account
+	Index   uint64           // the log index of the change, if it changed a service account's grants
 }
 
 // apply applies a token change, using the leader's timestamp from the log entry as the current
@@ -327,7 +327,7 @@ func (t *Tokens) apply(b *engine.Batch, now int64, op *kvdv1.TokenOp) (r TokenRe
 		info := rec.GetInfo()
 		for _, have := range recs {
 			if proto.Equal(have, rec) {
-				return TokenResult{Info: info}, nil // a retried request
+				return TokenResult{Info: info}, nil // the request is a retry of one that created this token
 			}
 			if have.GetInfo().GetId() == info.GetId() || have.GetInfo().GetName() == info.GetName() {
 				return TokenResult{Info: have.GetInfo(), Existed: true}, nil

@@ -22,7 +22,7 @@ const (
 	// writeBufferBytes is the size of gRPC's write buffer. It is large so that a big message takes
 	// few system calls.
 	writeBufferBytes = 256 << 10
-	// targetScheme makes gRPC pass an address to the dialer as it is.
+	// targetScheme makes gRPC pass an address to the dialer without resolving it.
 	targetScheme = "passthrough:///"
 )
 

@@ -18,32 +18,33 @@ import (
 const (
 	// defaultQueueBytes is the default of Config.QueueBytes.
 	defaultQueueBytes = 128 << 20
-	// minLinkBytes is the minimum size of one peer's send queue, however many peers share
+	// minQueueBytes is the minimum size of one peer's send queue, however many peers share
 	// Config.QueueBytes.
 	minQueueBytes = 2 << 20
 	// maxBatchBytes is the size at which a batch takes no further messages.
 	maxBatchBytes = 128 << 10
 )
 
-// A link holds the messages for one node, in two lanes with a connection each. Entries may wait for
-// seconds on a congested network, in buffers where nothing can overtake them. Heartbeats behind them
-// would cause elections.
+// A sender holds the outgoing Raft messages for one node. It has two queues, each sent over its own
+// connection: control for heartbeats and votes, and entries for everything else. On a congested
+// network, log entries can wait in socket buffers for seconds, and heartbeats that waited behind
+// them would cause elections.
 type sender struct {
 	to      raft.NodeID
 	entries *sendQueue
 	control *sendQueue
 	retry   chan struct{} // signaled to cut the reconnection backoff short
 
-	used    atomic.Bool // the entries queue has had messages since the last probe
-	stalled atomic.Bool // see Transport.watchEntries
+	used    atomic.Bool // set if the entries queue has had messages since the last probe
+	stalled atomic.Bool // set while the connection for entries delivers nothing
 }
 
 func newSender(to raft.NodeID) *sender {
 	return &sender{to: to, entries: newSendQueue(), control: newSendQueue(), retry: make(chan struct{}, 1)}
 }
 
-// laneOf returns the lane for a message. Acknowledgments of entries stay with the entries, because
-// they can then share a write.
+// queueFor returns the queue for a message. Acknowledgments of entries use the entries queue, so
+// that they can share a write with the entries that travel in the same direction.
 func (s *sender) queueFor(m raft.GroupMessage) *sendQueue {
 	switch m.Message.GetType() {
 	case raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp,
@@ -53,7 +54,9 @@ func (s *sender) queueFor(m raft.GroupMessage) *sendQueue {
 	return s.entries
 }
 
-// enqueue is lane.enqueue for messages of any kind.
+// enqueue appends each message to the queue for its type, and returns the number that it dropped
+// because a queue had reached the limit in bytes. While the connection for entries is stalled, it
+// discards heartbeats and votes without counting them.
 func (s *sender) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	for len(msgs) > 0 {
 		queue := s.queueFor(msgs[0])
@@ -72,7 +75,7 @@ func (s *sender) enqueue(msgs []raft.GroupMessage, limit int) (dropped int) {
 	return dropped
 }
 
-// A lane is the send queue of one stream.
+// A sendQueue holds the encoded messages that are waiting to be sent on one stream.
 type sendQueue struct {
 	wake chan struct{} // signaled when there is something to send
 

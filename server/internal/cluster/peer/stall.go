@@ -15,20 +15,25 @@ import (
 	"github.com/kvd-io/kvd/internal/tcpinfo"
 )
 
-// Heartbeats promise that entries can follow. If only small packets reach a peer, as with a wrong MTU,
-// they would keep a leader in office that can commit nothing. So the control lane is silent while the
-// connection for entries is stalled, and Raft sees a partition.
+// A follower that receives heartbeats assumes that its leader can also send it log entries. That is
+// false if only small packets get through, as with a wrong MTU, and the heartbeats would then
+// prevent the election that replaces a leader that can commit nothing. A node therefore probes the
+// connection that carries entries. While that connection is stalled, the node sends the peer no
+// heartbeats or votes, so Raft treats the fault as an ordinary partition.
 const (
 	// probeInterval is how often a connection that carries messages is probed.
 	probeInterval = time.Second
-	// stallAfter is how long a probe may wait while its connection moves no data.
+	// stallAfter is how long a probe may go unanswered, with no data moving on its connection,
+	// before the connection counts as stalled.
 	stallAfter = 3 * time.Second
-	// largeProbeBytes is the size of the probe that ends a stall. It exceeds a jumbo frame, because a
-	// new connection works until its first large packet.
+	// largeProbeBytes is the size of the probes that test whether a stalled connection has
+	// recovered. It exceeds a jumbo frame, because small packets get through even if the MTU is
+	// wrong.
 	largeProbeBytes = 16 << 10
 )
 
-// watchEntries keeps snd.stalled current until ctx is done. conn carries snd.entries.
+// watchEntries probes conn, which carries the queue snd.entries, whenever it is in use or stalled.
+// It returns when ctx is done.
 func (t *Transport) watchEntries(ctx context.Context, snd *sender, conn *grpc.ClientConn) {
 	for {
 		if snd.used.Swap(false) || snd.stalled.Load() {
@@ -40,7 +45,9 @@ func (t *Transport) watchEntries(ctx context.Context, snd *sender, conn *grpc.Cl
 	}
 }
 
-// probe sends a request behind the entries, and waits for its outcome.
+// probe sends a health check over conn, where it queues behind the log entries, and waits for the
+// outcome. It sets snd.stalled if the connection moves no data for stallAfter, and clears it if the
+// peer responds.
 func (t *Transport) probe(ctx context.Context, snd *sender, conn *grpc.ClientConn) {
 	req := &healthpb.HealthCheckRequest{}
 	if snd.stalled.Load() {

@@ -10,8 +10,10 @@ import (
 // clockInterval is how often a stream carries the sender's clock.
 const clockInterval = time.Second
 
-// Stamp is what a batch says about its sender; see kvdv1.Stamp. A field is zero if the batch omits
-// it.
+// A Stamp is the information about the sending node that accompanies a batch of Raft messages.
+// Progress is the sequence number of the sender's log store, with which the receiver can later
+// detect a rolled-back data directory. Clock is the sender's wall clock. A field is zero if the
+// batch omits it.
 type Stamp struct {
 	Progress uint64
 	Clock    time.Time
@@ -27,15 +29,16 @@ func (s *Stamp) decode(b []byte) error {
 	return err
 }
 
-// stamper adds Stamps to the batches of one stream. The first batch has the clock, so a node knows
-// the time of every peer that it commits anything with.
+// stamper adds Stamps to the batches of one stream. The first batch carries the clock, so a node
+// has read a peer's clock before it commits any entry together with that peer.
 type stamper struct {
 	cfg      *Config
 	clockDue bool
-	progress uint64 // as last sent
+	progress uint64 // the progress that was last sent; it is sent only when it changes
 }
 
-// add stamps a batch, which may be nil. It returns nil if there is nothing to send.
+// add appends a Stamp to an encoded batch if the clock is due or the progress has changed. The
+// batch may be nil, in which case add returns nil unless the clock is due.
 func (s *stamper) add(batch mem.BufferSlice) mem.BufferSlice {
 	fields := make([]byte, 0, 32)
 	if s.clockDue && s.cfg.Now != nil {

@@ -28,7 +28,8 @@ const (
 	maxBackoff = time.Second
 	// stableAfter is how long a stream must last to reset the reconnection delay to minBackoff.
 	stableAfter = 5 * time.Second
-	// controlBufferBytes is the size of the write buffer of a control lane's connection.
+	// controlBufferBytes is the size of gRPC's write buffer on the connection for heartbeats and
+	// votes.
 	controlBufferBytes = 16 << 10
 )
 
@@ -60,9 +61,11 @@ func (t *Transport) run(ctx context.Context, snd *sender) {
 	}
 }
 
-// stream opens a stream for each lane, and sends queued messages until either fails.
+// stream opens one stream for each of the sender's two queues, and sends their messages until
+// either stream fails.
 func (t *Transport) stream(ctx context.Context, snd *sender) error {
-	shared, err := t.uncheckedConn(snd.to) // the peer checks its incarnation in the first batch
+	// The connection need not name its recipient, because the stream's first batch does so.
+	shared, err := t.uncheckedConn(snd.to)
 	if err != nil {
 		return err
 	}
@@ -82,9 +85,12 @@ func (t *Transport) stream(ctx context.Context, snd *sender) error {
 	return context.Cause(ctx)
 }
 
-// streamControl sends the control lane over a connection of its own.
+// streamControl sends the queued heartbeats and votes until the stream fails. It opens a connection
+// of its own, to the same address as the shared one.
 func (t *Transport) streamControl(ctx context.Context, snd *sender, shared grpc.ClientConnInterface) error {
-	conn := shared // the simulator has no connections to queue in
+	// The simulator's connections are not gRPC connections and have no buffers, so there the shared
+	// one is used.
+	conn := shared
 	if c, ok := shared.(*grpc.ClientConn); ok {
 		own, err := t.NewConn(strings.TrimPrefix(c.Target(), targetScheme), grpc.WithWriteBufferSize(controlBufferBytes))
 		if err != nil {
@@ -103,7 +109,7 @@ func (t *Transport) streamControl(ctx context.Context, snd *sender, shared grpc.
 // An outStream is an open Raft stream.
 type outStream struct {
 	kvdv1.Peer_RaftClient
-	ended chan error // receives the cause, which a failed Send reports only as io.EOF
+	ended chan error // receives the error that ended the stream; Send reports only io.EOF
 }
 
 // open opens a stream and sends its handshake.
@@ -121,7 +127,7 @@ func (t *Transport) open(ctx context.Context, conn grpc.ClientConnInterface, to 
 	return s, nil
 }
 
-// pump sends the messages that are queued on q until the stream ends.
+// sendLoop sends the messages that are queued on q until the stream ends.
 func (t *Transport) sendLoop(ctx context.Context, q *sendQueue, s outStream) error {
 	ticker := time.NewTicker(clockInterval)
 	defer ticker.Stop()

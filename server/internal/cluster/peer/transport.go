@@ -1,11 +1,3 @@
-// Package peer manages a node's connections to other nodes and carries Raft messages over them.
-//
-// All Raft groups share two outgoing streams per peer. Sending never blocks: messages wait in a
-// bounded queue and are dropped when it is full or the stream breaks, because Raft retransmits.
-//
-// An address does not identify a node: while a member is down, another node, possibly of another
-// cluster, may listen at its address. Every RPC to a member therefore names its intended
-// recipient, which checks that name before it acts.
 package peer
 
 import (
@@ -60,7 +52,7 @@ type Config struct {
 // except for snapshots, and is safe for concurrent use.
 type Transport struct {
 	cfg Config
-	// linkBytes is the size limit of each peer's send queue, which is its share of
+	// queueLimit is the size limit in bytes of each peer's send queue, which is its share of
 	// Config.QueueBytes.
 	queueLimit atomic.Int64
 	sockets    sync.Map // the latest net.Conn of each shared connection, by address
@@ -86,8 +78,8 @@ func New(cfg Config) *Transport {
 	return t
 }
 
-// link returns the send queue for a node, and starts its sending goroutine if necessary. It may
-// return nil after Close.
+// senderFor returns the sender for a node. On first use, it creates the sender and starts the
+// goroutine that keeps its streams open. It may return nil after Close.
 func (t *Transport) senderFor(id raft.NodeID) *sender {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -100,7 +92,8 @@ func (t *Transport) senderFor(id raft.NodeID) *sender {
 	return t.mu.senders[id]
 }
 
-// divideQueueLocked divides Config.QueueBytes among the links to servers. The others carry no entries.
+// divideQueueLocked divides Config.QueueBytes among the peers that are servers. Cache nodes do not
+// count, because they are sent no log entries.
 func (t *Transport) divideQueueLocked() {
 	servers := 0
 	for id := range t.mu.senders {
@@ -111,8 +104,8 @@ func (t *Transport) divideQueueLocked() {
 	t.queueLimit.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minQueueBytes)))
 }
 
-// dropIfGone discards the link to a node that is not a member, and reports whether it did. If the node
-// becomes one, it gets a new link.
+// dropIfGone discards a sender if its node is no longer a member, and reports whether it did. If
+// the node joins again, senderFor creates a new sender.
 func (t *Transport) dropIfGone(snd *sender) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -39,9 +39,9 @@ func (s *state) transfer(leads leaderCounts, sh *shard, to int, format string, a
 	sh.leader, sh.moving = to, true
 }
 
-// evacuateLeaders moves leadership off draining nodes and replicas that are being removed. If a
-// shard has no other active voter, the reconciler transfers leadership to the new replica during
-// the move.
+// evacuateLeaders moves leadership off draining nodes and replicas that are being removed. It skips
+// a shard that has no other active voter, whose leader transfers leadership to the new replica
+// during the move.
 func (s *state) evacuateLeaders(leads leaderCounts) {
 	leaves := map[uint32]uint64{}
 	for _, m := range s.moves {

@@ -49,9 +49,10 @@ func (s *state) spreadOf(set []int, without, with int) spread {
 		if n < 0 {
 			continue
 		}
+		// These variables say whether n is the first member of the set in its zone, rack and host.
 		zone := true
 		rack := true
-		host := true // whether no earlier member shares n's zone, rack or host
+		host := true
 		for j := 0; j < i; j++ {
 			m := member(j)
 			if m < 0 {

@@ -22,7 +22,7 @@ type node struct {
 type shard struct {
 	Shard
 	active, draining, learners []int
-	// staying lists the voters on nodes that are draining only their leadership, not their
+	// leadersOnly lists the voters on nodes that are draining only their leadership, not their
 	// replicas.
 	leadersOnly []int
 	// dead lists the voters on dead nodes. It holds node IDs rather than indexes, because those

@@ -1,12 +1,3 @@
-// Package repair takes a damaged node out of service and rebuilds it from its peers.
-//
-// All kinds of damage are handled the same way. Mark records the damage durably. On its next start,
-// the node sets the data aside in a subdirectory and joins the cluster as an empty node, which
-// replaces the previous identity. The scheduler then recreates the replicas like those of any lost
-// node.
-//
-// Data that was set aside may hold the last copy of a write. It is deleted only after every shard
-// has shown that it has a quorum without that data.
 package repair
 
 import (
@@ -34,7 +25,7 @@ func IsDamage(err error) bool {
 }
 
 // Mark records that the data in dir is damaged, and why, so that the next start quarantines it. It
-// fails and changes nothing if the cluster has no other copy to rebuild the node from.
+// fails and changes nothing if the cluster has too few replicas to rebuild the node from.
 func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 	if !members.Redundant() {
 		return fmt.Errorf("%w: no other node has a copy of the damaged data; salvage it with kvd recover or restore a backup",
@@ -65,8 +56,8 @@ type Cleaner struct {
 	Logger    *slog.Logger
 }
 
-// Run deletes each quarantined copy of this cluster's data as soon as that is safe. It returns when
-// none is left or ctx is done.
+// Run deletes each of the quarantined directories as soon as that is safe. It returns when none is
+// left to wait for, or when ctx is done.
 func (c Cleaner) Run(ctx context.Context, all []datadir.Quarantine) {
 	ticker := c.Clock.NewTicker(cleanInterval)
 	defer ticker.Stop()
@@ -94,12 +85,15 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 		}
 	}
 	switch {
-	case c.Self.GetRole() == kvdv1.Role_ROLE_CACHE: // it had no replicas
+	case c.Self.GetRole() == kvdv1.Role_ROLE_CACHE:
+		// A cache node has no replicas, so its quarantined directory holds no writes that the cluster
+		// needs.
 	case owner == nil:
 		c.Logger.Warn("keeping a directory of damaged data that belongs to no known cluster member; "+
 			"delete it when it is no longer needed", "path", q.Path)
 		return true
-	case owner.GetState() == meta.Removed: // the damaged node's replicas have all been rebuilt
+	case owner.GetState() == meta.Removed:
+		// The damaged node is removed only after all its replicas have been rebuilt on other nodes.
 	case leaders == c.Shards && c.Available() < q.Size():
 	// Delete the data early, because the rebuild needs its space. That is safe: every shard has a
 	// leader, and a leader has all acknowledged writes.
@@ -116,7 +110,9 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 
 // owns reports whether q holds the data of node r.
 func (c Cleaner) owns(r *kvdv1.NodeRecord, q datadir.Quarantine) bool {
-	if q.ClusterID == "" { // the identity file was lost, so match the node that this one replaced
+	if q.ClusterID == "" {
+		// The damaged directory had lost its identity file. Assume that it belonged to the node that
+		// this one replaced.
 		return r.GetReplacedBy() == c.Self.GetNodeId()
 	}
 	return q.ClusterID == c.Self.GetClusterId() && q.Incarnation == r.GetIncarnation()

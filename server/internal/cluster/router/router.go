@@ -24,8 +24,8 @@ const (
 	defaultTimeout = 30 * time.Second
 	// maxAttemptTime is how long one node may take to answer a request that can be repeated.
 	maxAttemptTime = 5 * time.Second
-	// promptAttempts is how many attempts follow each other without a delay. That is enough to ask
-	// this node, a follower and the leader that the follower names.
+	// promptAttempts is how many attempts are made before the Router starts to wait between
+	// attempts. It is enough to ask this node, a follower and the leader that the follower names.
 	promptAttempts = 3
 	minDelay       = 10 * time.Millisecond
 	maxDelay       = 100 * time.Millisecond
@@ -54,16 +54,19 @@ type Router struct {
 	Shards Shards
 	Dialer peer.Dialer
 
-	// turn varies the voter that is asked first, so that one that hangs does not delay every request.
+	// turn rotates the voter that is asked first, so that a voter that hangs does not delay every
+	// request.
 	turn atomic.Uint64
 }
 
 // Do runs a request on this node by calling local, and then on other nodes by calling remote, until
-// one succeeds or fails for good. A node that cannot serve the request must return a status error,
-// which may name the leader. A request that any replica can serve thus ends at the first one.
+// an attempt succeeds or fails with an error that cannot be retried. A node that cannot serve the
+// request must return a status error, which may name the leader to try next. A request that any
+// replica can serve therefore ends at the first replica that it reaches.
 //
-// Both functions must use the context that they are given. If the time runs out, Do returns the last
-// error of an unrepeatable request, which may have taken effect, and REASON_NOT_READY for any other.
+// Both functions must use the context that they are given. If the time runs out, Do returns the
+// last error of an unrepeatable request, which may have taken effect, and REASON_NOT_READY for any
+// other request.
 func (r *Router) Do(
 	ctx context.Context, route Route,
 	local func(context.Context) error, remote func(context.Context, grpc.ClientConnInterface) error,
@@ -98,7 +101,9 @@ func (r *Router) Do(
 			return err
 		}
 		node = rpcerr.DetailOf(err).GetLeaderNode()
-		if node == 0 || cause == nil { // a redirection says less than the failure that followed one
+		// Remember the error to report on a timeout. An error that merely names the leader does not
+		// replace an earlier error, which says more about what went wrong.
+		if node == 0 || cause == nil {
 			cause = err
 		}
 		if node == 0 {
@@ -131,13 +136,16 @@ func (r *Router) retries(route Route, err error) bool {
 	return true
 }
 
-// candidate returns a node that may know the leader. Consecutive turns go through all of them.
+// candidate returns a node that may know the leader of a shard. Consecutive values of turn cycle
+// through all such nodes.
 func (r *Router) candidate(shard uint32, turn uint64) uint64 {
 	if shard == 0 {
-		return r.NodeID // every node follows the meta group
+		return r.NodeID // every node knows the meta group's leader, if there is one
 	}
 	nodes := r.Shards.Voters(shard)
-	if !slices.Contains(nodes, r.NodeID) { // the shard may have moved here since the last report
+	// Include this node, because it may have received a replica since the voters were last
+	// recorded.
+	if !slices.Contains(nodes, r.NodeID) {
 		nodes = append(slices.Clone(nodes), r.NodeID)
 	}
 	return nodes[turn%uint64(len(nodes))]
