@@ -93,11 +93,11 @@ func (n *Node) join(ctx context.Context) error {
 
 func (n *Node) runCleaner(ctx context.Context) {
 	repair.Cleaner{
-		Self:      n.cluster.Members.Self(),
-		Shards:    n.cluster.Members.Spec().GetShards(),
-		Members:   n.cluster.Controller.Members,
-		Available: n.cluster.Disk.Available,
-		Clock:     n.cfg.Clock,
-		Logger:    n.log,
+		Self:       n.cluster.Members.Self(),
+		Shards:     n.cluster.Members.Spec().GetShards(),
+		Controller: n.cluster.Controller,
+		Disk:       n.cluster.Disk,
+		Clock:      n.cfg.Clock,
+		Logger:     n.log,
 	}.Run(ctx, n.dir.Quarantined())
 }

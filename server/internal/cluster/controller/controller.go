@@ -102,7 +102,8 @@ func (c *Controller) Wake() {
 // configured target as nodes join, and does not shrink when they leave.
 func (c *Controller) Replication() int {
 	m := c.cfg.Members.Spec()
-	possible := max(int(meta.OddAtMost(uint32(max(c.cfg.Registry.Eligible(), 1)))), maxReplicas(c.shards()))
+	eligible := uint32(max(c.cfg.Registry.Eligible(), 1))
+	possible := max(int(meta.OddAtMost(eligible)), maxReplicas(c.shards()))
 	return max(int(m.GetReplication()), min(int(m.GetTargetReplication()), possible))
 }
 

@@ -174,7 +174,10 @@ func (m *Manager) RecordBoot(log Log) error {
 	old := b.own.Load()
 	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
 	ids = ids[:min(len(ids), maxBoots)]
-	progress := append([]uint64{0, log.LogProgress()}, old.GetProgress()[min(len(old.GetProgress()), 1):]...)
+	// The history lists the progress with which each boot ended, newest first. That is still unknown
+	// for this boot, and for the previous boot it is what the log holds now.
+	earlierBoots := old.GetProgress()[min(len(old.GetProgress()), 1):]
+	progress := append([]uint64{0, log.LogProgress()}, earlierBoots...)
 	b.own.Store(&kvdv1.BootHistory{
 		Count: old.GetCount() + 1, BootIds: ids, Progress: progress[:min(len(progress), len(ids))],
 	})

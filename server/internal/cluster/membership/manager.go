@@ -64,8 +64,7 @@ type Config struct {
 	Inherit func(context.Context, *kvdv1.ClusterSpec) error
 	// BootID identifies this process. See RandomID.
 	BootID uint64
-	// Transport configures the connections to other nodes. New sets its Members field to the
-	// Manager.
+	// Transport configures the connections to other nodes. New sets its Members and Clock.
 	Transport peer.Config
 
 	Life   *lifecycle.State
@@ -110,12 +109,8 @@ func New(cfg Config) *Manager {
 	m.boots.progressed = syncutil.NewSignal()
 	m.clock = clock.NewCluster(cfg.Clock)
 	t := cfg.Transport
-	t.Progress = m.Progress
-	t.Now = cfg.Clock.Now
-	t.Self = m.Self
-	t.Record = m.Node
-	t.Resolve = m.resolve
-	t.OnStreamEnd = m.streamEnded
+	t.Members = m
+	t.Clock = cfg.Clock
 	m.transport = peer.New(t)
 	return m
 }

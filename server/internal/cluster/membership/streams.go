@@ -138,7 +138,7 @@ type outboundState struct {
 // StreamEnded implements peer.Members. It stops this node if the error that ended an outbound Raft
 // stream shows that the node was removed, was rolled back, or has been a duplicate for too long.
 // Calls for the same peer must not run concurrently.
-func (m *Manager) streamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error) {
+func (m *Manager) StreamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error) {
 	id := uint64(to)
 	v, _ := m.outbound.LoadOrStore(id, &outboundState{})
 	state := v.(*outboundState)

@@ -65,7 +65,7 @@ func TestDuplicateStreams(t *testing.T) {
 	})
 	run(t, "only continuous rejection is fatal", func(t *testing.T, e *env) {
 		n := e.startCluster(1)[0]
-		end := func(age time.Duration, err error) { n.streamEnded(t.Context(), 2, time.Now().Add(-age), err) }
+		end := func(age time.Duration, err error) { n.StreamEnded(t.Context(), 2, time.Now().Add(-age), err) }
 		end(0, DuplicateStatus(1))
 		time.Sleep(2 * testDuplicateTimeout)
 		end(0, rpcerr.ErrStarting)

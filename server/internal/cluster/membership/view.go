@@ -189,7 +189,7 @@ func (m *Manager) AddressOf(id uint64) (string, bool) {
 
 // Resolve implements peer.Members. It is like AddressOf, but falls back to the address from gossip
 // while the regular one is unreachable.
-func (m *Manager) resolve(to raft.NodeID) (string, bool) {
+func (m *Manager) Resolve(to raft.NodeID) (string, bool) {
 	id := uint64(to)
 	addr, ok := m.AddressOf(id)
 	if hint, hinted := m.gossiped.Load(id); ok && hinted && m.transport.Failing(addr) {

@@ -161,4 +161,4 @@ func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 const LearnerTimeout = time.Minute
 
 // Voters returns the voters in the last configuration that was observed for a shard.
-func (m *ShardMap) Voters(shard uint32) []uint64 { return m.Observed(shard).GetVoters() }
+func (s *ShardMap) Voters(shard uint32) []uint64 { return s.Observed(shard).GetVoters() }

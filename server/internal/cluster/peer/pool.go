@@ -101,7 +101,7 @@ func (t *Transport) uncheckedConn(id raft.NodeID) (grpc.ClientConnInterface, err
 	if t.cfg.DialNode != nil {
 		return t.cfg.DialNode(id)
 	}
-	addr, ok := t.cfg.Resolve(id)
+	addr, ok := t.cfg.Members.Resolve(id)
 	if !ok {
 		return nil, fmt.Errorf("no known address for node %d", id)
 	}

@@ -42,8 +42,8 @@ func (t *Transport) ConnTo(id raft.NodeID) (grpc.ClientConnInterface, error) {
 	if err != nil {
 		return nil, err
 	}
-	incarnation := t.cfg.Record(uint64(id)).GetIncarnation()
-	return memberConn{c, recipient(t.cfg.Self().GetClusterId(), uint64(id), incarnation)}, nil
+	incarnation := t.cfg.Members.Node(uint64(id)).GetIncarnation()
+	return memberConn{c, recipient(t.cfg.Members.Self().GetClusterId(), uint64(id), incarnation)}, nil
 }
 
 // CheckRecipient returns a retryable error if the incoming RPC names a recipient other than this

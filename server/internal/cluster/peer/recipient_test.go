@@ -36,8 +36,7 @@ func TestConnToReachesOnlyTheMember(t *testing.T) {
 		"other incarnation": {ClusterId: "a", NodeId: 2, Incarnation: 8},
 	} {
 		transport := New(Config{
-			Self:     func() *kvdv1.Identity { return &kvdv1.Identity{ClusterId: "a", NodeId: 1} },
-			Record:   func(uint64) *kvdv1.NodeRecord { return &kvdv1.NodeRecord{Incarnation: 7} },
+			Members:  fakeMembers{self: &kvdv1.Identity{ClusterId: "a", NodeId: 1}, incarnation: 7},
 			DialNode: func(raft.NodeID) (grpc.ClientConnInterface, error) { return checkingConn{listener}, nil },
 		})
 		t.Cleanup(transport.Close)

@@ -41,15 +41,15 @@ type stamper struct {
 // batch may be nil, in which case add returns nil unless the clock is due.
 func (s *stamper) add(batch mem.BufferSlice) mem.BufferSlice {
 	fields := make([]byte, 0, 32)
-	if s.clockDue && s.cfg.Now != nil {
-		fields = appendHeader(fields, clockField, protowire.VarintType, uint64(s.cfg.Now().UnixMilli()))
+	if s.clockDue && s.cfg.Clock != nil {
+		fields = appendHeader(fields, clockField, protowire.VarintType, uint64(s.cfg.Clock.Now().UnixMilli()))
 	}
 	s.clockDue = false
 	if batch == nil && len(fields) == 0 {
 		return nil
 	}
-	if s.cfg.Progress != nil && s.cfg.Progress() != s.progress {
-		s.progress = s.cfg.Progress()
+	if progress := s.cfg.Members.Progress(); progress != s.progress {
+		s.progress = progress
 		fields = appendHeader(fields, progressField, protowire.VarintType, s.progress)
 	}
 	if len(fields) == 0 {

@@ -46,7 +46,7 @@ func (t *Transport) run(ctx context.Context, snd *sender) {
 		snd.entries.clear()
 		snd.control.clear()
 		t.cfg.OnUnreachable(snd.to)
-		t.cfg.OnStreamEnd(ctx, snd.to, opened, err)
+		t.cfg.Members.StreamEnded(ctx, snd.to, opened, err)
 		if msg := fmt.Sprint(err); msg != lastLogged {
 			t.cfg.Logger.Warn("message stream to peer ended", "peer", uint64(snd.to), "err", err)
 			lastLogged = msg
@@ -120,8 +120,9 @@ func (t *Transport) open(ctx context.Context, conn grpc.ClientConnInterface, to 
 	}
 	s := outStream{rpc, make(chan error, 1)}
 	t.wg.Go(func() { s.ended <- s.RecvMsg(&kvdv1.RaftAck{}) })
-	hello := &kvdv1.RaftBatch{From: t.cfg.Self(), ToIncarnation: t.cfg.Record(uint64(to)).GetIncarnation()}
-	if err := s.Send(hello); err != nil {
+	receiver := t.cfg.Members.Node(uint64(to))
+	handshake := &kvdv1.RaftBatch{From: t.cfg.Members.Self(), ToIncarnation: receiver.GetIncarnation()}
+	if err := s.Send(handshake); err != nil {
 		return outStream{}, cmp.Or(<-s.ended, err)
 	}
 	return s, nil

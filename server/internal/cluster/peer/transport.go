@@ -13,26 +13,33 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
 )
 
+// Members tells a Transport about this node and its peers. membership.Manager implements it. Its
+// methods are called concurrently.
+type Members interface {
+	// Self returns the identity of this node.
+	Self() *kvdv1.Identity
+	// Progress returns the sequence number of this node's log store; see Stamp.
+	Progress() uint64
+	// Node returns the registry record of a node, or nil if the node is unknown.
+	Node(id uint64) *kvdv1.NodeRecord
+	// Resolve returns the current address of a node.
+	Resolve(raft.NodeID) (addr string, ok bool)
+	// StreamEnded is called when a stream to a node fails, with the time at which it was opened. The
+	// next stream to that node is opened only after it returns.
+	StreamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error)
+}
+
 // Config configures a Transport. Its functions are called concurrently.
 type Config struct {
-	// Self returns the identity of this node.
-	Self func() *kvdv1.Identity
-	// Record returns the registry record of a node, or nil if the node is unknown.
-	Record func(id uint64) *kvdv1.NodeRecord
-	// Resolve returns the current address of a node.
-	Resolve func(raft.NodeID) (addr string, ok bool)
-	// Progress and Now, if set, return what streams tell the receiver about this node; see Stamp.
-	Progress func() uint64
-	Now      func() time.Time
-
+	Members Members
+	// Clock, if set, is the local clock, whose readings the streams carry to the peers.
+	Clock clock.Clock
 	// OnUnreachable is called when messages to a node may have been lost. It must not block.
 	OnUnreachable func(raft.NodeID)
-	// OnStreamEnd is called when the stream to a node fails. The next stream to that node is opened
-	// only after it returns.
-	OnStreamEnd func(ctx context.Context, to raft.NodeID, opened time.Time, err error)
 
 	// Credentials are the dial options that authenticate this node. They may be empty.
 	Credentials []grpc.DialOption
@@ -97,7 +104,7 @@ func (t *Transport) senderFor(id raft.NodeID) *sender {
 func (t *Transport) divideQueueLocked() {
 	servers := 0
 	for id := range t.mu.senders {
-		if t.cfg.Record(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
+		if t.cfg.Members.Node(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
 			servers++
 		}
 	}
@@ -109,7 +116,7 @@ func (t *Transport) divideQueueLocked() {
 func (t *Transport) dropIfGone(snd *sender) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r := t.cfg.Record(uint64(snd.to))
+	r := t.cfg.Members.Node(uint64(snd.to))
 	gone := r == nil || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED
 	if gone {
 		delete(t.mu.senders, snd.to)

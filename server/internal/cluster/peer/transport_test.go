@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,14 +30,27 @@ func identity(id uint64) *kvdv1.Identity {
 	return &kvdv1.Identity{ClusterId: "test", NodeId: id, Incarnation: id}
 }
 
-// newTransport returns the transport of node 1. Every node ID resolves to testAddr.
+// fakeMembers implements Members. Every node ID resolves to testAddr.
+type fakeMembers struct {
+	self *kvdv1.Identity
+	// incarnation is that of every peer. If it is zero, a peer's incarnation equals its ID.
+	incarnation uint64
+}
+
+func (m fakeMembers) Self() *kvdv1.Identity                                    { return m.self }
+func (fakeMembers) Progress() uint64                                           { return 0 }
+func (fakeMembers) Resolve(raft.NodeID) (string, bool)                         { return testAddr, true }
+func (fakeMembers) StreamEnded(context.Context, raft.NodeID, time.Time, error) {}
+
+func (m fakeMembers) Node(id uint64) *kvdv1.NodeRecord {
+	return &kvdv1.NodeRecord{Incarnation: cmp.Or(m.incarnation, id)}
+}
+
+// newTransport returns the transport of node 1.
 func newTransport(t *testing.T, network *memnet.Network) *Transport {
 	tr := New(Config{
-		Self:          func() *kvdv1.Identity { return identity(1) },
-		Record:        func(id uint64) *kvdv1.NodeRecord { return &kvdv1.NodeRecord{Incarnation: id} },
-		Resolve:       func(raft.NodeID) (string, bool) { return testAddr, true },
+		Members:       fakeMembers{self: identity(1)},
 		OnUnreachable: func(raft.NodeID) {},
-		OnStreamEnd:   func(context.Context, raft.NodeID, time.Time, error) {},
 		Dial:          network.Dial,
 		Logger:        slog.New(slog.DiscardHandler),
 	})

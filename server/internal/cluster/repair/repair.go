@@ -44,16 +44,26 @@ func Mark(dir *datadir.Dir, members *membership.Manager, cause error) error {
 	return dir.MarkDamaged(q)
 }
 
+// Controller reports on the cluster's nodes. controller.Controller implements it.
+type Controller interface {
+	// Members returns the state and load of each node, as the meta group's leader sees them.
+	Members(context.Context, *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error)
+}
+
+// Disk reports on the disk of the data directory. datadir.DiskMonitor implements it.
+type Disk interface {
+	// Available returns the disk space for new replicas in bytes.
+	Available() uint64
+}
+
 // Cleaner deletes quarantined (damaged) data once the cluster no longer needs it.
 type Cleaner struct {
-	Self   *kvdv1.Identity
-	Shards uint32
-	// Members returns the meta group leader's view of the cluster.
-	Members func(context.Context, *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error)
-	// Available returns the disk space for new replicas in bytes.
-	Available func() uint64
-	Clock     clock.Clock
-	Logger    *slog.Logger
+	Self       *kvdv1.Identity
+	Shards     uint32 // the number of shards in the cluster
+	Controller Controller
+	Disk       Disk
+	Clock      clock.Clock
+	Logger     *slog.Logger
 }
 
 // Run deletes each of the quarantined directories as soon as that is safe. It returns when none is
@@ -67,7 +77,7 @@ func (c Cleaner) Run(ctx context.Context, all []datadir.Quarantine) {
 		case <-ctx.Done():
 			return
 		}
-		if resp, err := c.Members(ctx, &kvdv1.MembersRequest{}); err == nil {
+		if resp, err := c.Controller.Members(ctx, &kvdv1.MembersRequest{}); err == nil {
 			all = slices.DeleteFunc(all, func(q datadir.Quarantine) bool { return c.clean(q, resp.GetMembers()) })
 		}
 	}
@@ -94,7 +104,7 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 		return true
 	case owner.GetState() == meta.Removed:
 		// The damaged node is removed only after all its replicas have been rebuilt on other nodes.
-	case leaders == c.Shards && c.Available() < q.Size():
+	case leaders == c.Shards && c.Disk.Available() < q.Size():
 	// Delete the data early, because the rebuild needs its space. That is safe: every shard has a
 	// leader, and a leader has all acknowledged writes.
 	default:

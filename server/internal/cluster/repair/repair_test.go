@@ -13,6 +13,11 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
+// fakeDisk is a Disk with a fixed number of available bytes.
+type fakeDisk uint64
+
+func (d fakeDisk) Available() uint64 { return uint64(d) }
+
 func TestCleaner(t *testing.T) {
 	const shards, plenty = 4, 1 << 30
 	for name, tc := range map[string]struct {
@@ -33,7 +38,7 @@ func TestCleaner(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(q.Path, "data"), []byte("x"), 0o600))
 		Cleaner{
 			Self: &kvdv1.Identity{ClusterId: "own", NodeId: 4}, Shards: shards,
-			Available: func() uint64 { return tc.available }, Logger: slog.New(slog.DiscardHandler),
+			Disk: fakeDisk(tc.available), Logger: slog.New(slog.DiscardHandler),
 		}.clean(q, []*kvdv1.MemberStatus{
 			{Node: &kvdv1.NodeRecord{NodeId: 1, Incarnation: 1}, Leaders: tc.leaders},
 			{Node: &kvdv1.NodeRecord{NodeId: 3, Incarnation: 7, State: tc.state, ReplacedBy: 4}},
