@@ -109,12 +109,12 @@ type run struct {
 
 // lacksData reports whether a node is reachable but has no memory to measure bandwidth with.
 func lacksData(ctx context.Context, c *client.Client, nodeID uint64) bool {
-	link, err := openWithData(ctx, c, nodeID)
+	conn, err := openWithData(ctx, c, nodeID)
 	if err != nil {
 		return false
 	}
-	defer func() { _ = link.Close() }()
-	return link.DataBytes() == 0
+	defer func() { _ = conn.Close() }()
+	return conn.DataBytes() == 0
 }
 
 // write stores enough values to reach every node that has a replica. It returns the keys that may
@@ -187,15 +187,15 @@ func (r *run) measureNodes(ctx context.Context, c *client.Client, port string) {
 }
 
 func (r *run) measure(ctx context.Context, c *client.Client, result *Result) error {
-	link, err := openWithData(ctx, c, result.NodeID)
+	conn, err := openWithData(ctx, c, result.NodeID)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = link.Close() }()
-	result.Transport, result.Reason = link.Transport()
-	result.DataBytes = link.DataBytes()
+	defer func() { _ = conn.Close() }()
+	result.Transport, result.Reason = conn.Transport()
+	result.DataBytes = conn.DataBytes()
 
-	times, err := link.Latency(ctx, r.cfg.Duration/5)
+	times, err := conn.Latency(ctx, r.cfg.Duration/5)
 	if err != nil {
 		return err
 	}
@@ -206,17 +206,17 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 	}
 
 	// The warm-up faults in the memory and gives further rails time to connect.
-	if _, _, err := link.Bandwidth(ctx, r.cfg.Duration/2); err != nil {
+	if _, _, err := conn.Bandwidth(ctx, r.cfg.Duration/2); err != nil {
 		return err
 	}
-	result.Rails = link.Rails()
+	result.Rails = conn.Rails()
 	result.LinkBitsPerSecond = r.sys.linkSpeed(result)
-	if link.Unregistered != nil {
-		result.BufferError = link.Unregistered.Error()
+	if conn.Unregistered != nil {
+		result.BufferError = conn.Unregistered.Error()
 	}
 	time.Sleep(counterDelay)
 	before := r.sys.counters(result)
-	bytes, took, err := link.Bandwidth(ctx, r.cfg.Duration)
+	bytes, took, err := conn.Bandwidth(ctx, r.cfg.Duration)
 	time.Sleep(counterDelay)
 	result.Counters = r.sys.counters(result).since(before)
 	if err != nil {
@@ -227,15 +227,15 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 	return nil
 }
 
-// openWithData opens a link to a node. On an RDMA transport it waits briefly for memory to read.
-func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Link, error) {
+// openWithData opens a connection to a node. On an RDMA transport it waits briefly for memory to read.
+func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Conn, error) {
 	deadline := time.Now().Add(registrationWait)
 	for {
-		link, err := diag.OpenLink(ctx, c, nodeID)
-		if err != nil || link.DataBytes() > 0 || link.Rails() == nil || time.Now().After(deadline) {
-			return link, err
+		conn, err := diag.OpenConn(ctx, c, nodeID)
+		if err != nil || conn.DataBytes() > 0 || conn.Rails() == nil || time.Now().After(deadline) {
+			return conn, err
 		}
-		_ = link.Close()
+		_ = conn.Close()
 		time.Sleep(registrationWait / 20)
 	}
 }

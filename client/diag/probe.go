@@ -28,12 +28,12 @@ func ProbeTransports(ctx context.Context, c *client.Client, reads int) []NodePro
 	return stack.Of(c).Cluster.ProbeTransports(ctx, reads)
 }
 
-// A Link is a private one-sided connection to a node, for measuring latency and bandwidth.
-type Link = session.Link
+// A Conn is a private one-sided connection to a node, for measuring latency and bandwidth.
+type Conn = session.DiagConn
 
-// OpenLink connects to a node with the transport that c's reads use. The caller must close the Link.
-func OpenLink(ctx context.Context, c *client.Client, nodeID uint64) (*Link, error) {
-	return stack.Of(c).Cluster.OpenLink(ctx, nodeID)
+// OpenConn connects to a node with the transport that c's reads use. The caller must close the Conn.
+func OpenConn(ctx context.Context, c *client.Client, nodeID uint64) (*Conn, error) {
+	return stack.Of(c).Cluster.OpenDiagConn(ctx, nodeID)
 }
 
 // SecretFileWarning returns a warning if a token or private key file is accessible to other users,

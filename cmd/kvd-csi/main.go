@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/mounter"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/plugin"
 )
@@ -54,7 +54,7 @@ SIGTERM each waits for the other.`,
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 	}
 	root.SetUsageFunc(cliflags.Usage)
-	dir := new(link.Dir)
+	dir := new(ipc.Dir)
 	root.PersistentFlags().StringVar((*string)(dir), "dir", "/run/kvd-csi",
 		"host directory that the plugin and the mounter share, with bidirectional mount propagation")
 	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
@@ -67,7 +67,7 @@ SIGTERM each waits for the other.`,
 	return root
 }
 
-func newPlugin(dir *link.Dir, log *slog.Logger) *cobra.Command {
+func newPlugin(dir *ipc.Dir, log *slog.Logger) *cobra.Command {
 	cfg := plugin.Config{Version: version, Logger: log}
 	var endpoints []string
 	var credentials cliflags.Credentials
@@ -110,7 +110,7 @@ func newPlugin(dir *link.Dir, log *slog.Logger) *cobra.Command {
 	return cmd
 }
 
-func newMounter(dir *link.Dir, log *slog.Logger) *cobra.Command {
+func newMounter(dir *ipc.Dir, log *slog.Logger) *cobra.Command {
 	return &cobra.Command{
 		Use:   "mounter [-- FLAG...]",
 		Short: "Serve the mounts",

@@ -23,7 +23,7 @@ func held(t *testing.T, f Factory) (l *fixture, release func(), ok bool) {
 	return l, sync.OnceFunc(l.rig.Suspend()), true
 }
 
-func (l *link) post(n int) []*rdma.Batch {
+func (l *connPair) post(n int) []*rdma.Batch {
 	batches := make([]*rdma.Batch, n)
 	for i := range batches {
 		batches[i] = newBatch(rdma.Read{Region: 7, Offset: uint64(i * 64), Dst: make([]byte, 64)},

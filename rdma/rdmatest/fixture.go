@@ -82,14 +82,14 @@ func (s *env) register(d rdma.Domain, id rdma.RegionID, m *rdma.Memory) []byte {
 	return attr
 }
 
-// link is one connection with both of its ends.
-type link struct {
+// connPair is one connection with both of its ends.
+type connPair struct {
 	*env
 	conn rdma.Conn
 	ep   rdma.Endpoint
 }
 
-func (s *env) connect(d rdma.Domain) *link {
+func (s *env) connect(d rdma.Domain) *connPair {
 	s.tb.Helper()
 	l, err := s.tryConnect(d)
 	if err != nil {
@@ -98,7 +98,7 @@ func (s *env) connect(d rdma.Domain) *link {
 	return l
 }
 
-func (s *env) tryConnect(d rdma.Domain) (*link, error) {
+func (s *env) tryConnect(d rdma.Domain) (*connPair, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	dial, err := s.rig.Initiator.Prepare(ctx)
@@ -115,7 +115,7 @@ func (s *env) tryConnect(d rdma.Domain) (*link, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connect: %w", errors.Join(err, ep.Close()))
 	}
-	return &link{env: s, conn: conn, ep: ep}, nil
+	return &connPair{env: s, conn: conn, ep: ep}, nil
 }
 
 // bind gives a dial that needs one a control channel to d.
@@ -131,7 +131,7 @@ func bind(dial rdma.Dial, d rdma.Domain) rdma.Dial {
 
 func peer() rdma.Peer { return rdma.Peer{Name: "rdmatest", Session: "s1"} }
 
-func (l *link) addRegion(id rdma.RegionID, m *rdma.Memory, attr []byte) {
+func (l *connPair) addRegion(id rdma.RegionID, m *rdma.Memory, attr []byte) {
 	l.tb.Helper()
 	if err := l.conn.AddRegion(id, m.Size(), attr); err != nil {
 		l.tb.Fatalf("add region %d: %v", id, err)
@@ -141,7 +141,7 @@ func (l *link) addRegion(id rdma.RegionID, m *rdma.Memory, attr []byte) {
 // fixture is a connection to a domain with one region. The region has ID 7 and is filled by the
 // pattern function with salt 7.
 type fixture struct {
-	*link
+	*connPair
 	d    rdma.Domain
 	m    *rdma.Memory
 	attr []byte
@@ -154,13 +154,13 @@ func newFixture(tb testing.TB, f Factory, size int) *fixture {
 	m := s.memory(7, size)
 	attr := s.register(d, 7, m)
 	st := &fixture{d: d, m: m, attr: attr}
-	st.link = s.connect(d)
+	st.connPair = s.connect(d)
 	st.addRegion(7, m, attr)
 	return st
 }
 
 // another opens another connection to the same region.
-func (s *fixture) another() *link {
+func (s *fixture) another() *connPair {
 	s.tb.Helper()
 	l := s.env.connect(s.d)
 	l.addRegion(7, s.m, s.attr)
@@ -168,7 +168,7 @@ func (s *fixture) another() *link {
 }
 
 // read performs one READ.
-func (l *link) read(id rdma.RegionID, offset uint64, n int) ([]byte, error) {
+func (l *connPair) read(id rdma.RegionID, offset uint64, n int) ([]byte, error) {
 	l.tb.Helper()
 	b := newBatch(rdma.Read{Region: id, Offset: offset, Dst: make([]byte, n)})
 	err := l.run(b)
@@ -183,7 +183,7 @@ func newBatch(reads ...rdma.Read) *rdma.Batch {
 
 // run posts b and waits for it. It then writes to each Dst so that the race detector catches a
 // provider that still uses the buffer.
-func (l *link) run(b *rdma.Batch) error {
+func (l *connPair) run(b *rdma.Batch) error {
 	l.tb.Helper()
 	l.conn.Post(b)
 	if l.conn.Synchronous() && !b.Completed() {
@@ -210,7 +210,7 @@ func await(tb testing.TB, b *rdma.Batch) {
 }
 
 // mustRead performs a READ and compares the data with the test pattern selected by salt.
-func (l *link) mustRead(id rdma.RegionID, salt, offset uint64, n int) {
+func (l *connPair) mustRead(id rdma.RegionID, salt, offset uint64, n int) {
 	l.tb.Helper()
 	got, err := l.read(id, offset, n)
 	if err != nil {

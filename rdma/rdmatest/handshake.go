@@ -161,7 +161,7 @@ func testAnswerReplayed(t *testing.T, f Factory) {
 	if err != nil {
 		t.Fatalf("connect: %v", err)
 	}
-	l := &link{env: s, conn: conn, ep: ep}
+	l := &connPair{env: s, conn: conn, ep: ep}
 	l.addRegion(7, m, attr)
 	s.mustReject(t, d, "replayed answer", answer)
 	l.mustRead(7, 7, 0, 64)

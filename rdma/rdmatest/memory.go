@@ -53,16 +53,16 @@ func testAtomicWords(t *testing.T, f Factory) {
 	m := s.memory(7, records*64)
 	clear(m.Bytes())
 	attr := s.register(d, 7, m)
-	links := make([]*link, conns)
+	pairs := make([]*connPair, conns)
 	var wg sync.WaitGroup
-	for i := range links { // connect concurrently
+	for i := range pairs { // connect concurrently
 		wg.Go(func() {
 			l, err := s.tryConnect(d)
 			if err != nil {
 				t.Errorf("connection %d: %v", i, err)
 				return
 			}
-			links[i] = l
+			pairs[i] = l
 			if err := l.conn.AddRegion(7, m.Size(), attr); err != nil {
 				t.Errorf("add region: %v", err)
 			}
@@ -77,14 +77,14 @@ func testAtomicWords(t *testing.T, f Factory) {
 			atomic.StoreUint64(wordAt(m, i*8), uniformWord(k+i))
 		}
 	})
-	for i, l := range links {
+	for i, l := range pairs {
 		wg.Go(func() { readRecords(t, l, i, records) })
 	}
 	wg.Wait()
 	stop()
 }
 
-func readRecords(t *testing.T, l *link, seed, records int) {
+func readRecords(t *testing.T, l *connPair, seed, records int) {
 	const guard = 0x5a
 	buf := make([]byte, 8192+8)
 	long := buf[:8192:8192]

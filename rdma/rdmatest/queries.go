@@ -9,16 +9,16 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
-// queryLink is a connection that supports queries, with the regions of a QueryExample added.
-type queryLink struct {
-	*link
+// queryConn is a connection that supports queries, with the regions of a QueryExample added.
+type queryConn struct {
+	*connPair
 	q  rdma.Querier
 	ex *QueryExample
 }
 
-// newQueryLink opens a connection for testing queries. It returns false if the provider does not
+// newQueryConn opens a connection for testing queries. It returns false if the provider does not
 // support queries.
-func newQueryLink(t *testing.T, f Factory) (*queryLink, bool) {
+func newQueryConn(t *testing.T, f Factory) (*queryConn, bool) {
 	t.Helper()
 	s := newEnv(t, f)
 	d := s.domain("d")
@@ -39,12 +39,12 @@ func newQueryLink(t *testing.T, f Factory) (*queryLink, bool) {
 		copy(m.Bytes(), content)
 		l.addRegion(id, m, s.register(d, id, m))
 	}
-	return &queryLink{link: l, q: q, ex: f.Query}, true
+	return &queryConn{connPair: l, q: q, ex: f.Query}, true
 }
 
 // post posts a query and then overwrites the query buffer, to check that the provider does not
 // retain it.
-func (a *queryLink) post(query []byte, size int) *rdma.Batch {
+func (a *queryConn) post(query []byte, size int) *rdma.Batch {
 	b := newBatch(rdma.Read{Dst: bytes.Repeat([]byte{0xc5}, size)})
 	own := bytes.Clone(query)
 	a.q.PostQuery(b, own)
@@ -54,7 +54,7 @@ func (a *queryLink) post(query []byte, size int) *rdma.Batch {
 	return b
 }
 
-func (a *queryLink) mustQuery() {
+func (a *queryConn) mustQuery() {
 	a.tb.Helper()
 	for _, size := range []int{len(a.ex.Want), len(a.ex.Want) + 100} {
 		b := a.post(a.ex.Query, size)
@@ -75,7 +75,7 @@ func (a *queryLink) mustQuery() {
 }
 
 func testQuery(t *testing.T, f Factory) {
-	a, ok := newQueryLink(t, f)
+	a, ok := newQueryConn(t, f)
 	if !ok {
 		return
 	}
@@ -91,7 +91,7 @@ func testQuery(t *testing.T, f Factory) {
 		await(t, a.post(bad, 64)) // any result is acceptable
 	}
 	// Malformed queries may break the connection, but not the target.
-	if again, ok := newQueryLink(t, f); ok {
+	if again, ok := newQueryConn(t, f); ok {
 		again.mustQuery()
 	}
 	if a.conn.Err() == nil {
@@ -102,7 +102,7 @@ func testQuery(t *testing.T, f Factory) {
 // testQueryKilled checks that in-flight queries complete exactly once when the connection is
 // revoked.
 func testQueryKilled(t *testing.T, f Factory) {
-	a, ok := newQueryLink(t, f)
+	a, ok := newQueryConn(t, f)
 	if !ok {
 		return
 	}

@@ -82,7 +82,7 @@ func testReadGarbageAttr(t *testing.T, f Factory) {
 }
 
 // disconnect closes both ends of the connection.
-func (l *link) disconnect() {
+func (l *connPair) disconnect() {
 	l.tb.Helper()
 	if err := errors.Join(l.conn.Close(), l.ep.Close()); err != nil {
 		l.tb.Fatalf("close: %v", err)

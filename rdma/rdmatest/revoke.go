@@ -8,7 +8,7 @@ import (
 )
 
 // mustBeRevoked checks that the connection reports its revocation and fails all READs.
-func (l *link) mustBeRevoked() {
+func (l *connPair) mustBeRevoked() {
 	l.tb.Helper()
 	if !l.f.LastingMappings {
 		_, err := l.read(7, 0, 64)
@@ -91,7 +91,7 @@ func testConnClose(t *testing.T, f Factory) {
 }
 
 // mustBeClosed checks the behavior of a locally closed connection.
-func (l *link) mustBeClosed() {
+func (l *connPair) mustBeClosed() {
 	l.tb.Helper()
 	if !isDone(l.conn.Done()) {
 		l.tb.Fatal("Done channel is still open after Close returned")
@@ -122,9 +122,9 @@ func testInitiatorClose(t *testing.T, f Factory) {
 func testConcurrentClose(t *testing.T, f Factory) {
 	for range 10 {
 		l := newFixture(t, f, 4096)
-		links := []*link{l.link, l.another(), l.another()}
+		pairs := []*connPair{l.connPair, l.another(), l.another()}
 		parts := []func() error{l.d.Close, l.rig.Target.Close, l.rig.Initiator.Close}
-		for _, k := range links {
+		for _, k := range pairs {
 			parts = append(parts, k.conn.Close, k.ep.Close)
 		}
 		start := make(chan struct{})
@@ -139,7 +139,7 @@ func testConcurrentClose(t *testing.T, f Factory) {
 		}
 		close(start)
 		within(t, "closing everything at once", wg.Wait)
-		for _, k := range links {
+		for _, k := range pairs {
 			awaitDone(t, "conn", k.conn.Done())
 			awaitDone(t, "endpoint", k.ep.Done())
 		}

@@ -20,7 +20,7 @@ import (
 // cmAvailable returns an error if rdma_cm, which iWARP requires, is unavailable.
 func cmAvailable() error { return ibv.RDMACMAvailable() }
 
-// cmLink is the connector for an iWARP device. The answer carries the target's rdma_cm addresses
+// cmConnector is the connector for an iWARP device. The answer carries the target's rdma_cm addresses
 // and a single-use token, which the client presents in its connect request.
 //
 // iWARP differs from InfiniBand and RoCE in these ways:
@@ -31,7 +31,7 @@ func cmAvailable() error { return ibv.RDMACMAvailable() }
 //   - Soft-iWARP does not distinguish a rejected READ from a lost connection; see accessError.
 //   - Soft-iWARP cannot fence a READ, so the rail waits for earlier READs before it posts one.
 //   - A disconnect is reported by an rdma_cm event rather than by completions.
-type cmLink struct {
+type cmConnector struct {
 	n   *nic
 	p   Provider
 	log *slog.Logger
@@ -63,7 +63,7 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 	if err != nil {
 		return err
 	}
-	l := &cmLink{n: n, p: p, log: log, ch: ch, quit: make(chan struct{})}
+	l := &cmConnector{n: n, p: p, log: log, ch: ch, quit: make(chan struct{})}
 	l.mu.tokens = make(map[cmToken]*servedRail)
 	l.mu.owners = make(map[*ibv.CMID]any)
 	if n.ctx, err = ibv.Open(n.name); err != nil {
@@ -76,7 +76,7 @@ func openCM(n *nic, p Provider, log *slog.Logger) error {
 		return errors.Join(err, n.ctx.Close(), ch.Close())
 	}
 	n.events = n.ctx
-	n.link = l
+	n.connector = l
 	n.release = l.close
 	l.running.Go(l.run)
 	return nil
@@ -95,10 +95,10 @@ func reserveInvalidOffset(ctx *ibv.Context) (*ibv.CQ, error) {
 	return ctx.NewCQ(ibv.CQConfig{Depth: refused/entryBytes + 1})
 }
 
-func (l *cmLink) kind() kind { return kindCM }
+func (l *cmConnector) kind() kind { return kindCM }
 
 // close releases the listeners and the event channel. All queue pairs must already be closed.
-func (l *cmLink) close() error {
+func (l *cmConnector) close() error {
 	close(l.quit)
 	if err := l.ch.SetDeadline(past); err != nil {
 		l.log.Error("verbs: failed to interrupt the rdma_cm event loop", "device", l.n.name, "err", err)
@@ -116,8 +116,8 @@ func (l *cmLink) close() error {
 	return errors.Join(append(errs, l.ch.Close())...)
 }
 
-// run dispatches rdma_cm events until the link is closed.
-func (l *cmLink) run() {
+// run dispatches rdma_cm events until the connector is closed.
+func (l *cmConnector) run() {
 	for {
 		ev, err := l.ch.Next()
 		select {
@@ -153,14 +153,14 @@ func (l *cmLink) run() {
 	}
 }
 
-func (l *cmLink) own(id *ibv.CMID, owner any) {
+func (l *cmConnector) own(id *ibv.CMID, owner any) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.mu.owners[id] = owner
 }
 
 // destroyID stops dispatching events for id and closes it.
-func (l *cmLink) destroyID(id *ibv.CMID) {
+func (l *cmConnector) destroyID(id *ibv.CMID) {
 	l.mu.Lock()
 	delete(l.mu.owners, id)
 	l.mu.Unlock()
@@ -173,7 +173,7 @@ func (l *cmLink) destroyID(id *ibv.CMID) {
 const maxCMAddrs = 16
 
 // addresses returns the device's IP addresses, which it finds by test-binding local addresses.
-func (l *cmLink) addresses() ([]netip.Addr, error) {
+func (l *cmConnector) addresses() ([]netip.Addr, error) {
 	l.mu.Lock()
 	addrs := l.mu.addrs
 	l.mu.Unlock()
@@ -218,7 +218,7 @@ func (l *cmLink) addresses() ([]netip.Addr, error) {
 // hostAddresses returns the addresses of the interface whose MAC address matches the device's GID,
 // or all local addresses if none matches. Binding another device's address would make librdmacm
 // keep that device open until the process exits, which blocks its removal.
-func (l *cmLink) hostAddresses() ([]net.Addr, error) {
+func (l *cmConnector) hostAddresses() ([]net.Addr, error) {
 	attr, err := l.n.ctx.QueryDevice()
 	if err != nil {
 		return nil, err
@@ -254,7 +254,7 @@ func (l *cmLink) hostAddresses() ([]net.Addr, error) {
 }
 
 // nearest sorts addresses by their longest common prefix with any peer address.
-func (l *cmLink) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPort {
+func (l *cmConnector) nearest(at []netip.AddrPort, peer []netip.Addr) []netip.AddrPort {
 	bits := func(a netip.AddrPort) int {
 		best := 0
 		if a.Addr() == l.p.PreferAddress.Unmap() {

@@ -36,7 +36,7 @@ type cmDial struct {
 	up     bool // connection established; accessed only by the event loop
 }
 
-func (l *cmLink) prepare(r *rail, own side) (side, error) {
+func (l *cmConnector) prepare(r *rail, own side) (side, error) {
 	addrs, err := l.addresses()
 	if err != nil {
 		return side{}, err
@@ -55,7 +55,7 @@ func (l *cmLink) prepare(r *rail, own side) (side, error) {
 	return own, nil
 }
 
-func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
+func (l *cmConnector) createQP(r *rail, c *cmRail) (err error) {
 	const size = cmBlocks * blockBytes
 	if c.pd, err = l.n.ctx.NewPD(); err != nil {
 		return fmt.Errorf("%w: verbs: allocate protection domain on %s (device limit %d): %w",
@@ -85,7 +85,7 @@ func (l *cmLink) createQP(r *rail, c *cmRail) (err error) {
 // maxReadLen limits the length of a short READ so that it does not cross a page boundary.
 // Soft-iWARP in Linux 6.1 returns wrong data for READs of up to 32 bytes that cross a page
 // (siw_try_1seg).
-func (l *cmLink) maxReadLen(remoteAddr uint64, length int) int {
+func (l *cmConnector) maxReadLen(remoteAddr uint64, length int) int {
 	const short, page = 64, 4096
 	if length > short {
 		return length
@@ -93,7 +93,7 @@ func (l *cmLink) maxReadLen(remoteAddr uint64, length int) int {
 	return min(length, int(page-remoteAddr%page))
 }
 
-func (l *cmLink) postRecv(r *rail, slot uint64) error {
+func (l *cmConnector) postRecv(r *rail, slot uint64) error {
 	c := r.extra.(*cmRail)
 	return r.qp.PostRecvInto(idRecv|slot, c.recvAddr(slot), recvSlotSize, c.mr.LKey())
 }
@@ -102,7 +102,7 @@ func (c *cmRail) recvAddr(slot uint64) uint64 {
 	return addressOf(c.recvBuf) + slot*recvSlotSize
 }
 
-func (l *cmLink) readMessage(r *rail, wc *ibv.Completion) uint32 {
+func (l *cmConnector) readMessage(r *rail, wc *ibv.Completion) uint32 {
 	slot := wc.ID & idNumber
 	if wc.ByteLen != 4 || slot >= recvSlots {
 		return 0
@@ -112,9 +112,11 @@ func (l *cmLink) readMessage(r *rail, wc *ibv.Completion) uint32 {
 
 // sendMessage sends an empty message, because iWARP has no immediate data to carry the type. The
 // target treats every such message as both msgHello and msgUsed.
-func (l *cmLink) sendMessage(r *rail, id uint64, _ uint32) error { return r.qp.PostInline(id, nil) }
+func (l *cmConnector) sendMessage(r *rail, id uint64, _ uint32) error {
+	return r.qp.PostInline(id, nil)
+}
 
-func (l *cmLink) connect(ctx context.Context, r *rail, node side) error {
+func (l *cmConnector) connect(ctx context.Context, r *rail, node side) error {
 	ca, err := decodeCMAnswer(node.extra)
 	if err != nil {
 		return err
@@ -143,7 +145,7 @@ func (l *cmLink) connect(ctx context.Context, r *rail, node side) error {
 
 // dial resolves the server's address and route, then connects. tokenSent is true if the server may
 // have received the single-use connect token.
-func (l *cmLink) dial(
+func (l *cmConnector) dial(
 	ctx context.Context, r *rail, d *cmDial, id *ibv.CMID, at netip.AddrPort, token cmToken, depth int,
 ) (tokenSent bool, err error) {
 	left := func() time.Duration {
@@ -188,7 +190,7 @@ func (l *cmLink) dial(
 	return true, nil
 }
 
-func (l *cmLink) hasAddress(ip netip.Addr) bool {
+func (l *cmConnector) hasAddress(ip netip.Addr) bool {
 	addrs, err := l.addresses()
 	if err != nil {
 		return false
@@ -236,17 +238,17 @@ func (d *cmDial) event(ev ibv.CMEvent) {
 	d.up = ev.Type == ibv.CMEstablished
 	select {
 	case d.events <- ev:
-	default: // drop the event; d.events can be full only after cmLink.dial has returned
+	default: // drop the event; d.events can be full only after cmConnector.dial has returned
 	}
 }
 
 // clientBye sends nothing, because rdma_cm reports the disconnect to the target.
-func (l *cmLink) clientBye(*rail, bye) bool { return false }
+func (l *cmConnector) clientBye(*rail, bye) bool { return false }
 
 // accessError implements connector. Soft-iWARP reports a rejected READ and a dead target with the
 // same status. If the connection has other queue pairs, accessError returns nil so that the READ is
 // retried on one of them. On the last queue pair, the error wraps both ErrAccess and ErrConnLost.
-func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
+func (l *cmConnector) accessError(r *rail, s ibv.WCStatus) error {
 	if err := remoteAccessError(s); err != nil {
 		return err
 	}
@@ -262,7 +264,7 @@ func (l *cmLink) accessError(r *rail, s ibv.WCStatus) error {
 		rdma.ErrAccess, rdma.ErrConnLost, l.n.name)
 }
 
-func (l *cmLink) drop(r *rail) {
+func (l *cmConnector) drop(r *rail) {
 	c, ok := r.extra.(*cmRail)
 	if !ok {
 		return

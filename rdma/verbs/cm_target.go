@@ -21,7 +21,7 @@ type cmServed struct {
 const cmBacklog = 128
 
 // listening returns the listen addresses, creating the listeners on first use.
-func (l *cmLink) listening() ([]netip.AddrPort, error) {
+func (l *cmConnector) listening() ([]netip.AddrPort, error) {
 	l.listen.Lock()
 	defer l.listen.Unlock()
 	l.mu.Lock()
@@ -67,7 +67,7 @@ func (l *cmLink) listening() ([]netip.AddrPort, error) {
 	return at, nil
 }
 
-func (l *cmLink) accept(r *servedRail, own, client side) (side, error) {
+func (l *cmConnector) accept(r *servedRail, own, client side) (side, error) {
 	from, err := decodeCMOffer(client.extra)
 	if err != nil {
 		return side{}, err
@@ -105,7 +105,7 @@ func (l *cmLink) accept(r *servedRail, own, client side) (side, error) {
 
 // request handles an rdma_cm connect request. It accepts the request only if it carries a
 // single-use token that this server issued and that has not been used yet.
-func (l *cmLink) request(ev ibv.CMEvent) {
+func (l *cmConnector) request(ev ibv.CMEvent) {
 	token, err := parseCMPrivate(ev.PrivateData)
 	if err != nil {
 		l.log.Warn("verbs: connect request refused", "device", l.n.name, "from", ev.ID.RemoteAddr().String(), "err", err)
@@ -142,7 +142,7 @@ func (l *cmLink) request(ev ibv.CMEvent) {
 	}
 }
 
-func (l *cmLink) reject(id *ibv.CMID) {
+func (l *cmConnector) reject(id *ibv.CMID) {
 	if err := id.Reject(nil); err != nil {
 		l.log.Debug("verbs: failed to reject connect request", "device", l.n.name, "err", err)
 	}
@@ -151,7 +151,7 @@ func (l *cmLink) reject(id *ibv.CMID) {
 
 // servedEvent handles errors and disconnects. It ignores CMEstablished: the target must not send
 // before the client's first message, so only that message marks the client as connected.
-func (l *cmLink) servedEvent(r *servedRail, ev ibv.CMEvent) {
+func (l *cmConnector) servedEvent(r *servedRail, ev ibv.CMEvent) {
 	if err := ev.Err(); err != nil {
 		l.end(r, fmt.Errorf("%w: verbs: connection on %s ended: %w", rdma.ErrConnLost, l.n.name, err))
 	}
@@ -159,11 +159,11 @@ func (l *cmLink) servedEvent(r *servedRail, ev ibv.CMEvent) {
 
 // end closes a queue pair asynchronously. Closing it in the event loop could deadlock with a
 // goroutine that holds r's lock while waiting for an event.
-func (l *cmLink) end(r *servedRail, why error) {
+func (l *cmConnector) end(r *servedRail, why error) {
 	r.tn.t.work.Go(func() { r.ep.railEnded(r, why) })
 }
 
-func (l *cmLink) serverBye(r *servedRail, why bye) bool {
+func (l *cmConnector) serverBye(r *servedRail, why bye) bool {
 	return r.withQP(func(qp *ibv.QP) error {
 		if s, ok := r.extra.(*cmServed); !ok || s.id == nil {
 			return ibv.ErrClosed
@@ -172,7 +172,7 @@ func (l *cmLink) serverBye(r *servedRail, why bye) bool {
 	}) == nil
 }
 
-func (l *cmLink) release(r *servedRail) {
+func (l *cmConnector) release(r *servedRail) {
 	s, ok := r.extra.(*cmServed)
 	if !ok {
 		return

@@ -71,8 +71,8 @@ func TestCMNearest(t *testing.T) {
 	for _, a := range addrs("10.1.0.1", "10.2.0.1", "fd00::1", "10.2.0.9") {
 		at = append(at, netip.AddrPortFrom(a, 1))
 	}
-	first := func(l *cmLink, peer ...string) string { return l.nearest(at, addrs(peer...))[0].Addr().String() }
-	l := &cmLink{}
+	first := func(l *cmConnector, peer ...string) string { return l.nearest(at, addrs(peer...))[0].Addr().String() }
+	l := &cmConnector{}
 	require.Equal(t, "10.2.0.1", first(l, "10.2.0.2"))
 	require.Equal(t, "10.1.0.1", first(l, "10.1.0.200"))
 	require.Equal(t, "fd00::1", first(l, "fd00::2"))
@@ -85,7 +85,7 @@ func TestCMNearest(t *testing.T) {
 
 // Short READs are split so that no part crosses a page boundary.
 func TestCMMaxReadLen(t *testing.T) {
-	l := &cmLink{}
+	l := &cmConnector{}
 	for length := 1; length <= 200; length++ {
 		for at := uint64(8192 - 210); at < 8192+10; at++ {
 			for done := 0; done < length; {

@@ -227,7 +227,7 @@ func (r *servedRail) open(client side) (side, error) {
 	if err := r.tn.enter(r); err != nil {
 		return side{}, err
 	}
-	return n.link.accept(r, own, client)
+	return n.connector.accept(r, own, client)
 }
 
 // newQP creates the queue pair with the given function. Its queues are only large enough for
@@ -277,7 +277,7 @@ func (r *servedRail) repost() {
 // sendBye posts the message that tells the client why the connection is closing. If the client is
 // unreachable, the byeSent channel may never be closed.
 func (r *servedRail) sendBye(why bye) {
-	if r.isClosed() || !r.tn.n.link.serverBye(r, why) {
+	if r.isClosed() || !r.tn.n.connector.serverBye(r, why) {
 		r.byeDone()
 	}
 }
@@ -307,7 +307,7 @@ func (r *servedRail) close() bool {
 			r.ep.d.t.log.Error("verbs: failed to destroy queue pair", "device", r.tn.n.name, "err", err)
 		}
 	}
-	r.tn.n.link.release(r)
+	r.tn.n.connector.release(r)
 	if r.id != 0 {
 		r.tn.leave(r)
 	}

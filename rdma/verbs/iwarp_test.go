@@ -44,7 +44,7 @@ func TestIWARPManyQueues(t *testing.T) {
 	}
 }
 
-// Short READs across a page boundary need a workaround on Soft-iWARP; see cmLink.maxReadLen.
+// Short READs across a page boundary need a workaround on Soft-iWARP; see cmConnector.maxReadLen.
 func TestIWARPShortReads(t *testing.T) {
 	p := newPair(t, siw(), siw(), 64<<10)
 	c, _ := p.connect()

@@ -25,15 +25,15 @@ type nic struct {
 	name string
 	// instance identifies this opening of the device in region descriptors and in lists of memory
 	// keys. A value is never reused.
-	instance uint32
-	info     ibv.DeviceInfo
-	attr     ibv.DeviceAttr
-	ctx      *ibv.Context // device context in which all verbs objects are created
-	events   *ibv.Context // source of async events; may be nil
-	link     connector
-	padding  *ibv.CQ      // works around a Soft-iWARP driver bug; see reserveInvalidOffset
-	release  func() error // closes the connector; may be nil
-	identity string       // changes if the device is removed or replaced; see deviceIdentity
+	instance  uint32
+	info      ibv.DeviceInfo
+	attr      ibv.DeviceAttr
+	ctx       *ibv.Context // device context in which all verbs objects are created
+	events    *ibv.Context // source of async events; may be nil
+	connector connector
+	padding   *ibv.CQ      // works around a Soft-iWARP driver bug; see reserveInvalidOffset
+	release   func() error // closes the connector; may be nil
+	identity  string       // changes if the device is removed or replaced; see deviceIdentity
 	// handshakes holds a token for each queue pair that is being set up.
 	handshakes chan struct{}
 
@@ -352,7 +352,7 @@ func (f *deviceManager) add(v deviceView, specs []railSpec) error {
 	if v.info.Transport == ibv.TransportIWARP {
 		err = openCM(n, f.p, f.log)
 	} else {
-		n.link = exchange{}
+		n.connector = exchange{}
 		n.ctx, err = ibv.Open(n.name)
 		n.events = n.ctx
 	}

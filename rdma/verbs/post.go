@@ -291,7 +291,7 @@ func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, o
 	wr.RKey = *r.keys.Get(read.Region)
 	earlierInFlight := id > p.doneID
 	if read.Fence && w.offset == 0 && earlierInFlight {
-		if r.n.link.kind() == kindCM {
+		if r.n.connector.kind() == kindCM {
 			// Soft-iWARP ends the connection on a fenced READ. Wait as the device would: the
 			// completion of the earlier READs resumes the posting.
 			return wr, false
@@ -302,7 +302,7 @@ func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, o
 	var copyOut slot
 	wr.LKey, ok = r.direct(dst)
 	if !ok {
-		n := r.n.link.maxReadLen(wr.RemoteAddr, min(len(dst), blockBytes))
+		n := r.n.connector.maxReadLen(wr.RemoteAddr, min(len(dst), blockBytes))
 		target, wr.LKey, ok = p.bounce.take(n, id, r.device.window.shares())
 		if !ok {
 			return wr, false
@@ -324,7 +324,7 @@ func (r *rail) nextRequestLocked(w *work, id uint64, room int) (wr ibv.ReadWR, o
 // direct returns the local key for dst if the device can write to it without a copy.
 func (r *rail) direct(dst []byte) (key uint32, ok bool) {
 	// On iWARP the peer can write to READ destinations, so never expose the caller's memory.
-	if s := r.in.sinkOf(dst); s != nil && r.n.link.kind() == kindExchange {
+	if s := r.in.sinkOf(dst); s != nil && r.n.connector.kind() == kindExchange {
 		return s.lkey(r.n.instance)
 	}
 	return 0, false
@@ -427,7 +427,7 @@ func (r *rail) failedPolled(wc *ibv.Completion) {
 	}
 	r.poll.broken = true
 	why := fmt.Errorf("%w: verbs: %s port %d: %s", rdma.ErrConnLost, r.n.name, r.spec.port, wc.Status)
-	accessErr := r.n.link.accessError(r, wc.Status)
+	accessErr := r.n.connector.accessError(r, wc.Status)
 	if wc.ID&idMessage != 0 || accessErr == nil {
 		r.fail(why)
 		return
@@ -457,10 +457,10 @@ func remoteAccessError(s ibv.WCStatus) error {
 
 // handleMessage processes a control message from the target.
 func (r *rail) handleMessage(wc *ibv.Completion) {
-	imm := r.n.link.readMessage(r, wc)
+	imm := r.n.connector.readMessage(r, wc)
 	r.post.Lock()
 	if !r.post.closed {
-		_ = r.n.link.postRecv(r, wc.ID&idNumber) // a failure later shows up as a queue pair error
+		_ = r.n.connector.postRecv(r, wc.ID&idNumber) // a failure later shows up as a queue pair error
 	}
 	r.post.Unlock()
 	m, value := parseMessage(imm)

@@ -176,7 +176,7 @@ func (c *conn) newRail(n *nic, path pathParams, keys *keyTable, info rdma.Rail) 
 	r.post.slots = make([]slot, depth)
 	r.post.pieces = make([]piece, depth)
 	r.poll.wcs = make([]ibv.Completion, 32)
-	if own, err = n.link.prepare(r, own); err != nil {
+	if own, err = n.connector.prepare(r, own); err != nil {
 		return fail(err)
 	}
 	r.maxMessage = int(min(max(port.MaxMsgSize, blockBytes), 1<<30))
@@ -210,7 +210,7 @@ func (r *rail) newQP(create func(ibv.QPConfig) (*ibv.QP, error)) (*ibv.QP, error
 // postRecvs posts the initial receive requests for control messages.
 func (r *rail) postRecvs() error {
 	for slot := range uint64(recvSlots) {
-		if err := r.n.link.postRecv(r, slot); err != nil {
+		if err := r.n.connector.postRecv(r, slot); err != nil {
 			return err
 		}
 	}
@@ -224,7 +224,7 @@ func (r *rail) connect(ctx context.Context, node side) error {
 	if r.isDying() {
 		return r.reason()
 	}
-	if err := r.n.link.connect(ctx, r, node); err != nil {
+	if err := r.n.connector.connect(ctx, r, node); err != nil {
 		return err
 	}
 	r.connected.Store(true)
@@ -261,7 +261,7 @@ func (r *rail) send(m message, value uint32) error {
 	if r.post.messages >= messageSlots {
 		return fmt.Errorf("%w: verbs: too many control messages in flight (%d)", rdma.ErrExhausted, r.post.messages)
 	}
-	if err := r.n.link.sendMessage(r, idMessage|uint64(m), m.with(value)); err != nil {
+	if err := r.n.connector.sendMessage(r, idMessage|uint64(m), m.with(value)); err != nil {
 		return err
 	}
 	r.post.messages++
@@ -287,7 +287,7 @@ func (r *rail) sendBye(why bye) bool {
 	r.post.closed = true
 	r.post.Unlock()
 	r.setup.Lock()
-	sent := !r.isDying() && r.connected.Load() && r.n.link.clientBye(r, why)
+	sent := !r.isDying() && r.connected.Load() && r.n.connector.clientBye(r, why)
 	if sent {
 		r.arm()
 	}
@@ -451,7 +451,7 @@ func (r *rail) teardown() {
 	if r.qp != nil {
 		if r.connected.Load() && r.qp.ToError() == nil {
 			for deadline := time.Now().Add(drainTimeout); r.outstandingPolled(last) && time.Now().Before(deadline); {
-				if r.processPolled(time.Millisecond) == 0 && r.n.link.kind() == kindCM {
+				if r.processPolled(time.Millisecond) == 0 && r.n.connector.kind() == kindCM {
 					break // stop waiting: iWARP may never report completions for the remaining READs
 				}
 			}
@@ -463,7 +463,7 @@ func (r *rail) teardown() {
 			r.in.log.Error("verbs: failed to destroy queue pair", "device", r.n.name, "err", err)
 		}
 	}
-	r.n.link.drop(r)
+	r.n.connector.drop(r)
 	if err := r.cq.Close(); err != nil {
 		r.in.log.Error("verbs: failed to destroy completion queue", "device", r.n.name, "err", err)
 	}

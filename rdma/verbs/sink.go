@@ -87,7 +87,7 @@ func (in *initiator) registerSink(b []byte, unmap func() error) (*sink, error) {
 }
 
 func (s *sink) register(n *nic, pd *ibv.PD) error {
-	if n.link.kind() == kindCM {
+	if n.connector.kind() == kindCM {
 		return nil // iWARP always uses bounce blocks; see cmRail
 	}
 	size := uint64(len(s.bytes))

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/app/mount"
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -23,7 +23,7 @@ const maxPause = 5 * time.Second
 
 // Config configures a mounter.
 type Config struct {
-	Dir link.Dir
+	Dir ipc.Dir
 	// Program is the path of kvd.
 	Program string
 	// Flags are passed to each "kvd mount".
@@ -34,8 +34,8 @@ type Config struct {
 // An entry is a mount. The mounter's mutex guards the fields that change.
 type entry struct {
 	id    string
-	spec  link.Spec
-	files link.Files // Device is nil until the mount has been ready
+	spec  ipc.Spec
+	files ipc.Files // Device is nil until the mount has been ready
 	ctx   context.Context
 	stop  context.CancelFunc
 
@@ -50,7 +50,7 @@ type mounter struct {
 
 	mu     sync.Mutex
 	mounts map[string]*entry
-	plugin *link.Conn // has been sent every mount; nil if there is none
+	plugin *ipc.Conn // has been sent every mount; nil if there is none
 	// pluginLeaves is set once the plugin may exit, so that its descriptors no longer count.
 	pluginLeaves bool
 	exiting      bool
@@ -64,7 +64,7 @@ func Run(ctx context.Context, cfg Config) error {
 		return err
 	}
 	defer func() { _ = lock.Close() }()
-	listener, err := link.Listen(cfg.Dir)
+	listener, err := ipc.Listen(cfg.Dir)
 	if err != nil {
 		return err
 	}
@@ -104,7 +104,7 @@ func (m *mounter) await(ctx context.Context, condition func() bool) bool {
 	}
 }
 
-func (m *mounter) accept(listener *link.Listener) {
+func (m *mounter) accept(listener *ipc.Listener) {
 	for {
 		conn, err := listener.Accept()
 		if errors.Is(err, net.ErrClosed) {
@@ -124,16 +124,16 @@ func (m *mounter) accept(listener *link.Listener) {
 	}
 }
 
-func (m *mounter) greetLocked(plugin *link.Conn) {
+func (m *mounter) greetLocked(plugin *ipc.Conn) {
 	m.cfg.Logger.Info("the plugin has connected", "mounts", len(m.mounts))
 	m.plugin, m.pluginLeaves = plugin, false
 	for _, e := range m.mounts {
 		m.shareLocked(e)
 	}
-	m.sendLocked(link.Message{Kind: link.Synced})
+	m.sendLocked(ipc.Message{Kind: ipc.Synced})
 }
 
-func (m *mounter) sendLocked(message link.Message) {
+func (m *mounter) sendLocked(message ipc.Message) {
 	if m.plugin != nil && !m.plugin.Send(message) {
 		m.plugin = nil
 	}
@@ -141,49 +141,49 @@ func (m *mounter) sendLocked(message link.Message) {
 
 func (m *mounter) shareLocked(e *entry) {
 	if e.files.Device != nil {
-		m.sendLocked(link.Message{Kind: link.Hold, ID: e.id, Spec: e.spec, Files: e.files})
+		m.sendLocked(ipc.Message{Kind: ipc.Hold, ID: e.id, Spec: e.spec, Files: e.files})
 	}
 }
 
-func (m *mounter) handleLocked(message link.Message) {
+func (m *mounter) handleLocked(message ipc.Message) {
 	e := m.mounts[message.ID]
 	switch {
-	case message.Kind == link.Hold && e == nil:
+	case message.Kind == ipc.Hold && e == nil:
 		m.addLocked(message)
-	case message.Kind == link.Hold:
+	case message.Kind == ipc.Hold:
 		message.Files.Close()
-	case message.Kind == link.Start && e == nil:
+	case message.Kind == ipc.Start && e == nil:
 		var err error
 		if message.Files, err = m.newFiles(); err != nil {
-			m.sendLocked(link.Message{Kind: link.Ended, ID: message.ID, Error: err.Error()})
+			m.sendLocked(ipc.Message{Kind: ipc.Ended, ID: message.ID, Error: err.Error()})
 			return
 		}
 		m.addLocked(message)
-	case message.Kind == link.Stop && e != nil:
+	case message.Kind == ipc.Stop && e != nil:
 		e.stop()
 		if e.paused {
 			m.endLocked(e, nil)
 		}
-	case message.Kind == link.Leave:
+	case message.Kind == ipc.Leave:
 		m.pluginLeaves = true
 		m.sendLocked(message)
 	}
 }
 
-func (m *mounter) newFiles() (link.Files, error) {
+func (m *mounter) newFiles() (ipc.Files, error) {
 	program, err := os.Open(m.cfg.Program)
 	if err != nil {
-		return link.Files{}, err
+		return ipc.Files{}, err
 	}
 	state, err := mount.NewState()
 	if err != nil {
 		_ = program.Close()
-		return link.Files{}, err
+		return ipc.Files{}, err
 	}
-	return link.Files{State: state, Program: program}, nil
+	return ipc.Files{State: state, Program: program}, nil
 }
 
-func (m *mounter) addLocked(message link.Message) {
+func (m *mounter) addLocked(message ipc.Message) {
 	e := &entry{id: message.ID, spec: message.Spec, files: message.Files}
 	e.ctx, e.stop = context.WithCancel(context.Background())
 	m.mounts[e.id] = e
@@ -242,7 +242,7 @@ func (m *mounter) args(e *entry) []string {
 }
 
 func (m *mounter) endLocked(e *entry, cause error) {
-	ended := link.Message{Kind: link.Ended, ID: e.id, Error: "it was unmounted"}
+	ended := ipc.Message{Kind: ipc.Ended, ID: e.id, Error: "it was unmounted"}
 	if cause != nil {
 		ended.Error = fmt.Sprintf("%.8000s", cause)
 		m.cfg.Logger.Warn("a mount has ended", "mount", e.id, "namespace", e.spec.Namespace, "err", cause)

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/app/mount"
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
@@ -27,33 +27,33 @@ var errNoMounter = errors.New("kvd's mounter is not running on this host; check 
 
 // A held is a mount whose descriptors the plugin keeps.
 type held struct {
-	spec       link.Spec
-	files      link.Files
+	spec       ipc.Spec
+	files      ipc.Files
 	endStandIn func() // nil unless one is running
 }
 
 // An attempt is a request to the mounter for a mount.
 type attempt struct {
-	spec link.Spec
+	spec ipc.Spec
 	done chan struct{}
 	err  error
 }
 
-// mounts is the plugin's side of the link. It is safe for concurrent use.
+// mounts is the plugin's side of the connection to the mounter. It is safe for concurrent use.
 type mounts struct {
-	dir     link.Dir
+	dir     ipc.Dir
 	log     *slog.Logger
 	mayExit chan struct{} // closed when no mount depends on this process
 
 	mu       sync.Mutex
-	mounter  *link.Conn // nil if there is none
+	mounter  *ipc.Conn // nil if there is none
 	held     map[string]*held
 	attempts map[string]*attempt
 	leaving  bool
 	exit     func()
 }
 
-func newMounts(dir link.Dir, log *slog.Logger) *mounts {
+func newMounts(dir ipc.Dir, log *slog.Logger) *mounts {
 	m := &mounts{
 		dir:      dir,
 		log:      log,
@@ -69,27 +69,27 @@ func newMounts(dir link.Dir, log *slog.Logger) *mounts {
 func (m *mounts) run(ctx context.Context) {
 	seen := time.Now()
 	for {
-		conn, err := link.Dial(m.dir)
+		conn, err := ipc.Dial(m.dir)
 		switch {
 		case err == nil:
 			m.converse(conn)
 			seen = time.Now()
-		case errors.Is(err, link.ErrNoMounter) && time.Since(seen) >= standInDelay:
+		case errors.Is(err, ipc.ErrNoMounter) && time.Since(seen) >= standInDelay:
 			m.standIn()
 		}
-		if !syncutil.Sleep(ctx, link.PollInterval) {
+		if !syncutil.Sleep(ctx, ipc.PollInterval) {
 			return
 		}
 	}
 }
 
-func (m *mounts) converse(conn *link.Conn) {
+func (m *mounts) converse(conn *ipc.Conn) {
 	defer conn.Close()
 	m.greet(conn)
 	connected, disconnect := context.WithCancel(context.Background())
 	defer disconnect()
 	for message, ok := conn.Receive(); ok; message, ok = conn.Receive() {
-		if message.Kind == link.Synced {
+		if message.Kind == ipc.Synced {
 			go m.answerProbes(connected)
 		}
 		m.handle(message)
@@ -100,34 +100,34 @@ func (m *mounts) converse(conn *link.Conn) {
 	m.log.Info("the mounter has gone; calls wait for the next one", "mounts", len(m.held))
 }
 
-func (m *mounts) greet(conn *link.Conn) {
+func (m *mounts) greet(conn *ipc.Conn) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.log.Info("connected to the mounter", "mounts", len(m.held))
 	m.mounter = conn
 	for id, h := range m.held {
 		h.dismissStandIn() // only one process may use the state
-		conn.Send(link.Message{Kind: link.Hold, ID: id, Spec: h.spec, Files: h.files})
+		conn.Send(ipc.Message{Kind: ipc.Hold, ID: id, Spec: h.spec, Files: h.files})
 	}
 	for id, a := range m.attempts {
-		conn.Send(link.Message{Kind: link.Start, ID: id, Spec: a.spec})
+		conn.Send(ipc.Message{Kind: ipc.Start, ID: id, Spec: a.spec})
 	}
 	if m.leaving {
-		conn.Send(link.Message{Kind: link.Leave})
+		conn.Send(ipc.Message{Kind: ipc.Leave})
 	}
 }
 
-func (m *mounts) sendLocked(message link.Message) {
+func (m *mounts) sendLocked(message ipc.Message) {
 	if m.mounter != nil {
 		m.mounter.Send(message)
 	}
 }
 
-func (m *mounts) handle(message link.Message) {
+func (m *mounts) handle(message ipc.Message) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch id := message.ID; message.Kind {
-	case link.Hold:
+	case ipc.Hold:
 		m.dropLocked(id)
 		m.held[id] = &held{spec: message.Spec, files: message.Files}
 		m.settleLocked(id, nil)
@@ -135,10 +135,10 @@ func (m *mounts) handle(message link.Message) {
 		if _, err := os.Stat(m.dir.Mount(id)); errors.Is(err, os.ErrNotExist) {
 			m.stopLocked(id)
 		}
-	case link.Ended:
+	case ipc.Ended:
 		m.dropLocked(id)
 		m.settleLocked(id, errors.New(message.Error))
-	case link.Leave:
+	case ipc.Leave:
 		m.exit()
 	}
 }
@@ -160,7 +160,7 @@ func (m *mounts) settleLocked(id string, err error) {
 }
 
 // start returns once the mount with the given ID exists. It replaces one that has ended.
-func (m *mounts) start(ctx context.Context, id string, spec link.Spec) error {
+func (m *mounts) start(ctx context.Context, id string, spec ipc.Spec) error {
 	a := m.attempt(id, spec)
 	if a == nil {
 		return nil
@@ -182,12 +182,12 @@ func (m *mounts) start(ctx context.Context, id string, spec link.Spec) error {
 }
 
 // attempt returns nil if the mount exists.
-func (m *mounts) attempt(id string, spec link.Spec) *attempt {
+func (m *mounts) attempt(id string, spec ipc.Spec) *attempt {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.held[id] == nil && m.attempts[id] == nil {
 		m.attempts[id] = &attempt{spec: spec, done: make(chan struct{})}
-		m.sendLocked(link.Message{Kind: link.Start, ID: id, Spec: spec})
+		m.sendLocked(ipc.Message{Kind: ipc.Start, ID: id, Spec: spec})
 	}
 	return m.attempts[id]
 }
@@ -208,7 +208,7 @@ func (m *mounts) stop(id string) {
 func (m *mounts) stopLocked(id string) {
 	m.dropLocked(id)
 	m.settleLocked(id, errors.New("the volume was removed"))
-	m.sendLocked(link.Message{Kind: link.Stop, ID: id})
+	m.sendLocked(ipc.Message{Kind: ipc.Stop, ID: id})
 }
 
 // standIn starts a process for each mount that only lets killed callers go. Without one, a container
@@ -256,12 +256,12 @@ func (h *held) dismissStandIn() {
 func (m *mounts) leave() {
 	m.mu.Lock()
 	m.leaving = true
-	m.sendLocked(link.Message{Kind: link.Leave})
+	m.sendLocked(ipc.Message{Kind: ipc.Leave})
 	m.mu.Unlock()
 	<-m.mayExit
 }
 
-func readySocket(dir link.Dir) string { return dir.Path("ready.sock") }
+func readySocket(dir ipc.Dir) string { return dir.Path("ready.sock") }
 
 // answerProbes makes [Ready] succeed until ctx is done.
 func (m *mounts) answerProbes(ctx context.Context) {
@@ -277,7 +277,7 @@ func (m *mounts) answerProbes(ctx context.Context) {
 }
 
 // Ready returns an error unless the plugin and the mounter that share dir are connected.
-func Ready(dir link.Dir) error {
+func Ready(dir ipc.Dir) error {
 	conn, err := net.Dial("unix", readySocket(dir))
 	if err != nil {
 		return fmt.Errorf("the plugin and the mounter are not both running: %w", err)

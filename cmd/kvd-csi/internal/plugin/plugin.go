@@ -18,7 +18,7 @@ import (
 	registration "k8s.io/kubelet/pkg/apis/pluginregistration/v1"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 )
 
 // Config configures a plugin.
@@ -30,7 +30,7 @@ type Config struct {
 	// Audience selects one of the tokens that the kubelet sends.
 	Audience string
 
-	Dir        link.Dir
+	Dir        ipc.Dir
 	KubeletDir string
 	// CAFile and ShmDir appear in client volumes, if they exist.
 	CAFile, ShmDir string

@@ -15,7 +15,7 @@ import (
 	"github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 )
 
 // The kubelet adds these to a volume's attributes, and overwrites any that a pod has set itself.
@@ -41,8 +41,8 @@ type volume struct {
 	Account string `json:"account"` // NAMESPACE/NAME
 	Token   token  `json:"token"`
 	// Client is set for a directory of credentials. Other volumes have a Spec.
-	Client bool      `json:"client,omitempty"`
-	Spec   link.Spec `json:"spec,omitzero"`
+	Client bool     `json:"client,omitempty"`
+	Spec   ipc.Spec `json:"spec,omitzero"`
 	// ID names the mount, which several volumes may share, or the directory of credentials.
 	ID string `json:"id"`
 }
@@ -111,7 +111,7 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 		}
 	}
 	switch spec := v.Spec; {
-	case v.Client && spec != link.Spec{}:
+	case v.Client && spec != ipc.Spec{}:
 		return errors.New(`the attribute "client" takes no others; use a second volume for the files`)
 	case v.Client:
 	case spec.Namespace == "":

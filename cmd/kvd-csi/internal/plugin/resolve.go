@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 )
 
 // resolveTimeout leaves time to mount within the two minutes that the kubelet waits.
@@ -23,7 +23,7 @@ var (
 
 // resolve returns the mount that a volume needs. It asks the cluster with the pod's own token, so a pod
 // joins a mount only if it could have made it, and gets the revision that a tag names now.
-func resolve(ctx context.Context, cfg client.Config, v volume) (link.Spec, error) {
+func resolve(ctx context.Context, cfg client.Config, v volume) (ipc.Spec, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	spec := v.Spec

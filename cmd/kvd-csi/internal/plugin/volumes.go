@@ -13,14 +13,14 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/link"
+	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 )
 
 // volumes keeps the records of the volumes on a host, and makes the driver's directory match them. The
 // records are saved first, so the next process completes a change that a crash has cut short. No method
 // waits for a mount, the mounter or the cluster. It is safe for concurrent use.
 type volumes struct {
-	dir    link.Dir
+	dir    ipc.Dir
 	caFile string // may be empty
 	shmDir string
 	// stop is called for each mount that has lost its last volume.

@@ -1,8 +1,8 @@
-// Package link connects the two processes of the CSI driver, the plugin and the mounter.
+// Package ipc connects the two processes of the CSI driver, the plugin and the mounter.
 //
 // A mount lasts as long as some process has its descriptors open. Both processes hold those of every
 // mount. Each sends them all when they connect, so a mount survives as long as one of the two does.
-package link
+package ipc
 
 import (
 	"context"
