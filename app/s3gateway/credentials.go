@@ -26,13 +26,13 @@ const (
 	tokenSecretBytes = 32
 	// jwtPrefix starts the token of a Kubernetes service account.
 	jwtPrefix = "eyJ"
-	// sealedPrefix starts an access key that contains a token.
-	sealedPrefix = "KVD"
+	// encryptedPrefix starts an access key that contains a token.
+	encryptedPrefix = "KVD"
 	// minGatewayKeyBytes rejects passwords, which an observer of one access key could guess offline.
 	minGatewayKeyBytes = 32
 )
 
-var sealedEncoding = base32.StdEncoding.WithPadding(base32.NoPadding)
+var accessKeyEncoding = base32.StdEncoding.WithPadding(base32.NoPadding)
 
 // Credentials are what an S3 client signs its requests with. Only SecretKey is confidential:
 // AccessKey appears in every request and presigned URL.
@@ -52,8 +52,8 @@ var openCredentials = Credentials{AccessKey: "kvd", SecretKey: "kvd-no-secret"}
 //
 // The token of a service account is replaced every few hours, so its secret key is random instead.
 type Keyring struct {
-	token  token       // zero if there is none
-	sealer cipher.AEAD // nil without a gateway key
+	token token       // zero if there is none
+	aead  cipher.AEAD // nil without a gateway key
 }
 
 // NewKeyring returns a Keyring for a token and a gateway key, either of which may be empty.
@@ -80,12 +80,12 @@ func NewKeyring(tokenText, gatewayKey string) (*Keyring, error) {
 	if err != nil {
 		return nil, err
 	}
-	k.sealer, err = cipher.NewGCMWithRandomNonce(block)
+	k.aead, err = cipher.NewGCMWithRandomNonce(block)
 	return k, err
 }
 
 // Open reports whether the Keyring accepts every request.
-func (k *Keyring) Open() bool { return k.token == token{} && k.sealer == nil }
+func (k *Keyring) Open() bool { return k.token == token{} && k.aead == nil }
 
 // Random reports whether the Keyring's credentials are valid only for itself.
 func (k *Keyring) Random() bool { return k.token.account }
@@ -106,13 +106,13 @@ func (k *Keyring) Credentials() (Credentials, bool) {
 		return openCredentials, true
 	case k.token == token{}:
 		return Credentials{}, false
-	case k.sealer == nil || k.Random():
+	case k.aead == nil || k.Random():
 		return Credentials{AccessKey: k.token.id, SecretKey: k.token.secretKey()}, true
 	}
-	// The secret is sealed in binary so that the result fits in the 128 characters that AWS allows.
-	sealed := k.sealer.Seal(nil, nil, append(k.token.secret[:], k.token.id...), nil)
-	return Credentials{AccessKey: sealedPrefix +
-		sealedEncoding.EncodeToString(sealed), SecretKey: k.token.secretKey()}, true
+	// The secret is encrypted in binary so that the result fits in the 128 characters that AWS allows.
+	encrypted := k.aead.Seal(nil, nil, append(k.token.secret[:], k.token.id...), nil)
+	return Credentials{AccessKey: encryptedPrefix +
+		accessKeyEncoding.EncodeToString(encrypted), SecretKey: k.token.secretKey()}, true
 }
 
 // find returns the token and the secret key that belong to an access key.
@@ -123,12 +123,12 @@ func (k *Keyring) find(accessKey string) (t token, secretKey string, ok bool) {
 	if accessKey != "" && accessKey == k.token.id {
 		return k.token, k.token.secretKey(), true
 	}
-	encoded, ok := strings.CutPrefix(accessKey, sealedPrefix)
-	sealed, err := sealedEncoding.DecodeString(encoded)
-	if !ok || err != nil || k.sealer == nil {
+	encoded, ok := strings.CutPrefix(accessKey, encryptedPrefix)
+	encrypted, err := accessKeyEncoding.DecodeString(encoded)
+	if !ok || err != nil || k.aead == nil {
 		return token{}, "", false
 	}
-	plain, err := k.sealer.Open(nil, nil, sealed, nil)
+	plain, err := k.aead.Open(nil, nil, encrypted, nil)
 	if err != nil || len(plain) <= tokenSecretBytes {
 		return token{}, "", false
 	}

@@ -126,7 +126,7 @@ func (ep *endpoint) serve(nc net.Conn) {
 func sendBye(nc net.Conn, out []byte, code uint8) {
 	at := len(out)
 	out = append(out, make([]byte, responseHeaderSize)...)
-	response{kind: kindBye, code: code}.seal(out[at:], false)
+	response{kind: kindBye, code: code}.finish(out[at:], false)
 	_ = nc.SetDeadline(time.Now().Add(goodbyeTimeout))
 	if _, err := nc.Write(out); err != nil {
 		return

@@ -253,7 +253,7 @@ func (s *sender) next() ([]byte, error) {
 	if buf == nil || s.tls == nil {
 		return buf, nil
 	}
-	return s.tls.seal(buf)
+	return s.tls.encrypt(buf)
 }
 
 // flush writes without blocking and leaves any remainder to the background writer. Blocking would

@@ -273,7 +273,7 @@ func (s *session) segment(src []byte, last, checksummed bool) {
 		h.code = codeLast
 	}
 	rdma.CopyExposed(s.out[at+responseHeaderSize:], src)
-	h.seal(s.out[at:], checksummed) // checksum the copy, since src may change
+	h.finish(s.out[at:], checksummed) // checksum the copy, since src may change
 }
 
 // serveQuery appends the query's response to the output, or an error frame if the response exceeds
@@ -290,12 +290,12 @@ func (s *session) serveQuery() {
 		s.fail(codeExhausted)
 		return
 	}
-	response{kind: kindQueryResult, code: codeLast, seq: s.req.seq}.seal(s.out[at:], true)
+	response{kind: kindQueryResult, code: codeLast, seq: s.req.seq}.finish(s.out[at:], true)
 }
 
 // fail ends the request in progress with an error.
 func (s *session) fail(code uint8) {
 	at := len(s.out)
 	s.out = append(s.out, make([]byte, responseHeaderSize)...)
-	response{kind: kindError, code: code, index: uint16(s.next), seq: s.req.seq}.seal(s.out[at:], false)
+	response{kind: kindError, code: code, index: uint16(s.next), seq: s.req.seq}.finish(s.out[at:], false)
 }

@@ -110,7 +110,7 @@ func currentLeaf(cfg *tls.Config) *x509.Certificate {
 	return leaf
 }
 
-// tlsConn is a TLS connection that handles many TLS records per call. Encryption (seal) is separate
+// tlsConn is a TLS connection that handles many TLS records per call. Encryption is separate
 // from sending, so one non-blocking write can carry many records. Read returns all buffered
 // records, whereas crypto/tls stops after one. More callers are therefore woken together, and their
 // next requests can share a write.
@@ -281,8 +281,8 @@ func isAlert(err error) bool {
 	return errors.As(err, &op) && op.Op == "remote error"
 }
 
-// seal encrypts b without sending it. The result is valid until the next call.
-func (s *tlsConn) seal(b []byte) ([]byte, error) {
+// encrypt encrypts b without sending it. The result is valid until the next call.
+func (s *tlsConn) encrypt(b []byte) ([]byte, error) {
 	if _, err := s.tls.Write(b); err != nil {
 		return nil, err
 	}
@@ -308,11 +308,11 @@ func (s *tlsConn) Read(b []byte) (int, error) {
 // Write encrypts and sends b. On error, the returned count may exceed the number of bytes actually
 // sent.
 func (s *tlsConn) Write(b []byte) (int, error) {
-	sealed, err := s.seal(b)
+	encrypted, err := s.encrypt(b)
 	if err != nil {
 		return 0, err
 	}
-	if n, err := s.sock.Write(sealed); err != nil {
+	if n, err := s.sock.Write(encrypted); err != nil {
 		return min(n, len(b)), err
 	}
 	return len(b), nil

@@ -466,22 +466,22 @@ func TestTLSCorruptStream(t *testing.T) {
 	require.Positive(t, failed, "the proxy never caused a failure")
 }
 
-// seal produces full-size records and includes any records that crypto/tls generated on its own.
-func TestTLSSeal(t *testing.T) {
+// encrypt produces full-size records and includes any records that crypto/tls generated on its own.
+func TestTLSEncrypt(t *testing.T) {
 	r := newRig(t, mutualTLS(t), 4096)
 	release := stall(r.conn)
 	s := r.conn.send.tls
 	const size = 128 << 10
-	sealed, err := s.seal(make([]byte, size))
+	encrypted, err := s.encrypt(make([]byte, size))
 	require.NoError(t, err)
 	const fullRecord, overhead = 16 << 10, 22 // overhead: 5-byte header, type byte, 16-byte tag
-	require.Len(t, sealed, size+size/fullRecord*overhead)
+	require.Len(t, encrypted, size+size/fullRecord*overhead)
 
 	_, err = s.rec.Write([]byte("by the reader")) // simulate a key update reply
 	require.NoError(t, err)
-	sealed, err = s.seal([]byte("x"))
+	encrypted, err = s.encrypt([]byte("x"))
 	require.NoError(t, err)
-	require.True(t, bytes.HasPrefix(sealed, []byte("by the reader")))
+	require.True(t, bytes.HasPrefix(encrypted, []byte("by the reader")))
 	require.Empty(t, s.rec.take())
 	require.NoError(t, r.conn.Close()) // the TLS stream is unusable after skipping records
 	release()
@@ -563,9 +563,9 @@ func TestReadTakesAllRecords(t *testing.T) {
 	server, client := securedPair(t, nil)
 	var wire []byte
 	for _, text := range []string{"one ", "two ", "three"} {
-		sealed, err := server.seal([]byte(text))
+		encrypted, err := server.encrypt([]byte(text))
 		require.NoError(t, err)
-		wire = append(wire, sealed...)
+		wire = append(wire, encrypted...)
 	}
 	buf := make([]byte, 100)
 	client.arrive(wire[:len(wire)-1])
@@ -578,9 +578,9 @@ func TestReadTakesAllRecords(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "three", string(buf[:n]))
 
-	sealed, err := server.seal(bytes.Repeat([]byte("x"), 40_000))
+	encrypted, err := server.encrypt(bytes.Repeat([]byte("x"), 40_000))
 	require.NoError(t, err)
-	client.arrive(sealed)
+	client.arrive(encrypted)
 	for got := 0; got < 40_000; { // data that does not fit is kept for the next Read
 		n, err := client.Read(buf)
 		require.NoError(t, err)
@@ -611,14 +611,14 @@ func TestKeyUpdate(t *testing.T) {
 	updateRequested := []byte{24, 0, 0, 1, 1}
 	next := expandLabel(t, secret, "traffic upd", 32)
 	client.arrive(slices.Concat(
-		seal13(t, secret, 0, data, []byte("before")),
-		seal13(t, secret, 1, handshake, updateRequested),
+		encrypt13(t, secret, 0, data, []byte("before")),
+		encrypt13(t, secret, 1, handshake, updateRequested),
 	))
 	buf := make([]byte, 100)
 	n, err := client.Read(buf)
 	require.NoError(t, err)
 	require.Equal(t, "before", string(buf[:n]))
-	client.arrive(seal13(t, next, 0, data, []byte("after")))
+	client.arrive(encrypt13(t, next, 0, data, []byte("after")))
 	n, err = client.Read(buf)
 	require.NoError(t, err)
 	require.Equal(t, "after", string(buf[:n]))
@@ -639,8 +639,8 @@ func expandLabel(t *testing.T, secret []byte, label string, length int) []byte {
 	return out
 }
 
-// seal13 builds a TLS 1.3 record using TLS_AES_128_GCM_SHA256.
-func seal13(t *testing.T, secret []byte, seq byte, kind byte, content []byte) []byte {
+// encrypt13 builds a TLS 1.3 record using TLS_AES_128_GCM_SHA256.
+func encrypt13(t *testing.T, secret []byte, seq byte, kind byte, content []byte) []byte {
 	block, err := aes.NewCipher(expandLabel(t, secret, "key", 16))
 	require.NoError(t, err)
 	aead, err := cipher.NewGCM(block)

@@ -94,7 +94,7 @@ func appendReads(dst []byte, seq uint32, flags uint8, reads []rdma.Read) []byte 
 		dst = binary.LittleEndian.AppendUint32(dst, uint32(r.Region))
 		dst = binary.LittleEndian.AppendUint32(dst, uint32(len(r.Dst)))
 	}
-	sealRequest(dst[start:], kindRead, flags, len(reads), seq)
+	finishRequest(dst[start:], kindRead, flags, len(reads), seq)
 	return dst
 }
 
@@ -105,12 +105,12 @@ func appendQuery(dst []byte, seq uint32, limit uint32, query []byte) []byte {
 	dst = binary.LittleEndian.AppendUint32(dst, limit)
 	dst = binary.LittleEndian.AppendUint32(dst, 0)
 	dst = append(dst, query...)
-	sealRequest(dst[start:], kindQuery, 0, 1, seq)
+	finishRequest(dst[start:], kindQuery, 0, 1, seq)
 	return dst
 }
 
-// sealRequest writes the header of a frame whose body is in place.
-func sealRequest(frame []byte, kind, flags uint8, count int, seq uint32) {
+// finishRequest writes the header of a frame whose body is in place.
+func finishRequest(frame []byte, kind, flags uint8, count int, seq uint32) {
 	body := frame[requestHeaderSize:]
 	frame[0] = kind
 	frame[1] = flags
@@ -176,8 +176,8 @@ type response struct {
 // buckets have their own integrity checks, but control records do not.
 func needsChecksum(region rdma.RegionID) bool { return region == rdma.ControlRegion }
 
-// seal computes the length and checksum of the payload in frame and writes the header.
-func (r response) seal(frame []byte, checksummed bool) {
+// finish computes the length and checksum of the payload in frame and writes the header.
+func (r response) finish(frame []byte, checksummed bool) {
 	payload := frame[responseHeaderSize:]
 	r.length = uint32(len(payload))
 	if checksummed {
@@ -186,7 +186,7 @@ func (r response) seal(frame []byte, checksummed bool) {
 	r.put(frame)
 }
 
-// put encodes the header into the first responseHeaderSize bytes of b. Unlike seal, it does not
+// put encodes the header into the first responseHeaderSize bytes of b. Unlike finish, it does not
 // compute the payload's length or checksum.
 func (r response) put(b []byte) {
 	b[0], b[1] = r.kind, r.code

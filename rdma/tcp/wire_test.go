@@ -74,7 +74,7 @@ func FuzzParseRequest(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// Also parse the input with its checksums corrected, since random input almost never has
 		// valid ones.
-		for _, b := range [][]byte{b, sealed(b)} {
+		for _, b := range [][]byte{b, withChecksums(b)} {
 			r, size, err := parseRequest(b)
 			if err != nil || size == 0 {
 				continue
@@ -93,14 +93,14 @@ func FuzzParseRequest(f *testing.F) {
 	})
 }
 
-// sealed returns a copy of b with valid request checksums.
-func sealed(b []byte) []byte {
+// withChecksums returns a copy of b with valid request checksums.
+func withChecksums(b []byte) []byte {
 	b = bytes.Clone(b)
 	if len(b) < requestHeaderSize {
 		return b
 	}
 	r := int(b[2]) | int(b[3])<<8
-	sealRequest(b, b[0], 0, r, 5)
+	finishRequest(b, b[0], 0, r, 5)
 	return b
 }
 
@@ -140,7 +140,7 @@ func responseStream(seq uint32, lengths []int, cut int) []byte {
 			at := len(out)
 			out = append(out, make([]byte, responseHeaderSize)...)
 			out = append(out, bytes.Repeat([]byte{byte(int(seq) + i + 1)}, k)...)
-			h.seal(out[at:], true)
+			h.finish(out[at:], true)
 		}
 	}
 	return out
@@ -214,7 +214,7 @@ func TestReceiverCorruption(t *testing.T) {
 	c, batches = pendingConn([]int{8})
 	batches[0].Reads[0].Region = 1
 	frame := append(make([]byte, responseHeaderSize), "anything"...)
-	response{kind: kindData, code: codeLast}.seal(frame, false)
+	response{kind: kindData, code: codeLast}.finish(frame, false)
 	require.NoError(t, feed(c, frame, 100))
 	require.True(t, batches[0].Completed())
 }
@@ -267,9 +267,9 @@ func TestReceiverRefuses(t *testing.T) {
 func FuzzReceiver(f *testing.F) {
 	f.Add(responseStream(0, []int{64, 8}, 40), uint16(7), false)
 	f.Add(responseStream(0, []int{64, 8}, 64), uint16(1), true)
-	f.Fuzz(func(t *testing.T, stream []byte, piece uint16, seal bool) {
-		if seal {
-			stream = sealedHeaders(stream)
+	f.Fuzz(func(t *testing.T, stream []byte, piece uint16, fixChecksums bool) {
+		if fixChecksums {
+			stream = withFrameChecksums(stream)
 		}
 		c, batches := pendingConn([]int{64, 8}, []int{9000})
 		canary := make([]byte, 9016)
@@ -295,8 +295,8 @@ func FuzzReceiver(f *testing.F) {
 	})
 }
 
-// sealedHeaders returns a copy of b with valid checksums in every frame.
-func sealedHeaders(b []byte) []byte {
+// withFrameChecksums returns a copy of b with valid checksums in every frame.
+func withFrameChecksums(b []byte) []byte {
 	b = bytes.Clone(b)
 	for at := 0; len(b)-at >= responseHeaderSize; {
 		h := response{
@@ -308,7 +308,7 @@ func sealedHeaders(b []byte) []byte {
 		}
 		end := at + responseHeaderSize + int(h.length)
 		if end <= len(b) {
-			h.seal(b[at:end], true)
+			h.finish(b[at:end], true)
 		} else {
 			h.put(b[at:])
 		}
@@ -376,7 +376,7 @@ func FuzzSession(f *testing.F) {
 	d.memory.regions = map[rdma.RegionID]exposed{exampleRegion: {bytes: region, fd: -1}}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s := newSession(&endpoint{d: d}, nil)
-		s.w = copy(s.in, sealed(b))
+		s.w = copy(s.in, withChecksums(b))
 		more, err := s.execute()
 		if err != nil {
 			require.ErrorIs(t, err, errProtocol)

@@ -184,7 +184,7 @@ func (s *Shard) rebuildLocked(old *table, c *region, page, pages int, regions []
 		return nil, false
 	}
 	for bucket := range grown.Buckets + grown.overflowUsed {
-		grown.seal(bucket)
+		grown.updateChecksum(bucket)
 	}
 	grown.inherit(old)
 	return grown, true

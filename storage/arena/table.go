@@ -86,8 +86,8 @@ func (t *table) storeHeader(bucket uint32, flags uint8, chain uint32) {
 	layout.StoreWord(t.mem, t.at(bucket, 0), layout.BucketHeader(t.ID, bucket, flags, chain, &slots))
 }
 
-// seal recomputes a bucket's checksum.
-func (t *table) seal(bucket uint32) {
+// updateChecksum recomputes a bucket's checksum.
+func (t *table) updateChecksum(bucket uint32) {
 	flags, chain := t.header(bucket)
 	t.storeHeader(bucket, flags, chain)
 }

@@ -44,7 +44,7 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExis
 	} else {
 		t.entries--
 	}
-	s.sealLocked(t, r.bucket)
+	s.updateChecksumLocked(t, r.bucket)
 	s.accountLocked(old, -1)
 	n.freeBlockLocked(old)
 }
@@ -59,7 +59,7 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExis
 func (s *Shard) linkLocked(t *table, r slotRef, slot layout.Slot, b block) {
 	s.setSlotLocked(t, r, slot)
 	t.entries++
-	s.sealLocked(t, r.bucket)
+	s.updateChecksumLocked(t, r.bucket)
 	s.goLiveLocked(t, b)
 }
 
@@ -111,8 +111,8 @@ func (s *Shard) setSlotLocked(t *table, r slotRef, slot layout.Slot) {
 	}
 }
 
-func (s *Shard) sealLocked(t *table, bucket uint32) {
-	t.seal(bucket)
+func (s *Shard) updateChecksumLocked(t *table, bucket uint32) {
+	t.updateChecksum(bucket)
 	s.traceHeader(t, bucket)
 }
 

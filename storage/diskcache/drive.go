@@ -288,7 +288,7 @@ func (d *drive) detach(s *segment) (chunks int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.index.removeSegment(s)
-	s.seal()
+	s.finish()
 	return chunks
 }
 

@@ -236,7 +236,7 @@ func (d *drive) supersededLocked(s *segment, slot int) bool {
 // Until the old segment is removed, the drive exceeds its limit by their size.
 func (d *drive) copyForward(s *segment, classes []class, keep class) error {
 	d.mu.Lock()
-	s.seal()
+	s.finish()
 	d.mu.Unlock()
 	limits := d.segmentLimits(s.ns)
 	scratch := alignedBuffer(BufferSize(layout.ChunkSize, 0, layout.ChunkSize))

@@ -132,8 +132,8 @@ type segment struct {
 
 func (s *segment) ref(slot int) ref { return ref(s.position<<slotBits | slot) }
 
-// seal ends appends to the segment.
-func (s *segment) seal() {
+// finish ends appends to the segment.
+func (s *segment) finish() {
 	if i := slices.Index(s.ns.active[:], s); i >= 0 {
 		s.ns.active[i] = nil
 	}

@@ -317,7 +317,7 @@ func (b *Batch) writeAux(kind byte, key, value []byte, k knownValue) error {
 	if k.exists {
 		k.raw = b.allocate(sumLen + len(value))
 		copy(k.raw[sumLen:], value)
-		seal(b.scratch, k.raw)
+		putChecksum(b.scratch, k.raw)
 	}
 	if old, ok := b.known[string(b.scratch)]; ok {
 		k.isNew = old.isNew
@@ -362,7 +362,7 @@ func (b *Batch) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 		if len(own) > 0 && own[0].key == string(raw) {
 			return ownBefore(append(bytes.Clone(raw), 0))
 		}
-		p, err := unseal(raw, value)
+		p, err := verifyChecksum(raw, value)
 		if err != nil {
 			return false, corrupt(describeKey(raw), err)
 		}

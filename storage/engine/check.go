@@ -69,7 +69,7 @@ func (e *Engine) checkLog() error {
 		group := binary.BigEndian.Uint64(raw)
 		what := fmt.Sprintf("log of group %d, key %x", group, raw)
 		if raw[groupLen] != logEntry {
-			if _, err := unseal(raw, value); err != nil {
+			if _, err := verifyChecksum(raw, value); err != nil {
 				return corrupt(what, err)
 			}
 			return nil

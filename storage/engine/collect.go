@@ -213,7 +213,7 @@ func (e *Engine) compact(ctx context.Context, o CollectOptions) error {
 	cuts, sources := map[uint64]uint64{}, map[uint64]bool{}
 	for _, u := range victims {
 		if u.Writing {
-			if err := e.checkAppend(e.appender.Seal()); err != nil {
+			if err := e.checkAppend(e.appender.CloseSegment()); err != nil {
 				return err
 			}
 		}
@@ -355,7 +355,7 @@ func (e *Engine) relocate(ctx context.Context, sources map[uint64]bool) (err err
 			break
 		}
 	}
-	err = cmp.Or(err, pathError(e.valuesPath(), w.Seal()))
+	err = cmp.Or(err, pathError(e.valuesPath(), w.CloseSegment()))
 	var unused vlog.Refs
 	for _, m := range moves {
 		swapped := false

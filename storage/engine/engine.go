@@ -237,11 +237,11 @@ func (e *Engine) Close() error {
 	if e.closed.Swap(true) {
 		return ErrClosed
 	}
-	sealErr := e.appender.Seal()
+	segmentErr := e.appender.CloseSegment()
 	var err error
 	if e.failed.Load() == nil {
 		// The log store is already durable, but flush it too so that the next Open needs no WAL.
-		err = errors.Join(sealErr, e.flushState(), e.flushStore(e.log, "log"))
+		err = errors.Join(segmentErr, e.flushState(), e.flushStore(e.log, "log"))
 	}
 	if err = errors.Join(err, e.closeStores()); err == nil && e.failed.Load() == nil {
 		err = e.marks.forget(isWAL) // the WAL is obsolete now, so the next Open need not verify it

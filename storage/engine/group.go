@@ -223,7 +223,7 @@ func (g *Group) getAux(raw []byte) (value []byte, ok bool, err error) {
 	if err != nil {
 		return nil, false, storeError(describeKey(raw), err)
 	}
-	p, err := unseal(raw, b)
+	p, err := verifyChecksum(raw, b)
 	if err != nil {
 		return nil, false, errors.Join(corrupt(describeKey(raw), err), closer.Close())
 	}
@@ -342,7 +342,7 @@ func (g *Group) ScanAux(kind byte, prefix, start []byte, f func(key, value []byt
 	}
 	lower, upper := g.auxBounds(kind, prefix, start)
 	return g.iterate(lower, upper, func(raw, b []byte) (bool, error) {
-		p, err := unseal(raw, b)
+		p, err := verifyChecksum(raw, b)
 		if err != nil {
 			return false, corrupt(describeKey(raw), err)
 		}

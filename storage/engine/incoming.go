@@ -145,7 +145,7 @@ func (s *Incoming) closeTable() error {
 
 // closeFiles makes everything added so far durable.
 func (s *Incoming) closeFiles() error {
-	return errors.Join(pathError(s.e.valuesPath(), s.payloads.Seal()), s.closeTable())
+	return errors.Join(pathError(s.e.valuesPath(), s.payloads.CloseSegment()), s.closeTable())
 }
 
 // Finish marks the snapshot complete. It returns ErrCorrupt if the metadata is missing or does not

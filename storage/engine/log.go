@@ -188,7 +188,7 @@ func readRecord(r pebble.Reader, key []byte, f func(p []byte) error) error {
 	if err != nil {
 		return err
 	}
-	p, derr := unseal(key, b)
+	p, derr := verifyChecksum(key, b)
 	if derr == nil {
 		derr = f(p)
 	}

@@ -145,7 +145,7 @@ func (b *LogBatch) put(p *pendingLog, e *raftpb.Entry) error {
 		return fmt.Errorf("engine: group %d: encoding entry %d (%d bytes, got %d): %w",
 			group, e.GetIndex(), size, len(out)-sumLen, err)
 	}
-	seal(op.Key, op.Value)
+	putChecksum(op.Key, op.Value)
 	return op.Finish()
 }
 
@@ -179,7 +179,7 @@ func (b *LogBatch) SetHardState(group uint64, hs *raftpb.HardState) error {
 		return fmt.Errorf("engine: group %d: encoding the hard state: %w", group, err)
 	}
 	b.scratch = appendGroup(b.scratch[:0], group, logHard)
-	seal(b.scratch, value)
+	putChecksum(b.scratch, value)
 	p.Hard = proto.Clone(hs).(*raftpb.HardState)
 	return b.b.Set(b.scratch, value, nil)
 }
@@ -230,7 +230,7 @@ func (b *LogBatch) setTruncated(p *pendingLog, index, term uint64) error {
 	value := binary.LittleEndian.AppendUint64(make([]byte, sumLen, sumLen+16), index)
 	value = binary.LittleEndian.AppendUint64(value, term)
 	b.scratch = appendGroup(b.scratch[:0], p.g.id, logTrunc)
-	seal(b.scratch, value)
+	putChecksum(b.scratch, value)
 	return b.b.Set(b.scratch, value, nil)
 }
 

@@ -117,7 +117,7 @@ func (e *Engine) inline(buf *[]byte, raw, b []byte) (_ []byte, err error) {
 	if *buf, err = e.values.Read(append((*buf)[:0], b[:valueHeaderLen(b)]...), p); err != nil {
 		return nil, e.payloadError(describeKey(raw), err)
 	}
-	seal(raw, *buf)
+	putChecksum(raw, *buf)
 	return *buf, nil
 }
 

@@ -38,7 +38,7 @@ func (e *Engine) SetNote(note []byte) error {
 	}
 	key := appendGroup(nil, 0, logNote)
 	value := append(make([]byte, sumLen), note...)
-	seal(key, value)
+	putChecksum(key, value)
 	b := e.log.NewBatch()
 	// Neither call fails on a new batch. See syncMarkFS for the second.
 	_ = b.Set(key, value, nil)

@@ -58,7 +58,7 @@ func (s *Incoming) Save(note []byte) error {
 		return fmt.Errorf("engine: encoding a savepoint: %w", err)
 	}
 	b = append(make([]byte, sumLen), b...)
-	seal([]byte(savepointFile), b)
+	putChecksum([]byte(savepointFile), b)
 	path := f.PathJoin(s.dir, savepointFile)
 	// A crash may preserve the savepoint but lose the directory entry of a table that it lists.
 	// That is safe, because Open then discards the incoming snapshot.
@@ -186,7 +186,7 @@ func readSavepoint(f vfs.FS, path string) (c savepoint, err error) {
 	if err != nil {
 		return c, err
 	}
-	p, err := unseal([]byte(savepointFile), b)
+	p, err := verifyChecksum([]byte(savepointFile), b)
 	if err != nil {
 		return c, fmt.Errorf("%s: %w", path, err)
 	}

@@ -123,7 +123,7 @@ func verifyPair(raw, value []byte) error {
 	case kind == stateKV && len(raw) >= kvPrefixLen:
 		_, err = decodeValue(raw, value)
 	case kind == stateAux && len(raw) >= auxPrefixLen:
-		_, err = unseal(raw, value)
+		_, err = verifyChecksum(raw, value)
 	default:
 		err = errors.New("unknown key kind")
 	}
@@ -209,7 +209,7 @@ func (s *Snapshot) Aux(kind byte, f func(key, value []byte) (bool, error)) error
 		if err != nil {
 			return storeError(describeKey(raw), err)
 		}
-		p, err := unseal(raw, b)
+		p, err := verifyChecksum(raw, b)
 		if err != nil {
 			return corrupt(describeKey(raw), err)
 		}

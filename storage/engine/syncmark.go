@@ -42,7 +42,7 @@ func (m syncMark) encode() []byte {
 	binary.LittleEndian.PutUint64(b[16:], m.length)
 	binary.LittleEndian.PutUint64(b[24:], m.hash)
 	copy(b[32:], m.name)
-	seal([]byte(syncMarkKey), b)
+	putChecksum([]byte(syncMarkKey), b)
 	return b
 }
 

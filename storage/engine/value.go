@@ -34,13 +34,13 @@ var errChecksum = errors.New("checksum mismatch")
 
 func checksum(key, b []byte) uint64 { return xxh3.HashSeed(b[sumLen:], xxh3.Hash(key)) }
 
-// seal writes the checksum of b[sumLen:] to the start of b.
-func seal(key, b []byte) {
+// putChecksum writes the checksum of b[sumLen:] to the start of b.
+func putChecksum(key, b []byte) {
 	binary.LittleEndian.PutUint64(b, checksum(key, b))
 }
 
-// unseal verifies the checksum and returns the rest of b.
-func unseal(key, b []byte) ([]byte, error) {
+// verifyChecksum verifies the checksum and returns the rest of b.
+func verifyChecksum(key, b []byte) ([]byte, error) {
 	if len(b) < sumLen {
 		return nil, fmt.Errorf("value has %d bytes, less than its %d-byte checksum", len(b), sumLen)
 	}
@@ -58,7 +58,7 @@ func encodedValueLen(v Value) int { return encodedHeaderLen(v) + len(v.Data) }
 func encodeValue(dst, key []byte, v Value) {
 	encodeHeader(dst, v)
 	copy(dst[encodedHeaderLen(v):], v.Data)
-	seal(key, dst)
+	putChecksum(key, dst)
 }
 
 func encodeHeader(dst []byte, v Value) {
@@ -98,7 +98,7 @@ func decodeHeader(b []byte) Value {
 // decodeValue verifies and decodes a value that is stored together with its data. The result's
 // slices point into b.
 func decodeValue(key, b []byte) (Value, error) {
-	if _, err := unseal(key, b); err != nil {
+	if _, err := verifyChecksum(key, b); err != nil {
 		return Value{}, err
 	}
 	headerLen := valueHeaderLen(b)
@@ -123,12 +123,12 @@ func encodeMeta(key []byte, m Meta) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("engine: encoding the Raft configuration: %w", err)
 	}
-	seal(key, b)
+	putChecksum(key, b)
 	return b, nil
 }
 
 func decodeMeta(key, b []byte) (Meta, error) {
-	p, err := unseal(key, b)
+	p, err := verifyChecksum(key, b)
 	if err != nil {
 		return Meta{}, err
 	}
@@ -146,7 +146,7 @@ func decodeMeta(key, b []byte) (Meta, error) {
 // decodeEntry verifies b and checks that the entry's index matches its key. The result does not
 // alias b.
 func decodeEntry(key, b []byte) (*raftpb.Entry, error) {
-	p, err := unseal(key, b)
+	p, err := verifyChecksum(key, b)
 	if err != nil {
 		return nil, err
 	}

@@ -30,7 +30,7 @@ func FuzzDecodeValue(f *testing.F) {
 		if err != nil {
 			// With a valid checksum, any sufficiently long input must decode.
 			if c := bytes.Clone(b); len(c) >= valueHeaderLen(c) {
-				seal(key, c)
+				putChecksum(key, c)
 				_, err = decodeValue(key, c)
 				require.NoError(t, err)
 			}
@@ -50,7 +50,7 @@ func FuzzDecodeEntry(f *testing.F) {
 	f.Add(key[:4], b)
 	f.Fuzz(func(t *testing.T, key, b []byte) {
 		if len(b) >= sumLen {
-			seal(key, b) // let the input pass the checksum test
+			putChecksum(key, b) // let the input pass the checksum test
 		}
 		e, err := decodeEntry(key, b)
 		if err == nil {
@@ -67,7 +67,7 @@ func FuzzDecodeMeta(f *testing.F) {
 	f.Add(b)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b) >= sumLen {
-			seal([]byte("k"), b)
+			putChecksum([]byte("k"), b)
 		}
 		m, err := decodeMeta([]byte("k"), b)
 		if err == nil {

@@ -46,13 +46,13 @@ type child struct {
 	summary Summary
 }
 
-// seal appends the checksum of a block or footer that will be stored at the given offset.
-func seal(b []byte, offset int64) []byte {
+// appendChecksum appends the checksum of a block or footer that will be stored at the given offset.
+func appendChecksum(b []byte, offset int64) []byte {
 	return binary.LittleEndian.AppendUint64(b, xxh3.HashSeed(b, uint64(offset)))
 }
 
-// unseal verifies and removes the checksum that seal added.
-func unseal(b []byte, offset int64) ([]byte, error) {
+// verifyChecksum verifies and removes the checksum that appendChecksum added.
+func verifyChecksum(b []byte, offset int64) ([]byte, error) {
 	end := len(b) - checksumSize
 	if end < 1 || binary.LittleEndian.Uint64(b[end:]) != xxh3.HashSeed(b[:end], uint64(offset)) {
 		return nil, fmt.Errorf("%w: wrong checksum in the block at offset %d", ErrDamaged, offset)
@@ -314,7 +314,7 @@ type block struct {
 const childMemory = 104
 
 func decodeBlock(stored []byte, offset int64) (*block, error) {
-	payload, err := unseal(stored, offset)
+	payload, err := verifyChecksum(stored, offset)
 	if err != nil {
 		return nil, err
 	}

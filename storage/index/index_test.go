@@ -325,12 +325,12 @@ func FuzzReader(f *testing.F) {
 	f.Add(encoded, root.finish(1), leaf.last)
 	f.Add([]byte{}, encoded, "train/")
 	f.Fuzz(func(t *testing.T, leaf, root []byte, key string) {
-		data := seal(bytes.Clone(leaf), 0)
+		data := appendChecksum(bytes.Clone(leaf), 0)
 		footer := binary.LittleEndian.AppendUint64(nil, uint64(len(data)))
 		footer = binary.LittleEndian.AppendUint32(footer, uint32(len(root)+checksumSize))
 		footer = binary.LittleEndian.AppendUint32(footer, format)
-		data = append(data, seal(bytes.Clone(root), int64(len(data)))...)
-		data = append(data, seal(footer, int64(len(data)))...)
+		data = append(data, appendChecksum(bytes.Clone(root), int64(len(data)))...)
+		data = append(data, appendChecksum(footer, int64(len(data)))...)
 
 		check := func(_ any, err error) {
 			if err != nil {

@@ -82,7 +82,7 @@ func (r *Reader) loadRoot(ctx context.Context) (*block, error) {
 	if err := r.file.Read(ctx, []Read{read}); err != nil {
 		return nil, err
 	}
-	footer, err := unseal(read.Dst, read.Offset)
+	footer, err := verifyChecksum(read.Dst, read.Offset)
 	if err != nil {
 		return nil, err
 	}

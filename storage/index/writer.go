@@ -53,7 +53,7 @@ func (w *Writer) flush(level int) error {
 }
 
 func (w *Writer) write(payload []byte) (extent, error) {
-	stored := seal(payload, w.size)
+	stored := appendChecksum(payload, w.size)
 	at := extent{w.size, len(stored)}
 	w.size += int64(len(stored))
 	_, err := w.w.Write(stored)

@@ -71,7 +71,7 @@ func FuzzAnswerQuery(f *testing.F) {
 	w := newTestRegion(1, 2)
 	w.put(0, 0, "key", "key", "value", StateLive)
 	w.put(0, 1, "else", "key", "value", StateLive)
-	w.seal(0, 0, 1)
+	w.finish(0, 0, 1)
 	f.Add(w.mem[:w.next], AppendQuery(nil, w.table, testSeed, []byte("key")), uint8(0))
 	f.Add(w.mem[:w.next], AppendQuery(nil, w.table, testSeed, []byte("absent")), uint8(3))
 	f.Fuzz(func(t *testing.T, raw, query []byte, skew uint8) {

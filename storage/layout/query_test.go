@@ -21,7 +21,7 @@ func newTestRegion(buckets, overflow uint32) *testRegion {
 	}
 	w.next = w.table.Offset(buckets + overflow)
 	for i := range buckets + overflow {
-		w.seal(i, 0, 0)
+		w.finish(i, 0, 0)
 	}
 	return w
 }
@@ -34,7 +34,7 @@ func (w *testRegion) memory(region uint32, offset, length uint64) []byte {
 	return w.mem[offset : offset+length]
 }
 
-func (w *testRegion) seal(bucket uint32, flags uint8, chain uint32) {
+func (w *testRegion) finish(bucket uint32, flags uint8, chain uint32) {
 	var slots [SlotsPerBucket]Slot
 	for i := range slots {
 		slots[i] = Slot(LoadWord(w.mem, w.table.Offset(bucket)+8+8*uint64(i)))
@@ -66,7 +66,7 @@ func TestAnswerQuery(t *testing.T) {
 	at := w.put(0, 3, "key", "key", "value", StateLive)
 	require.Equal(t, AnswerFound, w.query("key").Kind, "a hit does not need a valid bucket checksum")
 	require.Equal(t, AnswerBusy, w.query("other").Kind, "a miss needs a valid bucket checksum")
-	w.seal(0, 0, 0)
+	w.finish(0, 0, 0)
 	require.Equal(t, AnswerAbsent, w.query("other").Kind)
 	got := w.query("key")
 	require.Equal(t, at, got.Place)
@@ -79,23 +79,23 @@ func TestAnswerQuery(t *testing.T) {
 		require.Equal(t, AnswerBusy, w.query("key").Kind, "state %d", st)
 	}
 
-	w.seal(0, BucketIncomplete, 0)
+	w.finish(0, BucketIncomplete, 0)
 	require.Equal(t, AnswerIncomplete, w.query("other").Kind)
 }
 
 func TestAnswerQueryFollowsTheChain(t *testing.T) {
 	w := newTestRegion(1, 2)
-	w.seal(0, 0, 2)
-	w.seal(2, 0, 1)
+	w.finish(0, 0, 2)
+	w.finish(2, 0, 1)
 	w.put(1, 6, "key", "key", "far away", StateLive)
-	w.seal(1, 0, 0)
+	w.finish(1, 0, 0)
 	require.Equal(t, AnswerFound, w.query("key").Kind)
 	require.Equal(t, AnswerAbsent, w.query("other").Kind)
-	w.seal(1, BucketIncomplete, 0)
+	w.finish(1, BucketIncomplete, 0)
 	require.Equal(t, AnswerIncomplete, w.query("other").Kind)
-	w.seal(1, 0, 3)
+	w.finish(1, 0, 3)
 	require.Equal(t, AnswerBusy, w.query("other").Kind, "out-of-range chain link")
-	w.seal(1, 0, 2)
+	w.finish(1, 0, 2)
 	require.Equal(t, AnswerBusy, w.query("other").Kind, "cyclic chain")
 }
 
@@ -104,7 +104,7 @@ func TestAnswerQueryFollowsTheChain(t *testing.T) {
 func TestAnswerQueryForeignKeyProvesNothing(t *testing.T) {
 	w := newTestRegion(1, 0)
 	w.put(0, 0, "other key", "key", "value", StateLive)
-	w.seal(0, 0, 0)
+	w.finish(0, 0, 0)
 	require.Equal(t, AnswerIncomplete, w.query("key").Kind)
 }
 
@@ -137,8 +137,8 @@ func TestAnswerQueryIsBounded(t *testing.T) {
 			w.put(bucket, i, "key", "key", string(value), StatePending)
 		}
 	}
-	w.seal(0, 0, 1)
-	w.seal(1, 0, 1) // create a cycle
+	w.finish(0, 0, 1)
+	w.finish(1, 0, 1) // create a cycle
 	w.bytesRead = 0
 	require.Equal(t, AnswerBusy, w.query("key").Kind)
 	require.Less(t, w.bytesRead, uint64(9*21000+maxChainWalk*BucketSize))

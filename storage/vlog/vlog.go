@@ -254,7 +254,7 @@ func (l *Log) Purge(persist func() error) (freed int64, err error) {
 		// highest segment on disk, so a restart would otherwise reuse the deleted number, and a
 		// stale pointer could address new data.
 		w := l.NewWriter()
-		if err := errors.Join(w.create(), w.Seal()); err != nil {
+		if err := errors.Join(w.create(), w.CloseSegment()); err != nil {
 			return 0, err
 		}
 	}

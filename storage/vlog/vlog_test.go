@@ -27,7 +27,7 @@ func write(t *testing.T, l *Log, data string) (p Pointer, refs Refs) {
 	w := l.NewWriter()
 	p, err := w.Append([]byte(data))
 	require.NoError(t, err)
-	require.NoError(t, w.Seal())
+	require.NoError(t, w.CloseSegment())
 	refs.Add(p)
 	return p, refs
 }
@@ -167,7 +167,7 @@ func TestSyncedPayloadsAreReadable(t *testing.T) {
 				require.NoError(t, w.Sync())
 				check(l)
 			}
-			require.NoError(t, w.Seal())
+			require.NoError(t, w.CloseSegment())
 			reopened, err := Open(fs, dir, 3*fsutil.BufferSize)
 			require.NoError(t, err)
 			check(reopened)
@@ -186,7 +186,7 @@ func TestDirectWriteLeavesSyncedBlocksAlone(t *testing.T) {
 	require.NoError(t, errors.Join(err, w.Sync()))
 	direct := w.file.direct
 	second, err := w.Append([]byte("second"))
-	require.NoError(t, errors.Join(err, w.Seal()))
+	require.NoError(t, errors.Join(err, w.CloseSegment()))
 	if !direct {
 		t.Skip("the temporary directory does not support direct I/O")
 	}

@@ -19,16 +19,16 @@ type Writer struct {
 	number uint64
 }
 
-// NewWriter returns a writer. The caller must call Seal after the last append.
+// NewWriter returns a writer. The caller must call CloseSegment after the last append.
 func (l *Log) NewWriter() *Writer { return &Writer{l: l} }
 
 // Append writes a non-empty payload and returns a pointer, for which the caller owns a reference.
-// The pointer must not be stored or read until Sync or Seal has succeeded.
+// The pointer must not be stored or read until Sync or CloseSegment has succeeded.
 func (w *Writer) Append(data []byte) (Pointer, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.file != nil && w.file.size >= w.l.segmentBytes {
-		w.sealLocked()
+		w.closeSegmentLocked()
 	}
 	if w.err == nil && w.file == nil {
 		w.err = w.create()
@@ -94,15 +94,15 @@ func (w *Writer) syncLocked() {
 	w.l.mu.segments[w.number].size = w.file.size
 }
 
-// Seal syncs and closes the current segment, if any. A later Append starts a new one.
-func (w *Writer) Seal() error {
+// CloseSegment syncs and closes the current segment, if any. A later Append starts a new one.
+func (w *Writer) CloseSegment() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sealLocked()
+	w.closeSegmentLocked()
 	return w.err
 }
 
-func (w *Writer) sealLocked() {
+func (w *Writer) closeSegmentLocked() {
 	if w.file == nil {
 		return
 	}
