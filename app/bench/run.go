@@ -227,7 +227,8 @@ func (r *run) measure(ctx context.Context, c *client.Client, result *Result) err
 	return nil
 }
 
-// openWithData opens a connection to a node. On an RDMA transport it waits briefly for memory to read.
+// openWithData opens a connection to a node. On an RDMA transport it waits briefly for memory to
+// read.
 func openWithData(ctx context.Context, c *client.Client, nodeID uint64) (*diag.Conn, error) {
 	deadline := time.Now().Add(registrationWait)
 	for {

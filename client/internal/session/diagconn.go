@@ -38,7 +38,8 @@ type DiagConn struct {
 	Unregistered error
 }
 
-// OpenDiagConn connects to a node with the transport that reads use. The caller must close the DiagConn.
+// OpenDiagConn connects to a node with the transport that reads use. The caller must close the
+// DiagConn.
 func (c *Cluster) OpenDiagConn(ctx context.Context, nodeID uint64) (*DiagConn, error) {
 	n := c.Members.Node(nodeID)
 	if n == nil {

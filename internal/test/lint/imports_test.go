@@ -35,7 +35,7 @@ var layers = map[string][]string{
 	"server/internal/checkpoint": {"pieces", "holder", "writeback"},
 	"server/internal/grpcapi":    {"activity"},
 
-	"cmd/kvd-csi": {"link", "mounter", "plugin"},
+	"cmd/kvd-csi": {"ipc", "mounter", "plugin"},
 	"client": {"conn", "leader", "loccache", "session", "owner", "lock", "read", "write", "chunk",
 		"listing", "upload", "revision", "object", "stack", "clienttest", "sessiontest"},
 }

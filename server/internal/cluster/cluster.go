@@ -1,12 +1,12 @@
-// Package cluster is what a node knows about the other nodes, and how it reaches them. It is the lowest
-// group of components: all others are built on it, and it knows none of them.
+// Package cluster is what a node knows about the other nodes, and how it reaches them. It is the
+// lowest group of components: all others are built on it, and it knows none of them.
 //
 //   - Package datadir locks the data directory and stores the node's identity.
 //   - Packages membership and gossip form or join a cluster, and tell which nodes are alive.
-//   - Package peer holds the connections to other nodes, package router finds the leader of a shard,
-//     and package health records how nodes have answered.
-//   - Package meta holds the state of the meta group, the Raft group that stores namespaces, tokens,
-//     members and the placement of replicas.
+//   - Package peer holds the connections to other nodes, package router finds the leader of a
+//     shard, and package health records how nodes have answered.
+//   - Package meta holds the state of the meta group, the Raft group that stores namespaces,
+//     tokens, members and the placement of replicas.
 //   - Packages controller and placement decide where replicas belong.
 //   - Package repair replaces a node whose data is damaged.
 package cluster
@@ -104,9 +104,9 @@ func New(cfg Config) *Cluster {
 // IsCacheNode reports whether this node is a cache node, which takes part in no Raft group.
 func (c *Cluster) IsCacheNode() bool { return c.cfg.Membership.Role == kvdv1.Role_ROLE_CACHE }
 
-// OpenMetadata creates this node's in-memory view of the meta group. On a cache node, a mirror fills
-// it. On a server, the caller must apply the meta group's log to MetaState. The node must have an
-// identity.
+// OpenMetadata creates this node's in-memory view of the meta group. On a cache node, a mirror
+// fills it. On a server, the caller must apply the meta group's log to MetaState. The node must
+// have an identity.
 func (c *Cluster) OpenMetadata(memory *arena.Arena) {
 	c.PlacementChanged = syncutil.NewSignal()
 	c.Namespaces = meta.NewNamespaces(memory)
@@ -250,8 +250,8 @@ func (c *Cluster) ReceivesRevocations() bool {
 	return !replaced && c.metaIsCurrent()
 }
 
-// metaIsCurrent reports whether the meta group has a leader, and this node has the group's latest state
-// as far as it can tell without waiting.
+// metaIsCurrent reports whether the meta group has a leader, and this node has the group's latest
+// state as far as it can tell without waiting.
 func (c *Cluster) metaIsCurrent() bool {
 	if c.IsCacheNode() {
 		return c.Mirror.IsCurrent()

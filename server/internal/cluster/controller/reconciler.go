@@ -166,7 +166,8 @@ type metaMember struct {
 //     healthy voters still form a quorum without it.
 //  3. The new voters must have a live quorum. Otherwise the group would be stuck in the joint
 //     configuration.
-//  4. A learner takes a voter's place if that spreads the voters better over zones, racks and hosts.
+//  4. A learner takes a voter's place if that spreads the voters better over zones, racks and
+//     hosts.
 func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uint64) metaMember) metaChange {
 	voters := conf.GetVoters()
 	learners := conf.GetLearners()
@@ -248,7 +249,8 @@ func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint
 			for i := range slices.Backward(voters) {
 				next := slices.Clone(voters)
 				next[i] = candidate
-				if !slices.Contains(voters, candidate) && slices.Compare(sharedDomains(nodes, next), sharedDomains(nodes, voters)) < 0 {
+				sharesLess := slices.Compare(sharedDomains(nodes, next), sharedDomains(nodes, voters)) < 0
+				if !slices.Contains(voters, candidate) && sharesLess {
 					voters = next
 					improved = true
 				}

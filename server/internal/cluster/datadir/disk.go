@@ -126,8 +126,8 @@ func (d *DiskMonitor) Available() uint64 {
 	return math.MaxUint64
 }
 
-// HasTemporarySpace reports whether the given number of bytes can be written temporarily while leaving
-// enough free space to accept deletes. It measures free space on every call.
+// HasTemporarySpace reports whether the given number of bytes can be written temporarily while
+// leaving enough free space to accept deletes. It measures free space on every call.
 func (d *DiskMonitor) HasTemporarySpace(bytes uint64) bool {
 	free, err := d.free()
 	return err == nil && free >= bytes && free-bytes >= d.deleteReserve()

@@ -34,8 +34,8 @@ var NodeFiles = []string{
 	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "incoming",
 }
 
-// Quarantine describes damaged data that a node has moved into a subdirectory (see MoveToQuarantine). The
-// identity fields are zero if the identity file was lost.
+// Quarantine describes damaged data that a node has moved into a subdirectory (see
+// MoveToQuarantine). The identity fields are zero if the identity file was lost.
 type Quarantine struct {
 	Path        string   `json:"-"` // the subdirectory, which is laid out like a data directory
 	Reason      string   `json:"reason"`
@@ -57,9 +57,9 @@ func (d *Dir) MarkDamaged(q Quarantine) error {
 	return d.WriteJSON(filepath.Join(pendingDir, quarantineFile), q)
 }
 
-// MoveToQuarantine moves data that was marked as damaged into a subdirectory, so that the node starts
-// without data. If a crash interrupts it, the next call finishes the move. It does nothing if the
-// data is not marked.
+// MoveToQuarantine moves data that was marked as damaged into a subdirectory, so that the node
+// starts without data. If a crash interrupts it, the next call finishes the move. It does nothing
+// if the data is not marked.
 func (d *Dir) MoveToQuarantine() error {
 	pending := filepath.Join(d.path, pendingDir)
 	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {
@@ -88,8 +88,8 @@ func (d *Dir) MoveToQuarantine() error {
 // DiscardObsolete deletes the node's files.
 func (d *Dir) MarkObsolete() error { return d.WriteJSON(obsoleteFile, true) }
 
-// DiscardObsolete deletes the NodeFiles if they are marked as obsolete. If a crash interrupts it, the
-// next call finishes the work.
+// DiscardObsolete deletes the NodeFiles if they are marked as obsolete. If a crash interrupts it,
+// the next call finishes the work.
 func (d *Dir) DiscardObsolete() error {
 	if _, err := os.Stat(filepath.Join(d.path, obsoleteFile)); errors.Is(err, fs.ErrNotExist) {
 		return nil

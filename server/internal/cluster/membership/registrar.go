@@ -186,7 +186,9 @@ func (r *Registrar) takesOverShare(ctx context.Context, node, old *kvdv1.NodeRec
 // decommissionIfReplaced decommissions the server old if the joining node, whose new ID is "by",
 // takes its place. Matching the wrong member loses no data, because a decommissioning node keeps
 // its replicas and votes until they have moved.
-func (r *Registrar) decommissionIfReplaced(ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64) error {
+func (r *Registrar) decommissionIfReplaced(
+	ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64,
+) error {
 	id := old.GetNodeId()
 	if !r.replaces(req, old) || removed(old) || old.GetReplacedBy() != 0 {
 		return nil

@@ -74,9 +74,9 @@ func (m *Manager) logConfigChanges() {
 	}
 }
 
-// checkWithPeers queries every server once and returns an error if one rejects this node's identity.
-// If another process has the same identity, the returned string says where it was seen. The boolean
-// is false if a request timed out, in which case a duplicate may have been missed.
+// checkWithPeers queries every server once and returns an error if one rejects this node's
+// identity. If another process has the same identity, the returned string says where it was seen.
+// The boolean is false if a request timed out, in which case a duplicate may have been missed.
 func (m *Manager) checkWithPeers(ctx context.Context) (evidence string, conclusive bool, err error) {
 	evidence, conclusive = m.probeOwnAddress(ctx)
 	var rollback error

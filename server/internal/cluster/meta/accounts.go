@@ -72,7 +72,8 @@ func (t *Tokens) recordAfterGrant(req *kvdv1.GrantAccountRequest, now int64) *kv
 	return &kvdv1.TokenRecord{Info: info}
 }
 
-// GrantAccount changes the grants of a service account, and waits until this node has applied the change.
+// GrantAccount changes the grants of a service account, and waits until this node has applied the
+// change.
 func (c *Client) GrantAccount(
 	ctx context.Context, req *kvdv1.GrantAccountRequest,
 ) (*kvdv1.GrantAccountResponse, error) {

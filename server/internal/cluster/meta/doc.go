@@ -1,7 +1,7 @@
 // Package meta holds the state that concerns the whole cluster, and that every node needs locally.
 //
-// Keys are divided among many Raft groups, called shards. One more group, the meta group (Raft group
-// 0), stores what they have in common:
+// Keys are divided among many Raft groups, called shards. One more group, the meta group (Raft
+// group 0), stores what they have in common:
 //
 //   - [Namespaces]: the named key spaces and their settings.
 //   - [Tokens]: the access tokens and their grants.
@@ -10,13 +10,13 @@
 //   - The cluster's relation to the state that it saves in a bucket; see package state.
 //
 // Nearly every request consults this state, but it is small and seldom changes, so every node keeps
-// all of it in memory. A server has a replica of the meta group, as one of at most [MaxVoters] voters
-// or as a learner. A cache node, which takes part in no Raft group, has a [Mirror].
+// all of it in memory. A server has a replica of the meta group, as one of at most [MaxVoters]
+// voters or as a learner. A cache node, which takes part in no Raft group, has a [Mirror].
 //
 // # Changing the state
 //
-//  1. Any node accepts the request and forwards it to the leader (Client.AtLeader, Serve). A request
-//     is forwarded at most once, because two nodes may each believe that the other leads.
+//  1. Any node accepts the request and forwards it to the leader (Client.AtLeader, Serve). A
+//     request is forwarded at most once, because two nodes may each believe that the other leads.
 //  2. The leader validates the request and proposes a command that carries its time (Propose).
 //  3. Every replica applies the command to its store and its memory (State.ApplyCommand).
 //  4. For most changes, the node that accepted the request waits until it has the change itself
@@ -26,12 +26,13 @@
 //
 // # A cache node's mirror
 //
-//  1. The mirror sends its log index to a server (Mirror.Run). The server waits up to a second for a
-//     newer state, and returns all of it, along with the leader that it knows (Client.GetMetadata).
+//  1. The mirror sends its log index to a server (Mirror.Run). The server waits up to a second for
+//     a newer state, and returns all of it, along with the leader that it knows
+//     (Client.GetMetadata).
 //  2. The mirror installs the state (Mirror.Install) and saves it to disk, so that the node can
 //     restart while no server is reachable (Mirror.Load).
-//  3. It polls the same server again, unless the request failed or the server knows no leader. Such a
-//     server may be partitioned from the others, so the mirror moves on to the next.
+//  3. It polls the same server again, unless the request failed or the server knows no leader. Such
+//     a server may be partitioned from the others, so the mirror moves on to the next.
 //  4. If no server responds, the cluster may have deleted the node's record, so the node registers
 //     again (Registrar.Rejoin).
 //

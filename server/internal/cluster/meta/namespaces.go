@@ -252,7 +252,8 @@ func (n *Namespaces) without(id uint32) []*kvdv1.NamespaceInfo {
 	return slices.DeleteFunc(n.List(), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetId() == id })
 }
 
-// StoredName returns the name of a namespace in the meta group's stored state, or "" if it cannot be read.
+// StoredName returns the name of a namespace in the meta group's stored state, or "" if it cannot
+// be read.
 func StoredName(store *engine.Group, id uint32) string {
 	value, _, _ := store.GetAux(auxNamespace, uint32Key(id))
 	ns, _ := decodeNamespace(nil, value)

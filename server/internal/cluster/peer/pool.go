@@ -73,8 +73,8 @@ func (t *Transport) Conn(addr string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// NewConn returns an unshared connection to addr, which the caller must close. Every gRPC connection
-// to another node is made here, so every RPC carries this node's credentials.
+// NewConn returns an unshared connection to addr, which the caller must close. Every gRPC
+// connection to another node is made here, so every RPC carries this node's credentials.
 func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.ClientConn, error) {
 	opts := append(dialOptions(), t.cfg.Credentials...)
 	if t.cfg.Dial != nil {
