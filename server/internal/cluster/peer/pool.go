@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/kvd-io/kvd/raft"
@@ -77,6 +78,9 @@ func (t *Transport) Conn(addr string) (*grpc.ClientConn, error) {
 // connection to another node is made here, so every RPC carries this node's credentials.
 func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.ClientConn, error) {
 	opts := append(dialOptions(), t.cfg.Credentials...)
+	if len(t.cfg.Credentials) == 0 {
+		opts = append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	}
 	if t.cfg.Dial != nil {
 		opts = append(opts, grpc.WithContextDialer(t.cfg.Dial))
 	}

@@ -41,7 +41,8 @@ type Config struct {
 	// OnUnreachable is called when messages to a node may have been lost. It must not block.
 	OnUnreachable func(raft.NodeID)
 
-	// Credentials are the dial options that authenticate this node. They may be empty.
+	// Credentials are the dial options that authenticate this node. If there are none, connections
+	// use plaintext.
 	Credentials []grpc.DialOption
 	// Dial, if set, replaces the TCP dialer.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
