@@ -36,7 +36,7 @@ func (s *Shard) unlinkLocked(t *table, r slotRef, reason layout.State, stillExis
 	} else {
 		t.entries--
 	}
-	s.sealLocked(t, r.bucket)
+	s.updateChecksumLocked(t, r.bucket)
 	s.accountLocked(old, -1)
 	n.freeBlockLocked(old)
 }
@@ -71,7 +71,7 @@ func (s *Shard) invalidateLocked(t *table, r slotRef, old block, reason layout.S
 func (s *Shard) linkLocked(t *table, r slotRef, slot layout.Slot, b block) {
 	s.setSlotLocked(t, r, slot)
 	t.entries++
-	s.sealLocked(t, r.bucket)
+	s.updateChecksumLocked(t, r.bucket)
 	s.goLiveLocked(t, b)
 }
 
@@ -123,8 +123,8 @@ func (s *Shard) setSlotLocked(t *table, r slotRef, slot layout.Slot) {
 	}
 }
 
-func (s *Shard) sealLocked(t *table, bucket uint32) {
-	t.seal(bucket)
+func (s *Shard) updateChecksumLocked(t *table, bucket uint32) {
+	t.updateChecksum(bucket)
 	s.traceHeader(t, bucket)
 }
 

@@ -166,7 +166,8 @@ type metaMember struct {
 //     healthy voters still form a quorum without it.
 //  3. The new voters must have a live quorum. Otherwise the group would be stuck in the joint
 //     configuration.
-//  4. A learner takes a voter's place if that spreads the voters better over zones, racks and hosts.
+//  4. A learner takes a voter's place if that spreads the voters better over zones, racks and
+//     hosts.
 func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uint64) metaMember) metaChange {
 	voters := conf.GetVoters()
 	learners := conf.GetLearners()
@@ -237,16 +238,19 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	}
 }
 
-// spreadVoters replaces voters by candidates for as long as fewer voters then share a failure domain.
+// spreadVoters swaps voters for candidates for as long as a swap reduces the number of voters that
+// share a failure domain. It returns the resulting voters.
 func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint64 {
 	for improved := true; improved; {
 		improved = false
 		for _, candidate := range candidates {
-			// Try the voters that are about to be promoted first, because replacing those costs nothing.
+			// Iterate backward, because the slice ends with the learners that are only about to be
+			// promoted. Swapping one of them demotes no current voter.
 			for i := range slices.Backward(voters) {
 				next := slices.Clone(voters)
 				next[i] = candidate
-				if !slices.Contains(voters, candidate) && slices.Compare(sharing(nodes, next), sharing(nodes, voters)) < 0 {
+				sharesLess := slices.Compare(sharedDomains(nodes, next), sharedDomains(nodes, voters)) < 0
+				if !slices.Contains(voters, candidate) && sharesLess {
 					voters = next
 					improved = true
 				}
@@ -256,9 +260,9 @@ func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint
 	return voters
 }
 
-// sharing returns how many pairs of the given nodes share a zone, a rack and a host. Domains nest as in
-// placement.Node.
-func sharing(nodes []*kvdv1.NodeRecord, ids []uint64) []int {
+// sharedDomains returns how many pairs of the given nodes share a zone, a rack and a host, in that
+// order. Nodes share a rack only if they share a zone, and a host only if they share a rack.
+func sharedDomains(nodes []*kvdv1.NodeRecord, ids []uint64) []int {
 	var zones, racks, hosts int
 	for i, id := range ids {
 		a := meta.FindNode(nodes, id)

@@ -21,7 +21,8 @@ const (
 	// been moved into it.
 	pendingDir     = quarantineDir + "/pending"
 	quarantineFile = "damage.json"
-	obsoleteFile   = "obsolete"
+	// obsoleteFile exists while the node's files are waiting to be deleted; see MarkObsolete.
+	obsoleteFile = "obsolete"
 )
 
 // NodeFiles lists the files and subdirectories that hold a node's identity and data. Other files
@@ -33,8 +34,8 @@ var NodeFiles = []string{
 	"FORMAT", "SYNCED", "TORN", "log", "state", "values", "incoming",
 }
 
-// Quarantine describes damaged data that a node has moved into a subdirectory (see SetAside). The
-// identity fields are zero if the identity file was lost.
+// Quarantine describes damaged data that a node has moved into a subdirectory (see
+// MoveToQuarantine). The identity fields are zero if the identity file was lost.
 type Quarantine struct {
 	Path        string   `json:"-"` // the subdirectory, which is laid out like a data directory
 	Reason      string   `json:"reason"`
@@ -45,7 +46,7 @@ type Quarantine struct {
 }
 
 // MarkDamaged durably records that the data must not be used again. It moves no files, because the
-// storage engine may still be open. The next call to SetAside moves them.
+// storage engine may still be open. The next call to MoveToQuarantine moves them.
 func (d *Dir) MarkDamaged(q Quarantine) error {
 	if err := os.MkdirAll(filepath.Join(d.path, pendingDir), 0o700); err != nil {
 		return invalid(err)
@@ -56,10 +57,10 @@ func (d *Dir) MarkDamaged(q Quarantine) error {
 	return d.WriteJSON(filepath.Join(pendingDir, quarantineFile), q)
 }
 
-// SetAside moves data that was marked as damaged into a subdirectory, so that the node starts
-// without data. If a crash interrupts it, the next call finishes the move. It does nothing if the
-// data is not marked.
-func (d *Dir) SetAside() error {
+// MoveToQuarantine moves data that was marked as damaged into a subdirectory, so that the node
+// starts without data. If a crash interrupts it, the next call finishes the move. It does nothing
+// if the data is not marked.
+func (d *Dir) MoveToQuarantine() error {
 	pending := filepath.Join(d.path, pendingDir)
 	if _, err := os.Stat(pending); errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -83,12 +84,12 @@ func (d *Dir) SetAside() error {
 	return d.sync(quarantineDir)
 }
 
-// MarkObsolete durably records that the node's cluster is gone for good. The next call to
+// MarkObsolete durably records that the node's cluster no longer exists. The next call to
 // DiscardObsolete deletes the node's files.
 func (d *Dir) MarkObsolete() error { return d.WriteJSON(obsoleteFile, true) }
 
-// DiscardObsolete deletes the NodeFiles if they are marked as obsolete. If a crash interrupts it, the
-// next call finishes the work.
+// DiscardObsolete deletes the NodeFiles if they are marked as obsolete. If a crash interrupts it,
+// the next call finishes the work.
 func (d *Dir) DiscardObsolete() error {
 	if _, err := os.Stat(filepath.Join(d.path, obsoleteFile)); errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -106,12 +107,14 @@ func (d *Dir) DiscardObsolete() error {
 	if err := d.Remove(obsoleteFile); err != nil {
 		return err
 	}
-	return d.sync(".") // the mark must not outlast the next identity
+	// If a crash brought obsoleteFile back, the next start would delete the node's new identity.
+	return d.sync(".")
 }
 
-// Quarantined returns the copies of damaged data that SetAside has created, oldest first.
+// Quarantined returns the directories of damaged data that MoveToQuarantine has created, oldest
+// first.
 func (d *Dir) Quarantined() (all []Quarantine) {
-	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // the pattern is valid
+	names, _ := fs.Glob(os.DirFS(d.path), quarantineDir+"/[0-9]*") // Glob fails only for a malformed pattern
 	for _, name := range names {
 		var q Quarantine
 		if _, err := d.ReadJSON(filepath.Join(name, quarantineFile), &q); err != nil {
@@ -123,9 +126,9 @@ func (d *Dir) Quarantined() (all []Quarantine) {
 	return all
 }
 
-// Copies returns the data directory path and those of its subdirectories that hold quarantined
-// data. It does not need the directory's lock.
-func Copies(path string) []string {
+// WithQuarantined returns the data directory path, followed by those of its subdirectories that
+// hold quarantined data. It does not need the directory's lock.
+func WithQuarantined(path string) []string {
 	copies := []string{path}
 	for _, q := range (&Dir{path: path}).Quarantined() {
 		copies = append(copies, q.Path)

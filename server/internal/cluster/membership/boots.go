@@ -20,52 +20,58 @@ const (
 	bootsFile = "boots.json"
 	// maxBoots is the number of its own boot IDs that a node remembers.
 	maxBoots = 32
-	// progressSaveInterval is the least time between two saves of the peers' progress. A crash
-	// forgets what the node has learned in that time.
+	// progressSaveInterval is the minimum time between two saves of how far the other nodes' logs
+	// have advanced. A crash loses what this node has learned since the last save.
 	progressSaveInterval = 100 * time.Millisecond
 )
 
-// Log is the part of engine.Engine that holds this node's progress and what it knows of its peers'.
+// Log is the node's Raft log store. engine.Engine implements it. LogProgress returns the node's
+// progress, a number that every synced write raises and no crash lowers. The note is a small
+// durable value, in which the Manager stores the progress of the other nodes.
 type Log interface {
 	LogProgress() uint64
 	Note() ([]byte, error)
 	SetNote([]byte) error
 }
 
-// bootLog detects a data directory that was replaced by an older copy of itself.
+// bootLog detects a data directory that was rolled back, that is, replaced by an older copy of
+// itself. A boot is one run of a node's process.
 //
 // Each time a node starts, it stores a new random boot ID before it takes part in Raft, along with
 // the progress that its log had made by the end of the previous boot. A peer stores that ID too
-// before it accepts the node's messages, and then follows the node's progress. A directory that
-// lacks a boot or progress that a peer has seen was therefore rolled back. Counting would not be
-// enough without the IDs, because an old copy could reach the same counts by running again.
+// before it accepts the node's messages, and then tracks the node's progress. A directory that
+// lacks a boot or progress that a peer has seen was therefore rolled back. Counting boots would not
+// be enough without the IDs, because an old directory could reach the same count by starting again.
 type bootLog struct {
-	own        atomic.Pointer[kvdv1.BootHistory] // immutable; replaced under mu
-	log        Log                               // set by RecordBoot, before any Raft stream opens
-	progressed syncutil.Signal                   // a peer has made progress
+	// own is this node's boot history. It is never modified, only replaced while mu is held.
+	own        atomic.Pointer[kvdv1.BootHistory]
+	log        Log             // set by RecordBoot, before any Raft stream opens
+	progressed syncutil.Signal // notified when a peer reports more progress
 
 	mu    sync.Mutex
-	peers map[uint64]*sighting // latest known boot of each peer, by node ID
-	// witnesses holds the responses that Verify received before this node knew its own progress.
-	witnesses []*kvdv1.HelloResponse
-	save      func() error // nil until LoadBoots
+	peers map[uint64]*peerProgress // latest known boot of each peer, by node ID
+	// startupResponses holds the Hello responses that Verify received before the log was open.
+	// RecordBoot compares them with the log's progress, which is unknown until then.
+	startupResponses []*kvdv1.HelloResponse
+	save             func() error // writes bootsFile; nil until LoadBoots
 }
 
-// sighting is a boot of a peer. Its progress changes with every batch of messages, so it has no lock.
-type sighting struct {
+// peerProgress is the latest known boot of a peer, and how far the peer's log has advanced during
+// that boot. The progress is atomic because every batch of Raft messages may raise it.
+type peerProgress struct {
 	count, id uint64
 	progress  atomic.Uint64
 }
 
-func (s *sighting) proto() *kvdv1.Sighting {
+func (s *peerProgress) proto() *kvdv1.PeerProgress {
 	if s == nil {
 		return nil
 	}
-	return &kvdv1.Sighting{BootCount: s.count, BootId: s.id, Progress: s.progress.Load()}
+	return &kvdv1.PeerProgress{BootCount: s.count, BootId: s.id, Progress: s.progress.Load()}
 }
 
 // advance raises the progress and reports whether it changed.
-func (s *sighting) advance(progress uint64) bool {
+func (s *peerProgress) advance(progress uint64) bool {
 	for old := s.progress.Load(); old < progress; old = s.progress.Load() {
 		if s.progress.CompareAndSwap(old, progress) {
 			return true
@@ -75,14 +81,14 @@ func (s *sighting) advance(progress uint64) bool {
 }
 
 type bootsJSON struct {
-	Own   *kvdv1.BootHistory         `json:"own"`
-	Peers map[uint64]*kvdv1.Sighting `json:"peers"`
+	Own   *kvdv1.BootHistory             `json:"own"`
+	Peers map[uint64]*kvdv1.PeerProgress `json:"peers"`
 }
 
 // rolledBack compares a node's own boot history with what a peer has seen. It reports whether the
 // node lacks the latest boot that the peer knows of, or progress that it made in that boot. It
 // returns false if that boot is older than the node's retained history.
-func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.Sighting) bool {
+func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.PeerProgress) bool {
 	if seen.GetBootCount() == 0 {
 		return false
 	}
@@ -98,7 +104,7 @@ func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.Sighting) bool {
 	return age > 0 && age < uint64(len(survived)) && survived[age] < seen.GetProgress()
 }
 
-func (b *bootLog) lastSeen(node uint64) *kvdv1.Sighting {
+func (b *bootLog) lastSeen(node uint64) *kvdv1.PeerProgress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.peers[node].proto()
@@ -110,19 +116,20 @@ func (b *bootLog) forget(node uint64) {
 	delete(b.peers, node)
 }
 
-func (b *bootLog) sightingsLocked() map[uint64]*kvdv1.Sighting {
-	all := make(map[uint64]*kvdv1.Sighting, len(b.peers))
+func (b *bootLog) peerProgressLocked() map[uint64]*kvdv1.PeerProgress {
+	all := make(map[uint64]*kvdv1.PeerProgress, len(b.peers))
 	for node, s := range b.peers {
 		all[node] = s.proto()
 	}
 	return all
 }
 
-// mergeLocked adopts the stored sightings that are newer than those in b.
-func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.Sighting) {
+// mergeLocked adds the boots and progress of peers that were read from disk, where they are newer
+// than the ones in memory.
+func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.PeerProgress) {
 	for node, s := range stored {
 		if known := b.peers[node]; known == nil || known.count < s.GetBootCount() {
-			b.peers[node] = &sighting{count: s.GetBootCount(), id: s.GetBootId()}
+			b.peers[node] = &peerProgress{count: s.GetBootCount(), id: s.GetBootId()}
 		}
 		if known := b.peers[node]; known.id == s.GetBootId() {
 			known.advance(s.GetProgress())
@@ -140,21 +147,21 @@ func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	var stored bootsJSON
 	err := datadir.ReadRecord(fs, path, &stored)
 	b.own.Store(stored.Own)
-	b.peers = map[uint64]*sighting{}
+	b.peers = map[uint64]*peerProgress{}
 	b.mergeLocked(stored.Peers)
-	b.save = func() error { return datadir.WriteRecord(fs, path, bootsJSON{b.own.Load(), b.sightingsLocked()}) }
+	b.save = func() error { return datadir.WriteRecord(fs, path, bootsJSON{b.own.Load(), b.peerProgressLocked()}) }
 	return err
 }
 
 // RecordBoot durably adds this process's boot ID to the node's boot history. It must be called
-// before anything is written to the log or a Raft stream is opened. It returns datadir.ErrDamaged if
-// a peer has told Verify of progress that the log lacks.
+// before anything is written to the log or a Raft stream is opened. It returns datadir.ErrDamaged
+// if a peer reported during Verify that this node's log had advanced further than it now has.
 func (m *Manager) RecordBoot(log Log) error {
 	note, err := log.Note()
 	if err != nil {
 		return err
 	}
-	stored := &kvdv1.Sightings{}
+	stored := &kvdv1.PeerProgressMap{}
 	if err := proto.Unmarshal(note, stored); err != nil {
 		return fmt.Errorf("%w: decode the progress of other nodes: %w", datadir.ErrDamaged, err)
 	}
@@ -167,24 +174,28 @@ func (m *Manager) RecordBoot(log Log) error {
 	old := b.own.Load()
 	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
 	ids = ids[:min(len(ids), maxBoots)]
-	progress := append([]uint64{0, log.LogProgress()}, old.GetProgress()[min(len(old.GetProgress()), 1):]...)
+	// The history lists the progress with which each boot ended, newest first. That is still unknown
+	// for this boot, and for the previous boot it is what the log holds now.
+	earlierBoots := old.GetProgress()[min(len(old.GetProgress()), 1):]
+	progress := append([]uint64{0, log.LogProgress()}, earlierBoots...)
 	b.own.Store(&kvdv1.BootHistory{
 		Count: old.GetCount() + 1, BootIds: ids, Progress: progress[:min(len(progress), len(ids))],
 	})
 	err = b.save()
-	for _, resp := range b.witnesses {
+	for _, resp := range b.startupResponses {
 		err = cmp.Or(err, m.checkNotRolledBack(resp))
 	}
 	return err
 }
 
-func (b *bootLog) setWitnesses(responses []*kvdv1.HelloResponse) {
+func (b *bootLog) setStartupResponses(responses []*kvdv1.HelloResponse) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.witnesses = responses
+	b.startupResponses = responses
 }
 
-// Progress returns the progress of this node's log, or 0 before RecordBoot.
+// Progress returns the sequence number of this node's log store, which every synced write raises
+// and no crash lowers. It returns 0 before RecordBoot.
 func (m *Manager) Progress() uint64 {
 	if m.boots.log == nil {
 		return 0
@@ -201,12 +212,12 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 	history := from.GetBoots()
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	seen := cmp.Or(b.peers[id], &sighting{})
+	seen := cmp.Or(b.peers[id], &peerProgress{})
 	if rolledBack(history, seen.proto()) {
 		return nil, rolledBackStatus(id)
 	}
 	if history.GetCount() > seen.count {
-		seen = &sighting{count: history.GetCount(), id: from.GetBootId()}
+		seen = &peerProgress{count: history.GetCount(), id: from.GetBootId()}
 		b.peers[id] = seen
 		if err := b.save(); err != nil {
 			// Accept the peer anyway. Otherwise a full disk would cut this node off from every peer
@@ -221,28 +232,31 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 	}, nil
 }
 
-// SaveProgress durably stores how far this node has seen its peers get.
+// SaveProgress durably stores the latest boot and log progress that this node has seen of each
+// peer.
 func (m *Manager) SaveProgress() error {
 	b := &m.boots
 	b.mu.Lock()
-	sightings := &kvdv1.Sightings{ByNode: b.sightingsLocked()}
+	progress := &kvdv1.PeerProgressMap{ByNode: b.peerProgressLocked()}
 	b.mu.Unlock()
-	note, err := proto.MarshalOptions{Deterministic: true}.Marshal(sightings)
+	note, err := proto.MarshalOptions{Deterministic: true}.Marshal(progress)
 	if err != nil {
 		return fmt.Errorf("encode the progress of other nodes: %w", err)
 	}
 	return b.log.SetNote(note)
 }
 
-// KeepProgress calls SaveProgress whenever a peer has made progress, and once more when ctx is done.
-func (m *Manager) KeepProgress(ctx context.Context) {
+// RunProgressSaver calls SaveProgress whenever a peer has made progress, and once more when ctx is
+// done.
+func (m *Manager) RunProgressSaver(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
 		case <-m.boots.progressed:
 		case <-ctx.Done():
 		}
 		if err := m.SaveProgress(); err != nil {
-			return // the log has failed, which stops the node
+			// A write to the log store has failed. That stops the node, so there is no point in retrying.
+			return
 		}
 		if ctx.Err() == nil && !syncutil.Sleep(ctx, progressSaveInterval) {
 			_ = m.SaveProgress()

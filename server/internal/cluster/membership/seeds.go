@@ -80,25 +80,25 @@ func (m *Manager) callSeed(s seed, f func(kvdv1.PeerClient) error) error {
 	return f(kvdv1.NewPeerClient(conn))
 }
 
-// group identifies the seed addresses that were resolved from the same --join name and have the
+// seedGroup identifies the seed addresses that were resolved from the same --join name and have the
 // same IP version.
-type group struct {
+type seedGroup struct {
 	name string
 	ipv6 bool
 }
 
-func (s seed) group() group { return group{s.authority, strings.HasPrefix(s.address, "[")} }
+func (s seed) group() seedGroup { return seedGroup{s.authority, strings.HasPrefix(s.address, "[")} }
 
-// unreached combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
+// seedErrors combines the errors of the seeds that did not respond; errs[i] belongs to seeds[i]. A
 // name may resolve to both IPv4 and IPv6 addresses although its nodes listen on only one address
 // family, so errors for one family are ignored if all addresses of the other family responded.
-func unreached(seeds []seed, errs []error) (err error) {
-	failures := map[group]error{}
+func seedErrors(seeds []seed, errs []error) (err error) {
+	failures := map[seedGroup]error{}
 	for i, s := range seeds {
 		failures[s.group()] = cmp.Or(failures[s.group()], errs[i])
 	}
 	for i, s := range seeds {
-		if failure, exists := failures[group{s.authority, !s.group().ipv6}]; !exists || failure != nil {
+		if failure, exists := failures[seedGroup{s.authority, !s.group().ipv6}]; !exists || failure != nil {
 			err = appendError(err, errs[i])
 		}
 	}
@@ -115,7 +115,8 @@ func appendError(errs, err error) error {
 
 // refreshFromSeeds exchanges addresses with the seeds (the nodes in --join), in case every known
 // member has changed its address or left. It fails only if all seeds other than this node belong to
-// other clusters. A cache node leaves that to Rejoin.
+// other clusters. On a cache node it never fails, because Registrar.Rejoin moves such a node to the
+// other cluster.
 func (m *Manager) refreshFromSeeds(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()

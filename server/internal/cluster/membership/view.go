@@ -22,16 +22,16 @@ const (
 	bootstrapIndex = 1
 )
 
-// view is an immutable copy of the registry as of a log index of the meta group. It is cached on
-// disk because a node must find its peers before it can read the meta group. A stale view only
-// delays connections.
+// view is an immutable snapshot of the node registry as of a log index of the meta group. It is
+// cached on disk because a node must find its peers before it can read the meta group. A stale view
+// only delays connections.
 type view struct {
 	index uint64
 	nodes []*kvdv1.NodeRecord // sorted by ID
 }
 
-// Nodes returns the newest known copy of the registry, including removed nodes, and its log index.
-// The records must not be modified.
+// Nodes returns the newest known version of the node registry, including removed nodes, and the
+// meta group's log index of that version. The records must not be modified.
 func (m *Manager) Nodes() (nodes []*kvdv1.NodeRecord, index uint64) {
 	if v := m.view.Load(); v != nil {
 		return v.nodes, v.index
@@ -60,8 +60,8 @@ func (m *Manager) OnConflict(f func()) {
 	m.onConflict = append(m.onConflict, f)
 }
 
-// Update adopts the given copy of the node registry if it is newer than the current one. If the
-// copy marks this node as removed, the node fails.
+// Update adopts the given version of the node registry if its log index is higher than that of the
+// current one. If the new version marks this node as removed, the node stops.
 func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 	m.viewMu.Lock()
 	old, oldIndex := m.Nodes()
@@ -97,18 +97,18 @@ func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 // cluster, and datadir.ErrDamaged if the directory belongs to a node that has since been replaced.
 func (m *Manager) CheckNotRemoved() error {
 	switch r := m.Node(m.NodeID()); {
-	case removed(r) && r.GetReplacedBy() != 0, m.succeededAt(r, m.address):
+	case removed(r) && r.GetReplacedBy() != 0, m.replacementHasAddress(r, m.address):
 		return fmt.Errorf("%w: the directory belongs to node %d, which node %d has replaced",
 			datadir.ErrDamaged, r.GetNodeId(), r.GetReplacedBy())
 	case removed(r):
-		return refused("%s", retiredMessage(r))
+		return refused("%s", removedMessage(r))
 	}
 	return nil
 }
 
 func removed(r *kvdv1.NodeRecord) bool { return r.GetState() == meta.Removed }
 
-func retiredMessage(r *kvdv1.NodeRecord) string {
+func removedMessage(r *kvdv1.NodeRecord) string {
 	return fmt.Sprintf("node %d is %s and its ID cannot be reused; start it with an empty directory and --join",
 		r.GetNodeId(), meta.StateName(r.GetState()))
 }
@@ -148,8 +148,9 @@ func (m *Manager) Redundant() bool {
 	return members >= minReplicas && max(spec.GetReplication(), spec.GetTargetReplication()) >= minReplicas
 }
 
-// succeededAt reports whether the node that replaced r has the given address.
-func (m *Manager) succeededAt(r *kvdv1.NodeRecord, addr string) bool {
+// replacementHasAddress reports whether the member r has been replaced by a node with the given
+// address.
+func (m *Manager) replacementHasAddress(r *kvdv1.NodeRecord, addr string) bool {
 	return r.GetReplacedBy() != 0 && m.Node(r.GetReplacedBy()).GetAddress() == addr
 }
 
@@ -183,12 +184,12 @@ func (m *Manager) AddressOf(id uint64) (string, bool) {
 	if reported, ok := m.reported.Load(id); ok && reported != addr && !m.transport.Failing(reported.(string)) {
 		addr = reported.(string)
 	}
-	return addr, addr != "" && !m.succeededAt(r, addr)
+	return addr, addr != "" && !m.replacementHasAddress(r, addr)
 }
 
-// resolve returns the address to dial for a node. It is like AddressOf, but falls back to the
-// address from gossip while the regular one is unreachable.
-func (m *Manager) resolve(to raft.NodeID) (string, bool) {
+// Resolve implements peer.Members. It is like AddressOf, but falls back to the address from gossip
+// while the regular one is unreachable.
+func (m *Manager) Resolve(to raft.NodeID) (string, bool) {
 	id := uint64(to)
 	addr, ok := m.AddressOf(id)
 	if hint, hinted := m.gossiped.Load(id); ok && hinted && m.transport.Failing(addr) {

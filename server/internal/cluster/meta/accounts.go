@@ -13,7 +13,8 @@ import (
 )
 
 // The grants of a Kubernetes service account are stored as a token without a secret, whose name is
-// NAMESPACE/NAME. Whatever lists, copies, saves or revokes tokens thus covers them too.
+// NAMESPACE/NAME. The code that lists, backs up or revokes tokens therefore handles service
+// accounts too.
 
 var accountName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?/[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$`)
 
@@ -26,7 +27,8 @@ func AccountTokenID(account string) string {
 // IsAccount reports whether t holds the grants of a service account.
 func (t *Token) IsAccount() bool { return strings.Contains(t.Name(), "/") }
 
-// FindAccount returns the token of a service account, or nil if that has no grants.
+// FindAccount returns the token that holds the grants of a service account, or nil if the account
+// has no grants.
 func (t *Tokens) FindAccount(account string) *Token {
 	if x := t.Find(AccountTokenID(account)); x != nil && x.Name() == account {
 		return x
@@ -49,8 +51,9 @@ func (t *Token) extends(old *Token) bool {
 	return true
 }
 
-// granted returns the record of a service account after a request. It may have no grants.
-func (t *Tokens) granted(req *kvdv1.GrantAccountRequest, now int64) *kvdv1.TokenRecord {
+// recordAfterGrant returns the record that a service account would have after req, without storing
+// it. If the request takes away the account's last right, the record has no grants.
+func (t *Tokens) recordAfterGrant(req *kvdv1.GrantAccountRequest, now int64) *kvdv1.TokenRecord {
 	info := &kvdv1.TokenInfo{Id: AccountTokenID(req.GetAccount()), Name: req.GetAccount(), CreatedUnixMs: now}
 	if have := t.FindAccount(req.GetAccount()); have != nil {
 		info.CreatedUnixMs = have.Record.GetInfo().GetCreatedUnixMs()
@@ -69,7 +72,8 @@ func (t *Tokens) granted(req *kvdv1.GrantAccountRequest, now int64) *kvdv1.Token
 	return &kvdv1.TokenRecord{Info: info}
 }
 
-// GrantAccount changes the grants of a service account, and waits until this node has applied the change.
+// GrantAccount changes the grants of a service account, and waits until this node has applied the
+// change.
 func (c *Client) GrantAccount(
 	ctx context.Context, req *kvdv1.GrantAccountRequest,
 ) (*kvdv1.GrantAccountResponse, error) {
@@ -93,7 +97,7 @@ func (c *Client) grantAccount(
 	if c.Tokens.FindAccount(req.GetAccount()) == nil && len(c.Tokens.Records()) >= maxTokens {
 		return nil, errTooManyTokens
 	}
-	if n := len(c.Tokens.granted(req, 0).GetInfo().GetGrants()); n > maxGrants {
+	if n := len(c.Tokens.recordAfterGrant(req, 0).GetInfo().GetGrants()); n > maxGrants {
 		return nil, rpcerr.Invalid("service account would have %d grants; the limit is %d", n, maxGrants)
 	}
 	r, err := c.proposeToken(ctx, &kvdv1.TokenOp{Grant: req})

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/kvd-io/kvd/raft"
@@ -22,7 +23,7 @@ const (
 	// writeBufferBytes is the size of gRPC's write buffer. It is large so that a big message takes
 	// few system calls.
 	writeBufferBytes = 256 << 10
-	// targetScheme makes gRPC pass an address to the dialer as it is.
+	// targetScheme makes gRPC pass an address to the dialer without resolving it.
 	targetScheme = "passthrough:///"
 )
 
@@ -73,10 +74,13 @@ func (t *Transport) Conn(addr string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// NewConn returns an unshared connection to addr, which the caller must close. Every gRPC connection
-// to another node is made here, so every RPC carries this node's credentials.
+// NewConn returns an unshared connection to addr, which the caller must close. Every gRPC
+// connection to another node is made here, so every RPC carries this node's credentials.
 func (t *Transport) NewConn(addr string, extra ...grpc.DialOption) (*grpc.ClientConn, error) {
 	opts := append(dialOptions(), t.cfg.Credentials...)
+	if len(t.cfg.Credentials) == 0 {
+		opts = append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	}
 	if t.cfg.Dial != nil {
 		opts = append(opts, grpc.WithContextDialer(t.cfg.Dial))
 	}
@@ -101,7 +105,7 @@ func (t *Transport) uncheckedConn(id raft.NodeID) (grpc.ClientConnInterface, err
 	if t.cfg.DialNode != nil {
 		return t.cfg.DialNode(id)
 	}
-	addr, ok := t.cfg.Resolve(id)
+	addr, ok := t.cfg.Members.Resolve(id)
 	if !ok {
 		return nil, fmt.Errorf("no known address for node %d", id)
 	}

@@ -15,24 +15,29 @@ import (
 	"github.com/kvd-io/kvd/internal/tcpinfo"
 )
 
-// Heartbeats promise that entries can follow. If only small packets reach a peer, as with a wrong MTU,
-// they would keep a leader in office that can commit nothing. So the control lane is silent while the
-// connection for entries is stalled, and Raft sees a partition.
+// A follower that receives heartbeats assumes that its leader can also send it log entries. That is
+// false if only small packets get through, as with a wrong MTU, and the heartbeats would then
+// prevent the election that replaces a leader that can commit nothing. A node therefore probes the
+// connection that carries entries. While that connection is stalled, the node sends the peer no
+// heartbeats or votes, so Raft treats the fault as an ordinary partition.
 const (
 	// probeInterval is how often a connection that carries messages is probed.
 	probeInterval = time.Second
-	// stallAfter is how long a probe may wait while its connection moves no data.
+	// stallAfter is how long a probe may go unanswered, with no data moving on its connection,
+	// before the connection counts as stalled.
 	stallAfter = 3 * time.Second
-	// largeProbeBytes is the size of the probe that ends a stall. It exceeds a jumbo frame, because a
-	// new connection works until its first large packet.
+	// largeProbeBytes is the size of the probes that test whether a stalled connection has
+	// recovered. It exceeds a jumbo frame, because small packets get through even if the MTU is
+	// wrong.
 	largeProbeBytes = 16 << 10
 )
 
-// watchEntries keeps l.stalled current until ctx is done. conn carries l.entries.
-func (t *Transport) watchEntries(ctx context.Context, l *link, conn *grpc.ClientConn) {
+// watchEntries probes conn, which carries the queue snd.entries, whenever it is in use or stalled.
+// It returns when ctx is done.
+func (t *Transport) watchEntries(ctx context.Context, snd *sender, conn *grpc.ClientConn) {
 	for {
-		if l.used.Swap(false) || l.stalled.Load() {
-			t.probe(ctx, l, conn)
+		if snd.used.Swap(false) || snd.stalled.Load() {
+			t.probe(ctx, snd, conn)
 		}
 		if !syncutil.Sleep(ctx, probeInterval) {
 			return
@@ -40,10 +45,12 @@ func (t *Transport) watchEntries(ctx context.Context, l *link, conn *grpc.Client
 	}
 }
 
-// probe sends a request behind the entries, and waits for its outcome.
-func (t *Transport) probe(ctx context.Context, l *link, conn *grpc.ClientConn) {
+// probe sends a health check over conn, where it queues behind the log entries, and waits for the
+// outcome. It sets snd.stalled if the connection moves no data for stallAfter, and clears it if the
+// peer responds.
+func (t *Transport) probe(ctx context.Context, snd *sender, conn *grpc.ClientConn) {
 	req := &healthpb.HealthCheckRequest{}
-	if l.stalled.Load() {
+	if snd.stalled.Load() {
 		req.Service = strings.Repeat("x", largeProbeBytes)
 	}
 	sent := time.Now()
@@ -56,16 +63,16 @@ func (t *Transport) probe(ctx context.Context, l *link, conn *grpc.ClientConn) {
 		select {
 		case code := <-outcome:
 			answered := code != codes.Unavailable && code != codes.Canceled
-			if answered && l.stalled.Swap(false) {
-				t.cfg.Logger.Info("entries reach the peer again", "peer", uint64(l.to))
+			if answered && snd.stalled.Swap(false) {
+				t.cfg.Logger.Info("entries reach the peer again", "peer", uint64(snd.to))
 			}
 			return
 		case <-time.After(stallAfter / 10):
 		}
 		silent := time.Now().After(t.socketInfo(conn).Deadline(sent, stallAfter))
-		if silent && !l.stalled.Swap(true) {
+		if silent && !snd.stalled.Swap(true) {
 			t.cfg.Logger.Warn("entries do not reach the peer; if it is running, check the network's MTU",
-				"peer", uint64(l.to))
+				"peer", uint64(snd.to))
 		}
 	}
 }

@@ -28,41 +28,44 @@ const (
 	maxBackoff = time.Second
 	// stableAfter is how long a stream must last to reset the reconnection delay to minBackoff.
 	stableAfter = 5 * time.Second
-	// controlBufferBytes is the size of the write buffer of a control lane's connection.
+	// controlBufferBytes is the size of gRPC's write buffer on the connection for heartbeats and
+	// votes.
 	controlBufferBytes = 16 << 10
 )
 
 // run keeps the streams to the peer open until ctx is canceled or the peer leaves the cluster.
-func (t *Transport) run(ctx context.Context, l *link) {
+func (t *Transport) run(ctx context.Context, snd *sender) {
 	delay := backoff.Backoff{Min: minBackoff, Max: maxBackoff}
 	var lastLogged string
-	for ctx.Err() == nil && !t.dropIfGone(l) {
+	for ctx.Err() == nil && !t.dropIfGone(snd) {
 		opened := time.Now()
-		err := t.stream(ctx, l)
+		err := t.stream(ctx, snd)
 		if ctx.Err() != nil {
 			return
 		}
-		l.entries.clear()
-		l.control.clear()
-		t.cfg.OnUnreachable(l.to)
-		t.cfg.OnStreamEnd(ctx, l.to, opened, err)
+		snd.entries.clear()
+		snd.control.clear()
+		t.cfg.OnUnreachable(snd.to)
+		t.cfg.Members.StreamEnded(ctx, snd.to, opened, err)
 		if msg := fmt.Sprint(err); msg != lastLogged {
-			t.cfg.Logger.Warn("message stream to peer ended", "peer", uint64(l.to), "err", err)
+			t.cfg.Logger.Warn("message stream to peer ended", "peer", uint64(snd.to), "err", err)
 			lastLogged = msg
 		}
 		if time.Since(opened) > stableAfter {
 			delay.Reset()
 			lastLogged = ""
 		}
-		if l.backOff(ctx, delay.Next()) {
+		if snd.backOff(ctx, delay.Next()) {
 			delay.Reset()
 		}
 	}
 }
 
-// stream opens a stream for each lane, and sends queued messages until either fails.
-func (t *Transport) stream(ctx context.Context, l *link) error {
-	shared, err := t.uncheckedConn(l.to) // the peer checks its incarnation in the first batch
+// stream opens one stream for each of the sender's two queues, and sends their messages until
+// either stream fails.
+func (t *Transport) stream(ctx context.Context, snd *sender) error {
+	// The connection need not name its recipient, because the stream's first batch does so.
+	shared, err := t.uncheckedConn(snd.to)
 	if err != nil {
 		return err
 	}
@@ -70,21 +73,24 @@ func (t *Transport) stream(ctx context.Context, l *link) error {
 	defer control.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	entries, err := t.open(ctx, shared, l.to)
+	entries, err := t.open(ctx, shared, snd.to)
 	if err != nil {
 		return err
 	}
-	control.Go(func() { fail(t.streamControl(ctx, l, shared)) })
+	control.Go(func() { fail(t.streamControl(ctx, snd, shared)) })
 	if conn, ok := shared.(*grpc.ClientConn); ok {
-		control.Go(func() { t.watchEntries(ctx, l, conn) })
+		control.Go(func() { t.watchEntries(ctx, snd, conn) })
 	}
-	fail(t.pump(ctx, l.entries, entries))
+	fail(t.sendLoop(ctx, snd.entries, entries))
 	return context.Cause(ctx)
 }
 
-// streamControl sends the control lane over a connection of its own.
-func (t *Transport) streamControl(ctx context.Context, l *link, shared grpc.ClientConnInterface) error {
-	conn := shared // the simulator has no connections to queue in
+// streamControl sends the queued heartbeats and votes until the stream fails. It opens a connection
+// of its own, to the same address as the shared one.
+func (t *Transport) streamControl(ctx context.Context, snd *sender, shared grpc.ClientConnInterface) error {
+	// The simulator's connections are not gRPC connections and have no buffers, so there the shared
+	// one is used.
+	conn := shared
 	if c, ok := shared.(*grpc.ClientConn); ok {
 		own, err := t.NewConn(strings.TrimPrefix(c.Target(), targetScheme), grpc.WithWriteBufferSize(controlBufferBytes))
 		if err != nil {
@@ -93,17 +99,17 @@ func (t *Transport) streamControl(ctx context.Context, l *link, shared grpc.Clie
 		defer func() { _ = own.Close() }()
 		conn = own
 	}
-	s, err := t.open(ctx, conn, l.to)
+	s, err := t.open(ctx, conn, snd.to)
 	if err != nil {
 		return err
 	}
-	return t.pump(ctx, l.control, s)
+	return t.sendLoop(ctx, snd.control, s)
 }
 
 // An outStream is an open Raft stream.
 type outStream struct {
 	kvdv1.Peer_RaftClient
-	ended chan error // receives the cause, which a failed Send reports only as io.EOF
+	ended chan error // receives the error that ended the stream; Send reports only io.EOF
 }
 
 // open opens a stream and sends its handshake.
@@ -114,26 +120,27 @@ func (t *Transport) open(ctx context.Context, conn grpc.ClientConnInterface, to 
 	}
 	s := outStream{rpc, make(chan error, 1)}
 	t.wg.Go(func() { s.ended <- s.RecvMsg(&kvdv1.RaftAck{}) })
-	hello := &kvdv1.RaftBatch{From: t.cfg.Self(), ToIncarnation: t.cfg.Record(uint64(to)).GetIncarnation()}
-	if err := s.Send(hello); err != nil {
+	receiver := t.cfg.Members.Node(uint64(to))
+	handshake := &kvdv1.RaftBatch{From: t.cfg.Members.Self(), ToIncarnation: receiver.GetIncarnation()}
+	if err := s.Send(handshake); err != nil {
 		return outStream{}, cmp.Or(<-s.ended, err)
 	}
 	return s, nil
 }
 
-// pump sends the messages that are queued on l until the stream ends.
-func (t *Transport) pump(ctx context.Context, l *lane, s outStream) error {
+// sendLoop sends the messages that are queued on q until the stream ends.
+func (t *Transport) sendLoop(ctx context.Context, q *sendQueue, s outStream) error {
 	ticker := time.NewTicker(clockInterval)
 	defer ticker.Stop()
 	stamps := stamper{cfg: &t.cfg, clockDue: true}
 	for {
-		for batch := stamps.add(l.take()); batch != nil; batch = stamps.add(l.take()) {
+		for batch := stamps.add(q.take()); batch != nil; batch = stamps.add(q.take()) {
 			if err := s.SendMsg(batch); err != nil {
 				return <-s.ended
 			}
 		}
 		select {
-		case <-l.wake:
+		case <-q.wake:
 		case <-ticker.C:
 			stamps.clockDue = true
 		case err := <-s.ended:

@@ -1,11 +1,3 @@
-// Package peer manages a node's connections to other nodes and carries Raft messages over them.
-//
-// All Raft groups share two outgoing streams per peer. Sending never blocks: messages wait in a
-// bounded queue and are dropped when it is full or the stream breaks, because Raft retransmits.
-//
-// An address does not identify a node: while a member is down, another node, possibly of another
-// cluster, may listen at its address. Every RPC to a member therefore names its intended
-// recipient, which checks that name before it acts.
 package peer
 
 import (
@@ -21,28 +13,36 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
 )
 
+// Members tells a Transport about this node and its peers. membership.Manager implements it. Its
+// methods are called concurrently.
+type Members interface {
+	// Self returns the identity of this node.
+	Self() *kvdv1.Identity
+	// Progress returns the sequence number of this node's log store; see Stamp.
+	Progress() uint64
+	// Node returns the registry record of a node, or nil if the node is unknown.
+	Node(id uint64) *kvdv1.NodeRecord
+	// Resolve returns the current address of a node.
+	Resolve(raft.NodeID) (addr string, ok bool)
+	// StreamEnded is called when a stream to a node fails, with the time at which it was opened. The
+	// next stream to that node is opened only after it returns.
+	StreamEnded(ctx context.Context, to raft.NodeID, opened time.Time, err error)
+}
+
 // Config configures a Transport. Its functions are called concurrently.
 type Config struct {
-	// Self returns the identity of this node.
-	Self func() *kvdv1.Identity
-	// Record returns the registry record of a node, or nil if the node is unknown.
-	Record func(id uint64) *kvdv1.NodeRecord
-	// Resolve returns the current address of a node.
-	Resolve func(raft.NodeID) (addr string, ok bool)
-	// Progress and Now, if set, return what streams tell the receiver about this node; see Stamp.
-	Progress func() uint64
-	Now      func() time.Time
-
+	Members Members
+	// Clock, if set, is the local clock, whose readings the streams carry to the peers.
+	Clock clock.Clock
 	// OnUnreachable is called when messages to a node may have been lost. It must not block.
 	OnUnreachable func(raft.NodeID)
-	// OnStreamEnd is called when the stream to a node fails. The next stream to that node is opened
-	// only after it returns.
-	OnStreamEnd func(ctx context.Context, to raft.NodeID, opened time.Time, err error)
 
-	// Credentials are the dial options that authenticate this node. They may be empty.
+	// Credentials are the dial options that authenticate this node. If there are none, connections
+	// use plaintext.
 	Credentials []grpc.DialOption
 	// Dial, if set, replaces the TCP dialer.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
@@ -60,10 +60,10 @@ type Config struct {
 // except for snapshots, and is safe for concurrent use.
 type Transport struct {
 	cfg Config
-	// linkBytes is the size limit of each peer's send queue, which is its share of
+	// queueLimit is the size limit in bytes of each peer's send queue, which is its share of
 	// Config.QueueBytes.
-	linkBytes atomic.Int64
-	sockets   sync.Map // the latest net.Conn of each shared connection, by address
+	queueLimit atomic.Int64
+	sockets    sync.Map // the latest net.Conn of each shared connection, by address
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -71,9 +71,9 @@ type Transport struct {
 
 	mu struct {
 		sync.Mutex
-		conns  map[string]*grpc.ClientConn
-		links  map[raft.NodeID]*link
-		closed bool
+		conns   map[string]*grpc.ClientConn
+		senders map[raft.NodeID]*sender
+		closed  bool
 	}
 }
 
@@ -82,67 +82,68 @@ func New(cfg Config) *Transport {
 	t := &Transport{cfg: cfg}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.mu.conns = map[string]*grpc.ClientConn{}
-	t.mu.links = map[raft.NodeID]*link{}
+	t.mu.senders = map[raft.NodeID]*sender{}
 	return t
 }
 
-// link returns the send queue for a node, and starts its sending goroutine if necessary. It may
-// return nil after Close.
-func (t *Transport) link(id raft.NodeID) *link {
+// senderFor returns the sender for a node. On first use, it creates the sender and starts the
+// goroutine that keeps its streams open. It may return nil after Close.
+func (t *Transport) senderFor(id raft.NodeID) *sender {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.mu.links[id] == nil && !t.mu.closed {
-		l := newLink(id)
-		t.mu.links[id] = l
+	if t.mu.senders[id] == nil && !t.mu.closed {
+		snd := newSender(id)
+		t.mu.senders[id] = snd
 		t.divideQueueLocked()
-		t.wg.Go(func() { t.run(t.ctx, l) })
+		t.wg.Go(func() { t.run(t.ctx, snd) })
 	}
-	return t.mu.links[id]
+	return t.mu.senders[id]
 }
 
-// divideQueueLocked divides Config.QueueBytes among the links to servers. The others carry no entries.
+// divideQueueLocked divides Config.QueueBytes among the peers that are servers. Cache nodes do not
+// count, because they are sent no log entries.
 func (t *Transport) divideQueueLocked() {
 	servers := 0
-	for id := range t.mu.links {
-		if t.cfg.Record(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
+	for id := range t.mu.senders {
+		if t.cfg.Members.Node(uint64(id)).GetRole() == kvdv1.Role_ROLE_SERVER {
 			servers++
 		}
 	}
-	t.linkBytes.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minLinkBytes)))
+	t.queueLimit.Store(int64(max(cmp.Or(t.cfg.QueueBytes, defaultQueueBytes)/max(servers, 1), minQueueBytes)))
 }
 
-// dropIfGone discards the link to a node that is not a member, and reports whether it did. If the node
-// becomes one, it gets a new link.
-func (t *Transport) dropIfGone(l *link) bool {
+// dropIfGone discards a sender if its node is no longer a member, and reports whether it did. If
+// the node joins again, senderFor creates a new sender.
+func (t *Transport) dropIfGone(snd *sender) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r := t.cfg.Record(uint64(l.to))
+	r := t.cfg.Members.Node(uint64(snd.to))
 	gone := r == nil || r.GetState() == kvdv1.NodeState_NODE_STATE_REMOVED
 	if gone {
-		delete(t.mu.links, l.to)
+		delete(t.mu.senders, snd.to)
 	}
 	return gone
 }
 
 // Connect opens the stream to a node even if there is nothing to send. The stream's handshake
 // carries this process's boot ID, which the other node needs to detect duplicate nodes.
-func (t *Transport) Connect(id raft.NodeID) { t.link(id) }
+func (t *Transport) Connect(id raft.NodeID) { t.senderFor(id) }
 
 // Send queues messages for a node, or drops them if its queue is full.
 func (t *Transport) Send(to raft.NodeID, msgs []raft.GroupMessage) {
-	l := t.link(to)
-	if l == nil {
+	snd := t.senderFor(to)
+	if snd == nil {
 		return
 	}
-	if dropped := l.enqueue(msgs, int(t.linkBytes.Load())); dropped > 0 {
+	if dropped := snd.enqueue(msgs, int(t.queueLimit.Load())); dropped > 0 {
 		t.cfg.OnUnreachable(to)
 	}
 }
 
 // SendHeartbeat sends a heartbeat ahead of queued messages, replacing any unsent heartbeat.
 func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
-	if l := t.link(to); l != nil && !l.stalled.Load() {
-		l.control.setHeartbeat(hb)
+	if snd := t.senderFor(to); snd != nil && !snd.stalled.Load() {
+		snd.control.setHeartbeat(hb)
 	}
 }
 
@@ -150,8 +151,8 @@ func (t *Transport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
 // restarted node would receive nothing from its leaders until the backoff expired.
 func (t *Transport) ReportUp(id raft.NodeID) {
 	t.mu.Lock()
-	if l := t.mu.links[id]; l != nil {
-		notify(l.retry)
+	if snd := t.mu.senders[id]; snd != nil {
+		notify(snd.retry)
 	}
 	t.mu.Unlock()
 	if c, err := t.uncheckedConn(id); err == nil {
