@@ -14,6 +14,7 @@ builds:
     targets: [linux_amd64_v1, linux_arm64_v8.0]
     env: ['CC={{ if eq .Arch "arm64" }}aarch64{{ else }}x86_64{{ end }}-linux-gnu-gcc']
     flags: [-trimpath, -buildvcs=false]
+    tags: [pebblegozstd]
     ldflags: ["-s -w -X main.version={{ .Version }} -X main.commit={{ .Env.COMMIT }}"]
   - <<: *build
     id: kvctl

@@ -8,8 +8,15 @@ VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 COMMIT  ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || echo unknown)
 LDFLAGS  = -X main.version=$(VERSION) -X main.commit=$(COMMIT)
 
-# Using -trimpath everywhere lets binaries, tests and separate checkouts share the build cache.
-export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath
+# kvd does not compress with zstd, but Pebble links a C library for it unless this tag selects the one
+# in Go. That library takes a minute to compile. A -tags flag replaces the one in GOFLAGS, so each
+# must repeat TAGS.
+TAGS = pebblegozstd
+
+# Using -trimpath everywhere lets binaries, tests and separate checkouts share the build cache. The
+# compiler needs a quarter less time if it collects garbage less often; -toolexec keeps that setting
+# from the programs under test.
+export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath -tags=$(TAGS) "-toolexec=env GOGC=400 GOMEMLIMIT=2GiB"
 
 # Only the verbs transport needs a C compiler.
 ifeq ($(shell command -v "$$($(GO) env CC 2>/dev/null | cut -d' ' -f1)" 2>/dev/null),)
@@ -79,8 +86,8 @@ build: ## bin/kvd, bin/kvctl, bin/kvd-s3 and bin/kvd-csi
 .PHONY: demo
 demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	@GO='$(GO)' rdma/verbs/ibv/probe.sh
-	$(GO) build -buildvcs=false -ldflags '$(LDFLAGS)' -o bin/ ./cmd/kvd
-	$(GO) run ./demo $(DEMO_ARGS)
+	$(GO) build -buildvcs=false -ldflags '-w $(LDFLAGS)' -o bin/ ./cmd/kvd ./demo
+	bin/demo $(DEMO_ARGS)
 
 .PHONY: test check check-full
 test: ## tier 1: fast tests with fixed seeds
@@ -130,10 +137,10 @@ fuzz-smoke: ## run every fuzz test for FUZZ_TIME
 	@$(GO) run ./internal/tools/fuzzsmoke -time $(FUZZ_TIME) -unguided ./server/internal/store/fsm,./server/internal/cluster/meta,./storage/engine
 
 e2e: build ## test real processes: crashes, restarts, upgrades, bad input
-	@$(GOTEST) -tags e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
+	@$(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) $(E2E_PKGS)
 
 e2e-smoke: build ## run the fast subset of e2e
-	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
+	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./internal/test/e2e
 
 # fake-gcs-server is not a tool in go.mod for the same reason as golangci-lint.
 FAKE_GCS     = github.com/fsouza/fake-gcs-server@v1.56.1
@@ -157,12 +164,12 @@ test-stores: build $(FAKE_GCS_BIN)/fake-gcs-server $(AZURITE_BIN)/azurite-blob #
 	@weed=$$(internal/tools/conda-bin.sh weed seaweedfs) && minio=$$(internal/tools/conda-bin.sh minio minio-server) && \
 		npm=$$(internal/tools/conda-bin.sh npm nodejs) && \
 		PATH="$$PATH:$${weed%/*}:$${minio%/*}:$${npm%/*}:$(FAKE_GCS_BIN):$(AZURITE_BIN)" \
-		$(GOTEST) -tags e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
+		$(GOTEST) -tags $(TAGS),e2e,servers -count=1 -p 1 -run '^Test(Server|S3)' $(TEST_FLAGS) \
 		./storage/origin/cloud ./internal/test/e2e ./internal/test/mount
 
 .PHONY: test-s3-protocol test-s3-clients
 test-s3-protocol: ## run versitygw's integration suite against the S3 endpoint
-	@$(GOTEST) -tags conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./app/s3gateway
+	@$(GOTEST) -tags $(TAGS),conformance -count=1 -run '^TestConformance$$' $(TEST_FLAGS) ./app/s3gateway
 
 # MosaicML Streaming requires older versions of packages that the other tests use, but works without them.
 test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against kvd-s3
@@ -173,30 +180,30 @@ test-s3-clients: python-env-s3clients ## run ten unmodified S3 clients against k
 
 .PHONY: mount-smoke test-mount
 mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
-	@$(GOTEST) -tags e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
+	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./internal/test/mount ./cmd/kvd-csi
 
 CARGO_ROOT = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/cargo
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo and rsync)
 	@cargo=$$(internal/tools/conda-bin.sh cargo rust) && PATH="$${cargo%/*}:$$PATH" \
 		cargo install --quiet --root $(CARGO_ROOT) fsx@0.3.2 pjdfstest@0.2.2
-	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
+	@PATH="$(CARGO_ROOT)/bin:$$PATH" $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
 		./internal/test/mount ./cmd/kvd-csi
 
 chaos: ## inject disk faults and check that deliberately broken variants are caught
-	$(GO) vet -tags e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
-	@$(GOTEST) -tags chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
-	@$(GOTEST) -tags chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
+	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/chaos ./internal/test/... ./jepsen/... ./server
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/chaos ./internal/test/faults ./jepsen/...
+	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^(TestControl$$|TestDiskFault)' $(TEST_FLAGS) ./server ./internal/test/sim
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control overwrite-reversed,snapshot-unannounced,rows-unfenced
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 
 replay: ## check that simulator seeds replay under a randomized Go scheduler
-	@$(GOTEST) -tags disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
+	@$(GOTEST) -tags $(TAGS),disorder -count=1 -run '^TestReplayInAnyOrder$$' $(TEST_FLAGS) ./internal/test/sim
 
 model-check: ## check the read and takeover protocols and their broken variants with Spin
-	@$(GOTEST) -tags spin -count=1 $(TEST_FLAGS) ./model
+	@$(GOTEST) -tags $(TAGS),spin -count=1 $(TEST_FLAGS) ./model
 
 model: ## run model-check with larger bounds (30 minutes)
 	$(GO) run ./model -full
@@ -249,7 +256,7 @@ GUEST = $(CURDIR)/bin/rdmaguest run --timeout 46m --mem 3072 \
 	$(foreach p,kvd kvctl jepsen threereads,--copy $(CURDIR)/bin/$p:/usr/bin/$p) \
 	--copy $(shell $(GO) env GOROOT)/src/encoding:/tree
 # The test timeout expires before the guest's, so that a hung test prints its goroutine stacks.
-GUEST_TEST_FLAGS = -tags rdmaguest -count=1 -p 1 -timeout 45m
+GUEST_TEST_FLAGS = -tags $(TAGS),rdmaguest -count=1 -p 1 -timeout 45m
 
 .PHONY: guest test-rdma test-rails rdma-smoke python-rdma bench-rdma
 guest: build
@@ -314,10 +321,10 @@ image: ## build the container image and tag it IMAGE
 
 test-release: release ## check the files of a release, and run the arm64 programs under QEMU
 	@actionlint=$$(internal/tools/conda-bin.sh actionlint actionlint) && "$$actionlint"
-	@$(GOTEST) -tags release -count=1 $(TEST_FLAGS) ./internal/test/release
+	@$(GOTEST) -tags $(TAGS),release -count=1 $(TEST_FLAGS) ./internal/test/release
 
 test-deploy: release ## run the package, the image and the Compose file in containers (needs Debian and root)
-	@$(GOTEST) -tags deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
+	@$(GOTEST) -tags $(TAGS),deploy -count=1 -exec $(CURDIR)/internal/test/deploy/run.sh $(TEST_FLAGS) ./internal/test/deploy
 
 CSI_SANITY     = github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v5.6.0
 CSI_SANITY_BIN = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvd/go/$(notdir $(CSI_SANITY))
@@ -327,8 +334,8 @@ $(CSI_SANITY_BIN)/csi-sanity:
 
 test-kubernetes: bin/NOTICES $(CSI_SANITY_BIN)/csi-sanity ## follow the Kubernetes guide on a real cluster, which it installs (needs Debian and root)
 	$(GO) build -o python/src/kvd/ ./cmd/kvd-agent
-	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
+	@PATH="$$PATH:$(CSI_SANITY_BIN)" $(GOTEST) -tags $(TAGS),kubernetes -count=1 -exec $(CURDIR)/internal/test/kubernetes/run.sh \
 		$(TEST_FLAGS) ./internal/test/kubernetes
 
 test-slurm: python-env-test ## run kvd.sbatch under real Slurm daemons, with preemptions (needs root, Slurm and munge)
-	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm
+	@KVD_TEST_PYTHON=$(VENV)/python $(GOTEST) -tags $(TAGS),slurm -count=1 $(TEST_FLAGS) ./internal/test/slurm

@@ -11,6 +11,10 @@ import (
 	"github.com/kvd-io/kvd/internal/chaos"
 )
 
+// chaosTags are the build tags of programs that can be broken on purpose. The second is the one that the
+// Makefile uses to spare Pebble a C library, so that these builds share its build cache.
+const chaosTags = "chaos,pebblegozstd"
+
 // binaries holds the paths of the programs that a run uses.
 type binaries struct {
 	kvd    string
@@ -51,7 +55,8 @@ func (f *flags) build(ctx context.Context, dir string, broken bool) (p binaries,
 	if len(want) == 0 {
 		return p, nil
 	}
-	args := append([]string{"build", "-buildvcs=false", "-tags", "chaos", "-o", dir + string(filepath.Separator)}, want...)
+	args := []string{"build", "-buildvcs=false", "-tags", chaosTags, "-o", dir + string(filepath.Separator)}
+	args = append(args, want...)
 	if text, err := exec.CommandContext(ctx, "go", args...).CombinedOutput(); err != nil {
 		return p, fmt.Errorf("building %v: %w\n%s(use --kvd-bin to supply a prebuilt binary)", want, err, text)
 	}

@@ -245,7 +245,8 @@ func (c control) byRun(f *flags, once func() (*outcome, error)) controlResult {
 // byTest checks that the unit test c.test fails when the deliberate bug c.variant is enabled.
 func (c control) byTest(ctx context.Context) controlResult {
 	env := "KVD_CHAOS_BREAK=" + c.variant
-	cmd := exec.CommandContext(ctx, "go", "test", "-tags", "chaos", "-short", "-count=1", module+c.pkg, "-run", c.test)
+	cmd := exec.CommandContext(ctx, "go", "test", "-tags", chaosTags, "-short", "-count=1",
+		module+c.pkg, "-run", c.test)
 	cmd.Env = append(os.Environ(), env)
 	got := controlResult{by: c.pkg + " " + c.test, repeat: env + " " + strings.Join(cmd.Args, " ")}
 	if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), "--- FAIL: "+c.test) {
@@ -258,7 +259,7 @@ var foundSeed = regexp.MustCompile(`(?m)^(\S+): caught by seed (\d+), .*?: (.*)$
 
 // bySim runs the simulator until a seed exposes the injected bug.
 func (c control) bySim(ctx context.Context) controlResult {
-	args := []string{"test", "-tags", "chaos", "-count=1", module +
+	args := []string{"test", "-tags", chaosTags, "-count=1", module +
 		"internal/test/sim", "-run", "^TestControl$", "-v", "-variant", c.variant}
 	got := controlResult{repeat: "go test -tags chaos ./internal/test/sim -run TestControl -v -variant " + c.variant}
 	ctx, cancel := context.WithTimeout(ctx, 2*controlLimit)

@@ -27,7 +27,7 @@ var programs = sync.OnceValues(func() (dir string, err error) {
 		return "", err
 	}
 	cleanup = func() { _ = os.RemoveAll(dir) }
-	cmd := exec.Command("go", "build", "-buildvcs=false", "-tags", "chaos",
+	cmd := exec.Command("go", "build", "-buildvcs=false", "-tags", chaosTags,
 		"-o", dir+string(filepath.Separator), "github.com/kvd-io/kvd/jepsen", "github.com/kvd-io/kvd/cmd/kvd")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("%w: %s", err, out)
