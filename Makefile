@@ -47,7 +47,8 @@ SHARD_K_N = $(subst of, ,$(TEST_SHARD))
 RUN_SHARD = $(if $(TEST_SHARD),-run '^(.{$(word 2,$(SHARD_K_N))})*.{$(word 1,$(SHARD_K_N))}$$')
 
 # Override these on the command line, along with TEST_FLAGS, DEMO_ARGS, BENCH_ARGS and JEPSEN_ARGS.
-PKGS        ?= work
+# PKGS names the slowest package first, so that the others run beside it.
+PKGS        ?= ./server work
 RACE_PKGS   ?= ./client/... ./raft ./rdma/shm ./rdma/tcp ./server/internal/... ./storage/...
 # These packages take minutes under the race detector, so race runs only the RACE_TESTS in them.
 RACE_LARGE  ?= ./server ./server/internal/checkpoint/writeback ./storage/arena ./storage/engine ./storage/origin/cloud

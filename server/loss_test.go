@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -71,7 +70,6 @@ func (w placedFixture) loseCheckpoint(old, lost []byte) {
 }
 
 func TestRollBackALostCheckpoint(t *testing.T) {
-	testutil.Slow(t)
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		old := randomValue(2 * smallPiece)
 		w.loseCheckpoint(old, randomValue(3*smallPiece))
@@ -89,7 +87,6 @@ func TestRollBackALostCheckpoint(t *testing.T) {
 }
 
 func TestReturningHolderEndsALoss(t *testing.T) {
-	testutil.Slow(t)
 	withCacheHolders(t, func(t *testing.T, w placedFixture) {
 		lost := randomValue(3 * smallPiece)
 		w.loseCheckpoint(randomValue(2*smallPiece), lost)
@@ -210,7 +207,6 @@ func (w placedFixture) peerBytes() (total float64) {
 }
 
 func TestSuccessorOfADamagedNodeKeepsItsPieces(t *testing.T) {
-	testutil.Slow(t)
 	withPlaced(t, 3, func(t *testing.T, w placedFixture) {
 		value := randomValue(2 * smallPiece)
 		w.writeFrom(0, "a", value)

@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"runtime"
+	"runtime/debug"
 	"strconv"
 	"testing"
 
@@ -25,6 +26,12 @@ func TestMain(m *testing.M) {
 	if err := flag.Set("test.parallel", strconv.Itoa(2*runtime.GOMAXPROCS(0))); err != nil {
 		fmt.Fprintln(os.Stderr, "failed to set test parallelism:", err)
 		os.Exit(2)
+	}
+	flag.Parse()
+	if testing.Short() {
+		// These tests start about a thousand nodes, whose files and garbage would take a third of the time.
+		testutil.KeepTempDirsInMemory()
+		debug.SetGCPercent(400)
 	}
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(shm.LivenessWordGoroutine))
 }
@@ -49,6 +56,12 @@ func virtual(t *testing.T, f func(t *testing.T)) {
 		virtualNet = n
 		runtime.GC()
 		runtime.GC()
+	}
+	if testing.Short() {
+		// A bubble waits for all goroutines before each step of its clock, so a second thread mostly adds
+		// wake-ups. The full tier keeps all threads, for the interleavings that they allow.
+		procs := runtime.GOMAXPROCS(1)
+		defer runtime.GOMAXPROCS(procs)
 	}
 	switchTo(&memnet.Network{})
 	defer switchTo(nil)

@@ -694,7 +694,6 @@ func TestRecoveredClusterTakesTheStateOver(t *testing.T) {
 
 // Clusters come, go and lose the state at random, while each tries to write.
 func TestOneClusterUploadsAtATime(t *testing.T) {
-	testutil.Slow(t)
 	withSite(t, func(t *testing.T, s *site) {
 		rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 		var mu sync.Mutex

@@ -32,6 +32,9 @@ func memoryPrefix(self *kvdv1.Identity) string {
 // node. Such memory stays allocated but does not count toward the arena limit. No new mappings of
 // it can appear, so the function returns once there are none, or when ctx is done.
 func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clock, log *slog.Logger) {
+	if self.GetBoots().GetCount() == 1 {
+		return // The scan reads the mappings of every process, and a first boot cannot have left any.
+	}
 	tick := clk.NewTicker(mappingScanInterval)
 	defer tick.Stop()
 	for {

@@ -1,0 +1,6 @@
+//go:build !linux
+
+package testutil
+
+// KeepTempDirsInMemory does nothing on this platform.
+func KeepTempDirsInMemory() {}
