@@ -1,5 +1,5 @@
 // Package agent serves the Go SDK to the Python package over a Unix socket. It requires Linux. See
-// docs/adr/0014-python-agent.md for the design.
+// docs/design/clients.md for the design.
 //
 // # Protocol
 //

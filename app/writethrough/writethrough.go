@@ -1,5 +1,5 @@
 // Package writethrough makes the changes to an embedded node's namespace wait for the origin. Hosts that each
-// have such a node share only the origin. See docs/adr/0037-url-mounts.md.
+// have such a node share only the origin. See docs/design/clients.md.
 package writethrough
 
 import (

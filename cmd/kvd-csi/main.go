@@ -1,5 +1,5 @@
 // Command kvd-csi is the Container Storage Interface driver, which makes a namespace a Kubernetes volume.
-// See docs/adr/0051-csi-driver.md.
+// See docs/design/clients.md.
 package main
 
 import (

@@ -1,5 +1,16 @@
 // Package memory divides a node's memory budget among its components and limits the Go heap to its
-// share. See docs/adr/0011-memory-budget.md.
+// share.
+//
+// The shares are fixed at startup, because the arena is pinned and Pebble allocates outside the Go
+// heap, so neither can return memory quickly. Every queue has a limit for the whole node, since
+// limits per Raft group or per peer would multiply with the cluster's size.
+//
+// The default budget is a whole cgroup, but only a quarter of a host, which usually also runs
+// training jobs.
+//
+// Admission control cannot bound the heap by itself, because gRPC buffers a message before a
+// handler sees it. When a garbage collection finds the heap nearly full, the node therefore sheds
+// load by ending its write streams.
 package memory
 
 import (

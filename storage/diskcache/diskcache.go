@@ -1,5 +1,5 @@
 // Package diskcache is the disk tier of cache namespaces: a bounded store of immutable chunks that
-// can be fetched again if they are lost. See docs/adr/0027-disk-tier.md.
+// can be fetched again if they are lost. docs/design/chunks.md explains which chunks stay cached.
 //
 // A Cache spreads chunks over drives. On each drive, one goroutine takes chunks from a bounded
 // queue and appends them to segments (write.go, segment.go), and makes room by evicting segments
@@ -14,6 +14,13 @@
 //     returns no data of another.
 //  3. File system calls cannot be canceled, so none is made on a caller's goroutine or with a lock
 //     held. A drive that stalls or fails is taken out of use until it passes a probe (watchdog.go).
+//
+// # Rejected alternatives
+//
+// An index on the drive would need no memory, but every hit would take two reads, and every miss
+// would depend on a drive that may hang. Writing from the caller's buffer would save a copy, but a
+// hung drive would then hold registered memory. Punching holes would free single chunks without
+// copying the rest of a segment, but it fragments files and leaves their number unbounded.
 package diskcache
 
 import (

@@ -1,4 +1,4 @@
-"""How the ranks of a job agree on a revision and on owners. See docs/adr/0018-training-data.md."""
+"""How the ranks of a job agree on a revision and on owners. See docs/design/clients.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Deals the samples of each step to the ranks beside their owners.
 
 The method is from Yang and Cong, "Accelerating Data Loading in Deep Neural Network Training",
-HiPC 2019. See docs/adr/0018-training-data.md.
+HiPC 2019. See docs/design/clients.md.
 """
 
 from __future__ import annotations

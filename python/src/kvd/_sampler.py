@@ -1,4 +1,4 @@
-"""The order in which a job reads a dataset. See docs/adr/0018-training-data.md."""
+"""The order in which a job reads a dataset. See docs/design/clients.md."""
 
 from __future__ import annotations
 

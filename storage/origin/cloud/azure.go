@@ -27,7 +27,7 @@ import (
 )
 
 // This is the driver for Azure Blob Storage. Microsoft's SDK makes the requests, over the origin's
-// own connections and without retrying them. See docs/adr/0045-hub-and-azure.md.
+// own connections and without retrying them. See docs/design/origins.md.
 
 const (
 	azureScope = "https://storage.azure.com/.default"

@@ -26,7 +26,7 @@ import (
 
 // This is the driver for the Hugging Face Hub. A file's version is its hash at a commit. The hash
 // names what nodes cache, and the commit lets them read it after the branch has moved. See
-// docs/adr/0045-hub-and-azure.md.
+// docs/design/origins.md.
 
 const (
 	maxRedirects = 5
