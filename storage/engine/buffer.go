@@ -92,7 +92,7 @@ func (g *Group) drain() error {
 	if w == nil {
 		return nil
 	}
-	b := g.e.state.NewBatch()
+	b := asDB(g.e.state).NewBatch()
 	defer func() { _ = b.Close() }() // only frees memory, so the error does not matter
 	raw := appendGroup(nil, g.id, stateMeta)
 	meta, err := encodeMeta(raw, *s.mu.meta)
@@ -118,7 +118,7 @@ func (g *Group) drain() error {
 		}
 		first = i + 1
 	}
-	if err := g.e.commit(b, pebble.NoSync); err != nil {
+	if err := commit(g.e, b, pebble.NoSync); err != nil {
 		return err
 	}
 	s.mu.Lock()

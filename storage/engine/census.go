@@ -8,8 +8,6 @@ import (
 	"fmt"
 	"maps"
 
-	"github.com/cockroachdb/pebble/v2"
-
 	"github.com/kvd-io/kvd/storage/vlog"
 )
 
@@ -21,7 +19,7 @@ import (
 type census struct {
 	sizes  map[uint64]int64 // of the segments, by number
 	refs   vlog.Refs        // held by the Raft logs
-	state  *pebble.Iterator // nil once the census has ended; a snapshot would not survive an excision
+	state  opaque           // *pebble.Iterator; nil once the census has ended. A snapshot would not survive an excision.
 	damage error            // the corruption that ended the census, if any
 }
 
@@ -35,10 +33,10 @@ func (c *census) count(refs *vlog.Refs, p vlog.Pointer) error {
 }
 
 func (c *census) close() error {
-	if c.state == nil {
+	if asIter(c.state) == nil {
 		return nil
 	}
-	state := c.state
+	state := asIter(c.state)
 	c.state = nil
 	return storeError("scan", state.Close())
 }
@@ -62,7 +60,7 @@ func (e *Engine) beginCensus() (err error) {
 	if err = cmp.Or(err, dangling); err != nil {
 		return e.failCensus(err)
 	}
-	c.state, err = e.state.NewIter(nil)
+	c.state, err = asDB(e.state).NewIter(nil)
 	return storeError("scan", err)
 }
 
@@ -70,11 +68,11 @@ func (e *Engine) beginCensus() (err error) {
 // called again after an error.
 func (e *Engine) finishCensus(ctx context.Context) error {
 	c := &e.gc.census
-	if c.state == nil {
+	if asIter(c.state) == nil {
 		return nil
 	}
 	refs := maps.Clone(c.refs)
-	err := eachPair(c.state, func(raw, b []byte) (bool, error) {
+	err := eachPair(asIter(c.state), func(raw, b []byte) (bool, error) {
 		return true, cmp.Or(c.count(&refs, valuePointer(raw, b)), ctx.Err())
 	})
 	if err != nil {

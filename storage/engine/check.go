@@ -5,8 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-
-	"github.com/cockroachdb/pebble/v2"
 )
 
 // Check verifies all checksums, the counts in Meta, log continuity and the log cache. It is for
@@ -131,8 +129,8 @@ func (e *Engine) checkLogGroup(g *logGroup) error {
 	return nil
 }
 
-func (e *Engine) iterateAll(db *pebble.DB, f func(raw, value []byte) error) error {
-	it, err := db.NewIter(nil)
+func (e *Engine) iterateAll(db opaque, f func(raw, value []byte) error) error {
+	it, err := asDB(db).NewIter(nil)
 	if err != nil {
 		return storeError("scan", err)
 	}

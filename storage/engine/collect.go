@@ -112,8 +112,8 @@ func (e *Engine) purge() error {
 }
 
 func (e *Engine) syncLog() error {
-	b := e.log.NewBatch()
-	return errors.Join(b.LogData(nil, nil), e.commit(b, pebble.Sync), b.Close())
+	b := asDB(e.log).NewBatch()
+	return errors.Join(b.LogData(nil, nil), commit(e, b, pebble.Sync), b.Close())
 }
 
 // segmentUse describes a candidate for compaction. It is gathered without stopping writes and only
@@ -175,7 +175,7 @@ func (e *Engine) victims(lowDisk bool) ([]*segmentUse, error) {
 		limit = maxLiveLowDisk
 	}
 	var victims []*segmentUse
-	live := e.state.Metrics().Total().TablesSize
+	live := asDB(e.state).Metrics().Total().TablesSize
 	garbage := int64(0)
 	for _, u := range uses {
 		live += u.live
@@ -383,10 +383,10 @@ func (e *Engine) swapPointer(m relocation) (swapped bool, err error) {
 	if err != nil || s.ptr != m.from {
 		return false, err
 	}
-	b := e.state.NewBatch()
+	b := asDB(e.state).NewBatch()
 	defer func() { _ = b.Close() }() // only frees memory, so the error does not matter
 	if err = b.Set(m.key, valueRecord(m.key, s.Value, m.to), nil); err == nil {
-		err = e.commit(b, pebble.NoSync)
+		err = commit(e, b, pebble.NoSync)
 	}
 	return err == nil, err
 }
@@ -436,11 +436,14 @@ func (e *Engine) shrinkStores(ctx context.Context, o CollectOptions) error {
 
 // rewrite flushes a Pebble database and compacts all of it, if that would halve its size and a
 // second copy of its live bytes fits on the disk.
-func (e *Engine) rewrite(ctx context.Context, db *pebble.DB, name string, live int64) error {
-	if err := e.flushStore(db, name); err != nil || 2*live >= min(db.Metrics().Total().TablesSize, e.freeBytes()) {
+func (e *Engine) rewrite(ctx context.Context, db opaque, name string, live int64) error {
+	if err := e.flushStore(db, name); err != nil {
 		return err
 	}
-	return storeError(name, db.Compact(ctx, []byte{0}, appendGroup(nil, math.MaxUint64, groupEnd), false))
+	if 2*live >= min(asDB(db).Metrics().Total().TablesSize, e.freeBytes()) {
+		return nil
+	}
+	return storeError(name, asDB(db).Compact(ctx, []byte{0}, appendGroup(nil, math.MaxUint64, groupEnd), false))
 }
 
 // freeBytes returns the available disk space, which is unlimited if it cannot be measured.

@@ -549,7 +549,7 @@ func TestLowDiskReclaimsInlineValues(t *testing.T) {
 		r.set(fmt.Sprint(i), "")
 	}
 	require.NoError(t, errors.Join(r.collectOnce(true), r.collectOnce(true)))
-	require.Less(t, r.state.Metrics().Total().TablesSize+r.log.Metrics().Total().TablesSize, int64(10000))
+	require.Less(t, asDB(r.state).Metrics().Total().TablesSize+asDB(r.log).Metrics().Total().TablesSize, int64(10000))
 }
 
 func TestCollectDuringWrites(t *testing.T) {

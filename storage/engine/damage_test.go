@@ -40,7 +40,7 @@ func writeSample(t *testing.T, dir string) (*logModel, *stateModel) {
 		require.NoError(t, b.SetMeta(state.meta))
 		require.NoError(t, b.Commit())
 		if i == 9 {
-			require.NoError(t, e.log.Flush())
+			require.NoError(t, asDB(e.log).Flush())
 			require.NoError(t, e.Flush())
 		}
 	}
@@ -231,8 +231,8 @@ func TestNewerStore(t *testing.T) {
 	for _, store := range []string{logDir, stateDir} {
 		mem := vfs.NewMem()
 		e := open(t, testConfig(mem))
-		require.Equal(t, storeFormat, e.log.FormatMajorVersion())
-		require.Equal(t, storeFormat, e.state.FormatMajorVersion())
+		require.Equal(t, storeFormat, asDB(e.log).FormatMajorVersion())
+		require.Equal(t, storeFormat, asDB(e.state).FormatMajorVersion())
 		require.NoError(t, e.Close())
 		marker, _, err := atomicfs.LocateMarker(mem, "data/"+store, "format-version")
 		require.NoError(t, err)

@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvd-io/kvd/storage/vlog"
@@ -140,8 +139,8 @@ func (c Config) Validate() error {
 type Engine struct {
 	cfg    Config
 	fs     vfs.FS // cfg.FS with health checks and flush backoff
-	log    *pebble.DB
-	state  *pebble.DB
+	log    opaque // *pebble.DB
+	state  opaque // *pebble.DB
 	health io.Closer
 	wals   *walFS
 	marks  *syncMarkFS
@@ -215,15 +214,15 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.wals, err = newWALFS(fs, fs.PathJoin(logPath, walDir), e.cfg.walBytes, e.fail); err != nil {
 		return nil, pathError(logPath, err)
 	}
-	if e.log, err = openStore(logPath, e.logOptions(e.wals)); err != nil {
+	if e.log, err = openStore(logPath, logOptions(e, e.wals)); err != nil {
 		return nil, err
 	}
 	statePath := fs.PathJoin(e.cfg.Dir, stateDir)
-	if e.state, err = openStore(statePath, e.stateOptions(fs)); err != nil {
+	if e.state, err = openStore(statePath, stateOptions(e, fs)); err != nil {
 		return nil, err
 	}
 	e.marks.opened.Store(true)
-	e.progress.Store(nextSeqNum(e.log))
+	e.progress.Store(nextSeqNum(asDB(e.log)))
 	// In salvage mode the engine is only read, so it can do without reference counts.
 	if err := e.beginCensus(); err != nil && !e.cfg.Salvage {
 		return nil, fmt.Errorf("open %s: %w", e.cfg.Dir, err)
@@ -251,11 +250,11 @@ func (e *Engine) Close() error {
 
 func (e *Engine) closeStores() error {
 	errs := []error{e.gc.census.close()}
-	if e.state != nil {
-		errs = append(errs, closeStore(e.state))
+	if asDB(e.state) != nil {
+		errs = append(errs, closeStore(asDB(e.state)))
 	}
-	if e.log != nil {
-		errs = append(errs, closeStore(e.log))
+	if asDB(e.log) != nil {
+		errs = append(errs, closeStore(asDB(e.log)))
 	}
 	if e.wals != nil {
 		errs = append(errs, e.wals.Close())

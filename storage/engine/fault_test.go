@@ -11,7 +11,6 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 	"github.com/stretchr/testify/require"
@@ -144,7 +143,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 		tables := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
 		tables.on.Store(true)
 		f.next.Store(tables)
-		done, err := e.log.AsyncFlush()
+		done, err := asDB(e.log).AsyncFlush()
 		require.NoError(t, err)
 		testutil.Eventually(t, "flush to fail", func() bool { return tables.hits.Load() > 0 })
 		clone("after WAL rotation")
@@ -353,7 +352,7 @@ func TestCrashWhileLogging(t *testing.T) {
 		b := e.NewLogBatch()
 		model.step(t, rng, b, 1, 400)
 		if i%10 == 0 {
-			require.NoError(t, e.log.Flush())
+			require.NoError(t, asDB(e.log).Flush())
 		}
 		c.on.Store(true)
 		require.NoError(t, b.Commit(true))
@@ -388,7 +387,7 @@ func TestIngestionIsDurable(t *testing.T) {
 	require.NoError(t, st.Finish())
 	putAll(t, e.Group(1), 11, 50, "older than the ingestion")
 	lower, upper := groupBounds(1)
-	require.NoError(t, e.ingest(st.tables, pebble.KeyRange{Start: lower, End: upper}))
+	require.NoError(t, e.ingest(st.tables, lower, upper))
 	crashed := mem.CrashClone(vfs.CrashCloneCfg{})
 	require.NoError(t, st.Abort())
 	require.NoError(t, e.Close())

@@ -93,7 +93,7 @@ func (g *Group) Meta() (Meta, error) {
 		return *known, nil
 	}
 	g.state.mu.Unlock()
-	m, err := readMeta(g.e.state, g.id)
+	m, err := readMeta(asDB(g.e.state), g.id)
 	if err != nil {
 		return Meta{}, err
 	}
@@ -128,7 +128,7 @@ func (g *Group) DurableApplied() (uint64, error) {
 		return 0, err
 	}
 	key := appendGroup(nil, g.id, stateMeta)
-	it, err := g.e.state.NewIter(&pebble.IterOptions{
+	it, err := asDB(g.e.state).NewIter(&pebble.IterOptions{
 		LowerBound:                key,
 		UpperBound:                appendGroup(nil, g.id, stateMeta+1),
 		OnlyReadGuaranteedDurable: true,
@@ -177,7 +177,7 @@ func (g *Group) Stat(namespace uint32, key []byte) (v Value, size int, ok bool, 
 func (g *Group) get(raw []byte) ([]byte, io.Closer, error) {
 	switch b, ok := g.buffered(raw); {
 	case !ok:
-		return g.e.state.Get(raw)
+		return asDB(g.e.state).Get(raw)
 	case b == nil:
 		return nil, nil, pebble.ErrNotFound
 	default:
@@ -361,11 +361,11 @@ func (g *Group) auxBounds(kind byte, prefix, start []byte) (lower, upper []byte)
 
 // iterate calls f for each encoded key-value pair in [lower, upper), using a consistent view of r,
 // until f returns false or an error. The slices are valid only until f returns.
-func (e *Engine) iterate(r pebble.Reader, lower, upper []byte, f func(key, value []byte) (bool, error)) error {
+func (e *Engine) iterate(db opaque, lower, upper []byte, f func(key, value []byte) (bool, error)) error {
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil
 	}
-	it, err := r.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
+	it, err := asDB(db).NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
 		return storeError("state", err)
 	}

@@ -25,7 +25,7 @@ type Incoming struct {
 	group uint64
 	dir   string
 
-	w       *sstable.Writer
+	w       opaque // *sstable.Writer
 	wBytes  int
 	unsaved int // bytes added since the last savepoint
 	tables  []string
@@ -115,11 +115,11 @@ func (s *Incoming) write(raw, value []byte) error {
 		// client writes wait for.
 		f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: incomingBytesPerSync})
 		// The LSM level (6) only selects the table's compression and filter settings.
-		o := s.e.stateOptions(s.e.fs).MakeWriterOptions(6, s.e.state.TableFormat())
+		o := stateOptions(s.e, s.e.fs).MakeWriterOptions(6, asDB(s.e.state).TableFormat())
 		s.w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), o)
 		s.wBytes = 0
 	}
-	if err := s.w.Set(raw, value); err != nil {
+	if err := asTableWriter(s.w).Set(raw, value); err != nil {
 		return pathError(s.dir, err)
 	}
 	s.unsaved += len(raw) + len(value)
@@ -135,7 +135,7 @@ func (s *Incoming) closeTable() error {
 	if s.w == nil {
 		return nil
 	}
-	err := s.w.Close()
+	err := asTableWriter(s.w).Close()
 	s.w = nil
 	if err != nil {
 		return pathError(s.dir, err)
@@ -200,7 +200,7 @@ func (s *Incoming) Install() (Meta, error) {
 	}
 	old := s.e.groupRefs(s.group)
 	lower, upper := groupBounds(s.group)
-	if err := s.e.ingest(s.tables, pebble.KeyRange{Start: lower, End: upper}); err != nil {
+	if err := s.e.ingest(s.tables, lower, upper); err != nil {
 		return Meta{}, err
 	}
 	g.set(*s.meta)
@@ -209,14 +209,15 @@ func (s *Incoming) Install() (Meta, error) {
 	return *s.meta, s.Abort()
 }
 
-func (e *Engine) ingest(tables []string, span pebble.KeyRange) (err error) {
+func (e *Engine) ingest(tables []string, lower, upper []byte) (err error) {
+	span := pebble.KeyRange{Start: lower, End: upper}
 	defer func() {
 		if r := recover(); r != nil {
 			e.fail(fmt.Errorf("engine: snapshot ingestion failed: %v", r))
 			err = e.failure()
 		}
 	}()
-	if _, err := e.state.IngestAndExcise(context.Background(), tables, nil, nil, span); err != nil {
+	if _, err := asDB(e.state).IngestAndExcise(context.Background(), tables, nil, nil, span); err != nil {
 		return errors.Join(e.failure(), storeError("state: ingesting a snapshot", err))
 	}
 	return e.failure()
@@ -235,11 +236,11 @@ func (g *Group) Destroy() error {
 	}
 	old := g.e.groupRefs(g.id)
 	lower, upper := groupBounds(g.id)
-	b := g.e.state.NewBatch()
+	b := asDB(g.e.state).NewBatch()
 	if err := b.DeleteRange(lower, upper, nil); err != nil {
 		return errors.Join(storeError("state", err), b.Close())
 	}
-	if err := g.e.commit(b, pebble.NoSync); err != nil {
+	if err := commit(g.e, b, pebble.NoSync); err != nil {
 		return err
 	}
 	g.e.values.Release(old)

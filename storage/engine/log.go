@@ -118,7 +118,7 @@ func (e *Engine) OpenLog(group uint64) (LogState, error) {
 // readLogState reads from a Pebble snapshot, so that the truncation marker and the entries are
 // consistent even if the log is truncated concurrently.
 func (e *Engine) readLogState(group uint64) (st LogState, err error) {
-	snap := e.log.NewSnapshot()
+	snap := asDB(e.log).NewSnapshot()
 	defer func() { err = cmp.Or(err, snap.Close()) }()
 	key := appendGroup(nil, group, logHard)
 	err = readRecord(snap, key, func(p []byte) error {
@@ -265,7 +265,7 @@ func (g *logGroup) changedSince(version uint64) bool {
 // missing.
 func (e *Engine) readEntries(group, lo, hi, maxBytes uint64) (entries []*raftpb.Entry, err error) {
 	defer e.values.Hold().Release()
-	it, err := e.log.NewIter(&pebble.IterOptions{
+	it, err := asDB(e.log).NewIter(&pebble.IterOptions{
 		LowerBound: appendEntryKey(nil, group, lo),
 		UpperBound: appendEntryKey(nil, group, hi),
 	})

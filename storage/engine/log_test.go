@@ -181,7 +181,7 @@ func TestLogAgainstModel(t *testing.T) {
 			cfg.FS = fs
 			e = open(t, cfg)
 		case 2:
-			require.NoError(t, e.log.Flush())
+			require.NoError(t, asDB(e.log).Flush())
 		}
 		g := rng.Intn(groups)
 		requireLog(t, e, uint64(g), models[g])

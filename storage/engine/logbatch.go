@@ -21,7 +21,7 @@ const maxPointDeletes = 32
 // concurrent use, and a group may be in only one batch at a time.
 type LogBatch struct {
 	e        *Engine
-	b        *pebble.Batch
+	b        opaque // *pebble.Batch
 	pending  map[uint64]*pendingLog
 	appended vlog.Refs // value log references of new entries; released unless committed
 	dropped  vlog.Refs // value log references of removed entries; released on commit
@@ -54,7 +54,7 @@ func (b *LogBatch) start(group uint64) (*pendingLog, error) {
 		return nil, err
 	}
 	if b.b == nil {
-		b.b = b.e.log.NewBatch()
+		b.b = asDB(b.e.log).NewBatch()
 	}
 	if p := b.pending[group]; p != nil {
 		return p, nil
@@ -126,7 +126,7 @@ func (b *LogBatch) putPayload(p *pendingLog, e *raftpb.Entry) error {
 	var header [entryHeaderLen]byte
 	binary.LittleEndian.PutUint64(header[sumLen:], e.GetTerm())
 	b.scratch = appendEntryKey(b.scratch[:0], p.g.id, e.GetIndex())
-	return b.b.Set(b.scratch, pointerRecord(b.scratch, header[:], ptr), nil)
+	return asBatch(b.b).Set(b.scratch, pointerRecord(b.scratch, header[:], ptr), nil)
 }
 
 // put adds e to the batch. A small entry is encoded directly into Pebble's buffer.
@@ -136,7 +136,7 @@ func (b *LogBatch) put(p *pendingLog, e *raftpb.Entry) error {
 	}
 	group := p.g.id
 	size := proto.Size(e)
-	op := b.b.SetDeferred(entryKeyLen, sumLen+size)
+	op := asBatch(b.b).SetDeferred(entryKeyLen, sumLen+size)
 	appendEntryKey(op.Key[:0], group, e.GetIndex())
 	out, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(op.Value[:sumLen], e)
 	if err != nil || len(out) != sumLen+size {
@@ -158,14 +158,14 @@ func (b *LogBatch) deleteEntries(group, from, to uint64) error {
 	if to-from < maxPointDeletes {
 		for i := from; i <= to; i++ {
 			b.scratch = appendEntryKey(b.scratch[:0], group, i)
-			if err := b.b.Delete(b.scratch, nil); err != nil {
+			if err := asBatch(b.b).Delete(b.scratch, nil); err != nil {
 				return storeError("log", err)
 			}
 		}
 		return nil
 	}
 	end := appendEntryKey(nil, group, to+1)
-	return b.b.DeleteRange(appendEntryKey(nil, group, from), end, nil)
+	return asBatch(b.b).DeleteRange(appendEntryKey(nil, group, from), end, nil)
 }
 
 // SetHardState stores a copy of hs.
@@ -181,7 +181,7 @@ func (b *LogBatch) SetHardState(group uint64, hs *raftpb.HardState) error {
 	b.scratch = appendGroup(b.scratch[:0], group, logHard)
 	putChecksum(b.scratch, value)
 	p.Hard = proto.Clone(hs).(*raftpb.HardState)
-	return b.b.Set(b.scratch, value, nil)
+	return asBatch(b.b).Set(b.scratch, value, nil)
 }
 
 // Truncate removes the entries up to and including index, which has the given term. It does nothing
@@ -213,7 +213,7 @@ func (b *LogBatch) Reset(group, index, term uint64) error {
 	if err != nil {
 		return err
 	}
-	err = b.b.DeleteRange(appendGroup(nil, group, logEntry), appendGroup(nil, group, logEntry+1), nil)
+	err = asBatch(b.b).DeleteRange(appendGroup(nil, group, logEntry), appendGroup(nil, group, logEntry+1), nil)
 	if err != nil {
 		return storeError("log", err)
 	}
@@ -231,7 +231,7 @@ func (b *LogBatch) setTruncated(p *pendingLog, index, term uint64) error {
 	value = binary.LittleEndian.AppendUint64(value, term)
 	b.scratch = appendGroup(b.scratch[:0], p.g.id, logTrunc)
 	putChecksum(b.scratch, value)
-	return b.b.Set(b.scratch, value, nil)
+	return asBatch(b.b).Set(b.scratch, value, nil)
 }
 
 // Commit writes the batch and, if sync is set, waits until it is durable. LogEntries and LogTerm
@@ -245,7 +245,7 @@ func (b *LogBatch) Commit(sync bool) error {
 	if err := b.e.writable(); err != nil {
 		return err
 	}
-	if b.b == nil || b.b.Empty() {
+	if b.b == nil || asBatch(b.b).Empty() {
 		return nil
 	}
 	began := time.Now()
@@ -262,14 +262,14 @@ func (b *LogBatch) Commit(sync bool) error {
 	o := pebble.NoSync
 	if sync {
 		o = pebble.Sync
-		_ = b.b.LogData(b.e.marks.wal.Load().encode(), nil) // never fails; see syncMarkFS
+		_ = asBatch(b.b).LogData(b.e.marks.wal.Load().encode(), nil) // never fails; see syncMarkFS
 	}
 	for _, p := range b.pending {
 		p.begin()
 	}
-	err := b.e.commit(b.b, o)
+	err := commit(b.e, asBatch(b.b), o)
 	if err == nil && sync {
-		b.e.advanceProgress(b.b)
+		advanceProgress(b.e, asBatch(b.b))
 		b.e.cfg.OnSync(time.Since(began))
 	}
 	for _, p := range b.pending {
@@ -327,14 +327,14 @@ func (b *LogBatch) Discard() {
 	b.e.values.Release(b.appended)
 	b.appended = nil
 	if b.b != nil {
-		_ = b.b.Close() // only frees memory, so the error does not matter
+		_ = asBatch(b.b).Close() // only frees memory, so the error does not matter
 		b.b = nil
 	}
 }
 
 // commit is the only path for committing a batch to the log or state database. Pebble may report a
 // failure by logging it and returning nil, or by panicking. Either way the engine fails.
-func (e *Engine) commit(b *pebble.Batch, o *pebble.WriteOptions) (err error) {
+func commit(e *Engine, b *pebble.Batch, o *pebble.WriteOptions) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
 			e.fail(fmt.Errorf("engine: commit: %v", r))

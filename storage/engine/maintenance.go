@@ -28,8 +28,8 @@ func (e *Engine) Metrics() Metrics {
 		return Metrics{}
 	}
 	m := Metrics{
-		LogBytes:         e.log.Metrics().DiskSpaceUsage(),
-		StateBytes:       e.state.Metrics().DiskSpaceUsage(),
+		LogBytes:         asDB(e.log).Metrics().DiskSpaceUsage(),
+		StateBytes:       asDB(e.state).Metrics().DiskSpaceUsage(),
 		RelocatedBytes:   e.gc.relocated.Load(),
 		ReclaimedBytes:   e.gc.reclaimed.Load(),
 		LogCachedBytes:   e.logCached.Load(),

@@ -35,8 +35,8 @@ const (
 
 // logOptions tunes the log store for data that is written once, synced and soon truncated. It is
 // read only at startup and for lagging followers.
-func (e *Engine) logOptions(fs *walFS) *pebble.Options {
-	o := e.commonOptions(fs, "log")
+func logOptions(e *Engine, fs *walFS) *pebble.Options {
+	o := commonOptions(e, fs, "log")
 	// A separate directory lets walFS recognize WAL directory syncs. Pebble remembers the WAL path,
 	// so AllowMissingWALDirs is needed to open a data directory that was moved or copied.
 	o.WALDir = fs.dir
@@ -68,8 +68,8 @@ func (e *Engine) logOptions(fs *walFS) *pebble.Options {
 }
 
 // stateOptions tunes the state store for random reads and writes without a WAL.
-func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
-	o := e.commonOptions(fs, "state")
+func stateOptions(e *Engine, fs vfs.FS) *pebble.Options {
+	o := commonOptions(e, fs, "state")
 	o.DisableWAL = true
 	// A larger memtable flushes less often but leaves more Raft log to retain and replay.
 	o.MemTableSize = e.cfg.MemTableBytes
@@ -92,7 +92,7 @@ func (e *Engine) stateOptions(fs vfs.FS) *pebble.Options {
 	return o
 }
 
-func (e *Engine) commonOptions(fs vfs.FS, store string) *pebble.Options {
+func commonOptions(e *Engine, fs vfs.FS, store string) *pebble.Options {
 	o := &pebble.Options{
 		FS:                 fs,
 		FormatMajorVersion: storeFormat,
@@ -231,12 +231,12 @@ func (l *storeLogger) Fatalf(format string, args ...any) {
 }
 
 // flushStore flushes db and waits. It gives up after flushAttempts background errors.
-func (e *Engine) flushStore(db *pebble.DB, name string) error {
+func (e *Engine) flushStore(db opaque, name string) error {
 	if err := e.failure(); err != nil {
 		return err
 	}
 	before := e.background.count.Load()
-	done, err := db.AsyncFlush()
+	done, err := asDB(db).AsyncFlush()
 	if err != nil {
 		return storeError(name, err)
 	}

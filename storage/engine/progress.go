@@ -13,7 +13,7 @@ import (
 func (e *Engine) LogProgress() uint64 { return e.progress.Load() }
 
 // advanceProgress accounts for a batch that has been synced.
-func (e *Engine) advanceProgress(b *pebble.Batch) {
+func advanceProgress(e *Engine, b *pebble.Batch) {
 	if b.SeqNum() == 0 {
 		return // Pebble does not tell the number of a batch that exceeds its memtable
 	}
@@ -39,11 +39,11 @@ func (e *Engine) SetNote(note []byte) error {
 	key := appendGroup(nil, 0, logNote)
 	value := append(make([]byte, sumLen), note...)
 	putChecksum(key, value)
-	b := e.log.NewBatch()
+	b := asDB(e.log).NewBatch()
 	// Neither call fails on a new batch. See syncMarkFS for the second.
 	_ = b.Set(key, value, nil)
 	_ = b.LogData(e.marks.wal.Load().encode(), nil)
-	return errors.Join(e.commit(b, pebble.Sync), b.Close())
+	return errors.Join(commit(e, b, pebble.Sync), b.Close())
 }
 
 // Note returns the value last passed to SetNote, or nil.
@@ -51,7 +51,7 @@ func (e *Engine) Note() (note []byte, err error) {
 	if err := e.usable(); err != nil {
 		return nil, err
 	}
-	err = readRecord(e.log, appendGroup(nil, 0, logNote), func(p []byte) error {
+	err = readRecord(asDB(e.log), appendGroup(nil, 0, logNote), func(p []byte) error {
 		note = bytes.Clone(p)
 		return nil
 	})

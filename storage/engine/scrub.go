@@ -66,7 +66,7 @@ func (e *Engine) Scrub(ctx context.Context, pace func(bytes int64)) error {
 
 // scrubPairs calls verify, which returns the number of bytes that it read, for each pair in db.
 func (e *Engine) scrubPairs(
-	ctx context.Context, db *pebble.DB, pace func(int64), verify func(raw, b []byte) (int, error),
+	ctx context.Context, db opaque, pace func(int64), verify func(raw, b []byte) (int, error),
 ) error {
 	end := appendGroup(nil, math.MaxUint64, groupEnd)
 	for next := []byte{0}; next != nil; {
@@ -108,8 +108,8 @@ func liveTables(db *pebble.DB) (names []string, err error) {
 	return slices.Compact(names), err
 }
 
-func (e *Engine) scrubTables(ctx context.Context, db *pebble.DB, store string, pace func(int64)) error {
-	names, err := liveTables(db)
+func (e *Engine) scrubTables(ctx context.Context, db opaque, store string, pace func(int64)) error {
+	names, err := liveTables(asDB(db))
 	if err != nil {
 		return storeError(store, err)
 	}
@@ -123,7 +123,7 @@ func (e *Engine) scrubTables(ctx context.Context, db *pebble.DB, store string, p
 			return pathError(path, err)
 		case err != nil:
 			// A compaction may have deleted the table in the meantime.
-			if live, _ := liveTables(db); slices.Contains(live, name) {
+			if live, _ := liveTables(asDB(db)); slices.Contains(live, name) {
 				return e.report(damaged(path, err))
 			}
 		}
@@ -143,7 +143,7 @@ func (e *Engine) scrubTable(ctx context.Context, path string) error {
 	if err != nil {
 		return errors.Join(err, f.Close())
 	}
-	r, err := sstable.NewReader(ctx, readable, e.stateOptions(e.fs).MakeReaderOptions())
+	r, err := sstable.NewReader(ctx, readable, stateOptions(e, e.fs).MakeReaderOptions())
 	if err != nil {
 		return errors.Join(err, readable.Close())
 	}

@@ -28,7 +28,7 @@ func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 	lower, upper := groupBounds(g.id)
 	// Use an iterator rather than a Pebble snapshot. Incoming.Install deletes the group's data in a
 	// way that affects open Pebble snapshots but not open iterators.
-	it, err := g.e.state.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
+	it, err := asDB(g.e.state).NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	if err != nil {
 		return nil, storeError("state", err)
 	}
@@ -57,7 +57,7 @@ func (g *Group) OpenSnapshot() (_ *Snapshot, err error) {
 type Snapshot struct {
 	e     *Engine
 	hold  *vlog.Hold
-	it    *pebble.Iterator
+	it    opaque // *pebble.Iterator
 	group uint64
 	meta  Meta
 }
@@ -81,7 +81,7 @@ func (s *Snapshot) ItemsAfter(key []byte, f func(key, value []byte) error) error
 		from = append(append(from[:groupLen], key...), 0)
 	}
 	var buf []byte
-	return pairsFrom(s.it, from, func(raw, value []byte) (bool, error) {
+	return pairsFrom(asIter(s.it), from, func(raw, value []byte) (bool, error) {
 		value, err := s.e.inline(&buf, raw, value)
 		if err != nil {
 			return false, err
@@ -108,7 +108,7 @@ func (s *Snapshot) Close() error {
 	if s.it == nil {
 		return nil
 	}
-	err := s.it.Close()
+	err := asIter(s.it).Close()
 	s.it = nil
 	s.hold.Release()
 	return storeError("state", err)
@@ -174,12 +174,12 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 		from = append(appendKVKey(nil, s.group, after.Namespace, after.Key), 0)
 	}
 	var buf []byte
-	for ok := s.it.SeekGE(from); ok; ok = s.it.Next() {
-		raw := s.it.Key()
+	for ok := asIter(s.it).SeekGE(from); ok; ok = asIter(s.it).Next() {
+		raw := asIter(s.it).Key()
 		if raw[groupLen] != stateKV {
 			return nil // past the last key-value pair
 		}
-		b, err := s.it.ValueAndErr()
+		b, err := asIter(s.it).ValueAndErr()
 		if err != nil {
 			return storeError(describeKey(raw), err)
 		}
@@ -191,7 +191,7 @@ func (s *Snapshot) KeyValues(after *Position, f func(namespace uint32, key []byt
 			return err
 		}
 	}
-	return storeError("state", s.it.Error())
+	return storeError("state", asIter(s.it).Error())
 }
 
 // Aux calls f for each auxiliary key-value pair of the given kind, in key order, until f returns
@@ -200,12 +200,12 @@ func (s *Snapshot) Aux(kind byte, f func(key, value []byte) (bool, error)) error
 	if s.it == nil {
 		return errors.New("engine: snapshot used after Close")
 	}
-	for ok := s.it.SeekGE(appendAuxKey(nil, s.group, kind, nil)); ok; ok = s.it.Next() {
-		raw := s.it.Key()
+	for ok := asIter(s.it).SeekGE(appendAuxKey(nil, s.group, kind, nil)); ok; ok = asIter(s.it).Next() {
+		raw := asIter(s.it).Key()
 		if raw[groupLen] != stateAux || len(raw) < auxPrefixLen || raw[groupLen+1] != kind {
 			return nil
 		}
-		b, err := s.it.ValueAndErr()
+		b, err := asIter(s.it).ValueAndErr()
 		if err != nil {
 			return storeError(describeKey(raw), err)
 		}
@@ -217,5 +217,5 @@ func (s *Snapshot) Aux(kind byte, f func(key, value []byte) (bool, error)) error
 			return err
 		}
 	}
-	return storeError("state", s.it.Error())
+	return storeError("state", asIter(s.it).Error())
 }

@@ -155,7 +155,7 @@ func TestScrub(t *testing.T) {
 		require.NoError(t, b.SetMeta(Meta{Applied: 1}))
 		require.NoError(t, b.Commit())
 		require.NoError(t, e.Flush())
-		require.NoError(t, e.log.Flush())
+		require.NoError(t, asDB(e.log).Flush())
 		appendData(t, e, 2, []byte("small"))
 		require.NoError(t, e.Scrub(t.Context(), nil)) // also fills the block cache
 		require.False(t, reported.Load())
