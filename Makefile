@@ -13,10 +13,8 @@ LDFLAGS  = -X main.version=$(VERSION) -X main.commit=$(COMMIT)
 # must repeat TAGS.
 TAGS = pebblegozstd
 
-# Using -trimpath everywhere lets binaries, tests and separate checkouts share the build cache. The
-# compiler needs a quarter less time if it collects garbage less often; -toolexec keeps that setting
-# from the programs under test.
-export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath -tags=$(TAGS) "-toolexec=env GOGC=400 GOMEMLIMIT=2GiB"
+# Using -trimpath everywhere lets binaries, tests and separate checkouts share the build cache.
+export GOFLAGS := $(shell $(GO) env GOFLAGS) -trimpath -tags=$(TAGS)
 
 # Only the verbs transport needs a C compiler.
 ifeq ($(shell command -v "$$($(GO) env CC 2>/dev/null | cut -d' ' -f1)" 2>/dev/null),)
