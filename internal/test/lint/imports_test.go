@@ -21,7 +21,7 @@ const modulePrefix = "github.com/kvd-io/kvd/"
 // before it, and never the parent package that wires them together. The server has two levels: its
 // groups, and the components of each group.
 var layers = map[string][]string{
-	"server": {"base", "cluster", "access", "store", "cache", "checkpoint", "state", "grpcapi"},
+	"server": {"base", "cluster", "access", "store", "cache", "state", "checkpoint", "grpcapi"},
 
 	"server/internal/base": {"rpcerr", "lifecycle", "proposal"},
 	"server/internal/cluster": {
