@@ -23,9 +23,9 @@ import (
 const (
 	// backlogTimeout limits the question whether there is anything to flush.
 	backlogTimeout = 10 * time.Second
-	// flushPatience is how long a flush before stopping waits for an origin that makes no progress. It
+	// flushStallTimeout is how long a flush before stopping waits for an origin that makes no progress. It
 	// exceeds the minute for which one unanswered request can hold up the uploads.
-	flushPatience = 90 * time.Second
+	flushStallTimeout = 90 * time.Second
 	// flushReportInterval is the time between its messages.
 	flushReportInterval = 5 * time.Second
 	// echoTime is how long signals count as copies of the first, such as those that a wrapper forwards.
@@ -113,12 +113,12 @@ func flushCluster(running context.Context, cfg client.Config, out io.Writer) err
 func flushNamespace(ctx context.Context, cfg client.Config, left client.Backlog, out io.Writer) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	stalled := time.AfterFunc(flushPatience, func() { cancel(fmt.Errorf("no progress for %v", flushPatience)) })
+	stalled := time.AfterFunc(flushStallTimeout, func() { cancel(fmt.Errorf("no progress for %v", flushStallTimeout)) })
 	defer stalled.Stop()
 	var reported time.Time
 	progress := func(b client.Backlog) {
 		if b.Changes < left.Changes || b.SentBytes > left.SentBytes {
-			stalled.Reset(flushPatience)
+			stalled.Reset(flushStallTimeout)
 		}
 		left = b
 		if b.Changes > 0 && time.Since(reported) >= flushReportInterval {

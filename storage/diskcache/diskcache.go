@@ -42,8 +42,8 @@ import (
 // MemoryPerEntry is the approximate number of bytes of memory that a stored chunk takes.
 const MemoryPerEntry = 23
 
-// patience is the longest that Open, Close and reads wait for a drive.
-const patience = time.Second
+// driveTimeout is the longest that Open, Close and reads wait for a drive.
+const driveTimeout = time.Second
 
 var (
 	// ErrFull means that eviction cannot make room for a chunk.
@@ -173,9 +173,9 @@ func (c *Cache) Close() {
 	c.await(func(d *drive) <-chan struct{} { return d.closed })
 }
 
-// await waits for an event on each drive that is in use, until patience runs out.
+// await waits for an event on each drive that is in use, for at most driveTimeout.
 func (c *Cache) await(event func(*drive) <-chan struct{}) {
-	timeout := time.NewTimer(patience)
+	timeout := time.NewTimer(driveTimeout)
 	defer timeout.Stop()
 	for _, d := range c.drives {
 		if d.fault.Load() != nil {

@@ -105,7 +105,7 @@ func (p place) prepare(k *hashedKey, r *Read) *recordRead {
 	return nil
 }
 
-// readRecords divides reads into batches, and waits for those until patience runs out.
+// readRecords divides reads into batches, and waits for those for at most driveTimeout.
 func readRecords(ctx context.Context, records []*recordRead) {
 	if len(records) == 0 {
 		return
@@ -119,7 +119,7 @@ func readRecords(ctx context.Context, records []*recordRead) {
 		}
 		batches[i].add(r)
 	}
-	deadline, cancel := context.WithTimeout(context.Background(), patience)
+	deadline, cancel := context.WithTimeout(context.Background(), driveTimeout)
 	defer cancel()
 	for _, b := range batches {
 		b.start(ctx, deadline.Done())

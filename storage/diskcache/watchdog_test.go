@@ -193,7 +193,7 @@ func TestAbandonedRead(t *testing.T) {
 			c.ReadMany(t.Context(), reads)
 			require.False(t, reads[0].Found)
 		}
-		require.Equal(t, patience, time.Since(start), "only the first read waits")
+		require.Equal(t, driveTimeout, time.Since(start), "only the first read waits")
 		require.EqualValues(t, 1, released.Load(), "the drive still has the first buffer")
 		heal()
 		require.EqualValues(t, 2, released.Load())
@@ -228,7 +228,7 @@ func TestOpenAndCloseHungDrive(t *testing.T) {
 		c.Put(k, contents(k))
 		start := time.Now()
 		c.restart()
-		require.Equal(t, 2*patience, time.Since(start))
+		require.Equal(t, 2*driveTimeout, time.Since(start))
 		c.store(k)
 		time.Sleep(10 * time.Second)
 		require.Equal(t, Stalled, c.Drives()[0].Fault.Kind)

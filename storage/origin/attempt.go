@@ -89,13 +89,13 @@ func (o *Origin) requestPage(ctx context.Context, fetch func(context.Context) (P
 	return page, err
 }
 
-type patienceKey struct{}
+type retryPolicyKey struct{}
 
-// WithPatience returns a context whose requests are retried through an outage for as long as wait
+// WithRetryPolicy returns a context whose requests are retried through an outage for as long as wait
 // returns true. Its arguments are how long the request has been failing, and why. It is for
 // callers that would lose work by failing, such as a long listing.
-func WithPatience(ctx context.Context, wait func(failing time.Duration, err error) bool) context.Context {
-	return context.WithValue(ctx, patienceKey{}, wait)
+func WithRetryPolicy(ctx context.Context, wait func(failing time.Duration, err error) bool) context.Context {
+	return context.WithValue(ctx, retryPolicyKey{}, wait)
 }
 
 // retry repeats op while the origin is briefly unavailable. The probe tests whether op would succeed,
@@ -127,8 +127,8 @@ func repeat(ctx context.Context, attempt func() error, inOutage func() bool) err
 		}
 		failing := time.Since(firstFailure)
 		if inOutage() || (attempts >= minAttempts && failing >= outageAfter) {
-			wait, patient := ctx.Value(patienceKey{}).(func(time.Duration, error) bool)
-			if !patient || !wait(failing, err) {
+			wait, hasPolicy := ctx.Value(retryPolicyKey{}).(func(time.Duration, error) bool)
+			if !hasPolicy || !wait(failing, err) {
 				return err
 			}
 		}

@@ -82,7 +82,7 @@ func TestOutage(t *testing.T) {
 		require.Equal(t, before, d.requests.Load())
 
 		time.AfterFunc(time.Minute, func() { d.fail(nil) })
-		require.NoError(t, read(WithPatience(t.Context(), func(time.Duration, error) bool { return true }), o, "a"))
+		require.NoError(t, read(WithRetryPolicy(t.Context(), func(time.Duration, error) bool { return true }), o, "a"))
 		require.Nil(t, o.Fault())
 		require.GreaterOrEqual(t, o.Limits().Concurrency, initialConcurrency)
 	})
@@ -152,7 +152,7 @@ func TestDeniedKeyIsNoFault(t *testing.T) {
 
 func TestPatientListingOutlastsSlowPage(t *testing.T) {
 	withScripted(t, func(t *testing.T, _ *scripted, o *Origin) {
-		ctx := WithPatience(t.Context(), func(failing time.Duration, _ error) bool { return failing < 10*time.Minute })
+		ctx := WithRetryPolicy(t.Context(), func(failing time.Duration, _ error) bool { return failing < 10*time.Minute })
 		_, err := o.requestPage(ctx, func(ctx context.Context) (Page, error) {
 			syncutil.Sleep(ctx, 3*stallTimeout)
 			return Page{}, ctx.Err()

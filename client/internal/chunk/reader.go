@@ -20,10 +20,10 @@ const (
 	waitingFactor = 8
 	// batchBytes limits the total size of the chunks in one request to a node, unless they are one run.
 	batchBytes = layout.MaxFetchBytes / 2
-	// maxFutileLookups is the number of consecutive batches of cached chunks that must need more than
+	// maxMissedLookups is the number of consecutive batches of cached chunks that must need more than
 	// a node's memory before the client stops searching the index itself. The node then does it for
 	// the same request.
-	maxFutileLookups = 8
+	maxMissedLookups = 8
 )
 
 // Range is a request for len(Dst) bytes of a value, starting at Offset. They must all be within
@@ -60,7 +60,7 @@ type Reader struct {
 	revision string // see At
 	count    *counters
 
-	futileLookups *atomic.Int64 // see maxFutileLookups
+	missedLookups *atomic.Int64 // see maxMissedLookups
 	coldThrough   *atomic.Bool  // the latest miss of the host's node went to the origin
 }
 
@@ -69,7 +69,7 @@ func NewReader(cluster *session.Cluster) *Reader {
 	return &Reader{
 		cluster:       cluster,
 		count:         &counters{},
-		futileLookups: &atomic.Int64{},
+		missedLookups: &atomic.Int64{},
 		coldThrough:   &atomic.Bool{},
 	}
 }
@@ -112,7 +112,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 	}
 	*pooled = parts
 	maxBytes := batchBytes
-	if r.futileLookups.Load() >= maxFutileLookups {
+	if r.missedLookups.Load() >= maxMissedLookups {
 		// Smaller batches copy resident chunks in parallel. For the others, each costs a request.
 		maxBytes = layout.MaxFetchBytes
 	}
@@ -134,10 +134,10 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) {
 // the rest. Whatever goes wrong with those, it asks once more, for the data itself.
 func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, waiting func()) {
 	mode := kvdv1.FetchRequest_MODE_READ_REPLICATED
-	futile := false
+	skipLookup := false
 	if parts[0].cached() {
 		mode = kvdv1.FetchRequest_MODE_READ
-		futile = r.futileLookups.Load() >= maxFutileLookups
+		skipLookup = r.missedLookups.Load() >= maxMissedLookups
 	}
 	if parts[0].onlyIfHeld {
 		mode = kvdv1.FetchRequest_MODE_READ_CACHED
@@ -148,7 +148,7 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 		defer func() { r.noteThrough(last.tier) }()
 	}
 	s := n.Live()
-	if readable(s) && ctx.Err() == nil && (s.Sync || !futile) {
+	if readable(s) && ctx.Err() == nil && (s.Sync || !skipLookup) {
 		r.readResident(ctx, s, parts)
 		parts = slices.DeleteFunc(parts, (*part).succeeded)
 	}
@@ -162,9 +162,9 @@ func (r *Reader) readFrom(ctx context.Context, n *session.Node, parts []*part, w
 	r.fetchInline(ctx, n, mode, unread, waiting)
 
 	if slices.ContainsFunc(parts, func(p *part) bool { return p.cached() && p.tier != kvdv1.Tier_TIER_MEMORY }) {
-		r.futileLookups.Add(1)
-	} else if r.futileLookups.Load() != 0 { // most calls change nothing and must not contend for the cache line
-		r.futileLookups.Store(0)
+		r.missedLookups.Add(1)
+	} else if r.missedLookups.Load() != 0 { // most calls change nothing and must not contend for the cache line
+		r.missedLookups.Store(0)
 	}
 }
 

@@ -11,16 +11,16 @@ import (
 )
 
 const (
-	// originPatience is how long a caller that has an older answer waits for the origin.
-	originPatience = time.Second
-	// stalledPatience replaces it during a stall, because one call to a file system asks many
+	// originTimeout is how long a caller that has an older answer waits for the origin.
+	originTimeout = time.Second
+	// stalledTimeout replaces it during a stall, because one call to a file system asks many
 	// questions. It leaves a node the time to answer from its cache.
-	stalledPatience = 50 * time.Millisecond
+	stalledTimeout = 50 * time.Millisecond
 	// maxOverdue is the number of overdue requests from which no more are sent.
 	maxOverdue = 64
 )
 
-var errStalled = fmt.Errorf("%w: no response within %v", conn.ErrOriginUnavailable, originPatience)
+var errStalled = fmt.Errorf("%w: no response within %v", conn.ErrOriginUnavailable, originTimeout)
 
 // A stallDetector tells whether the origin hangs. A stall lasts while requests are overdue, that is,
 // run on without their callers, or until the origin answers a listing. It is safe for concurrent use.
@@ -30,15 +30,15 @@ type stallDetector struct {
 	stalled bool
 }
 
-// patience returns how long to wait for a new request, or zero if none should be sent.
-func (d *stallDetector) patience() time.Duration {
+// timeout returns how long to wait for a new request, or zero if none should be sent.
+func (d *stallDetector) timeout() time.Duration {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	switch {
 	case !d.stalled:
-		return originPatience
+		return originTimeout
 	case d.overdue < maxOverdue:
-		return stalledPatience
+		return stalledTimeout
 	}
 	return 0
 }
@@ -48,7 +48,7 @@ func (d *stallDetector) abandon(done <-chan struct{}, waited time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.overdue++
-	d.stalled = d.stalled || waited == originPatience
+	d.stalled = d.stalled || waited == originTimeout
 	go func() {
 		<-done
 		d.mu.Lock()
@@ -76,8 +76,8 @@ func askBriefly[T any](ctx context.Context, f *originFinder, ask func(context.Co
 		return ask(ctx)
 	}
 	var none T
-	patience := f.seen.stalls.patience()
-	if patience == 0 {
+	timeout := f.seen.stalls.timeout()
+	if timeout == 0 {
 		return none, errStalled
 	}
 	var result T
@@ -92,8 +92,8 @@ func askBriefly[T any](ctx context.Context, f *originFinder, ask func(context.Co
 	select {
 	case <-done:
 		return result, err
-	case <-time.After(patience):
-		f.seen.stalls.abandon(done, patience)
+	case <-time.After(timeout):
+		f.seen.stalls.abandon(done, timeout)
 		return none, errStalled
 	case <-ctx.Done():
 		return none, f.cluster.AbortError(ctx, "ask the origin", "no response", nil)

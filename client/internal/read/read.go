@@ -207,7 +207,7 @@ func (r *readCall) ensureDeadline() {
 	switch {
 	case r.stop != nil:
 	case r.Brief:
-		r.ctx, r.stop = r.cluster.WithPatience(r.ctx)
+		r.ctx, r.stop = r.cluster.WithFallbackTimeout(r.ctx)
 	default:
 		r.ctx, r.stop = r.cluster.WithDeadline(r.ctx)
 	}

@@ -39,7 +39,7 @@ type Options struct {
 	Attributes bool
 	// OmitValue allows the read to return Record.Omitted instead of Record.Data.
 	OmitValue bool
-	// Brief limits the read by session.Env.WithPatience, for a caller that has another source.
+	// Brief limits the read by session.Env.WithFallbackTimeout, for a caller that has another source.
 	Brief bool
 }
 

@@ -66,7 +66,7 @@ func (f *indexFile) read(ctx context.Context, fromReplicas func(context.Context)
 	if s.outage.Load() != nil || s.cluster.Nanos() < s.detourUntil.Load() {
 		return fromNodes()
 	}
-	brief, cancel := s.cluster.WithPatience(ctx)
+	brief, cancel := s.cluster.WithFallbackTimeout(ctx)
 	defer cancel()
 	switch err := fromReplicas(brief); {
 	case errors.Is(err, errNotInReplicas):

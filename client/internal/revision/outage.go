@@ -67,7 +67,7 @@ func (s *Store) endOutage(o *outage) {
 func (s *Store) runOutage(o *outage) {
 	ctx := s.cluster.Context()
 	for failed := false; ; {
-		err := s.askForCopies(ctx, s.chooseNodes(failed))
+		err := s.askMirrors(ctx, s.chooseNodes(failed))
 		failed = err != nil && !failed // every other round is for the connected nodes
 		o.failure.Store(&err)
 		o.asked.Notify()
@@ -121,9 +121,9 @@ func (s *Store) outcome(o *outage) (settled bool, err error) {
 	return false, *failure
 }
 
-// askForCopies asks some nodes for their copies of the catalog. It returns nil if any has one.
-func (s *Store) askForCopies(ctx context.Context, nodes []*session.Node) error {
-	ctx, cancel := s.cluster.WithPatience(ctx)
+// askMirrors asks some nodes for their copies of the catalog. It returns nil if any has one.
+func (s *Store) askMirrors(ctx context.Context, nodes []*session.Node) error {
+	ctx, cancel := s.cluster.WithFallbackTimeout(ctx)
 	defer cancel()
 	succession := s.cluster.Succession()
 	req := &kvdv1.GetCatalogRequest{NamespaceId: s.cluster.Namespace().ID}

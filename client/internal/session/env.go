@@ -60,17 +60,17 @@ func (e *Env) WithDeadline(ctx context.Context) (context.Context, context.Cancel
 	return context.WithTimeout(ctx, e.cfg.CallTimeout)
 }
 
-// maxPatience is far longer than a shard takes to answer, and short enough not to delay a job.
-const maxPatience = time.Second
+// maxFallbackTimeout is far longer than a shard takes to answer, and short enough not to delay a job.
+const maxFallbackTimeout = time.Second
 
-// WithPatience limits the wait for something that the caller can also get in another way. It leaves
+// WithFallbackTimeout limits the wait for something that the caller can also get in another way. It leaves
 // at least half of the call's time for that.
-func (e *Env) WithPatience(ctx context.Context) (context.Context, context.CancelFunc) {
+func (e *Env) WithFallbackTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	left := e.cfg.CallTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		left = time.Until(deadline)
 	}
-	return context.WithTimeout(ctx, min(left/2, maxPatience))
+	return context.WithTimeout(ctx, min(left/2, maxFallbackTimeout))
 }
 
 // AbortError returns the error for a call ended by its context or by Close.

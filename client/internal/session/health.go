@@ -119,7 +119,7 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, heartbeat func(), 
 		return ctx, func() {}, func() error { return nil }
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	timer := time.AfterFunc(n.patience(), func() {
+	timer := time.AfterFunc(n.probeDelay(), func() {
 		for n.healthy() || !slices.ContainsFunc(n.c.members.All(), (*Node).healthy) {
 			n.suspect()
 			if !syncutil.Sleep(ctx, lateAfter) {
@@ -143,9 +143,9 @@ func (n *Node) Watch(ctx context.Context) (_ context.Context, heartbeat func(), 
 	}
 }
 
-// patience returns how long a new request may take before the node is probed. One that must connect
+// probeDelay returns how long a new request may take before the node is probed. One that must connect
 // first gets longer, or the ranks of a job would add their probes to the load of starting together.
-func (n *Node) patience() time.Duration {
+func (n *Node) probeDelay() time.Duration {
 	if n.untried() {
 		return heartbeatInterval + lateAfter
 	}

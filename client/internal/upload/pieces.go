@@ -42,12 +42,12 @@ const (
 // piece after its last confirmed chunk, which makes the leader replace any missing copy. It then
 // sends all unconfirmed chunks to a new piece.
 type pieceSink struct {
-	ctx       context.Context // the upload's context
-	fail      func(error)
-	up        *Uploader
-	target    *kvdv1.UploadRequest
-	chunkSize int
-	patience  time.Duration // how long to keep retrying without progress
+	ctx          context.Context // the upload's context
+	fail         func(error)
+	up           *Uploader
+	target       *kvdv1.UploadRequest
+	chunkSize    int
+	retryTimeout time.Duration // how long to keep retrying without progress
 
 	batches chan *batch
 	drains  chan struct{}
@@ -109,16 +109,16 @@ type opening struct {
 
 func newPieceSink(u *Upload) *pieceSink {
 	s := &pieceSink{
-		ctx:       u.ctx,
-		fail:      u.fail,
-		up:        u.up,
-		target:    u.target,
-		chunkSize: u.own.ChunkSize,
-		patience:  u.patience(),
-		batches:   make(chan *batch),
-		drains:    make(chan struct{}),
-		tasks:     &u.tasks,
-		delays:    backoff.Backoff{Min: 10 * time.Millisecond, Max: time.Second},
+		ctx:          u.ctx,
+		fail:         u.fail,
+		up:           u.up,
+		target:       u.target,
+		chunkSize:    u.own.ChunkSize,
+		retryTimeout: u.retryTimeout(),
+		batches:      make(chan *batch),
+		drains:       make(chan struct{}),
+		tasks:        &u.tasks,
+		delays:       backoff.Backoff{Min: 10 * time.Millisecond, Max: time.Second},
 	}
 	s.tasks.Go(s.run)
 	return s
@@ -272,7 +272,7 @@ func (s *pieceSink) openAhead(first int64) {
 // open asks the shard's leader to open a piece that begins at chunk first. A maxChunks of zero lets
 // the leader choose the piece's capacity.
 func (s *pieceSink) open(ctx context.Context, first int64, maxChunks int) (*openPiece, error) {
-	ctx, cancel := context.WithTimeout(ctx, s.patience)
+	ctx, cancel := context.WithTimeout(ctx, s.retryTimeout)
 	defer cancel()
 	local := s.up.holders.local(ctx)
 	var resp *kvdv1.PieceResponse
@@ -377,9 +377,9 @@ func (s *pieceSink) goBack(failed *flight) error {
 		return nil
 	case s.up.holders.permanent(failed.err):
 		return fmt.Errorf("upload: %w", failed.err)
-	case time.Since(s.failingSince) > s.patience:
+	case time.Since(s.failingSince) > s.retryTimeout:
 		return fmt.Errorf("upload: %w: no nodes have stored any of the value for %v; node %d failed last: %v",
-			conn.ErrUnavailable, s.patience, failed.culprit, failed.err)
+			conn.ErrUnavailable, s.retryTimeout, failed.culprit, failed.err)
 	}
 	s.addFailedNode(failed.culprit)
 	s.cancelFlights()
@@ -442,7 +442,7 @@ func (s *pieceSink) seal(p *openPiece) {
 		FailedNodes: s.failedNodes(),
 	}
 	seal := func() error {
-		ctx, cancel := context.WithTimeout(s.ctx, max(s.patience, minSealTime))
+		ctx, cancel := context.WithTimeout(s.ctx, max(s.retryTimeout, minSealTime))
 		defer cancel()
 		var resp *kvdv1.PieceResponse
 		err := s.up.CallLeader(ctx, s.shard(), func(ctx context.Context, r *conn.Remote) (err error) {

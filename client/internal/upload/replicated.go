@@ -17,24 +17,24 @@ import (
 
 // A replicatedSink stores each chunk as a key, through the Raft log of its shard.
 type replicatedSink struct {
-	ctx       context.Context // the upload's context
-	fail      func(error)
-	up        *Uploader
-	target    *kvdv1.UploadRequest
-	chunkSize int
-	patience  time.Duration
-	puts      *sync.WaitGroup
+	ctx          context.Context // the upload's context
+	fail         func(error)
+	up           *Uploader
+	target       *kvdv1.UploadRequest
+	chunkSize    int
+	retryTimeout time.Duration
+	puts         *sync.WaitGroup
 }
 
 func newReplicatedSink(u *Upload) *replicatedSink {
 	return &replicatedSink{
-		ctx:       u.ctx,
-		fail:      u.fail,
-		up:        u.up,
-		target:    u.target,
-		chunkSize: u.own.ChunkSize,
-		patience:  u.patience(),
-		puts:      &u.tasks,
+		ctx:          u.ctx,
+		fail:         u.fail,
+		up:           u.up,
+		target:       u.target,
+		chunkSize:    u.own.ChunkSize,
+		retryTimeout: u.retryTimeout(),
+		puts:         &u.tasks,
 	}
 }
 
@@ -52,7 +52,7 @@ func (s *replicatedSink) store(index int64, b *buffer, _ bool, release func(erro
 }
 
 func (s *replicatedSink) putChunk(index int64, chunk mem.Buffer) error {
-	ctx, cancel := context.WithTimeout(s.ctx, s.patience)
+	ctx, cancel := context.WithTimeout(s.ctx, s.retryTimeout)
 	defer cancel()
 	req := &kvdv1.PutChunkRequest{
 		NamespaceId: s.target.GetNamespaceId(),

@@ -202,10 +202,10 @@ func call[Req, Resp any](
 	return resp, err
 }
 
-// patience returns how long to retry one request of the upload. A failed request fails the whole
+// retryTimeout returns how long to retry one request of the upload. A failed request fails the whole
 // upload, so the limit is the upload's full TTL. It is never below CallTimeout, because a short TTL
 // is renewed in the background and so is no reason to give up early.
-func (u *Upload) patience() time.Duration { return max(u.ttl, u.up.CallTimeout) }
+func (u *Upload) retryTimeout() time.Duration { return max(u.ttl, u.up.CallTimeout) }
 
 // renew extends the upload's TTL periodically until the upload ends.
 func (u *Upload) renew() {

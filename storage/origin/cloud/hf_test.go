@@ -455,7 +455,7 @@ func TestHubRateLimitIsWaitedOut(t *testing.T) {
 			}
 			return refuse
 		}})
-		ctx := origin.WithPatience(t.Context(), func(time.Duration, error) bool { return true })
+		ctx := origin.WithRetryPolicy(t.Context(), func(time.Duration, error) bool { return true })
 		got, err := readWhole(ctx, open(t, "hf://org/name", "test"), "weights")
 		require.NoError(t, err)
 		require.True(t, got == string(weights) && refused.Load(), limited)

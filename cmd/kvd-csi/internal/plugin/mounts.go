@@ -19,8 +19,8 @@ const (
 	// standInDelay is how long the mounter must be gone before stand-ins start. By then its children have
 	// been killed too.
 	standInDelay = time.Second
-	// mounterPatience is how long a new mount waits for a mounter to start.
-	mounterPatience = 15 * time.Second
+	// mounterStartTimeout is how long a new mount waits for a mounter to start.
+	mounterStartTimeout = 15 * time.Second
 )
 
 var errNoMounter = errors.New("kvd's mounter is not running on this host; check its DaemonSet")
@@ -165,7 +165,7 @@ func (m *mounts) start(ctx context.Context, id string, spec ipc.Spec) error {
 	if a == nil {
 		return nil
 	}
-	check := time.NewTicker(mounterPatience)
+	check := time.NewTicker(mounterStartTimeout)
 	defer check.Stop()
 	for {
 		select {

@@ -106,7 +106,7 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	// longer for a rate limit, because starting again would only exhaust the limit again.
 	start := time.Now()
 	var elapsed atomic.Int64
-	ctx = origin.WithPatience(ctx, func(failing time.Duration, err error) bool {
+	ctx = origin.WithRetryPolicy(ctx, func(failing time.Duration, err error) bool {
 		if errors.Is(err, origin.ErrRateLimited) {
 			return failing < maxOutage
 		}
