@@ -394,7 +394,7 @@ func (n *Node) newState() *state.Service {
 	})
 }
 
-func (n *Node) openCheckpoint() *checkpoint.Checkpoint {
+func (n *Node) openCheckpoint() *checkpoint.Components {
 	return checkpoint.Open(checkpoint.Config{
 		Cluster:          n.cluster,
 		Access:           n.access,

@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/state"
 	"github.com/kvd-io/kvd/server/internal/store"
+	"github.com/kvd-io/kvd/server/internal/store/quota"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/engine"
 )
@@ -61,7 +62,7 @@ type Node struct {
 	archive    *state.Archive
 	cache      *cache.Cache
 	state      *state.Service
-	checkpoint *checkpoint.Checkpoint
+	checkpoint *checkpoint.Components
 }
 
 // Start locks the data directory, bootstraps or joins the cluster if necessary, and returns once
@@ -218,6 +219,7 @@ func (n *Node) serve(ctx context.Context) error {
 	}
 	n.life.Set(lifecycle.Serving)
 	n.life.Go(func(ctx context.Context) { clock.Every(ctx, n.cfg.Clock, tickInterval, n.tick) })
+	n.life.Go(n.runQuotas)
 	n.life.Go(n.runCleaner)
 	n.access.Start()
 	n.store.Start()
@@ -225,6 +227,15 @@ func (n *Node) serve(ctx context.Context) error {
 	n.checkpoint.Start()
 	n.cluster.Start()
 	return nil
+}
+
+// runQuotas periodically enforces quotas and frees the data of dropped namespaces. Clients lose access to
+// a dropped namespace's memory first.
+func (n *Node) runQuotas(ctx context.Context) {
+	clock.Every(ctx, n.cfg.Clock, quota.Interval, func() {
+		n.access.RevokeDropped()
+		n.store.EnforceQuotas(ctx)
+	})
 }
 
 // tick performs the periodic tasks that never wait for another node. They share one timer, so that an idle
@@ -350,7 +361,8 @@ func (n *Node) release() error {
 		errs = append(errs, n.cache.Close())
 		n.archive.Close()
 	}
-	errs = append(errs, n.drives.Close(), n.store.Close())
+	errs = append(errs, n.drives.Close())
+	errs = append(errs, n.store.Close())
 	if n.dir != nil {
 		// If the transports failed to close, memory may still be readable. The shutdown then counts
 		// as unclean, so that the next start waits for this process to exit.

@@ -26,9 +26,6 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// revokeInterval is how often a node revokes its clients' access to dropped namespaces.
-const revokeInterval = time.Second
-
 // Config configures an Access. All fields are required.
 type Config struct {
 	Cluster     *cluster.Cluster
@@ -136,10 +133,10 @@ func (a *Access) Start() {
 	life.Go(func(ctx context.Context) {
 		session.WatchStaleMappings(ctx, a.cfg.Cluster.Members.Self(), a.cfg.Clock, a.cfg.Logger)
 	})
-	life.Go(func(ctx context.Context) {
-		clock.Every(ctx, a.cfg.Clock, revokeInterval, func() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespaces.Dropped) })
-	})
 }
+
+// RevokeDropped ends the sessions of dropped namespaces, and revokes access to their memory.
+func (a *Access) RevokeDropped() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespaces.Dropped) }
 
 // Tick records the time if the node's tokens are known to be current. If the node has been unable
 // to confirm that for too long, Tick ends the sessions of those tokens. Call it every second. It

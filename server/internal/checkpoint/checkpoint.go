@@ -25,14 +25,14 @@ import (
 // member of another cluster.
 const leftoverInterval = time.Minute
 
-// Config configures a Checkpoint. All fields except WriteThrough and WriteBufferBytes are required.
+// Config configures Components. All fields except WriteThrough and WriteBufferBytes are required.
 type Config struct {
 	Cluster *cluster.Cluster
 	Access  *access.Access
 	Store   *store.Store
 	Cache   *cache.Cache
 	Permits writeback.Permits
-	// Drives must be open. The caller closes them after the Checkpoint.
+	// Drives must be open. The caller closes them after the Components.
 	Drives *holder.Drives
 
 	// Copies is the number of synced copies that a piece needs. PieceChunks limits the number of
@@ -59,9 +59,9 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// A Checkpoint holds the components that store and upload a node's writes to writable namespaces.
+// Components store and upload a node's writes to writable namespaces.
 // Each component uses only the components that are listed before it.
-type Checkpoint struct {
+type Components struct {
 	cfg Config
 
 	Directory *pieces.Directory
@@ -71,15 +71,15 @@ type Checkpoint struct {
 	WriteBack *writeback.Service
 }
 
-// Open returns a Checkpoint, which the caller must close.
-func Open(cfg Config) *Checkpoint {
-	c := &Checkpoint{cfg: cfg}
+// Open returns the Components, which the caller must close.
+func Open(cfg Config) *Components {
+	c := &Components{cfg: cfg}
 	c.openPieces()
 	c.openWriteBack()
 	return c
 }
 
-func (c *Checkpoint) openPieces() {
+func (c *Components) openPieces() {
 	cfg := c.cfg
 	members := cfg.Cluster.Members
 	c.Directory = pieces.NewDirectory(pieces.DirectoryConfig{
@@ -130,7 +130,7 @@ func (c *Checkpoint) openPieces() {
 	})
 }
 
-func (c *Checkpoint) openWriteBack() {
+func (c *Components) openWriteBack() {
 	cfg := c.cfg
 	members := cfg.Cluster.Members
 	c.WriteBack = writeback.New(writeback.Config{
@@ -166,7 +166,7 @@ func (c *Checkpoint) openWriteBack() {
 }
 
 // Start starts the background tasks of a node that is serving. They end when the node stops.
-func (c *Checkpoint) Start() {
+func (c *Components) Start() {
 	c.cfg.Life.Go(c.Manager.Run)
 	c.cfg.Life.Go(c.sweepCopies)
 	c.cfg.Life.Go(c.sweepLeftovers)
@@ -175,10 +175,10 @@ func (c *Checkpoint) Start() {
 }
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second.
-func (c *Checkpoint) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
+func (c *Components) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
 
 // sweepCopies periodically deletes this node's copies that no longer belong to a piece.
-func (c *Checkpoint) sweepCopies(ctx context.Context) {
+func (c *Components) sweepCopies(ctx context.Context) {
 	clock.Every(ctx, c.cfg.Clock, c.cfg.Store.SweepInterval(), func() {
 		if err := c.Holder.Sweep(ctx); err != nil && ctx.Err() == nil {
 			c.cfg.Logger.Info("failed to delete unused copies of written data; will retry", "err", err)
@@ -188,7 +188,7 @@ func (c *Checkpoint) sweepCopies(ctx context.Context) {
 
 // sweepLeftovers periodically finds the copies that the node stored as a member of another cluster,
 // and deletes them after piece.LeftoverLifetime.
-func (c *Checkpoint) sweepLeftovers(ctx context.Context) {
+func (c *Components) sweepLeftovers(ctx context.Context) {
 	sweep := func() {
 		now := c.cfg.Cluster.Members.Clock().Now()
 		if err := c.cfg.Drives.Store().SweepLeftovers(ctx, now); err != nil && ctx.Err() == nil {
@@ -202,7 +202,7 @@ func (c *Checkpoint) sweepLeftovers(ctx context.Context) {
 // Flush waits until stopping this node cannot lose an acknowledged write, and returns the backlogs
 // for which that is not yet true; see [writeback.Service.Flush]. A cache node first asks for its
 // copies to be moved to other nodes, because unlike a server it is not expected to restart.
-func (c *Checkpoint) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
+func (c *Components) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	if c.cfg.Cluster.IsCacheNode() {
 		c.Holder.Depart()
 	}
@@ -210,4 +210,4 @@ func (c *Checkpoint) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (
 }
 
 // Close closes the connections to origins. No request or background task may be running.
-func (c *Checkpoint) Close() { c.WriteBack.Close() }
+func (c *Components) Close() { c.WriteBack.Close() }

@@ -8,7 +8,6 @@ import (
 	"github.com/kvd-io/kvd/internal/clock"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/store/kv"
-	"github.com/kvd-io/kvd/server/internal/store/quota"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -28,7 +27,6 @@ const (
 func (s *Store) Start() {
 	s.every(kv.ExpiryInterval, s.expire)
 	s.every(s.SweepInterval(), s.sweep)
-	s.every(quota.Interval, s.enforceQuotas)
 	s.every(collectInterval, func(ctx context.Context) {
 		if err := s.Collect(ctx); err != nil && ctx.Err() == nil {
 			s.cfg.Logger.Warn("failed to reclaim disk space; will retry", "err", err)
@@ -79,9 +77,9 @@ func (s *Store) sweep(ctx context.Context) {
 	}
 }
 
-// enforceQuotas evicts keys from namespaces that exceed their storage quotas, and removes the
-// remaining data of dropped namespaces.
-func (s *Store) enforceQuotas(ctx context.Context) {
+// EnforceQuotas evicts keys from namespaces that exceed their storage quotas, and removes the
+// remaining data of dropped namespaces. Call it every quota.Interval, from one goroutine.
+func (s *Store) EnforceQuotas(ctx context.Context) {
 	err := errors.Join(s.Quotas.Reconcile(ctx), s.KV.AbortDropped(ctx, s.cluster.Namespaces.Dropped))
 	if err != nil && ctx.Err() == nil {
 		s.cfg.Logger.Info("failed to delete keys over a storage quota or in a dropped namespace; will retry", "err", err)

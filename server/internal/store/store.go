@@ -332,7 +332,8 @@ func (s *Store) Close() error {
 		errs = append(errs, s.Arena.Close())
 	}
 	if s.Replicas != nil {
-		errs = append(errs, s.Engine.Flush(), s.Replicas.Close())
+		errs = append(errs, s.Engine.Flush())
+		errs = append(errs, s.Replicas.Close())
 	}
 	if s.Engine != nil {
 		errs = append(errs, s.Engine.Close())

@@ -87,6 +87,9 @@ func (s *State) Hosting() bool { return Phase(s.phase.Load()) >= Hosting }
 // Ready reports whether the node accepts client requests.
 func (s *State) Ready() bool { return Phase(s.phase.Load()) >= Ready }
 
+// Serving reports whether the node has completed its startup.
+func (s *State) Serving() bool { return Phase(s.phase.Load()) >= Serving }
+
 // SetConflicted records whether another process is using this node's identity, and reports whether
 // that changed the state. The node is unhealthy while the conflict lasts.
 func (s *State) SetConflicted(conflicted bool) (changed bool) {

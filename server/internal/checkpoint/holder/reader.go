@@ -6,9 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -47,12 +47,17 @@ type ReaderConfig struct {
 // A Reader reads the chunks of pieces, from this node's copies or from those of other holders. It
 // performs no authorization, and is safe for concurrent use.
 type Reader struct {
-	cfg       ReaderConfig
-	locations locationCache
+	cfg ReaderConfig
+	// locations holds the piece records that this node has looked up. The contents of a sealed piece
+	// never change, so an outdated record only sends a reader to the wrong holder first.
+	locations *lru.Cache[span, []*kvdv1.Piece]
 }
 
 // NewReader returns a Reader.
-func NewReader(cfg ReaderConfig) *Reader { return &Reader{cfg: cfg} }
+func NewReader(cfg ReaderConfig) *Reader {
+	locations, _ := lru.New[span, []*kvdv1.Piece](maxCachedSpans) // The size is positive.
+	return &Reader{cfg: cfg, locations: locations}
+}
 
 func pieceChunk(namespace uint32, c *chunks.Chunk) piece.Chunk {
 	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.Size()}
@@ -66,28 +71,6 @@ type span struct {
 	first     int64
 }
 
-// A locationCache holds the piece records that this node has looked up. The contents of a sealed
-// piece never change, so an outdated record only sends a reader to the wrong holder first.
-type locationCache struct {
-	mu    sync.Mutex
-	spans map[span][]*kvdv1.Piece
-}
-
-func (c *locationCache) get(s span) []*kvdv1.Piece {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.spans[s]
-}
-
-func (c *locationCache) put(s span, pieces []*kvdv1.Piece) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.spans == nil || len(c.spans) >= maxCachedSpans {
-		c.spans = map[span][]*kvdv1.Piece{}
-	}
-	c.spans[s] = pieces
-}
-
 // locate looks up and caches the records of a span's pieces. lost has the first chunk of each piece
 // that a reader should not wait for. If stale is set, any replica may answer, and lost is empty.
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
@@ -99,7 +82,7 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 		Stale:       stale,
 	})
 	if err == nil {
-		r.locations.put(s, resp.GetPieces())
+		r.locations.Add(s, resp.GetPieces())
 	}
 	return resp.GetPieces(), resp.GetLost(), err
 }
@@ -127,7 +110,7 @@ func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 // records. While chunks are missing, it gets the current records from the leader and tries again,
 // until the records no longer change.
 func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
-	pieces := r.locations.get(s)
+	pieces, _ := r.locations.Get(s)
 	if pieces == nil {
 		// An error is ignored here, because the loop below then asks the shard's leader.
 		pieces, _, _ = r.locate(ctx, s, true)

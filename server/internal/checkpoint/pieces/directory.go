@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -142,7 +141,7 @@ func notServing(r *replica.Replica) error {
 func (d *Directory) Unavailable(p *kvdv1.Piece) bool { return d.view().condition(p) >= Unreachable }
 
 // Monitor returns a Monitor for the pieces of a namespace, which lasts for one term of r, the
-// leader of the namespace's shard. The caller must call its Run method.
+// leader of the namespace's shard. The caller must call its Run method, and then RemoveMonitor.
 func (d *Directory) Monitor(r *replica.Replica, term uint64, ns *kvdv1.NamespaceInfo) *Monitor {
 	m := NewMonitor(MonitorConfig{
 		Namespace: ns.GetId(),
@@ -152,9 +151,17 @@ func (d *Directory) Monitor(r *replica.Replica, term uint64, ns *kvdv1.Namespace
 	})
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	maps.DeleteFunc(d.monitors, func(_ uint32, old *Monitor) bool { return old.hasStopped() })
 	d.monitors[ns.GetId()] = m
 	return m
+}
+
+// RemoveMonitor forgets a Monitor whose Run method has returned.
+func (d *Directory) RemoveMonitor(m *Monitor) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.monitors[m.cfg.Namespace] == m {
+		delete(d.monitors, m.cfg.Namespace)
+	}
 }
 
 // monitoredShard implements Cluster for one term of a shard's leader.

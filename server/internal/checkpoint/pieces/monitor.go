@@ -143,15 +143,6 @@ func (m *Monitor) Run(ctx context.Context) {
 	}
 }
 
-func (m *Monitor) hasStopped() bool {
-	select {
-	case <-m.stopped:
-		return true
-	default:
-		return false
-	}
-}
-
 var errMonitorStopped = errors.New("this node no longer leads the namespace's shard")
 
 // EvictForReader returns nil once a new scan has evicted all uploaded values that no node can

@@ -56,12 +56,10 @@ type partJob struct {
 // part, so that the bytes cross the network only on their way to the origin. The parts of older
 // changes go first, because later changes cannot complete before them.
 type senders struct {
-	self   uint64
-	nodes  func() []uint64 // returns the IDs of this node and the nodes connected to it
-	health *health.Table   // the node's health table, which reads also update
-	// failures records the nodes that have failed to send a part. It is separate from health,
-	// because a node that cannot write to this origin may still serve reads.
-	failures nodehealth.Table
+	self      uint64
+	nodes     func() []uint64 // returns the IDs of this node and the nodes connected to it
+	health    *health.Table   // the node's health table, which reads also update
+	namespace uint32
 
 	mu     sync.Mutex
 	busy   map[uint64]int
@@ -83,8 +81,15 @@ type waiter struct {
 	granted    chan uint64
 }
 
-func newSenders(self uint64, nodes func() []uint64, health *health.Table) *senders {
-	return &senders{self: self, nodes: nodes, health: health, busy: map[uint64]int{}, latest: map[uint64]sentPart{}}
+func newSenders(namespace uint32, self uint64, nodes func() []uint64, health *health.Table) *senders {
+	return &senders{
+		namespace: namespace,
+		self:      self,
+		nodes:     nodes,
+		health:    health,
+		busy:      map[uint64]int{},
+		latest:    map[uint64]sentPart{},
+	}
 }
 
 // do calls send for one node after another until a call succeeds. It tries this node before it
@@ -105,7 +110,7 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 		err = s.try(ctx, job, node, send)
 		if err == nil {
 			for _, failed := range job.tried[:len(job.tried)-1] {
-				s.failures.Of(failed).Fail()
+				s.health.Uploader(s.namespace, failed).Fail()
 			}
 		}
 		s.release(node)
@@ -163,7 +168,7 @@ func (s *senders) isStraggler(job partJob, node uint64, elapsed time.Duration) b
 }
 
 func (s *senders) hasFailed(node uint64) bool {
-	return max(s.health.Of(node).State(), s.failures.Of(node).State()) == nodehealth.Failed
+	return max(s.health.Of(node).State(), s.health.Uploader(s.namespace, node).State()) == nodehealth.Failed
 }
 
 // untried returns the given nodes, except those that have already been asked to send the part or

@@ -47,7 +47,7 @@ func TestSenders(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testutil.Bubble(t, func(t *testing.T) {
 				var health health.Table
-				s := newSenders(1, func() []uint64 { return []uint64{1, 2, 3, 4} }, &health)
+				s := newSenders(1, 1, func() []uint64 { return []uint64{1, 2, 3, 4} }, &health)
 				var mu sync.Mutex
 				var senders []uint64
 				send := func(ctx context.Context, node uint64) error {
@@ -82,7 +82,7 @@ func TestSenders(t *testing.T) {
 
 func TestOlderChangesAreSentFirst(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		s := newSenders(1, func() []uint64 { return []uint64{1} }, &health.Table{})
+		s := newSenders(1, 1, func() []uint64 { return []uint64{1} }, &health.Table{})
 		for range partsPerNode {
 			_, err := s.acquire(t.Context(), partJob{})
 			require.NoError(t, err)

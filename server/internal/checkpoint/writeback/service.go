@@ -299,7 +299,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 		replica: r,
 		term:    term,
 		stat:    o.Stat,
-		senders: newSenders(s.cfg.NodeID, s.connectedNodes, s.cfg.Health),
+		senders: newSenders(ns.GetId(), s.cfg.NodeID, s.connectedNodes, s.cfg.Health),
 	}
 	l.ctx, l.stop = context.WithCancel(ctx)
 	l.uploader = newUploader(uploaderConfig{
@@ -321,6 +321,8 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	s.running.Go(func() { l.reclaimSpace(l.ctx) })
 	s.running.Go(func() {
 		l.uploader.run(l.ctx)
+		s.cfg.Health.ForgetUploaders(ns.GetId())
+		s.cfg.Pieces.RemoveMonitor(l.uploader.monitor)
 		if s.cfg.Namespaces.Dropped(ns.GetId()) {
 			ctx, cancel := context.WithTimeout(ctx, abortTimeout)
 			defer cancel()

@@ -154,6 +154,8 @@ func newUploader(cfg uploaderConfig) *uploader {
 
 // run uploads changes until ctx is done.
 func (u *uploader) run(ctx context.Context) {
+	// The monitor keeps running while the tasks are paused. It evicts only uploaded values, and a
+	// discard or a rollback concerns only queued ones.
 	var monitoring sync.WaitGroup
 	defer monitoring.Wait()
 	monitoring.Go(func() { u.monitor.Run(ctx) })

@@ -5,11 +5,13 @@
 // Gossip and Raft heartbeats say whether a node is alive; see package membership. A node that is
 // alive can still be unreachable from here, have a full drive, or be about to stop.
 //
-// A [Table] holds two views of each node, because they lead to different decisions:
+// A [Table] holds three views of each node, because they lead to different decisions:
 //
 //   - [Table.Of] is a circuit breaker for requests that any of several nodes can serve. It reacts
 //     to a single late response and forgets it within seconds, since the cost of a wrong answer is
 //     only that another node is asked first.
+//   - [Table.Uploader] is a circuit breaker for a node's requests to one namespace's bucket. A node
+//     with expired credentials or a missing mount cannot upload there, but still serves reads.
 //   - [Table.HolderStates] says whether a node can be trusted with copies of pieces. It is based on
 //     polls, and waits much longer before it gives a node up, since replacing the node's copies
 //     moves gigabytes. A node that refuses a copy can still serve reads.
@@ -53,8 +55,9 @@ const (
 type Table struct {
 	requests nodehealth.Table
 
-	mu      sync.Mutex
-	holders map[uint64]holder
+	mu        sync.Mutex
+	holders   map[uint64]holder
+	uploaders map[uint32]*nodehealth.Table // by namespace ID
 }
 
 type holder struct {
@@ -65,6 +68,26 @@ type holder struct {
 
 // Of returns the circuit breaker of a node.
 func (t *Table) Of(node uint64) *nodehealth.Record { return t.requests.Of(node) }
+
+// Uploader returns the circuit breaker for a node's uploads to the origin of a namespace.
+func (t *Table) Uploader(namespace uint32, node uint64) *nodehealth.Record {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.uploaders == nil {
+		t.uploaders = map[uint32]*nodehealth.Table{}
+	}
+	if t.uploaders[namespace] == nil {
+		t.uploaders[namespace] = new(nodehealth.Table)
+	}
+	return t.uploaders[namespace].Of(node)
+}
+
+// ForgetUploaders discards what is known about the uploads to the origin of a namespace.
+func (t *Table) ForgetUploaders(namespace uint32) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.uploaders, namespace)
+}
 
 // HolderStates returns the state of each node that is not Healthy as a holder.
 func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {

@@ -36,6 +36,11 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 	}
 	shard := q.Shards.ShardOf(layout.WatermarkKey(namespace))
 	local := func(ctx context.Context, _ *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
+		// Like the handler on other nodes, this one waits for startup. A recovered node's queue is
+		// empty, and the node may not have recorded yet that writes were lost.
+		if !q.Shards.life.Serving() {
+			return nil, rpcerr.ErrStarting
+		}
 		r, err := q.Shards.Barrier(ctx, shard)
 		if err != nil {
 			return nil, err
