@@ -45,7 +45,7 @@ type reader struct {
 // readAt models a READ that loads each word at a different time, in random order. The result is
 // short at the end of a region and empty if the region does not exist.
 func (g *reader) readAt(at layout.Place, n int) []byte {
-	n = len(g.copyAt(at, make([]byte, n)))
+	g.withMemory(at, func(src []byte) { n = min(n, len(src)) })
 	dst := make([]byte, n)
 	whole := n / 8
 	w, step := 0, 1
@@ -55,33 +55,40 @@ func (g *reader) readAt(at layout.Place, n int) []byte {
 			step = whole - 1
 		}
 	}
-	for i := range whole {
-		if i < 12 || i%64 == 0 {
-			g.pause()
+	for copied := 0; copied < whole; {
+		// The reader pauses before each of the first words, and then before every 64th.
+		end := copied + 1
+		if copied >= 11 {
+			end = min(whole, copied/64*64+64)
 		}
-		if len(g.copyAt(layout.Place{Region: at.Region, Offset: at.Offset + uint64(8*w)}, dst[8*w:8*w+8])) < 8 {
+		g.pause()
+		g.withMemory(at, func(src []byte) {
+			for ; copied < end && 8*w+8 <= len(src); copied++ {
+				layout.CopyWords(dst[8*w:8*w+8], src[8*w:])
+				w = (w + step) % whole
+			}
+		})
+		if copied < end {
 			return nil // the region was removed during the read
 		}
-		w = (w + step) % whole
 	}
-	g.copyAt(layout.Place{Region: at.Region, Offset: at.Offset + uint64(8*whole)}, dst[8*whole:])
+	tail := layout.Place{Region: at.Region, Offset: at.Offset + uint64(8*whole)}
+	g.withMemory(tail, func(src []byte) { copy(dst[8*whole:], src) })
 	return dst
 }
 
-// copyAt copies the bytes at an address. A single word is copied atomically.
-func (g *reader) copyAt(at layout.Place, dst []byte) []byte {
+// withMemory calls f with the bytes from an address to the end of its region, or with nil if the
+// address does not exist. The region is not freed until f returns.
+func (g *reader) withMemory(at layout.Place, f func([]byte)) {
 	g.r.reading.RLock()
 	defer g.r.reading.RUnlock()
-	mem := g.r.n.Regions()[regionID(at.Region)]
-	if mem == nil || at.Offset >= mem.Size() {
-		return nil
+	entry, _ := g.r.n.list.Load(regionID(at.Region))
+	mem, ok := entry.(*rdma.Memory)
+	if !ok || at.Offset >= mem.Size() {
+		f(nil)
+		return
 	}
-	src := mem.Bytes()[at.Offset:]
-	if len(dst) == 8 && len(src) >= 8 {
-		layout.CopyWords(dst, src)
-		return dst
-	}
-	return dst[:copy(dst, src)]
+	f(mem.Bytes()[at.Offset:])
 }
 
 // get looks up a key in the route's table and then validates layout_gen.
@@ -163,8 +170,12 @@ type keyHistory struct {
 func valueOf(key string, version uint64, maxLen int) []byte {
 	rng := rand.New(rand.NewPCG(version, uint64(len(key))))
 	b := make([]byte, rng.IntN(maxLen+1))
-	for i := range b {
+	const period = 256
+	for i := range min(len(b), period) {
 		b[i] = byte(uint64(i)*7 + version + uint64(key[len(key)-1]))
+	}
+	for filled := period; filled < len(b); filled *= 2 {
+		copy(b[filled:], b[:filled])
 	}
 	return b
 }

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -45,6 +46,13 @@ func TestAgainstMap(t *testing.T) {
 	}
 }
 
+// noise is the source of all values. Each starts at its own offset, so the model needs no copies.
+var noise = sync.OnceValue(func() []byte {
+	data := make([]byte, 5<<20)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data) // never fails
+	return data
+})
+
 func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) int, drift bool) {
 	cfg.ReuseDelay = time.Second
 	r := newFixture(t, cfg)
@@ -53,7 +61,6 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 	for i := range keys {
 		keys[i] = fmt.Sprintf("key-%03d%s", i, strings.Repeat("x", rng.IntN(40)))
 	}
-	value := make([]byte, 4<<20)
 	resident := 0
 	steps := 1500
 	if testutil.Brief() {
@@ -70,16 +77,12 @@ func againstMap(t *testing.T, cfg Config, rng *rand.Rand, size func(*rand.Rand) 
 			}
 			it := Item{
 				Key:     []byte(key),
-				Value:   value[:n],
+				Value:   noise()[step:][:n],
 				Version: uint64(step + 1),
 				Expiry:  int64(step),
 				Flags:   uint8(step & 1),
 			}
-			if n > 0 {
-				it.Value[0], it.Value[n-1] = byte(step), byte(step>>8)
-			}
 			loc, ok := s.put(it, p < 10)
-			it.Value = append([]byte(nil), it.Value...)
 			model[key] = it
 			if ok {
 				resident++
