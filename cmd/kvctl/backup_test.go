@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"net"
 	"os"
 	"path/filepath"
 	"testing"
@@ -52,19 +51,21 @@ func TestBackupExportLost(t *testing.T) {
 // Restarting a shard's export truncates the backup file. If that removes the definition of a
 // namespace created during the backup, the definition is written again.
 func TestBackupRestartKeepsNewNamespace(t *testing.T) {
-	n := newFakeNode(t)
-	n.addNamespace, n.failExports = true, 1
-	n.onRead = func() { time.Sleep(100 * time.Millisecond) } // let kvctl write the previous page
-	for _, page := range n.pages[2] {
-		for _, it := range page {
-			it.NamespaceId = 2
+	testutil.Bubble(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.addNamespace, n.failExports = true, 1
+		n.onRead = func() { time.Sleep(100 * time.Millisecond) } // let kvctl write the previous page
+		for _, page := range n.pages[2] {
+			for _, it := range page {
+				it.NamespaceId = 2
+			}
 		}
-	}
-	file := filepath.Join(t.TempDir(), "b")
-	_, _, err := n.run(t, nil, "backup", file)
-	require.NoError(t, err)
-	_, _, err = n.run(t, nil, "restore", "--dry-run", file)
-	require.NoError(t, err)
+		file := filepath.Join(t.TempDir(), "b")
+		_, _, err := n.run(t, nil, "backup", file)
+		require.NoError(t, err)
+		_, _, err = n.run(t, nil, "restore", "--dry-run", file)
+		require.NoError(t, err)
+	})
 }
 
 // The backup fails if a node exports fewer keys than it announced.
@@ -87,18 +88,19 @@ func TestBackupShortExport(t *testing.T) {
 
 // Time spent probing an unresponsive node counts against the first request's timeout.
 func TestTimeoutOfFirstStep(t *testing.T) {
-	t.Parallel()
-	l, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	n := newFakeNode(t)
-	n.exportErr = injectedError(codes.PermissionDenied, kvdv1.ErrorDetail_REASON_DENIED)
-	n.addr += "," + l.Addr().String()
-	const timeout, hangs = 4 * time.Second, 2 * time.Second
-	_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(),
-		"--connect-timeout", hangs.String())
-	require.ErrorIs(t, err, client.ErrDenied)
-	require.Less(t, n.exportTimeout, timeout-hangs/2)
+	testutil.Bubble(t, func(t *testing.T) {
+		l, err := network.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, l.Close()) })
+		n := newFakeNode(t)
+		n.exportErr = injectedError(codes.PermissionDenied, kvdv1.ErrorDetail_REASON_DENIED)
+		n.addr += "," + l.Addr().String()
+		const timeout, hangs = 4 * time.Second, 2 * time.Second
+		_, _, err = n.run(t, nil, "backup", "-", "--cluster-id", "fake", "--timeout", timeout.String(),
+			"--connect-timeout", hangs.String())
+		require.ErrorIs(t, err, client.ErrDenied)
+		require.Less(t, n.exportTimeout, timeout-hangs/2)
+	})
 }
 
 // An interrupted backup reports the interruption and leaves no files.
@@ -127,7 +129,7 @@ func TestBackupWithoutNodes(t *testing.T) {
 	n := newFakeNode(t)
 	dump, _, err := n.run(t, nil, "backup", "-")
 	require.NoError(t, err)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := network.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	require.NoError(t, l.Close())
 	gone := &fakeNode{addr: l.Addr().String()}
@@ -141,29 +143,29 @@ func TestBackupWithoutNodes(t *testing.T) {
 
 // Without a meta group leader, a backup reports that it is waiting and fails after --timeout.
 func TestBackupWithoutLeader(t *testing.T) {
-	testutil.Slow(t)
-	t.Parallel()
-	n := newFakeNode(t)
-	n.exportErr = injectedError(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_LEADER)
-	file := filepath.Join(t.TempDir(), "b")
-	ctx, interrupt := context.WithCancel(t.Context())
-	stderr := ""
-	root := newRoot()
-	root.SetErr(writerFunc(func(b []byte) { stderr += string(b); interrupt() }))
-	root.SetArgs([]string{"--endpoints", n.addr, "backup", file, "--timeout", "1h"})
-	err := root.ExecuteContext(ctx)
-	require.ErrorIs(t, err, errInterrupted)
-	require.Regexp(t, `backup: .*meta group.*1h0m0s`, stderr)
-	require.Contains(t, stderr, "injected failure")
+	testutil.Bubble(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.exportErr = injectedError(codes.FailedPrecondition, kvdv1.ErrorDetail_REASON_NOT_LEADER)
+		file := filepath.Join(t.TempDir(), "b")
+		ctx, interrupt := context.WithCancel(t.Context())
+		stderr := ""
+		root := newTestRoot()
+		root.SetErr(writerFunc(func(b []byte) { stderr += string(b); interrupt() }))
+		root.SetArgs([]string{"--endpoints", n.addr, "backup", file, "--timeout", "1h"})
+		err := root.ExecuteContext(ctx)
+		require.ErrorIs(t, err, errInterrupted)
+		require.Regexp(t, `backup: .*meta group.*1h0m0s`, stderr)
+		require.Contains(t, stderr, "injected failure")
 
-	_, _, err = n.run(t, nil, "backup", file, "--timeout", "5s")
-	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorContains(t, err, "injected failure")
-	require.ErrorContains(t, err, "--timeout")
-	require.Equal(t, exitUnavailable, exitCode(err))
-	left, err := filepath.Glob(file + "*")
-	require.NoError(t, err)
-	require.Empty(t, left)
+		_, _, err = n.run(t, nil, "backup", file, "--timeout", "5s")
+		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorContains(t, err, "injected failure")
+		require.ErrorContains(t, err, "--timeout")
+		require.Equal(t, exitUnavailable, exitCode(err))
+		left, err := filepath.Glob(file + "*")
+		require.NoError(t, err)
+		require.Empty(t, left)
+	})
 }
 
 func TestBackupWithoutName(t *testing.T) {

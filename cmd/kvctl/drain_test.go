@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"net"
 	"testing"
 	"time"
 
@@ -15,6 +14,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // fakeMembers is a server that reports a configurable member list.
@@ -36,7 +36,7 @@ func (f *fakeMembers) Rebalance(context.Context, *kvdv1.RebalanceRequest) (*kvdv
 }
 
 func (f *fakeMembers) serve(t *testing.T) *admin.Client {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := network.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	s := grpc.NewServer()
 	kvdv1.RegisterClusterServer(s, f)
@@ -46,7 +46,7 @@ func (f *fakeMembers) serve(t *testing.T) *admin.Client {
 		_ = s.Serve(l) // returns when the server is stopped
 	}()
 	t.Cleanup(func() { s.Stop(); <-done })
-	a, err := admin.Dial(client.Config{Endpoints: []string{l.Addr().String()}})
+	a, err := admin.Dial(client.Config{Endpoints: []string{l.Addr().String()}, Dialer: network.Dial})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, a.Close()) })
 	return a
@@ -109,32 +109,34 @@ func TestQuorumWithout(t *testing.T) {
 
 // A drain waits until the meta group has a quorum without the node.
 func TestDrainAwaitsMetaQuorum(t *testing.T) {
-	calls := 0
-	f := &fakeMembers{list: func() []*kvdv1.MemberStatus {
-		list := []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}
-		if calls++; calls > 2 {
-			list[1].Voter, list[2].Voter = false, false
-		}
-		return list
-	}}
-	a := f.serve(t)
-	l := &drainRun{s: &settings{timeout: 10 * time.Second}, node: 3, wait: time.Minute}
-	require.NoError(t, l.awaitEmpty(context.Background(), &cobra.Command{}, a))
-	require.Equal(t, 3, calls)
+	testutil.Bubble(t, func(t *testing.T) {
+		calls := 0
+		f := &fakeMembers{list: func() []*kvdv1.MemberStatus {
+			list := []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isDraining), voting(3, isDraining)}
+			if calls++; calls > 2 {
+				list[1].Voter, list[2].Voter = false, false
+			}
+			return list
+		}}
+		a := f.serve(t)
+		l := &drainRun{s: &settings{timeout: 10 * time.Second}, node: 3, wait: time.Minute}
+		require.NoError(t, l.awaitEmpty(context.Background(), &cobra.Command{}, a))
+		require.Equal(t, 3, calls)
 
-	calls = -1000
-	l.wait = time.Millisecond
-	err := l.awaitEmpty(context.Background(), &cobra.Command{}, a)
-	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorContains(t, err, "meta group")
-	require.Equal(t, exitUnavailable, exitCode(err))
+		calls = -1000
+		l.wait = time.Millisecond
+		err := l.awaitEmpty(context.Background(), &cobra.Command{}, a)
+		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorContains(t, err, "meta group")
+		require.Equal(t, exitUnavailable, exitCode(err))
 
-	// A leaders-only drain leaves the node a meta group voter. Waiting would not make the node safe
-	// to stop, so the drain fails at once.
-	l.leadersOnly, l.wait = true, time.Minute
-	err = l.awaitEmpty(context.Background(), &cobra.Command{}, a)
-	require.ErrorIs(t, err, client.ErrUnavailable)
-	require.ErrorIs(t, err, errNotSafe)
+		// A leaders-only drain leaves the node a meta group voter. Waiting would not make the node safe
+		// to stop, so the drain fails at once.
+		l.leadersOnly, l.wait = true, time.Minute
+		err = l.awaitEmpty(context.Background(), &cobra.Command{}, a)
+		require.ErrorIs(t, err, client.ErrUnavailable)
+		require.ErrorIs(t, err, errNotSafe)
+	})
 }
 
 // A state change that the cluster rejects is a conflict rather than a usage error. Decommissioning
@@ -170,7 +172,7 @@ func TestDrainRejected(t *testing.T) {
 // A decommission completes even if the only endpoint is the node being removed.
 func TestDecommissionThroughItself(t *testing.T) {
 	stays := newFakeNode(t)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := network.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	leaves := &fakeNode{addr: l.Addr().String()}
 	leaves.members = []*kvdv1.MemberStatus{
@@ -195,39 +197,41 @@ func TestDecommissionThroughItself(t *testing.T) {
 // If kvctl cannot check a drain's progress, it prints the error and keeps waiting until
 // interrupted.
 func TestDrainProgressUnknown(t *testing.T) {
-	t.Parallel()
-	n := newFakeNode(t)
-	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
-	ctx, interrupt := context.WithCancel(t.Context())
-	defer interrupt()
-	var stderr writerFunc = func(b []byte) {
-		if len(b) > 0 {
-			interrupt()
+	testutil.Bubble(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
+		ctx, interrupt := context.WithCancel(t.Context())
+		defer interrupt()
+		var stderr writerFunc = func(b []byte) {
+			if len(b) > 0 {
+				interrupt()
+			}
 		}
-	}
-	n.onDecommission = func() {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		n.notReady = true
-	}
-	root := newRoot()
-	root.SetErr(stderr)
-	root.SetArgs([]string{"--endpoints", n.addr, "decommission", "1", "--yes", "--timeout", "1s", "--wait", "1h"})
-	err := root.ExecuteContext(ctx)
-	require.ErrorIs(t, err, errInterrupted)
-	require.ErrorContains(t, err, "node 1")
-	require.Equal(t, exitFailed, exitCode(err))
+		n.onDecommission = func() {
+			n.mu.Lock()
+			defer n.mu.Unlock()
+			n.notReady = true
+		}
+		root := newTestRoot()
+		root.SetErr(stderr)
+		root.SetArgs([]string{"--endpoints", n.addr, "decommission", "1", "--yes", "--timeout", "1s", "--wait", "1h"})
+		err := root.ExecuteContext(ctx)
+		require.ErrorIs(t, err, errInterrupted)
+		require.ErrorContains(t, err, "node 1")
+		require.Equal(t, exitFailed, exitCode(err))
+	})
 }
 
 func TestTimeoutEndsADrain(t *testing.T) {
-	t.Parallel()
-	n := newFakeNode(t)
-	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	_, _, err := n.runFrom(ctx, nil, "decommission", "1", "--yes", "--timeout", "2s")
-	require.ErrorContains(t, err, "the drain continues")
-	require.Equal(t, exitUnavailable, exitCode(err))
+	testutil.Bubble(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, _, err := n.runFrom(ctx, nil, "decommission", "1", "--yes", "--timeout", "2s")
+		require.ErrorContains(t, err, "the drain continues")
+		require.Equal(t, exitUnavailable, exitCode(err))
+	})
 }
 
 // A meta group voter that is connected but unresponsive does not count toward the quorum.
@@ -328,42 +332,44 @@ func TestDrainCountsReplicas(t *testing.T) {
 // A drain waits for the cluster to transfer meta group leadership. kvctl does not request the
 // transfer itself.
 func TestDrainAwaitsMetaLeadership(t *testing.T) {
-	for _, flag := range []string{"--leaders-only=false", "--leaders-only"} {
-		n := newFakeNode(t)
-		lead := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 1, Term: 3, Voters: []uint64{1, 2, 3, 4, 5}}
-		lead.Followers = []*kvdv1.ReplicaProgress{
-			{NodeId: 2, Active: true}, {NodeId: 3, Active: true}, {NodeId: 4, Active: true}, {NodeId: 5, Active: true},
-		}
-		n.replicas = []*kvdv1.ShardReplica{lead}
-		n.members = []*kvdv1.MemberStatus{
-			voting(1, isDraining), voting(2, isActive), voting(3, isActive), voting(4, isActive), voting(5, isActive),
-		}
-		n.members[0].Node.Address = n.addr
-		out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "1ms")
-		require.ErrorIs(t, err, client.ErrUnavailable)
-		require.ErrorContains(t, err, "leadership of the meta group")
-		require.Empty(t, string(out))
-		require.Empty(t, n.transfers)
-		if flag == "--leaders-only" {
-			continue // the quorum check that follows would need more than one fake node
-		}
+	testutil.Bubble(t, func(t *testing.T) {
+		for _, flag := range []string{"--leaders-only=false", "--leaders-only"} {
+			n := newFakeNode(t)
+			lead := &kvdv1.ShardReplica{Shard: 0, Leading: true, LeaderNode: 1, Term: 3, Voters: []uint64{1, 2, 3, 4, 5}}
+			lead.Followers = []*kvdv1.ReplicaProgress{
+				{NodeId: 2, Active: true}, {NodeId: 3, Active: true}, {NodeId: 4, Active: true}, {NodeId: 5, Active: true},
+			}
+			n.replicas = []*kvdv1.ShardReplica{lead}
+			n.members = []*kvdv1.MemberStatus{
+				voting(1, isDraining), voting(2, isActive), voting(3, isActive), voting(4, isActive), voting(5, isActive),
+			}
+			n.members[0].Node.Address = n.addr
+			out, _, err := n.run(t, nil, "drain", "1", "--yes", flag, "--wait", "1ms")
+			require.ErrorIs(t, err, client.ErrUnavailable)
+			require.ErrorContains(t, err, "leadership of the meta group")
+			require.Empty(t, string(out))
+			require.Empty(t, n.transfers)
+			if flag == "--leaders-only" {
+				continue // the quorum check that follows would need more than one fake node
+			}
 
-		stderr := ""
-		var shown bytes.Buffer
-		root := newRoot()
-		root.SetOut(&shown)
-		root.SetErr(writerFunc(func(b []byte) {
-			n.mu.Lock()
-			defer n.mu.Unlock()
-			stderr += string(b)
-			lead.LeaderNode = 4
-		}))
-		root.SetArgs([]string{"--endpoints", n.addr, "drain", "1", "--yes", flag})
-		require.NoError(t, root.ExecuteContext(t.Context()))
-		require.Contains(t, stderr, "leadership of the meta group")
-		require.Contains(t, shown.String(), "safe to stop")
-		require.Empty(t, n.transfers)
-	}
+			stderr := ""
+			var shown bytes.Buffer
+			root := newTestRoot()
+			root.SetOut(&shown)
+			root.SetErr(writerFunc(func(b []byte) {
+				n.mu.Lock()
+				defer n.mu.Unlock()
+				stderr += string(b)
+				lead.LeaderNode = 4
+			}))
+			root.SetArgs([]string{"--endpoints", n.addr, "drain", "1", "--yes", flag})
+			require.NoError(t, root.ExecuteContext(t.Context()))
+			require.Contains(t, stderr, "leadership of the meta group")
+			require.Contains(t, shown.String(), "safe to stop")
+			require.Empty(t, n.transfers)
+		}
+	})
 }
 
 // A leaders-only drain waits while a voter that the quorum needs is receiving a snapshot.

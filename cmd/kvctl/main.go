@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"os/signal"
 	"slices"
@@ -138,10 +139,15 @@ type settings struct {
 	waits          waitReporter
 	credentials    cliflags.Credentials
 	warnings       *slog.Logger // set by check
+
+	// dialer, if set, replaces the network. Tests use it to run in virtual time.
+	dialer func(ctx context.Context, addr string) (net.Conn, error)
 }
 
-func newRoot() *cobra.Command {
-	s := &settings{}
+func newRoot() *cobra.Command { return newRootWith(&settings{}) }
+
+// newRootWith returns the root command, which parses its flags into s.
+func newRootWith(s *settings) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "kvctl",
 		Short: "Read, write and inspect a kvd cluster",
@@ -351,6 +357,7 @@ func (s *settings) config() client.Config {
 		DialTimeout:    s.timeout,
 		CallTimeout:    s.timeout,
 		ConnectTimeout: s.connectTimeout,
+		Dialer:         s.dialer,
 		Logger:         s.warnings,
 	}
 	if s.mountNode != nil {

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -24,6 +24,8 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/app/backup"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/memnet"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // fakeNode is a gRPC server that acts as the leader of every shard and injects failures.
@@ -62,8 +64,16 @@ type fakeNode struct {
 	transfers  map[uint32]uint64        // leadership transfer targets by shard
 }
 
+// network connects kvctl to the fake nodes of all tests.
+var network memnet.Network
+
+// newTestRoot returns a root command that uses the in-memory network.
+func newTestRoot() *cobra.Command { return newRootWith(&settings{dialer: network.Dial}) }
+
+// newFakeNode starts a node on an in-memory network, so a test that depends on a timeout can run in
+// virtual time.
 func newFakeNode(t *testing.T) *fakeNode {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := network.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	n := &fakeNode{
 		addr: l.Addr().String(), imported: map[string]*kvdv1.BackupItem{}, pages: map[uint32][][]*kvdv1.BackupItem{},
@@ -113,7 +123,7 @@ func (n *fakeNode) run(t *testing.T, stdin []byte, args ...string) (out, errOut 
 
 func (n *fakeNode) runFrom(ctx context.Context, stdin io.Reader, args ...string) (out, errOut []byte, err error) {
 	var o, e bytes.Buffer
-	root := newRoot()
+	root := newTestRoot()
 	root.SetOut(&o)
 	root.SetErr(&e)
 	root.SetIn(stdin)
@@ -374,19 +384,21 @@ func TestTokenFileMode(t *testing.T) {
 // Connecting to an unresponsive node fails after --connect-timeout, even if --timeout is much
 // longer.
 func TestConnectTimeout(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	n := &fakeNode{addr: l.Addr().String()}
-	_, _, err = n.run(t, nil, "--timeout", "1h", "--connect-timeout", "100ms", "status")
-	require.ErrorIs(t, err, client.ErrUnavailable)
-	_, _, err = n.run(t, nil, "--connect-timeout", "0s", "status")
-	require.ErrorContains(t, err, "--connect-timeout")
+	testutil.Bubble(t, func(t *testing.T) {
+		l, err := network.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
+		require.NoError(t, err)
+		t.Cleanup(func() { require.NoError(t, l.Close()) })
+		n := &fakeNode{addr: l.Addr().String()}
+		_, _, err = n.run(t, nil, "--timeout", "1h", "--connect-timeout", "100ms", "status")
+		require.ErrorIs(t, err, client.ErrUnavailable)
+		_, _, err = n.run(t, nil, "--connect-timeout", "0s", "status")
+		require.ErrorContains(t, err, "--connect-timeout")
+	})
 }
 
 func TestURLIsNotAKey(t *testing.T) {
 	for _, line := range []string{"put s3://b/k v", "get s3://b/k", "cp k s3://b/k", "load . --prefix s3://b/"} {
-		root := newRoot()
+		root := newTestRoot()
 		root.SetArgs(strings.Fields(line))
 		require.ErrorContains(t, execute(t.Context(), root), "takes keys, not URLs", line)
 	}

@@ -112,7 +112,7 @@ func TestMembersWithoutLeader(t *testing.T) {
 	n.leaderless = true
 	ctx, interrupt := context.WithCancel(t.Context())
 	stderr := ""
-	root := newRoot()
+	root := newTestRoot()
 	root.SetErr(writerFunc(func(b []byte) { stderr += string(b); interrupt() }))
 	root.SetArgs([]string{"--endpoints", n.addr, "namespace", "ls", "--timeout", "1h"})
 	require.ErrorIs(t, root.ExecuteContext(ctx), context.Canceled)

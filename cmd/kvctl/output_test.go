@@ -20,7 +20,7 @@ func TestOutputWriteError(t *testing.T) {
 	n := newFakeNode(t)
 	n.members = []*kvdv1.MemberStatus{member(1, n.addr, kvdv1.NodeState_NODE_STATE_ACTIVE)}
 	for _, args := range [][]string{{"members"}, {"members", "-o", "json"}, {"--help"}} {
-		root := newRoot()
+		root := newTestRoot()
 		root.SetOut(full)
 		root.SetArgs(append([]string{"--endpoints", n.addr}, args...))
 		err := execute(t.Context(), root)

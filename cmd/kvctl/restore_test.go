@@ -45,20 +45,20 @@ func TestRestoreResume(t *testing.T) {
 
 // A restore onto full disks reports the lack of space rather than a missing leader.
 func TestRestoreIntoFullDisks(t *testing.T) {
-	testutil.Slow(t)
-	t.Parallel()
-	n := newFakeNode(t)
-	dump, _, err := n.run(t, nil, "backup", "-")
-	require.NoError(t, err)
-	n.pages, n.diskFull = map[uint32][][]*kvdv1.BackupItem{}, true
-	_, stderr, err := n.run(t, dump, "restore", "-", "--timeout", "2s")
-	require.ErrorIs(t, err, client.ErrReadOnly)
-	require.Equal(t, exitExhausted, exitCode(err))
-	require.ErrorContains(t, err, "injected failure")
-	require.ErrorContains(t, err, "--continue")
-	require.NotContains(t, err.Error(), "no progress")
-	require.Contains(t, string(stderr), "disk space")
-	require.NotContains(t, string(stderr), "waiting for the leader")
+	testutil.Bubble(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		dump, _, err := n.run(t, nil, "backup", "-")
+		require.NoError(t, err)
+		n.pages, n.diskFull = map[uint32][][]*kvdv1.BackupItem{}, true
+		_, stderr, err := n.run(t, dump, "restore", "-", "--timeout", "2s")
+		require.ErrorIs(t, err, client.ErrReadOnly)
+		require.Equal(t, exitExhausted, exitCode(err))
+		require.ErrorContains(t, err, "injected failure")
+		require.ErrorContains(t, err, "--continue")
+		require.NotContains(t, err.Error(), "no progress")
+		require.Contains(t, string(stderr), "disk space")
+		require.NotContains(t, string(stderr), "waiting for the leader")
+	})
 }
 
 // A backup with an invalid preamble is rejected before any node is contacted, even on standard
@@ -70,7 +70,7 @@ func TestRestoreInvalidPreamble(t *testing.T) {
 		"short":   "\x89KVDBAK\n",
 		"newer":   "\x89KVDBAK\n\xff\xff\x00\x00",
 	} {
-		root := newRoot()
+		root := newTestRoot()
 		root.SetIn(strings.NewReader(in))
 		root.SetOut(io.Discard)
 		root.SetErr(io.Discard)

@@ -7,38 +7,40 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
 // Failed transfers return the documented exit codes.
 func TestTransferCodes(t *testing.T) {
-	t.Parallel()
-	n := newFakeNode(t)
-	n.replicas = []*kvdv1.ShardReplica{
-		{Shard: 0, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}, Learners: []uint64{2}},
-		{Shard: 1, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}},
-	}
-	n.members = []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isActive), voting(3, isActive)}
-	for _, x := range []struct {
-		shard, node string
-		code        int
-		want        string
-	}{
-		{"1", "99", exitNotFound, "node 99"},
-		{"0", "2", exitConflict, "injected failure"},
-		{"1", "2", exitConflict, "injected failure"},
-		{"9", "1", exitNotFound, "shard 9"},
-	} {
-		_, _, err := n.run(t, nil, "transfer", x.shard, x.node)
-		require.ErrorContains(t, err, x.want)
-		require.Equal(t, x.code, exitCode(err), "%v: %v", x, err)
-	}
-	_, _, err := n.run(t, nil, "transfer", "1", "3")
-	require.NoError(t, err)
-	require.Equal(t, map[uint32]uint64{1: 3}, n.transfers)
+	testutil.Bubble(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.replicas = []*kvdv1.ShardReplica{
+			{Shard: 0, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}, Learners: []uint64{2}},
+			{Shard: 1, Leading: true, LeaderNode: 1, Voters: []uint64{1, 3}},
+		}
+		n.members = []*kvdv1.MemberStatus{voting(1, isActive), voting(2, isActive), voting(3, isActive)}
+		for _, x := range []struct {
+			shard, node string
+			code        int
+			want        string
+		}{
+			{"1", "99", exitNotFound, "node 99"},
+			{"0", "2", exitConflict, "injected failure"},
+			{"1", "2", exitConflict, "injected failure"},
+			{"9", "1", exitNotFound, "shard 9"},
+		} {
+			_, _, err := n.run(t, nil, "transfer", x.shard, x.node)
+			require.ErrorContains(t, err, x.want)
+			require.Equal(t, x.code, exitCode(err), "%v: %v", x, err)
+		}
+		_, _, err := n.run(t, nil, "transfer", "1", "3")
+		require.NoError(t, err)
+		require.Equal(t, map[uint32]uint64{1: 3}, n.transfers)
 
-	// kvctl fetches the member list only to explain a failed transfer. If the list is unavailable,
-	// the transfer's own error is returned.
-	n.leaderless = true
-	_, _, err = n.run(t, nil, "transfer", "1", "99", "--timeout", "2s")
-	require.ErrorIs(t, err, client.ErrConflict)
+		// kvctl fetches the member list only to explain a failed transfer. If the list is unavailable,
+		// the transfer's own error is returned.
+		n.leaderless = true
+		_, _, err = n.run(t, nil, "transfer", "1", "99", "--timeout", "2s")
+		require.ErrorIs(t, err, client.ErrConflict)
+	})
 }

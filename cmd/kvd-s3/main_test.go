@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/test/memnet"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 )
 
@@ -97,9 +98,13 @@ func TestExportFileIsPrivate(t *testing.T) {
 }
 
 func TestCheckCluster(t *testing.T) {
-	s := settings{gatewayKeyFile: "gateway.key"}
-	err := s.checkCluster(t.Context(), client.Config{Endpoints: []string{"127.0.0.1:1"}, CallTimeout: time.Second})
-	require.ErrorContains(t, err, "127.0.0.1:1")
+	testutil.Bubble(t, func(t *testing.T) {
+		s := settings{gatewayKeyFile: "gateway.key"}
+		var network memnet.Network
+		cfg := client.Config{Endpoints: []string{"127.0.0.1:1"}, CallTimeout: time.Second, Dialer: network.Dial}
+		err := s.checkCluster(t.Context(), cfg)
+		require.ErrorContains(t, err, "127.0.0.1:1")
+	})
 }
 
 func TestReference(t *testing.T) {
