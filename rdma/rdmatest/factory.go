@@ -12,8 +12,13 @@ import (
 // zero value of every other field is the strictest setting.
 type Factory struct {
 	// New starts a Target and an Initiator, which the suite closes in either order. The suite waits
-	// for the accept timeout to expire, so keep it short (about 2s). New may call tb.Skip.
+	// for the accept timeout to expire, so keep it short (about 2s) or set NewExpiring. New may call
+	// tb.Skip.
 	New func(tb testing.TB) Rig
+	// NewExpiring, if set, replaces New in the tests that wait for the accept timeout. These never
+	// complete a handshake, so its timeout can be milliseconds, while that of New can be long enough
+	// for a busy machine.
+	NewExpiring func(tb testing.TB) Rig
 
 	// Synchronous is the expected result of Conn.Synchronous.
 	Synchronous bool
@@ -123,9 +128,13 @@ func Run(t *testing.T, f Factory) {
 		t.Run(name, func(t *testing.T) { test(t, f) })
 	}
 	// These two tests mostly wait for the accept timeout, so run them alongside the others.
+	expiring := f
+	if f.NewExpiring != nil {
+		expiring.New = f.NewExpiring
+	}
 	var wg sync.WaitGroup
-	wg.Go(func() { run("DialNeverCompleted", testDialNeverCompleted) })
-	wg.Go(func() { run("ConnectCanceled", testConnectCanceled) })
+	wg.Go(func() { t.Run("DialNeverCompleted", func(t *testing.T) { testDialNeverCompleted(t, expiring) }) })
+	wg.Go(func() { t.Run("ConnectCanceled", func(t *testing.T) { testConnectCanceled(t, expiring) }) })
 	for _, c := range cases {
 		run(c.name, c.run)
 	}

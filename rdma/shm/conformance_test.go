@@ -28,17 +28,18 @@ func TestMain(m *testing.M) {
 var bootCounter atomic.Uint64
 
 func TestConformance(t *testing.T) {
-	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
+	newRig := func(tb testing.TB, acceptTimeout time.Duration) rdmatest.Rig {
+		p := &Provider{SocketPath: filepath.Join(tb.TempDir(), "s"), AcceptTimeout: acceptTimeout}
+		target, err := p.NewTarget(rdma.TargetConfig{NodeID: 7, BootID: bootCounter.Add(1)})
+		require.NoError(tb, err)
+		in, err := p.NewInitiator(rdma.InitiatorConfig{})
+		require.NoError(tb, err)
+		return rdmatest.Rig{Target: target, Initiator: in}
+	}
 	rdmatest.Run(t, rdmatest.Factory{
-		Synchronous: true,
-		New: func(tb testing.TB) rdmatest.Rig {
-			p := &Provider{SocketPath: filepath.Join(tb.TempDir(), "s"), AcceptTimeout: acceptTimeout}
-			target, err := p.NewTarget(rdma.TargetConfig{NodeID: 7, BootID: bootCounter.Add(1)})
-			require.NoError(tb, err)
-			in, err := p.NewInitiator(rdma.InitiatorConfig{})
-			require.NoError(tb, err)
-			return rdmatest.Rig{Target: target, Initiator: in}
-		},
+		Synchronous:  true,
+		New:          func(tb testing.TB) rdmatest.Rig { return newRig(tb, waitTimeout) },
+		NewExpiring:  func(tb testing.TB) rdmatest.Rig { return newRig(tb, 50*time.Millisecond) },
 		ForgeAnswers: forgeAnswers,
 	})
 }

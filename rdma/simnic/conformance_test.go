@@ -13,20 +13,21 @@ import (
 
 // factory configures the conformance suite to use a fabric with two hosts.
 func factory(cfg Config) rdmatest.Factory {
-	const acceptTimeout = 2 * time.Second // tolerate scheduling delays
+	newRig := func(tb testing.TB, acceptTimeout time.Duration) rdmatest.Rig {
+		cfg := cfg
+		cfg.AcceptTimeout = acceptTimeout
+		f, err := New(cfg)
+		require.NoError(tb, err)
+		tb.Cleanup(f.Close)
+		target, err := f.Host("server").NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 7})
+		require.NoError(tb, err)
+		initiator, err := f.Host("client").NewInitiator(rdma.InitiatorConfig{})
+		require.NoError(tb, err)
+		return rdmatest.Rig{Target: target, Initiator: initiator, Suspend: func() func() { return f.Suspend("server") }}
+	}
 	return rdmatest.Factory{
-		New: func(tb testing.TB) rdmatest.Rig {
-			cfg := cfg
-			cfg.AcceptTimeout = acceptTimeout
-			f, err := New(cfg)
-			require.NoError(tb, err)
-			tb.Cleanup(f.Close)
-			target, err := f.Host("server").NewTarget(rdma.TargetConfig{NodeID: 1, BootID: 7})
-			require.NoError(tb, err)
-			initiator, err := f.Host("client").NewInitiator(rdma.InitiatorConfig{})
-			require.NoError(tb, err)
-			return rdmatest.Rig{Target: target, Initiator: initiator, Suspend: func() func() { return f.Suspend("server") }}
-		},
+		New:         func(tb testing.TB) rdmatest.Rig { return newRig(tb, testutil.WaitTimeout) },
+		NewExpiring: func(tb testing.TB) rdmatest.Rig { return newRig(tb, 50*time.Millisecond) },
 		ForgeAnswers: func(good []byte) [][]byte {
 			var forged [][]byte
 			for field := range 3 { // corrupt the nonce, boot ID and token in turn

@@ -12,27 +12,21 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-const (
-	conformanceAcceptTimeout = 2 * time.Second // tolerate scheduling delays
-	// Dozens of concurrent TLS handshakes are slow under the race detector.
-	conformanceAcceptTimeoutTLS = 3 * time.Second
-)
-
 func conformanceFactory(tb testing.TB, settings Provider) rdmatest.Factory {
-	settings.AcceptTimeout = conformanceAcceptTimeout
-	if settings.ServerTLS != nil {
-		settings.AcceptTimeout = conformanceAcceptTimeoutTLS
-	}
 	table, query, want := queryExample(tb)
+	newRig := func(tb testing.TB, acceptTimeout time.Duration) rdmatest.Rig {
+		settings := settings
+		settings.AcceptTimeout = acceptTimeout
+		t, err := settings.NewTarget(rdma.TargetConfig{NodeID: 1, BootID: uint64(time.Now().UnixNano())})
+		require.NoError(tb, err)
+		in, err := settings.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
+		require.NoError(tb, err)
+		return rdmatest.Rig{Target: t, Initiator: in, Suspend: func() func() { return hold(in.(*initiator)) }}
+	}
 	return rdmatest.Factory{
 		TargetServes: true,
-		New: func(tb testing.TB) rdmatest.Rig {
-			t, err := settings.NewTarget(rdma.TargetConfig{NodeID: 1, BootID: uint64(time.Now().UnixNano())})
-			require.NoError(tb, err)
-			in, err := settings.NewInitiator(rdma.InitiatorConfig{ConnectTimeout: waitTimeout})
-			require.NoError(tb, err)
-			return rdmatest.Rig{Target: t, Initiator: in, Suspend: func() func() { return hold(in.(*initiator)) }}
-		},
+		New:          func(tb testing.TB) rdmatest.Rig { return newRig(tb, waitTimeout) },
+		NewExpiring:  func(tb testing.TB) rdmatest.Rig { return newRig(tb, 50*time.Millisecond) },
 		Query: &rdmatest.QueryExample{
 			Regions: map[rdma.RegionID][]byte{exampleRegion: table},
 			Query:   query,
