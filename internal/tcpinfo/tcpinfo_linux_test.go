@@ -26,7 +26,11 @@ func TestOf(t *testing.T) {
 	_, err = c.Write([]byte("request"))
 	require.NoError(t, err)
 	time.Sleep(pause)
-	require.True(t, Of(c).Active.Before(asked), "the kernel's acknowledgment is no sign of life")
+	// Of reads the clock after it has asked the kernel, so any delay in between makes Active later.
+	began := time.Now()
+	active := Of(c).Active
+	delay := time.Since(began)
+	require.True(t, active.Add(-delay).Before(asked), "the kernel's acknowledgment is no sign of life")
 
 	_, err = peer.Write([]byte("response"))
 	require.NoError(t, err)

@@ -121,7 +121,7 @@ func TestKilledNodeStaysDead(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan history.Fault)
 	go func() { done <- runFault(ctx, t, &Runner{Env: e}, Event{Kind: Kill, For: time.Hour}) }()
-	require.Eventually(t, func() bool { return e.Node(2).PID() == 0 }, 10*time.Second, time.Millisecond)
+	testutil.Eventually(t, "node 2 exits", func() bool { return e.Node(2).PID() == 0 })
 	cancel()
 	f := <-done
 	require.True(t, f.Seen)
@@ -183,7 +183,7 @@ func TestFaultWaitsForEffect(t *testing.T) {
 	f := history.Fault{}
 	done := make(chan error)
 	go func() { done <- r.inject(t.Context(), Event{Kind: Halves, Node: 2, Order: []uint64{2, 3, 1}}, &f) }()
-	require.Eventually(t, func() bool { return w.calls.Load() > 3 }, 10*time.Second, time.Millisecond)
+	testutil.Eventually(t, "the network is probed", func() bool { return w.calls.Load() > 3 })
 	w.hasTraffic.Store(true)
 	require.NoError(t, <-done)
 	require.True(t, f.Seen, f.Detail)
@@ -199,13 +199,13 @@ func TestStopIsSeen(t *testing.T) {
 		done <- runFault(ctx, t, &Runner{Env: e, Ctl: &fakeControl{leader: 2, reads: []map[string]uint64{{"shm": 1}}}},
 			Event{Kind: Stop, For: time.Hour})
 	}()
-	require.Eventually(t, func() bool { return state(t, before[1]) == "T" }, 10*time.Second, time.Millisecond)
+	testutil.Eventually(t, "the process stops", func() bool { return state(t, before[1]) == "T" })
 	require.NotEqual(t, "T", state(t, before[0]))
-	require.Eventually(t, e.Node(2).Stopped, 10*time.Second, time.Millisecond)
+	testutil.Eventually(t, "the node is seen to be stopped", e.Node(2).Stopped)
 	cancel()
 	<-done
 	require.Equal(t, before, pids(e), "the process must survive")
-	require.Eventually(t, func() bool { return state(t, before[1]) != "T" }, 10*time.Second, time.Millisecond)
+	testutil.Eventually(t, "the process resumes", func() bool { return state(t, before[1]) != "T" })
 }
 
 func TestStopRequiresReads(t *testing.T) {

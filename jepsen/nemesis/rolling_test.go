@@ -7,7 +7,6 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -25,7 +24,7 @@ func startGracefulNodes(t *testing.T) *env.Env {
 		[]byte("#!/bin/sh\ntrap 'echo level=INFO msg=stopped; exit 0' TERM\necho up\nwhile :; do sleep 0.05; done\n"), 0o700))
 	for _, n := range e.Nodes {
 		require.NoError(t, n.Start())
-		require.Eventually(t, func() bool { return n.Logged("up", 0) }, 10*time.Second, time.Millisecond)
+		testutil.Eventually(t, "the node starts", func() bool { return n.Logged("up", 0) })
 	}
 	return e
 }
