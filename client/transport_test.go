@@ -98,18 +98,22 @@ func TestRealTransports(t *testing.T) {
 				})
 			}
 			pad := make([]byte, 700)
+			writesPerTerm := uint64(50)
+			if testutil.Brief() {
+				writesPerTerm = 15
+			}
 			for k := range keys {
 				writers.Go(func() {
-					for n := uint64(1); n <= 150; n++ {
+					for n := uint64(1); n <= 3*writesPerTerm; n++ {
 						value := append(fmt.Appendf(nil, "%d ", n), pad[:n*4]...)
 						if _, err := f.c.Put(ctx, fmt.Appendf(nil, "key %d", k), value); err != nil {
 							t.Errorf("put: %v", err)
 							return
 						}
 						acked[k].Store(n)
-						if k == 0 && n%50 == 0 {
+						if k == 0 && n%writesPerTerm == 0 {
 							f.Locked(func() {
-								s := uint32(n/50)%4 + 1
+								s := uint32(n/writesPerTerm)%4 + 1
 								f.Elect(s, f.Leader[s]%3+1, f.Term[s]+1)
 							})
 						}

@@ -49,6 +49,7 @@ func requireHeaders(t *testing.T, req *http.Request, want http.Header) {
 }
 
 func TestOriginAttributes(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
 	e := c.serve(t, Config{})
@@ -90,6 +91,7 @@ func TestOriginAttributes(t *testing.T) {
 }
 
 func TestAttributesReachTheOrigin(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
 	c.objects.PutWithHeader("log", []byte("1"), taggedAttributes())
@@ -118,6 +120,7 @@ func TestAttributesReachTheOrigin(t *testing.T) {
 }
 
 func TestUnknownStorageClassIsRefused(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
 	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})
@@ -144,6 +147,7 @@ func TestUnknownStorageClassIsRefused(t *testing.T) {
 }
 
 func TestRenameCopiesInsideTheBucket(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
 	c.create(t, admin.NamespaceSpec{Name: "runs", Origin: "origin", Writable: true})

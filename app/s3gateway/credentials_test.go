@@ -17,6 +17,7 @@ import (
 )
 
 func TestServiceAccount(t *testing.T) {
+	t.Parallel()
 	testutil.Slow(t) // the SDK checks its token file once a second
 	c := startCluster(t, true)
 	_, err := c.admin.GrantAccount(t.Context(), "team/job", admin.Grant{Namespace: "store", Read: true, Write: true})
@@ -43,6 +44,7 @@ func TestServiceAccount(t *testing.T) {
 }
 
 func TestSharedGateway(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, true)
 	ctx := t.Context()
 	shared := c.serve(t, Config{Keyring: keyring(t, "", gatewayKey)})
@@ -130,6 +132,7 @@ func TestSharedGateway(t *testing.T) {
 }
 
 func TestOpenGatewayAcceptsAnyCredentials(t *testing.T) {
+	t.Parallel()
 	e := startCluster(t, false).serve(t, Config{})
 	stranger := e.as(Credentials{"AKIAEXAMPLE", "unknown"})
 	require.NoError(t, stranger.put("store", "key", []byte("value")))
@@ -140,6 +143,7 @@ func TestOpenGatewayAcceptsAnyCredentials(t *testing.T) {
 }
 
 func TestOpenGatewayRefusesWebPages(t *testing.T) {
+	t.Parallel()
 	e := startCluster(t, false).serve(t, Config{AllowedHosts: []string{"s3.example"}})
 	status := func(method, host, origin string) int {
 		req, err := http.NewRequestWithContext(t.Context(), method, "http://"+e.addr+"/store/key", nil)
@@ -160,6 +164,7 @@ func TestOpenGatewayRefusesWebPages(t *testing.T) {
 
 // A gateway without a token has no rights of its own to lend.
 func TestOpenGatewayOfSecuredCluster(t *testing.T) {
+	t.Parallel()
 	_, err := startCluster(t, true).serve(t, Config{Keyring: keyring(t, "", "")}).get("store", "key")
 	requireCode(t, "AccessDenied", err)
 }

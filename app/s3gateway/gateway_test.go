@@ -36,6 +36,7 @@ func crc(data []byte) string {
 }
 
 func TestObjects(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, true)
 	e := c.serve(t, Config{})
 	ctx := t.Context()
@@ -201,6 +202,7 @@ func TestObjects(t *testing.T) {
 }
 
 func TestRejectedRequestsChangeNothing(t *testing.T) {
+	t.Parallel()
 	e := startCluster(t, true).serve(t, Config{})
 	old := []byte("old")
 	require.NoError(t, e.put("store", "key", old))
@@ -289,6 +291,7 @@ func TestRejectedRequestsChangeNothing(t *testing.T) {
 }
 
 func TestRevisionBuckets(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, true)
 	e := c.serve(t, Config{})
 	sdk := c.dial(t, "cache")
@@ -323,6 +326,7 @@ func TestRevisionBuckets(t *testing.T) {
 }
 
 func TestPartlyListedRevisionIsRefused(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, true)
 	e := c.serve(t, Config{})
 	c.objects.Put("cats/1", []byte("1"))
@@ -347,6 +351,7 @@ func requireRetryable(t *testing.T, code string, err error) {
 }
 
 func TestOriginOutage(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, false)
 	e := c.serve(t, Config{StallTimeout: 300 * time.Millisecond})
 	patient := c.serve(t, Config{})
@@ -390,6 +395,7 @@ func TestOriginOutage(t *testing.T) {
 }
 
 func TestOverload(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, false)
 	e := c.serve(t, Config{MaxRequests: 1})
 	conn, err := net.Dial("tcp", e.addr)
@@ -415,6 +421,7 @@ func TestClusterUnreachable(t *testing.T) {
 
 // The pages of a prefix that takes long to record come from the origin.
 func TestListSlowOrigin(t *testing.T) {
+	t.Parallel()
 	c := startCluster(t, false)
 	var want []string
 	for i := range 2500 {

@@ -13,6 +13,7 @@ import (
 )
 
 func TestWriteBack(t *testing.T) {
+	t.Parallel()
 	ctx := t.Context()
 	c := startCluster(t, false)
 	old := randomBytes(2 * mib)

@@ -1,6 +1,7 @@
 package diskcache
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"io/fs"
@@ -91,7 +92,10 @@ func settle() {
 // get reports whether a chunk is stored, and fails the test if it has the wrong contents.
 func (c *fixture) get(k Key) bool {
 	dst := make([]byte, k.Size)
-	return c.ReadAt(context.Background(), k, dst, 0) && assert.Equal(c.t, contents(k), dst)
+	if !c.ReadAt(context.Background(), k, dst, 0) {
+		return false
+	}
+	return bytes.Equal(contents(k), dst) || assert.Fail(c.t, "wrong contents", "%v", k)
 }
 
 func (c *fixture) store(ks ...Key) {

@@ -157,6 +157,9 @@ func TestDamagedFiles(t *testing.T) {
 	failed := map[string]int{}
 	for _, file := range files {
 		for try := range 6 {
+			if testing.Short() && try%2 == 1 {
+				continue // two bit flips and one truncation remain
+			}
 			dir := filepath.Join(t.TempDir(), "d")
 			copyDir(t, base, dir)
 			path := filepath.Join(dir, file)

@@ -76,6 +76,9 @@ func kindOf(suffix string, kinds ...errorfs.OpKind) func(op errorfs.Op) bool {
 // After any log write failure, the commit fails, OnFatal is called once, reads and Close still
 // work, and acknowledged entries survive.
 func TestLogWriteFails(t *testing.T) {
+	// The cases mostly wait for tableBackoff, so more of them run at once than -parallel would allow.
+	var running sync.WaitGroup
+	defer running.Wait()
 	for name, match := range map[string]func(op errorfs.Op) bool{
 		"write":    kindOf(".log", errorfs.OpFileWrite),
 		"sync":     kindOf(".log", errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo),
@@ -87,7 +90,9 @@ func TestLogWriteFails(t *testing.T) {
 	} {
 		// Fail both in the first segment, which is prefilled, and in a later one, which is not.
 		for before := 1; before <= 3; before += 2 {
-			t.Run(fmt.Sprint(name, before), func(t *testing.T) { testLogWriteFails(t, name, match, before) })
+			running.Go(func() {
+				t.Run(fmt.Sprint(name, before), func(t *testing.T) { testLogWriteFails(t, name, match, before) })
+			})
 		}
 	}
 }
@@ -169,6 +174,7 @@ func testLogWriteFails(t *testing.T, name string, match func(op errorfs.Op) bool
 
 // A flush that fails on a full disk is retried without losing data.
 func TestFlushFindsDiskFull(t *testing.T) {
+	t.Parallel()
 	mem := vfs.NewMem()
 	f := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
 	cfg := testConfig(inject(mem, f))
@@ -208,6 +214,7 @@ func TestFlushFindsDiskFull(t *testing.T) {
 }
 
 func TestCloseWithFullDiskReturns(t *testing.T) {
+	t.Parallel()
 	f := &faults{match: kindOf(".sst", errorfs.OpCreate, errorfs.OpFileWrite)}
 	e := open(t, testConfig(inject(vfs.NewMem(), f)))
 	b := e.Group(1).NewBatch()

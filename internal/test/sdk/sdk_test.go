@@ -189,7 +189,11 @@ func (w *world) runEpisode() {
 	if w.model.hasOrigin() {
 		w.fillOrigin()
 	}
-	const rounds, steps = 2, 75
+	const rounds = 2
+	steps := 75
+	if testing.Short() {
+		steps = 20
+	}
 	for round := range rounds {
 		if round > 0 {
 			w.flush()

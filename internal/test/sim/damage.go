@@ -38,6 +38,8 @@ var damageKinds = slices.Concat(
 	slices.Repeat([]string{bitFlip, bitFlip, liveBitFlip, truncation, truncation}, 4),
 	[]string{rollback, unseenRollback, liveRollback, wipe, addressReuse})
 
+func damageKindOf(seed uint64) string { return damageKinds[seed%uint64(len(damageKinds))] }
+
 // Damage describes what Options.Damage did to a node.
 type Damage struct {
 	Kind string
@@ -56,7 +58,7 @@ type Damage struct {
 // stops the other. If the damaged node then forms a quorum with the lagging one, acknowledged
 // writes may be lost.
 func (s *sim) damageRun() {
-	d := &Damage{Kind: damageKinds[s.seed%uint64(len(damageKinds))]}
+	d := &Damage{Kind: damageKindOf(s.seed)}
 	s.res.Damage = d
 	order := s.rnd.Perm(len(s.nodes))
 	victim := s.nodes[order[0]]

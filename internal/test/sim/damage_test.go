@@ -19,6 +19,9 @@ func TestDamage(t *testing.T) {
 	}
 	outcomes := map[string]map[string]int{}
 	for seed := from; seed < from+uint64(seeds); seed++ {
+		if testing.Short() && outcomes["kind "+damageKindOf(seed)] != nil {
+			continue // one seed of each kind suffices
+		}
 		r := Run(t, seed, withTrace(t, Options{Damage: true, ValueLog: true}))
 		outcome := damageOutcome(t, seed, r)
 		for _, row := range []string{"total", "kind " + r.Damage.Kind, "file data/" + r.Damage.File} {

@@ -19,9 +19,9 @@ const defaultSeeds = 200
 // under the race detector, which makes sync.Pool drop items at random.
 func TestReplay(t *testing.T) {
 	const from = 1001
-	n := 4
+	n, repeats := 4, 2
 	if testing.Short() {
-		n = 1
+		n, repeats = 1, 1
 	}
 	for _, s := range suites {
 		t.Run(s.test, func(t *testing.T) {
@@ -30,7 +30,7 @@ func TestReplay(t *testing.T) {
 			}
 			there := s.hashes(t, os.Args[0], from, n)
 			for seed := uint64(from); seed < from+uint64(n); seed++ {
-				for range 2 {
+				for range repeats {
 					r := runWith(t, seed, s.options(seed))
 					require.Equal(t, there[fmt.Sprint(seed)], fmt.Sprintf("%016x", r.Hash), "seed %d", seed)
 				}

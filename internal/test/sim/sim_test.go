@@ -29,7 +29,7 @@ var (
 )
 
 // shortSeeds is the default value of -seeds under -short.
-const shortSeeds = 8
+const shortSeeds = 4
 
 // processors is the original value of GOMAXPROCS.
 var processors int

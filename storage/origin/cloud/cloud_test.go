@@ -14,6 +14,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -264,23 +265,29 @@ func TestStoreOfManyBuckets(t *testing.T) {
 }
 
 func TestTransientFaults(t *testing.T) {
-	s := startS3(t)
-	o := open(t, s.BucketURL("many"), "test")
+	// The cases mostly wait between retries, so they run at once.
+	var running sync.WaitGroup
+	defer running.Wait()
 	want, _ := s3test.Generated{Count: 1, Size: 300_000}.Get("0000000000")
 	for _, failure := range []s3test.Failure{
 		s3test.Unavailable, s3test.Internal, s3test.Reset, s3test.Truncate, s3test.Malformed,
 	} {
+		s := startS3(t)
+		o := open(t, s.BucketURL("many"), "test")
 		s.SetFaults(s3test.Faults{Failure: failure, Every: 2, Unordered: true})
-		for range 2 {
-			_, data, err := o.ReadFirst(t.Context(), want.Key, 1<<20, allocate)
-			require.NoError(t, err, failure)
-			require.True(t, bytes.Equal(want.Bytes(), data), failure)
+		check := func(t *testing.T) {
+			for range 2 {
+				_, data, err := o.ReadFirst(t.Context(), want.Key, 1<<20, allocate)
+				require.NoError(t, err)
+				require.True(t, bytes.Equal(want.Bytes(), data))
+			}
+			keys, err := listKeys(t.Context(), o)
+			require.NoError(t, err)
+			require.True(t, slices.IsSorted(keys))
+			require.Len(t, keys, 2500)
+			require.Len(t, slices.Compact(keys), 2500)
 		}
-		keys, err := listKeys(t.Context(), o)
-		require.NoError(t, err, failure)
-		require.True(t, slices.IsSorted(keys), failure)
-		require.Len(t, keys, 2500, failure)
-		require.Len(t, slices.Compact(keys), 2500, failure)
+		running.Go(func() { t.Run(string(failure), check) })
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -43,6 +44,10 @@ type subject struct {
 	// These are like url, with a bucket that does not exist, credentials that the store rejects, and an
 	// endpoint where nothing listens. No error may contain the constant secret.
 	missingURL, deniedURL, unreachableURL string
+
+	// variant says that another subject has the same driver and lists keys in the same way. The
+	// test of paging, which is the slowest, is then left to that subject under -short.
+	variant bool
 
 	// defects names the tests that the server cannot pass, each with the reason.
 	defects map[string]string
@@ -238,6 +243,9 @@ func testListing(t *testing.T, f fixture) {
 }
 
 func testPaging(t *testing.T, f fixture) {
+	if f.variant {
+		testutil.Slow(t)
+	}
 	var keys []string
 	for i := range listPageSize + 50 {
 		if i%10 == 9 { // the last entry of the first page is a subdirectory

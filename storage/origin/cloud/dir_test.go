@@ -32,6 +32,7 @@ func TestDirectory(t *testing.T) {
 				},
 				remove:     func(key string) error { return os.Remove(filepath.Join(dir, key)) },
 				missingURL: filepath.Join(dir, "none"),
+				variant:    parameters != "",
 			})
 			left, err := filepath.Glob(filepath.Join(dir, "*", origin.UploadDir, "*"))
 			require.NoError(t, err)

@@ -52,6 +52,7 @@ func TestGCS(t *testing.T) {
 		s.deniedURL = "gs://bucket?user_project=other"
 		s.versioned = true
 		s.expire = g.expire
+		s.variant = true
 		conform(t, s)
 	})
 }

@@ -76,6 +76,7 @@ func TestS3(t *testing.T) {
 			s.deniedURL = server.BucketURL("bucket")
 			s.unreachableURL = "s3://bucket?endpoint=http://127.0.0.1:1"
 			s.defects = c.defects
+			s.variant = name != "default" && !c.faults.Unordered
 			conform(t, s)
 			require.Empty(t, bucket.Uploads())
 		})

@@ -78,7 +78,14 @@ type lateRequest struct {
 
 func inWorld(t *testing.T, f func(*world)) {
 	testutil.Bubble(t, func(t *testing.T) {
-		eng, err := engine.Open(engine.Config{Dir: "data", FS: memfs.New(), CacheBytes: 1 << 20, DisableWALPrefill: true})
+		eng, err := engine.Open(engine.Config{
+			Dir:               "data",
+			FS:                memfs.New(),
+			CacheBytes:        1 << 20,
+			MemTableBytes:     1 << 20,
+			DiskSlowAfter:     -1,
+			DisableWALPrefill: true,
+		})
 		require.NoError(t, err)
 		defer eng.Close()
 		memory, err := arena.New(arena.Config{HashSeed: 1, BootID: 1, Shards: 1, Slots: 8, LimitBytes: 8 << 20})

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/chaos"
 	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/storage/origin"
@@ -22,8 +23,11 @@ import (
 // change it, and leaders crash. The origin must get what one slow direct writer would send.
 func TestModel(t *testing.T) {
 	runs := 200
-	if testutil.Brief() {
-		runs = 20
+	switch {
+	case testutil.Brief() && chaos.Enabled:
+		runs = 20 // enough to catch each deliberate bug that the Jepsen controls enable
+	case testutil.Brief():
+		runs = 5
 	}
 	first := testutil.Seed(t)
 	for seed := first; seed < first+uint64(runs) && !t.Failed(); seed++ {

@@ -175,7 +175,7 @@ func TestOutsideChanges(t *testing.T) {
 	for name, change := range changes {
 		for how, history := range histories {
 			for _, theirs := range []string{"first", "theirs", ""} {
-				for _, wait := range []time.Duration{time.Minute, time.Hour} {
+				for _, wait := range []time.Duration{time.Minute, staleAfter + time.Minute} {
 					t.Run(fmt.Sprint(name, "/", how, "/", theirs, "/", wait), func(t *testing.T) {
 						inWorld(t, func(w *world) {
 							w.elect()
