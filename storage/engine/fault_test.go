@@ -91,7 +91,12 @@ func TestLogWriteFails(t *testing.T) {
 		// Fail both in the first segment, which is prefilled, and in a later one, which is not.
 		for before := 1; before <= 3; before += 2 {
 			running.Go(func() {
-				t.Run(fmt.Sprint(name, before), func(t *testing.T) { testLogWriteFails(t, name, match, before) })
+				t.Run(fmt.Sprint(name, before), func(t *testing.T) {
+					if before > 1 && name != "write" {
+						testutil.Slow(t)
+					}
+					testLogWriteFails(t, name, match, before)
+				})
 			})
 		}
 	}
