@@ -31,7 +31,7 @@ type Group struct {
 	inbox   inbox
 	turn    turn
 	apply   applyQueue
-	written writtenState // owned by the log writer
+	written writeBackState // owned by the log writer
 
 	role     atomic.Pointer[role]
 	commit   atomic.Uint64

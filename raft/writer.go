@@ -54,8 +54,8 @@ type logWork struct {
 	end          chan struct{}     // set only by RemoveGroup; closed once this item is processed
 }
 
-// writtenState is the log writer's private state for one group.
-type writtenState struct {
+// writeBackState is the log writer's private state for one group.
+type writeBackState struct {
 	hard       *raftpb.HardState
 	truncated  uint64 // last truncated index
 	installing bool

@@ -152,7 +152,7 @@ func TestHostileWriterOfPieces(t *testing.T) {
 			Rand:      rand.New(rand.NewPCG(seed, 0)),
 			namespace: namespace,
 			ids:       [][]byte{{3: 1, 15: 0}},
-			prefix:    layout.WrittenKey(namespace, nil),
+			prefix:    layout.WriteBackKey(namespace, nil),
 		}
 		pieces := kvdv1.File_kvd_v1_piece_proto
 		c.attack(as(t.Context(), writableRoot), w.testCluster, 3000,

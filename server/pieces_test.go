@@ -151,7 +151,7 @@ func TestWrittenValuesHaveNoReplicatedChunks(t *testing.T) {
 		replicated := layout.Manifest{ID: layout.ValueID{3: 1, 15: 1}, Size: smallPiece, ChunkSize: smallChunk}
 		_, err := w.kv(0).Put(as(w.ctx, writableRoot), &kvdv1.PutRequest{
 			NamespaceId: namespace,
-			Key:         layout.WrittenKey(namespace, []byte("k")),
+			Key:         layout.WriteBackKey(namespace, []byte("k")),
 			Value:       replicated.Encode(),
 			Manifest:    true,
 		})

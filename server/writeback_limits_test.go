@@ -58,7 +58,7 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 			_, err := w.runs.Create(w.ctx, []byte(key))
 			require.ErrorIs(t, err, client.ErrKeyTooLong)
 			// The nodes do not rely on the SDK.
-			stored := layout.WrittenKey(id, []byte(key))
+			stored := layout.WriteBackKey(id, []byte(key))
 			_, err = kvdv1.NewKVClient(w.conns[0]).Put(root, &kvdv1.PutRequest{NamespaceId: id, Key: stored})
 			require.Equal(t, kvdv1.ErrorDetail_REASON_INVALID_KEY, rpcerr.ReasonOf(err))
 			_, err = uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: stored})
@@ -71,13 +71,13 @@ func TestWritesThatTheOriginWouldRejectAreRefused(t *testing.T) {
 		_, err = w.runs.CreateMultipart(w.ctx, []byte("k"), unsendable)
 		require.ErrorIs(t, err, client.ErrInvalid)
 
-		key := layout.WrittenKey(id, []byte("k"))
+		key := layout.WriteBackKey(id, []byte("k"))
 		begun, err := uploads.Begin(root, &kvdv1.BeginUploadRequest{NamespaceId: id, Key: key})
 		require.NoError(t, err)
 		huge := layout.Manifest{
 			ID:        layout.ValueID(begun.GetId()),
 			ChunkSize: layout.ChunkSize,
-			Size:      layout.MaxWrittenSize + 1,
+			Size:      layout.MaxWriteBackSize + 1,
 		}
 		commit := &kvdv1.PutRequest{NamespaceId: id, Key: key, Value: huge.Encode(), Manifest: true}
 		_, err = kvdv1.NewKVClient(w.conns[0]).Put(root, commit)

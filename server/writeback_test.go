@@ -176,10 +176,10 @@ func (w *writableFixture) requireOrigin(want map[string][]byte) {
 	require.Len(w.t, want, got)
 }
 
-// record returns the manifest under a written key, and whether the key has a record at all.
+// record returns the manifest under a write-back key, and whether the key has a record at all.
 func (w *writableFixture) record(key string) (m layout.Manifest, found bool) {
 	ns := w.nodes[0].cluster.Namespaces.ByName("runs")
-	stored := layout.WrittenKey(ns.GetId(), []byte(key))
+	stored := layout.WriteBackKey(ns.GetId(), []byte(key))
 	resp, err := w.nodes[w.leaderOf(w.shardOf(stored))].store.KV.ReadRecord(w.ctx,
 		&kvdv1.GetRequest{NamespaceId: ns.GetId(), Key: stored})
 	require.NoError(w.t, err)
@@ -344,7 +344,7 @@ func TestRefreshKeepsAWriteThatTheListingHides(t *testing.T) {
 	})
 }
 
-func TestManyWrittenKeys(t *testing.T) {
+func TestManyWriteBackKeys(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.refusal.Store(&origin.ErrDenied)
 		w.store("blocker", nil)
@@ -374,7 +374,7 @@ func TestInvalidWritesToAnOrigin(t *testing.T) {
 		}
 		_, err := w.runs.Put(w.ctx, []byte("k"), nil, client.TTL(time.Hour))
 		require.ErrorIs(t, err, client.ErrInvalid)
-		_, err = w.dial("default").Put(w.ctx, layout.WrittenKey(1, []byte("k")), nil)
+		_, err = w.dial("default").Put(w.ctx, layout.WriteBackKey(1, []byte("k")), nil)
 		require.ErrorIs(t, err, client.ErrInvalid)
 		_, err = w.admin.CreateNamespace(w.ctx, admin.NamespaceSpec{Name: "other", Writable: true})
 		require.ErrorIs(t, err, client.ErrInvalid)
@@ -602,7 +602,7 @@ func TestRotationLeavesNoTombstones(t *testing.T) {
 	})
 }
 
-func TestBackupOmitsWrittenKeys(t *testing.T) {
+func TestBackupOmitsWriteBackKeys(t *testing.T) {
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		w.store("small", []byte("x"))
 		w.store("large", randomValue(2<<20))

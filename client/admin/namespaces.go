@@ -35,7 +35,7 @@ type NamespaceSpec struct {
 	// MemoryQuota limits the namespace's memory on each node, in bytes. Zero means no limit.
 	MemoryQuota uint64
 	// StorageQuota limits the total size of keys and values, in bytes and before replication. With
-	// an Origin, it limits the disk tier and, separately, the written values. Zero means no limit.
+	// an Origin, it limits the disk tier and, separately, the write-back values. Zero means no limit.
 	StorageQuota uint64
 	// Evict deletes rarely used keys when StorageQuota is reached, instead of rejecting writes.
 	Evict bool

@@ -63,9 +63,9 @@ func TestNamespacesHaveTheirOwnCatalogShards(t *testing.T) {
 	for namespace := range uint32(32) {
 		shard := shardOf(CatalogKey(namespace))
 		used[shard] = true
-		require.Equal(t, shard, shardOf(WrittenKey(namespace, []byte("key"))))
+		require.Equal(t, shard, shardOf(WriteBackKey(namespace, []byte("key"))))
 		require.Equal(t, shard, shardOf(HeadKey(namespace)))
-		require.Equal(t, shard, shardOf(WrittenKey(namespace, []byte("name"))))
+		require.Equal(t, shard, shardOf(WriteBackKey(namespace, []byte("name"))))
 		require.Equal(t, shard, shardOf(IndexKey(namespace, 7)))
 
 		id, ok := ParseIndexKey(namespace+1, RenumberKey(IndexKey(namespace, 7), namespace+1))

@@ -42,13 +42,13 @@ const (
 // the fingerprint.
 type KeyHash struct{ Lo, Hi uint64 }
 
-// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. All written keys of a
-// namespace have the same Lo; see WrittenPrefix. Its catalog, head and indexes have that Lo too,
+// HashKey returns the 128-bit XXH3 hash of key with the cluster's seed. All write-back keys of a
+// namespace have the same Lo; see WriteBackPrefix. Its catalog, head and indexes have that Lo too,
 // so that the namespace depends on one shard.
 func HashKey(seed uint64, key []byte) KeyHash {
 	h := xxh3.Hash128Seed(key, seed)
 	switch {
-	case IsWrittenKey(key):
+	case IsWriteBackKey(key):
 		h.Lo = xxh3.HashSeed(key[:writtenHeaderSize], seed)
 	case hasCatalogHeader(key):
 		namespace := binary.BigEndian.Uint32(key[len(catalogPrefix):])

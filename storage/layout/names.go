@@ -17,8 +17,8 @@ import (
 const (
 	// MaxNameSize is the length in bytes of the longest name in S3 and GCS, with the origin's prefix.
 	MaxNameSize = 1024
-	// MaxWrittenSize is the size in bytes of the largest object in GCS and most S3 servers.
-	MaxWrittenSize = 5 << 40
+	// MaxWriteBackSize is the size in bytes of the largest object in GCS and most S3 servers.
+	MaxWriteBackSize = 5 << 40
 	// maxElementSize is the length in bytes of the longest file name, which is also MinIO's limit.
 	maxElementSize = 255
 

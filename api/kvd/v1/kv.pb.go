@@ -175,12 +175,12 @@ const (
 	ErrorDetail_REASON_DAMAGED_INDEX        ErrorDetail_Reason = 62
 	ErrorDetail_REASON_MASS_REMOVAL         ErrorDetail_Reason = 63 // A refresh would remove most objects.
 	ErrorDetail_REASON_JOB_CANCELED         ErrorDetail_Reason = 64
-	ErrorDetail_REASON_ORIGIN_CONFLICT      ErrorDetail_Reason = 70 // Someone else has changed a written key in the origin.
+	ErrorDetail_REASON_ORIGIN_CONFLICT      ErrorDetail_Reason = 70 // Someone else has changed a write-back key in the origin.
 	ErrorDetail_REASON_ORIGIN_FULL          ErrorDetail_Reason = 71
 	ErrorDetail_REASON_DIRTY_LIMIT          ErrorDetail_Reason = 72 // Too much is waiting for the origin; back off and retry.
 	ErrorDetail_REASON_DIRTY                ErrorDetail_Reason = 73 // The request would lose writes that the origin does not have.
 	ErrorDetail_REASON_POSSIBLE_LOSS        ErrorDetail_Reason = 79 // See NamespaceInfo.possible_loss.
-	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 80 // No node has a piece of a written value any longer.
+	ErrorDetail_REASON_VALUE_LOST           ErrorDetail_Reason = 80 // No node has a piece of a write-back value any longer.
 	ErrorDetail_REASON_NOT_SAVED            ErrorDetail_Reason = 81 // The cluster has made the change, but its state does not have it.
 	ErrorDetail_REASON_AWAITING_LEASE       ErrorDetail_Reason = 82 // The cluster does not hold its state's lease yet; back off and retry.
 	ErrorDetail_REASON_REPLACED             ErrorDetail_Reason = 83 // A successor has taken the cluster's state over, so it refuses changes.
@@ -662,7 +662,7 @@ type Precondition struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	IfAbsent  bool                   `protobuf:"varint,1,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
 	IfVersion uint64                 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3" json:"if_version,omitempty"`
-	// For a layout.WrittenKey, the version that the client saw. It applies if the key has no record, in
+	// For a layout.WriteBackKey, the version that the client saw. It applies if the key has no record, in
 	// which case it is that of the origin's object. Zero means that there is none.
 	UnwrittenVersion uint64 `protobuf:"varint,3,opt,name=unwritten_version,json=unwrittenVersion,proto3" json:"unwritten_version,omitempty"`
 	// The condition only guards against the cluster's other clients. An origin is not asked to meet it.
@@ -800,9 +800,9 @@ type PutRequest struct {
 	Writer         *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
 	Attributes     []byte                 `protobuf:"bytes,7,opt,name=attributes,proto3" json:"attributes,omitempty"`                                  // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,8,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means the time of the log entry.
-	// The layout.WrittenKey that the value was copied from, if any. The origin may then copy it too.
+	// The layout.WriteBackKey that the value was copied from, if any. The origin may then copy it too.
 	SourceKey     []byte `protobuf:"bytes,9,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
-	Log           bool   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WrittenKey was appended to. See Change.log.
+	Log           bool   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                            // The value of a layout.WriteBackKey was appended to. See Change.log.
 	Manifest      bool   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                  // The value is the manifest of the caller's open upload, which this commits.
 	ExpiresUnixMs int64  `protobuf:"varint,40,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // If set, it replaces the TTL. A negative value means no expiry.
 	// Set by a client that holds locks: the LockResponse.applied of its latest update. The write is
@@ -943,7 +943,7 @@ func (x *PutRequest) GetSource() *CopySource {
 	return nil
 }
 
-// CopySource is the version of a written key that a put takes its value from. If the key has another,
+// CopySource is the version of a write-back key that a put takes its value from. If the key has another,
 // the outcome is WRITE_OUTCOME_NOT_SHARED.
 type CopySource struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`

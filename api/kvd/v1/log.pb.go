@@ -375,7 +375,7 @@ type PutOp struct {
 	Owner          string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // The caller's token ID, which must match the writer's owner.
 	Attributes     []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`                                   // See layout.Attributes.
 	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
-	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WrittenKey.
+	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WriteBackKey.
 	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
 	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
 	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
@@ -535,7 +535,7 @@ type DeleteOp struct {
 	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
 	Immutable     bool                   `protobuf:"varint,5,opt,name=immutable,proto3" json:"immutable,omitempty"`
 	Owner         string                 `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"`                         // See PutOp.owner.
-	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"`                     // Set for a layout.WrittenKey.
+	Arrival       *Arrival               `protobuf:"bytes,7,opt,name=arrival,proto3" json:"arrival,omitempty"`                     // Set for a layout.WriteBackKey.
 	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

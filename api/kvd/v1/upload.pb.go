@@ -406,7 +406,7 @@ type UploadRequest struct {
 	NamespaceId uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	Key         []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Id          []byte                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
-	// To renew: the total size of the chunks that the upload of a written key is about to have.
+	// To renew: the total size of the chunks that the upload of a write-back key is about to have.
 	ReserveBytes  int64 `protobuf:"varint,20,opt,name=reserve_bytes,json=reserveBytes,proto3" json:"reserve_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -478,7 +478,7 @@ type UploadResponse struct {
 	Version uint64       `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // On conflict, the key's current version.
 	Id      []byte       `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
 	TtlMs   uint64       `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // Time within which the upload or hold must be renewed.
-	// The total size of the chunks that the upload of a written key may store without asking again.
+	// The total size of the chunks that the upload of a write-back key may store without asking again.
 	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1092,7 +1092,7 @@ type UploadRecord struct {
 	Multipart         *Multipart `protobuf:"bytes,10,opt,name=multipart,proto3" json:"multipart,omitempty"`                                             // Set while it is an open multipart upload.
 	PartManifestBytes int64      `protobuf:"varint,11,opt,name=part_manifest_bytes,json=partManifestBytes,proto3" json:"part_manifest_bytes,omitempty"` // The size of the manifests of its parts.
 	Queued            bool       `protobuf:"varint,12,opt,name=queued,proto3" json:"queued,omitempty"`                                                  // Its value is in an upload queue, so it does not retire.
-	// While the upload of a written key is open, the room that its chunks or parts may take.
+	// While the upload of a write-back key is open, the room that its chunks or parts may take.
 	ReservedBytes int64 `protobuf:"varint,20,opt,name=reserved_bytes,json=reservedBytes,proto3" json:"reserved_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

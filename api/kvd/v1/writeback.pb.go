@@ -1277,7 +1277,7 @@ type Change struct {
 	// These belong to the first write that the change stands for.
 	Index     uint64           `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // Of its log entry. It is the position in the queue.
 	UnixMs    int64            `protobuf:"varint,2,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
-	Key       []byte           `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"` // See layout.WrittenKey.
+	Key       []byte           `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"` // See layout.WriteBackKey.
 	Delete    bool             `protobuf:"varint,4,opt,name=delete,proto3" json:"delete,omitempty"`
 	Log       bool             `protobuf:"varint,15,opt,name=log,proto3" json:"log,omitempty"` // Its upload is deferred, and puts of other keys do not wait for it.
 	Condition Change_Condition `protobuf:"varint,16,opt,name=condition,proto3,enum=kvd.v1.Change_Condition" json:"condition,omitempty"`
@@ -1289,7 +1289,7 @@ type Change struct {
 	Chunks     []*Change_Chunks `protobuf:"bytes,18,rep,name=chunks,proto3" json:"chunks,omitempty"`
 	// The value is inline, and is not stored because the next change's value begins with it.
 	IsPrefix bool `protobuf:"varint,19,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
-	// Another written key that had the same contents, and its version then.
+	// Another write-back key that had the same contents, and its version then.
 	SourceKey   []byte `protobuf:"bytes,10,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`
 	SourceIndex uint64 `protobuf:"varint,11,opt,name=source_index,json=sourceIndex,proto3" json:"source_index,omitempty"`
 	// If only the origin has the bytes, the manifest of the object that has them at present.
@@ -1596,13 +1596,13 @@ func (x *Replacements) GetLastKey() []byte {
 	return nil
 }
 
-// OriginState is what the origin had under a written key when the cluster last knew.
+// OriginState is what the origin had under a write-back key when the cluster last knew.
 type OriginState struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Version        []byte                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"` // Empty if there was no object, or if it is known only as "seen".
 	Size           int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	ModifiedUnixMs int64                  `protobuf:"varint,3,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"`
-	Index          uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"` // The version of the written key that has stood for this one, or zero if none has.
+	Index          uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"` // The version of the write-back key that has stood for this one, or zero if none has.
 	// Until this time, the origin may still apply a request that was sent for an earlier change.
 	UnsettledUntilUnixMs int64  `protobuf:"varint,5,opt,name=unsettled_until_unix_ms,json=unsettledUntilUnixMs,proto3" json:"unsettled_until_unix_ms,omitempty"`
 	Seen                 uint64 `protobuf:"varint,6,opt,name=seen,proto3" json:"seen,omitempty"` // The Precondition.unwritten_version of the key's first change.
@@ -1928,7 +1928,7 @@ func (x *RollbackPlan_Change) GetLost() bool {
 type ReconcileRequest_Key struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                 // Of the written key, which was clean before the client asked the origin.
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                 // Of the write-back key, which was clean before the client asked the origin.
 	OriginVersion []byte                 `protobuf:"bytes,3,opt,name=origin_version,json=originVersion,proto3" json:"origin_version,omitempty"` // The origin's answer. Empty if it has no such object.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

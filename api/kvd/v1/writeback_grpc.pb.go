@@ -35,7 +35,7 @@ const (
 //
 // WriteBack reports on and controls the upload queues of writable namespaces that have an origin. Except
 // for SendPart and Probe, requests must be sent to the leader of the shard that has the namespace's
-// written keys. All are safe to retry.
+// write-back keys. All are safe to retry.
 type WriteBackClient interface {
 	// GetBacklog describes the changes that the origin does not have yet, linearizably.
 	GetBacklog(ctx context.Context, in *BacklogRequest, opts ...grpc.CallOption) (*Backlog, error)
@@ -44,9 +44,9 @@ type WriteBackClient interface {
 	// Rollback discards the oldest lost change and all later ones, or only describes them. It requires
 	// admin rights in the namespace.
 	Rollback(ctx context.Context, in *RollbackRequest, opts ...grpc.CallOption) (*RollbackPlan, error)
-	// Prune removes the written keys that the current revision has made obsolete.
+	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(ctx context.Context, in *PruneRequest, opts ...grpc.CallOption) (*PruneResponse, error)
-	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
+	// Reconcile removes the clean write-back keys that the origin contradicts. Only nodes that follow their
 	// origins accept it.
 	Reconcile(ctx context.Context, in *ReconcileRequest, opts ...grpc.CallOption) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.
@@ -151,7 +151,7 @@ func (c *writeBackClient) Probe(ctx context.Context, in *ProbeOriginRequest, opt
 //
 // WriteBack reports on and controls the upload queues of writable namespaces that have an origin. Except
 // for SendPart and Probe, requests must be sent to the leader of the shard that has the namespace's
-// written keys. All are safe to retry.
+// write-back keys. All are safe to retry.
 type WriteBackServer interface {
 	// GetBacklog describes the changes that the origin does not have yet, linearizably.
 	GetBacklog(context.Context, *BacklogRequest) (*Backlog, error)
@@ -160,9 +160,9 @@ type WriteBackServer interface {
 	// Rollback discards the oldest lost change and all later ones, or only describes them. It requires
 	// admin rights in the namespace.
 	Rollback(context.Context, *RollbackRequest) (*RollbackPlan, error)
-	// Prune removes the written keys that the current revision has made obsolete.
+	// Prune removes the write-back keys that the current revision has made obsolete.
 	Prune(context.Context, *PruneRequest) (*PruneResponse, error)
-	// Reconcile removes the clean written keys that the origin contradicts. Only nodes that follow their
+	// Reconcile removes the clean write-back keys that the origin contradicts. Only nodes that follow their
 	// origins accept it.
 	Reconcile(context.Context, *ReconcileRequest) (*ReconcileResponse, error)
 	// Evict replaces the oldest clean values on a node by stubs. Only nodes may call it.

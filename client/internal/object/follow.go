@@ -198,7 +198,7 @@ func (f *writableFinder) compareWithOrigin(ctx context.Context, key []byte, vers
 	return removed, err
 }
 
-// reconcile tells the leader of the written keys what the origin has, and reports which records it removed.
+// reconcile tells the leader of the write-back keys what the origin has, and reports which records it removed.
 func (f *writableFinder) reconcile(
 	ctx context.Context, keys ...*kvdv1.ReconcileRequest_Key,
 ) (removed []bool, err error) {

@@ -93,7 +93,7 @@ func (ns *Namespace) ListMultiparts(ctx context.Context, prefix []byte) ([]Multi
 			Created: time.UnixMilli(u.GetCreatedUnixMs()),
 		}
 		if cluster.Namespace().WritesBack {
-			infos[i].Key = layout.WrittenName(u.GetKey())
+			infos[i].Key = layout.WriteBackName(u.GetKey())
 		}
 	}
 	return infos, nil

@@ -115,7 +115,7 @@ func NewNamespace(l Layers) *Namespace {
 }
 
 // withOrigin returns a copy of a cache namespace that consults the origin through another finder. A
-// finder of one revision hides the written keys.
+// finder of one revision hides the write-back keys.
 func (ns *Namespace) withOrigin(origin *originFinder) *Namespace {
 	view := &Namespace{layers: ns.layers, finder: origin, origin: origin, chunks: ns.chunks}
 	if f, ok := ns.finder.(*writableFinder); ok && origin.fixed == nil {

@@ -61,7 +61,7 @@ func (a *answer) find(name string) *answer {
 	return nil
 }
 
-// A listingCache holds the origin's latest answers. Written keys and revisions are not part of them, so
+// A listingCache holds the origin's latest answers. Write-back keys and revisions are not part of them, so
 // using one hides only what others have changed directly in the origin. It is safe for concurrent use.
 type listingCache struct {
 	maxAge time.Duration // of an answer that is used although the origin could be asked
@@ -85,7 +85,7 @@ func (ns *Namespace) CacheListings(maxAge time.Duration) *Namespace {
 	origin.seen = &listingCache{maxAge: maxAge, current: map[question]*answer{}}
 	origin.seen.strict = origin.follower != nil && !origin.cluster.Namespace().WritesBack
 	if origin.follower != nil && origin.cluster.Namespace().WritesBack {
-		origin.seen.maxAge = 0 // written keys are compared with listings, which must be newer
+		origin.seen.maxAge = 0 // write-back keys are compared with listings, which must be newer
 	}
 	return ns.withOrigin(&origin)
 }

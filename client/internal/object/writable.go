@@ -113,7 +113,7 @@ func (f *writableFinder) lost(o *Object) error {
 	return missingChunk(o)
 }
 
-// watermark returns the version up to which all written keys are clean.
+// watermark returns the version up to which all write-back keys are clean.
 func (f *writableFinder) watermark(ctx context.Context, consistency read.Consistency) (uint64, error) {
 	record, err := f.records.Get(ctx, layout.WatermarkKey(f.cluster.Namespace().ID), nil,
 		read.Options{Consistency: consistency})
@@ -133,7 +133,7 @@ func (ns *Namespace) dirty(ctx context.Context, o *Object, consistency read.Cons
 	return o.Version > watermark, err
 }
 
-// An overlay is one page of written keys.
+// An overlay is one page of write-back keys.
 type overlay struct {
 	items []overlayItem
 	// last is the end of the range that the page covers, or nil if it covers all remaining keys.
@@ -166,8 +166,8 @@ func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, err
 	watermark, err := f.watermark(ctx, q.consistency())
 	for _, it := range page.GetItems() {
 		item := overlayItem{Item: listedItem(it), deleted: it.GetDeleted()}
-		item.Key = layout.WrittenName(item.Key)
-		item.WriteOrder = item.Version // written keys share a shard, and so a log
+		item.Key = layout.WriteBackName(item.Key)
+		item.WriteOrder = item.Version // write-back keys share a shard, and so a log
 		item.Dirty = item.Version > watermark
 		o.items = append(o.items, item)
 	}
@@ -177,7 +177,7 @@ func (f *writableFinder) readOverlay(ctx context.Context, q Query) (overlay, err
 	return o, err
 }
 
-// list lays each page of written keys over a new listing of the origin, which begins after the page
+// list lays each page of write-back keys over a new listing of the origin, which begins after the page
 // was read. It creates no revision, because a job that polls for checkpoints would create many.
 func (f *writableFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	for {
@@ -208,9 +208,9 @@ func (f *writableFinder) merge(
 	more = true
 	q.recalled = new(bool)
 	below := q
-	below.markers = true // as for written keys, so that a directory can be moved or removed entirely
+	below.markers = true // as for write-back keys, so that a directory can be moved or removed entirely
 	if q.Limit > 0 && len(pending) > 0 {
-		below.Limit = 0 // written keys may hide any number of items
+		below.Limit = 0 // write-back keys may hide any number of items
 	}
 	asked := f.cluster.Nanos()
 	listErr := f.origin.listCurrent(ctx, below, func(page []Item) bool {

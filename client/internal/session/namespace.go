@@ -50,7 +50,7 @@ func (ns *Namespace) HashKey(key []byte) (layout.KeyHash, *Shard) {
 // StoredKey returns the key under which a write to key is stored.
 func (ns *Namespace) StoredKey(key []byte) []byte {
 	if ns.WritesBack {
-		return layout.WrittenKey(ns.ID, key)
+		return layout.WriteBackKey(ns.ID, key)
 	}
 	return key
 }

@@ -160,7 +160,7 @@ func (up *Uploader) open(ctx context.Context, req *kvdv1.BeginUploadRequest) (*U
 		referenced: map[layout.ValueID]bool{},
 	}
 	u.reserved = math.MaxInt64
-	if layout.IsWrittenKey(req.GetKey()) {
+	if layout.IsWriteBackKey(req.GetKey()) {
 		u.reserved = resp.GetReservedBytes()
 	}
 	u.ctx, u.fail = context.WithCancelCause(ctx)
@@ -219,7 +219,7 @@ func (u *Upload) renew() {
 	}
 }
 
-// reserve waits until the upload may store size bytes of chunks. The chunks of a written key count
+// reserve waits until the upload may store size bytes of chunks. The chunks of a write-back key count
 // toward its namespace's limits before they are committed.
 func (u *Upload) reserve(size int64) error {
 	if size <= u.reserved {

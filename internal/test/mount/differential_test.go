@@ -42,8 +42,8 @@ type differential struct {
 	separate bool
 	// disturbances change what kvd has cached, which must make no difference to programs.
 	disturbances []disturbance
-	// evictWritten leaves the bucket with the only copy of what was written. It is slow, and may be nil.
-	evictWritten func()
+	// evictWriteBack leaves the bucket with the only copy of what was written. It is slow, and may be nil.
+	evictWriteBack func()
 
 	hosts   [2]*mounted
 	current int
@@ -96,7 +96,7 @@ func TestDifferentialCluster(t *testing.T) {
 		require.NoError(t, err)
 	}
 	// Uploaded files are kept only within the dirty limit, and the oldest go first.
-	d.evictWritten = func() {
+	d.evictWriteBack = func() {
 		const newest = "filler"
 		ns.put(newest, random(2*mib+len(d.history))) // unlike any that is cached
 		d.flush(nil)
@@ -162,9 +162,9 @@ func (d *differential) run() {
 	}
 	for step := 1; step <= steps; step++ {
 		switch n := d.rng.IntN(100); {
-		case step%200 == 80 && d.evictWritten != nil:
+		case step%200 == 80 && d.evictWriteBack != nil:
 			d.note("evict what was written")
-			d.evictWritten()
+			d.evictWriteBack()
 		case step%200 == 140:
 			d.remount()
 		case n < 8:

@@ -172,7 +172,7 @@ func (m *model) expect(key string) expectation {
 	if m.covers(key) {
 		return expectation{key: key, values: m.values[key][:1], fixed: true}
 	}
-	// A written key keeps its record, and with it its version, until a refresh.
+	// A write-back key keeps its record, and with it its version, until a refresh.
 	return expectation{key: key, values: m.values[key], fixed: m.spec.Writable}
 }
 

@@ -30,7 +30,7 @@ func (s *sim) checkComposed() {
 	for _, key := range s.keys {
 		s.complete(history.Get, key)
 	}
-	for _, key := range s.writtenKeys() {
+	for _, key := range s.writeBackKeys() {
 		s.complete(history.Del, key)
 	}
 	// A deadline may come from a clock that is seconds ahead, and a round takes half a grace period.

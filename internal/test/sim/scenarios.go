@@ -533,7 +533,7 @@ func (s *sim) write(n *node, key string, size int) bool {
 	}
 	if s.run.Writable {
 		req.NamespaceId = writableID
-		req.Key = layout.WrittenKey(writableID, req.Key)
+		req.Key = layout.WriteBackKey(writableID, req.Key)
 	}
 	var answer atomic.Pointer[kvdv1.WriteResponse]
 	var over atomic.Bool

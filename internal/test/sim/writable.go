@@ -233,7 +233,7 @@ func (s *sim) flush() bool {
 // checkWritable runs on a recovered cluster. It compares the bucket with the namespace, then deletes
 // all keys and requires that nothing remains.
 func (s *sim) checkWritable() {
-	keys := s.writtenKeys()
+	keys := s.writeBackKeys()
 	for _, key := range keys {
 		s.complete(history.Get, key) // before the bucket can stand in for the cluster
 	}
@@ -268,8 +268,8 @@ func (s *sim) translateVersion(get *history.Op) {
 	get.Version = s.ops[i].Version
 }
 
-// writtenKeys returns the keys that may exist.
-func (s *sim) writtenKeys() []string {
+// writeBackKeys returns the keys that may exist.
+func (s *sim) writeBackKeys() []string {
 	keys := slices.Clone(s.keys)
 	for _, op := range s.ops {
 		if op.Kind.Stores() && !slices.Contains(keys, op.Key) {

@@ -17,7 +17,7 @@
 // unfinished write of such a value, and a manifest is the small record that names a value's chunks.
 // A piece is up to 64 consecutive chunks of one upload. A copy is a file with one piece, and the
 // node that stores it is a holder. A change is a committed write or delete that the origin does not
-// have yet. All written keys of a namespace are in one shard, so one Raft log orders its changes.
+// have yet. All write-back keys of a namespace are in one shard, so one Raft log orders its changes.
 // Below, "the leader" is the leader of that shard.
 //
 // # From a job's write to the bucket
@@ -51,7 +51,7 @@
 //  1. On the leader, uploader.dispatch finds the change and starts task.run for it.
 //  2. task.uploadParts creates a multipart upload in the origin. For each part, leader.SendPart
 //     chooses a holder, whose Service.sendPart reads the bytes from its own drive
-//     (holder.Reader.LoadWritten) and uploads them (origin.Origin.PutPart).
+//     (holder.Reader.Load) and uploads them (origin.Origin.PutPart).
 //  3. turn.awaitEarlier waits until the origin has the changes that were committed before this one
 //     arrived. A checkpoint's completion marker therefore never appears before its files.
 //  4. task.publish checks for a conflict, announces its request in the Raft log (task.attempt), and

@@ -250,7 +250,7 @@ func scanWithoutChunks(
 				more = true
 				return false, nil
 			}
-			if layout.IsWrittenKey(key) {
+			if layout.IsWriteBackKey(key) {
 				return true, nil
 			}
 			return f(namespace, key, v)

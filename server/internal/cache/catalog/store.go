@@ -200,7 +200,7 @@ func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64,
 
 // Deleted reports whether a key of a writable namespace has a tombstone. The answer may be outdated.
 func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (bool, error) {
-	key := layout.WrittenKey(namespace, []byte(name))
+	key := layout.WriteBackKey(namespace, []byte(name))
 	stored, err := s.get(ctx, &kvdv1.GetRequest{
 		NamespaceId: namespace, Key: key, Consistency: kvdv1.Consistency_CONSISTENCY_STALE,
 	})

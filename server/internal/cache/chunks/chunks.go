@@ -3,14 +3,14 @@
 //
 //   - A cached chunk is part of an origin's object. It is read from its owner (owners.go), a relay
 //     (relay.go) or a previous owner. Package readthrough explains those roles.
-//   - A written chunk is part of a piece, and is read from the piece's holders (written.go).
+//   - A write-back chunk is part of a piece, and is read from the piece's holders (writeback.go).
 //   - A replicated chunk is read from a replica of its Raft group (replicated.go).
 //
 // The package shares its ranking of nodes and its failover with the client library, so both ask the
 // same node for a chunk. It is otherwise much smaller, because it reads only whole chunks, at
 // addresses that a response supplies.
 //
-// # Reading a cached or written chunk
+// # Reading a cached or write-back chunk
 //
 //  1. Reader.fetch gets a session with the other node, which provides a connection for one-sided
 //     READs (session.go).

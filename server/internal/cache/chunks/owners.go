@@ -55,7 +55,7 @@ func (r *Reader) Nodes() []Node {
 type Chunk struct {
 	failover.State[Node]
 	Object origin.Object
-	// Upload is set for a chunk in a piece (see [WrittenChunk]), and is zero for an origin object.
+	// Upload is set for a chunk in a piece (see [WriteBackChunk]), and is zero for an origin object.
 	Upload layout.ValueID
 	Index  int64
 	// Tier is where the chunk was found.

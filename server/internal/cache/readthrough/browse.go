@@ -69,7 +69,7 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 }
 
 // browse lists an origin and sends the results in batches. They are in byte order, on which clients
-// rely to resume a listing and to merge it with written keys.
+// rely to resume a listing and to merge it with write-back keys.
 func browse(
 	ctx context.Context, store *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
 ) error {

@@ -49,7 +49,7 @@
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same
 // slots: those of replicated values (replicated.go), and those of large values that were written to
-// a writable namespace and are stored in pieces (written.go).
+// a writable namespace and are stored in pieces (writeback.go).
 //
 // # Invariants
 //

@@ -168,7 +168,7 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 // backingOf returns the backing store of a request's chunks, which are all of one kind.
 func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetUploadId()) > 0 {
-		return writtenChunks{store: st, pieces: s.pieces}
+		return writeBackChunks{store: st, pieces: s.pieces}
 	}
 	return st
 }

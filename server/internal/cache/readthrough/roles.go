@@ -26,7 +26,7 @@ import (
 // The overview in peers.go explains how the roles work together.
 
 // A backingStore is where one kind of chunk comes from when no node has it cached. [store]
-// implements it for the objects of an origin, and [writtenChunks] for the values that are stored in
+// implements it for the objects of an origin, and [writeBackChunks] for the values that are stored in
 // pieces.
 type backingStore interface {
 	// identify sets a chunk's size and cache key from a request. It returns false if the request is
@@ -58,7 +58,7 @@ type fetch struct {
 	release func()
 }
 
-// serveAsOwner completes a fetch by loading its misses from the origin or, for written chunks, from
+// serveAsOwner completes a fetch by loading its misses from the origin or, for write-back chunks, from
 // the holders of their pieces.
 func serveAsOwner(f *fetch) error {
 	d := f.dest

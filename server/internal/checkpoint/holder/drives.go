@@ -104,7 +104,7 @@ func (d *Drives) Reserved() int64 { return d.store.Reserved() }
 // Scrub verifies all copies at full speed, and returns the number of damaged ones.
 func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.store.Scrub(ctx, nil) }
 
-// Available returns how many more bytes of written values the node can store.
+// Available returns how many more bytes of write-back values the node can store.
 func (d *Drives) Available() uint64 {
 	available := d.cfg.DataDisk.Available()
 	working := slices.DeleteFunc(d.store.Drives(), func(drive piece.Drive) bool { return drive.Fault != nil })

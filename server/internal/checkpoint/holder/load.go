@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// parallelReads is the number of a value's chunks that LoadWritten reads at a time.
+// parallelReads is the number of a value's chunks that Load reads at a time.
 const parallelReads = 4
 
 // A segment is a run of consecutive bytes of a value.
@@ -19,11 +19,11 @@ type segment struct {
 	free func()
 }
 
-// LoadWritten reads a value that is stored in pieces, preferring this node's copies to those of
+// Load reads a value that is stored in pieces, preferring this node's copies to those of
 // other holders. It returns the value as consecutive segments, which occupy at most twice the
-// value's size in memory. Unless LoadWritten fails, the caller must call free once it no longer
+// value's size in memory. Unless Load fails, the caller must call free once it no longer
 // needs the segments.
-func (r *Reader) LoadWritten(
+func (r *Reader) Load(
 	ctx context.Context, namespace uint32, m layout.Manifest,
 ) (data [][]byte, free func(), err error) {
 	spans := slices.Collect(m.Spans(0, m.Size))

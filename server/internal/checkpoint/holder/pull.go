@@ -83,7 +83,7 @@ func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id pie
 		protoalias.Buffers.Put(data)
 	}}
 	for i := range b.Chunks() {
-		read.Chunks = append(read.Chunks, chunks.WrittenChunk(id.Upload, b.First+int64(i), len(b.Data(i))))
+		read.Chunks = append(read.Chunks, chunks.WriteBackChunk(id.Upload, b.First+int64(i), len(b.Data(i))))
 	}
 	s.cfg.Reader.FromHolders(ctx, read)
 	for _, c := range read.Chunks {

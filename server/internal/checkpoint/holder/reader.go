@@ -227,7 +227,7 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chu
 // loadSpan reads a range of one chunk from this node's copy if it can, and otherwise from the other
 // holders.
 func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
-	c := chunks.WrittenChunk(s.ID, s.Index, s.ChunkLen)
+	c := chunks.WriteBackChunk(s.ID, s.Index, s.ChunkLen)
 	own, cancel := context.WithTimeout(ctx, chunks.OwnCopyTimeout)
 	defer cancel()
 	if data, free, err := r.cfg.Store.Load(own, pieceChunk(namespace, c), s.Offset, s.Length); err == nil {

@@ -87,7 +87,7 @@ type Report struct {
 	unavailableSince map[pieceID]time.Time
 }
 
-// An UnavailableValue is a written value with a piece that no node can serve.
+// An UnavailableValue is a write-back value with a piece that no node can serve.
 type UnavailableValue struct {
 	// Index is the index of the value's change.
 	Index uint64

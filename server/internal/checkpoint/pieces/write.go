@@ -43,7 +43,7 @@ func parsePieceID(req pieceRequest) (pieceID, error) {
 	if len(raw) != len(layout.ValueID{}) || !layout.ValueID(raw).InPieces() {
 		return pieceID{}, rpcerr.Invalid("%.32x is not the ID of an upload to a writable cache namespace", raw)
 	}
-	if first := req.GetFirstChunk(); first < 0 || first >= layout.MaxWrittenSize {
+	if first := req.GetFirstChunk(); first < 0 || first >= layout.MaxWriteBackSize {
 		return pieceID{}, rpcerr.Invalid("chunk index %d is out of range", first)
 	}
 	return pieceID{layout.ValueID(raw), req.GetFirstChunk()}, nil

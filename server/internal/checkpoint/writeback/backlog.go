@@ -59,7 +59,7 @@ func (s *Service) backlog(
 		return s.wholeBacklog(ns, r)
 	}
 	if through == 0 {
-		prefix := layout.WrittenKey(ns.GetId(), req.GetPrefix())
+		prefix := layout.WriteBackKey(ns.GetId(), req.GetPrefix())
 		err = queue.Scan(0, func(c *kvdv1.Change) bool {
 			if bytes.HasPrefix(c.Key, prefix) {
 				through = c.Index

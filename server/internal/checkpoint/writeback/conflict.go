@@ -107,7 +107,7 @@ func (o observedObject) isKnown() bool {
 		// The writer read this cluster's own upload, and the key's record was pruned afterwards.
 		return true
 	}
-	m := o.scope.Manifest(layout.WrittenName(o.change.Key), o.current.Version, o.current.Size)
+	m := o.scope.Manifest(layout.WriteBackName(o.change.Key), o.current.Version, o.current.Size)
 	return o.current.Version != "" && m.ID.ObjectVersion() == seen
 }
 
@@ -154,6 +154,6 @@ func (o observedObject) ownWrite() (version uint64, unixMs int64, own bool) {
 // keyTag returns a tag that is unique to a key, its namespace and the cluster. It is a hash, so
 // that the origin does not learn the cluster's secret seed.
 func keyTag(scope layout.CacheScope, key []byte) []byte {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", scope.Seed, scope.Namespace, layout.WrittenName(key)))
+	sum := sha256.Sum256(fmt.Appendf(nil, "%d %d %s", scope.Seed, scope.Namespace, layout.WriteBackName(key)))
 	return sum[:16]
 }

@@ -134,7 +134,7 @@ func (w *world) apply(cmd *kvdv1.Command) fsm.WriteResult {
 	return result
 }
 
-func written(name string) []byte { return layout.WrittenKey(1, []byte(name)) }
+func written(name string) []byte { return layout.WriteBackKey(1, []byte(name)) }
 
 // An edit changes a put before it is applied.
 type edit func(*kvdv1.PutOp)
@@ -144,7 +144,7 @@ func (w *world) ifCurrent(op *kvdv1.PutOp) {
 	v, stored, err := w.shard.Store.Get(1, op.Key)
 	require.NoError(w.t, err)
 	if !stored {
-		v.Version = w.seen(string(layout.WrittenName(op.Key)))
+		v.Version = w.seen(string(layout.WriteBackName(op.Key)))
 	}
 	op.Precondition = &kvdv1.Precondition{IfVersion: v.Version, UnwrittenVersion: v.Version}
 	if v.Version == 0 || fsm.IsTombstone(v) {

@@ -91,7 +91,7 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 
 // Read implements Cluster.
 func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
-	segments, free, err := l.cfg.Reader.LoadWritten(ctx, l.ns.GetId(), m)
+	segments, free, err := l.cfg.Reader.Load(ctx, l.ns.GetId(), m)
 	if err != nil {
 		return nil, err
 	}

@@ -87,7 +87,7 @@ func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error
 // learnKey returns the step that records the origin's object for a change's key, or nil if there is
 // nothing to record.
 func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
-	name := string(layout.WrittenName(c.Key))
+	name := string(layout.WriteBackName(c.Key))
 	// Nothing is learned for a stale change, because by now the origin may have a newer object,
 	// which the change must not replace.
 	if isStale(c, u.clock.Now()) || origin.CheckKey(name) != nil {

@@ -119,7 +119,7 @@ func (u *uploader) checkEarlier(index uint64) error {
 		}
 		if c != nil {
 			return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
-				"waiting for the earlier write of %q, whose data is on no node that answers", layout.WrittenName(c.Key))
+				"waiting for the earlier write of %q, whose data is on no node that answers", layout.WriteBackName(c.Key))
 		}
 	}
 	return nil
@@ -139,7 +139,7 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	}
 	var names []string
 	for _, c := range lost[:min(len(lost), namedKeys)] {
-		names = append(names, strconv.Quote(string(layout.WrittenName(c.Key))))
+		names = append(names, strconv.Quote(string(layout.WriteBackName(c.Key))))
 	}
 	keys := strings.Join(names, ", ")
 	if len(lost) > namedKeys {
@@ -211,7 +211,7 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 		plan.Bytes += c.Size
 		if len(plan.Listed) < listedChanges {
 			plan.Listed = append(plan.Listed, &kvdv1.RollbackPlan_Change{
-				Key:    layout.WrittenName(c.Key),
+				Key:    layout.WriteBackName(c.Key),
 				Delete: c.Delete,
 				Size:   c.Size,
 				Lost:   lost,

@@ -97,7 +97,7 @@ func (t *turn) end() {
 	close(t.done)
 }
 
-func (t *turn) key() string { return string(layout.WrittenName(t.storedKey)) }
+func (t *turn) key() string { return string(layout.WriteBackName(t.storedKey)) }
 
 // earlier returns the turns before t for which match returns true.
 func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {

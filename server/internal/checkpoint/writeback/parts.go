@@ -97,7 +97,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 		return "", err
 	}
 	defer release()
-	segments, free, err := s.cfg.Reader.LoadWritten(ctx, ns.GetId(), m)
+	segments, free, err := s.cfg.Reader.Load(ctx, ns.GetId(), m)
 	if err != nil {
 		return "", err
 	}

@@ -34,7 +34,7 @@ func (s *Service) Reconcile(ctx context.Context, req *kvdv1.ReconcileRequest) (*
 func (l *leader) reconcile(ctx context.Context, keys []*kvdv1.ReconcileRequest_Key) (removed []bool, err error) {
 	var outdated []obsoleteRecord
 	for _, k := range keys {
-		state, err := l.uploader.queue.OriginState(layout.WrittenKey(l.ns.GetId(), k.GetKey()))
+		state, err := l.uploader.queue.OriginState(layout.WriteBackKey(l.ns.GetId(), k.GetKey()))
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}

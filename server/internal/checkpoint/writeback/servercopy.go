@@ -91,7 +91,7 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 	}
 	return rpcerr.Invalid("discarding %q would also lose %q, a copy of it that the origin has yet to make; "+
 		"download that if you need it, and first run kvctl -n %s resolve %[2]q --discard",
-		layout.WrittenName(c.Key), layout.WrittenName(dependent.Key), u.name)
+		layout.WriteBackName(c.Key), layout.WriteBackName(dependent.Key), u.name)
 }
 
 // dependentCopy returns a queued change whose stub was copied from c, or nil. It ignores keys that

@@ -84,12 +84,12 @@ type Members interface {
 
 // A Reader reads values that are in pieces. holder.Reader implements it.
 type Reader interface {
-	// LoadWritten returns the bytes of a value as consecutive segments, which are valid until free
+	// Load returns the bytes of a value as consecutive segments, which are valid until free
 	// is called.
-	LoadWritten(ctx context.Context, namespace uint32, m layout.Manifest) (segments [][]byte, free func(), err error)
+	Load(ctx context.Context, namespace uint32, m layout.Manifest) (segments [][]byte, free func(), err error)
 }
 
-// Drives describes the space for written values on this node. holder.Drives implements it.
+// Drives describes the space for write-back values on this node. holder.Drives implements it.
 type Drives interface {
 	// Available returns how many more bytes this node can store.
 	Available() uint64
@@ -441,7 +441,7 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 	if err != nil {
 		return nil, err
 	}
-	key := layout.WrittenKey(ns.GetId(), req.GetKey())
+	key := layout.WriteBackKey(ns.GetId(), req.GetKey())
 	resp := &kvdv1.ResolveResponse{}
 	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) error {
 		changes, err := l.uploader.queue.ChangesOf(key)

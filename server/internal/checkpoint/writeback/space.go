@@ -183,7 +183,7 @@ func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInp
 	return inputs, nil
 }
 
-// A record describes what the cluster stores for a written key whose changes have all been
+// A record describes what the cluster stores for a write-back key whose changes have all been
 // uploaded.
 type record struct {
 	name    []byte
@@ -311,7 +311,7 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 		removed[r.name] = true
 		steps = append(steps, &kvdv1.WriteBackOp_Step{
 			Action: kvdv1.WriteBackOp_ACTION_FORGET,
-			Key:    layout.WrittenKey(l.ns.GetId(), []byte(r.name)),
+			Key:    layout.WriteBackKey(l.ns.GetId(), []byte(r.name)),
 			Index:  r.version,
 		})
 	}
@@ -329,7 +329,7 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) error) error {
 	id := l.ns.GetId()
 	options := engine.ListOptions{
-		Prefix:     layout.WrittenKey(id, prefix),
+		Prefix:     layout.WriteBackKey(id, prefix),
 		StartAfter: layout.WatermarkKey(id),
 		KeysOnly:   true,
 		KeepFlags:  layout.FlagManifest,
@@ -352,7 +352,7 @@ func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) err
 				continue
 			}
 			page = append(page, record{
-				name: layout.WrittenName(it.Key), version: it.Value.Version, originVersion: string(state.GetVersion()),
+				name: layout.WriteBackName(it.Key), version: it.Value.Version, originVersion: string(state.GetVersion()),
 				placeholder: fsm.IsPlaceholder(it.Value), tombstone: fsm.IsTombstone(it.Value),
 			})
 		}

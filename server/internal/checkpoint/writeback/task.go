@@ -375,7 +375,7 @@ func (t *task) abortLogged(ctx context.Context) error {
 // copyParts fills the multipart upload by a server-side copy of source. If that fails, it sends the
 // parts from the cluster instead.
 func (t *task) copyParts(ctx context.Context, source *kvdv1.OriginState) error {
-	name := string(layout.WrittenName(t.change.SourceKey))
+	name := string(layout.WriteBackName(t.change.SourceKey))
 	parts, err := t.origin.CopyParts(ctx, t.upload,
 		origin.Object{Key: name, Version: string(source.Version), Size: source.Size})
 	switch {

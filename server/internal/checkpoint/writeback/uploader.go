@@ -300,7 +300,7 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 	// A flush gives up when it sees this error, so the error is withheld while earlier changes are
 	// still being uploaded.
 	if len(lost) > 0 && lost[0].Index <= b.Through && !u.progressesBefore(lost[0].Index) {
-		b.BlockedKey = layout.WrittenName(lost[0].Key)
+		b.BlockedKey = layout.WriteBackName(lost[0].Key)
 		b.Error = rpcerr.Item(u.lossError(lost))
 	}
 	for _, t := range u.currentTasks() {
@@ -392,7 +392,7 @@ func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 	if c.UploadId == "" {
 		return
 	}
-	upload := origin.Upload{Key: string(layout.WrittenName(c.Key)), ID: c.UploadId}
+	upload := origin.Upload{Key: string(layout.WriteBackName(c.Key)), ID: c.UploadId}
 	if err := u.origin.Abort(ctx, upload); err != nil {
 		u.log.Warn("failed to abort the upload of a discarded value; its parts remain in the origin", "err", err)
 	}
@@ -401,7 +401,7 @@ func (u *uploader) abortDiscarded(ctx context.Context, c *kvdv1.Change) {
 // inspectDiscarded returns the state of a discarded change's key in the origin, or nil if the
 // lookup fails.
 func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.OriginState {
-	current, _, err := inspect(ctx, u.origin, string(layout.WrittenName(key)))
+	current, _, err := inspect(ctx, u.origin, string(layout.WriteBackName(key)))
 	if err != nil {
 		u.log.Warn("failed to look up a discarded key; until a refresh, reads expect its last known version", "err", err)
 	}

@@ -175,7 +175,7 @@ func (v *view) bytesOn(node uint64) (bytes uint64) {
 	return bytes
 }
 
-// copiesOn returns how many copies of pieces (parts of large written values) a node stores. It
+// copiesOn returns how many copies of pieces (parts of large write-back values) a node stores. It
 // omits the shards whose leader did not respond, because only a shard's leader reports its pieces.
 func (v *view) copiesOn(node uint64) (copies uint64) {
 	for _, s := range v.shards {

@@ -28,18 +28,18 @@ func (r *fixture) queuedData() (all []string) {
 
 func TestOnlyAdjacentUnsentPutsMerge(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	first := r.putWritten("k", "1").Version
-	r.putWritten("log", "a", asLog)
-	r.putWritten("k", "2")
-	r.putWritten("log", "ab", asLog)
+	first := r.putWriteBack("k", "1").Version
+	r.putWriteBack("log", "a", asLog)
+	r.putWriteBack("k", "2")
+	r.putWriteBack("log", "ab", asLog)
 	require.Equal(t, []string{"k=2", "log=ab"}, r.queuedData())
 	require.Equal(t, first, r.queued()[0].Index, "a flush of the first write must still wait")
 
 	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, first, "")
-	r.putWritten("k", "3")
-	r.putWritten("other", "x")
-	r.putWritten("k", "4")
-	r.deleteWritten("k", 0)
+	r.putWriteBack("k", "3")
+	r.putWriteBack("other", "x")
+	r.putWriteBack("k", "4")
+	r.deleteWriteBack("k", 0)
 	require.Equal(t, []string{"k=2", "log=ab", "k=3", "other=x", "k=4", "k="}, r.queuedData())
 }
 
@@ -55,11 +55,11 @@ func TestVersionsOfALogShareTheirBytes(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	var steps []uint64
 	for i := 1; i <= 4; i++ {
-		r.putWritten("log", strings.Repeat("a", i), asLog)
-		steps = append(steps, r.putWritten(fmt.Sprint(i), "").Version)
+		r.putWriteBack("log", strings.Repeat("a", i), asLog)
+		steps = append(steps, r.putWriteBack(fmt.Sprint(i), "").Version)
 	}
-	r.putWritten("log", "aaaaa", asLog)
-	r.putWritten("log", "b", asLog) // it was truncated
+	r.putWriteBack("log", "aaaaa", asLog)
+	r.putWriteBack("log", "b", asLog) // it was truncated
 	want := []string{"log=a", "1=", "log=aa", "2=", "log=aaa", "3=", "log=aaaa", "4=", "log=aaaaa", "log=b"}
 	require.Equal(t, want, r.queuedData())
 	require.EqualValues(t, 6, r.shard.Usage(1).DirtyBytes)

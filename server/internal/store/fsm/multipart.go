@@ -97,7 +97,7 @@ func (s *Shard) commitPart(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, er
 		return WriteResult{}, err
 	}
 	parent.Size += m.Size - old.Size
-	if layout.IsWrittenKey(op.GetKey()) {
+	if layout.IsWriteBackKey(op.GetKey()) {
 		parent.ReservedBytes += m.OwnBytes() - old.OwnBytes()
 	}
 	parent.PartManifestBytes += int64(len(op.GetPart().GetManifest()) - len(oldPart.GetManifest()))

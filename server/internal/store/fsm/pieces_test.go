@@ -16,7 +16,7 @@ const (
 	testReserved  = 40 * testChunkSize
 )
 
-// pieceUpload drives one upload of a written key.
+// pieceUpload drives one upload of a write-back key.
 type pieceUpload struct {
 	*fixture
 	id layout.ValueID

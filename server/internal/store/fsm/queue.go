@@ -19,8 +19,8 @@ const (
 	auxChange       = 'q' // namespace ID | log index -> Change
 	auxSuperseded   = 's' // namespace ID | version -> data of a queued value that its key no longer has
 	auxClean        = 'k' // namespace ID | version -> Change whose value the key and the origin both have
-	auxKeyChanges   = 'e' // written key that has queued changes -> KeyChanges
-	auxOrigin       = 'o' // written key -> OriginState
+	auxKeyChanges   = 'e' // write-back key that has queued changes -> KeyChanges
+	auxOrigin       = 'o' // write-back key -> OriginState
 	auxReplacements = 'n' // watermark key -> Replacements
 
 	changeKeyLen = 4 + 8
@@ -50,7 +50,7 @@ func loadChange(r stateReader, kind byte, namespace uint32, index uint64) (*kvdv
 	return c, nil
 }
 
-// loadOriginState returns what the origin is known to have under a written key, or nil if the
+// loadOriginState returns what the origin is known to have under a write-back key, or nil if the
 // cluster has not learned that yet.
 func loadOriginState(r stateReader, key []byte) (*kvdv1.OriginState, error) {
 	value, ok, err := r.GetAux(auxOrigin, key)
@@ -148,7 +148,7 @@ type Queue struct {
 	namespace uint32
 }
 
-// Queue returns the upload queue of a namespace whose written keys are in this shard.
+// Queue returns the upload queue of a namespace whose write-back keys are in this shard.
 func (s *Shard) Queue(namespace uint32) Queue { return Queue{s, namespace} }
 
 // Watermark returns a log index at or below which no change is queued.
@@ -236,7 +236,7 @@ func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// ChangesOf returns the queued changes of a written key, oldest first. It scans the whole queue
+// ChangesOf returns the queued changes of a write-back key, oldest first. It scans the whole queue
 // instead of following the key's list of changes, so that an operator can also reach changes whose
 // list was lost in a recovery from quorum loss.
 func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
@@ -249,7 +249,7 @@ func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// changesOf returns the queued changes of a written key, oldest first. It follows the key's list,
+// changesOf returns the queued changes of a write-back key, oldest first. It follows the key's list,
 // which starts in its auxKeyChanges record and continues through Change.Next.
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
 	ends, err := loadKeyChanges(r, key)
@@ -272,7 +272,7 @@ func (q Queue) Replacements() (*kvdv1.Replacements, error) {
 	return loadReplacements(q.shard.Store, q.namespace)
 }
 
-// OriginState returns what the origin had under a written key, or nil if that is not known yet.
+// OriginState returns what the origin had under a write-back key, or nil if that is not known yet.
 func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 	return loadOriginState(q.shard.Store, key)
 }

@@ -81,7 +81,7 @@ func originStateOf(source *kvdv1.CopySource) *kvdv1.OriginState {
 // with the same ETag.
 func withSourceStub(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
 	m, _ := manifestOf(source)
-	m.OriginKey = cmp.Or(m.OriginKey, string(layout.WrittenName(op.GetSourceKey())))
+	m.OriginKey = cmp.Or(m.OriginKey, string(layout.WriteBackName(op.GetSourceKey())))
 	// Both sets of attributes were validated before they were proposed, so decoding cannot fail.
 	inherited, _ := layout.DecodeAttributes(source.Attributes)
 	attributes, _ := layout.DecodeAttributes(op.GetAttributes())
@@ -155,7 +155,7 @@ func (s *Shard) finishServerSideCopy(
 		return err
 	}
 	m, _ := manifestOf(own)
-	m.OriginKey = string(layout.WrittenName(c.Key))
+	m.OriginKey = string(layout.WriteBackName(c.Key))
 	shared := m.Encode()
 	for pending := c.Copies; len(pending) > 0; pending = pending[1:] {
 		other, err := loadChange(b, auxChange, namespace, pending[0])

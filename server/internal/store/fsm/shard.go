@@ -270,7 +270,9 @@ type sequencedWrite interface {
 // deduplicate calls write to apply op, and records the result for retries. If op is itself a retry,
 // it returns the original result instead. It does not call write for an op that is fenced (see
 // locks.go).
-func (s *Shard) deduplicate(b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error)) (any, error) {
+func (s *Shard) deduplicate(
+	b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error),
+) (any, error) {
 	w := op.GetWriter()
 	if w.GetWriterId() == 0 {
 		return unlessFenced(b, op, write)
@@ -293,13 +295,13 @@ type conditionalWrite interface {
 }
 
 // currentValue returns the metadata of the key's value, and the data only for the manifest of a
-// written key. The value is live if it has not expired by the given time. That time comes from the
+// write-back key. The value is live if it has not expired by the given time. That time comes from the
 // log entry, so all replicas agree even before an expired value is removed.
 //
-// A written key that is stored is live unless it is a tombstone. One that is not stored may still
+// A write-back key that is stored is live unless it is a tombstone. One that is not stored may still
 // exist in the origin, so it gets the version that the client found there.
 func currentValue(b *engine.Batch, op conditionalWrite, now int64) (old engine.Value, stored, live bool, err error) {
-	if layout.IsWrittenKey(op.GetKey()) {
+	if layout.IsWriteBackKey(op.GetKey()) {
 		old, _, stored, err = statWithManifest(b, op.GetNamespaceId(), op.GetKey())
 		if !stored {
 			old.Version = op.GetPrecondition().GetUnwrittenVersion()
@@ -321,7 +323,7 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 	return false
 }
 
-// put stores op's value unless its precondition fails or the key is immutable. For a written key,
+// put stores op's value unless its precondition fails or the key is immutable. For a write-back key,
 // it also queues the change for the origin.
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	// A key's header in the arena is much cheaper to look up than its record in the engine.
@@ -353,7 +355,7 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: old.Version}, nil
 	}
 	v := newValue(op, index, now)
-	if layout.IsWrittenKey(op.GetKey()) {
+	if layout.IsWriteBackKey(op.GetKey()) {
 		if err := s.enqueuePut(b, now, op, v); err != nil {
 			return WriteResult{}, err
 		}
@@ -374,10 +376,10 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 // only readers.
 //
 // The header lacks the modification time and the digest, and if the put conflicts, later entries of
-// the batch see that incomplete value. Written keys do not use the shortcut, because their eviction
+// the batch see that incomplete value. Write-back keys do not use the shortcut, because their eviction
 // stores both fields again.
 func mayAssumeFromArena(key []byte) bool {
-	return !layout.IsWrittenKey(key) && !chaos.Broken(chaos.EngineAhead)
+	return !layout.IsWriteBackKey(key) && !chaos.Broken(chaos.EngineAhead)
 }
 
 // store publishes v in the arena and adds it to the batch. If the key has a previous value, the
@@ -441,8 +443,8 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: old.Version}, nil
 	}
 	r := WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, Version: index}
-	if layout.IsWrittenKey(op.GetKey()) {
-		return r, s.deleteWritten(b, index, now, op)
+	if layout.IsWriteBackKey(op.GetKey()) {
+		return r, s.deleteWriteBack(b, index, now, op)
 	}
 	return r, s.remove(b, index, op.GetNamespaceId(), op.GetKey(), old.Expiry, layout.StateDeleted)
 }
@@ -452,7 +454,7 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 func (s *Shard) remove(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
 ) error {
-	if layout.IsWrittenKey(key) {
+	if layout.IsWriteBackKey(key) {
 		if err := s.dropWritten(b, namespace, key); err != nil {
 			return err
 		}

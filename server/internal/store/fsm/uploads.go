@@ -113,7 +113,7 @@ const (
 // UploadFormat is the Command.Format of entries that involve chunks or manifests.
 const UploadFormat = 2
 
-// WriteBackFormat is the Command.Format of entries that involve written keys.
+// WriteBackFormat is the Command.Format of entries that involve write-back keys.
 const WriteBackFormat = 3
 
 var (
@@ -367,7 +367,7 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 	rec.DeadlineUnixMs = 0
 	rec.Size = m.Size
 	rec.OwnBytes = m.OwnBytes()
-	rec.Queued = layout.IsWrittenKey(op.GetKey())
+	rec.Queued = layout.IsWriteBackKey(op.GetKey())
 	return r, s.saveUpload(b, m.ID[:], rec)
 }
 
@@ -434,10 +434,10 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 }
 
 // ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
-// written keys. hasUploads reports whether the snapshot may contain manifests of large values.
+// write-back keys. hasUploads reports whether the snapshot may contain manifests of large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
-	err = errors.Join(subtractWrittenKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
+	err = errors.Join(subtractWriteBackKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {
 		size, _ := binary.Uvarint(value)
 		m.Keys--
 		m.Bytes -= size

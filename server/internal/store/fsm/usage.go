@@ -26,7 +26,7 @@ type Usage struct {
 	// unsealed piece counts with its maximum size. Unlike Bytes, ChunkBytes does not depend on the
 	// sizes that a client has stated in a manifest.
 	ChunkBytes int64
-	// OpenBytes is the number of bytes that the open uploads of written keys have reserved.
+	// OpenBytes is the number of bytes that the open uploads of write-back keys have reserved.
 	OpenBytes int64
 
 	// DirtyChanges and DirtyBytes are the number and size of the changes in the upload queue. Bytes

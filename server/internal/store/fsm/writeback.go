@@ -20,7 +20,7 @@ import (
 // changes, and what is known about the origin. The uploader, in package writeback, runs on the
 // shard's leader, sends the requests and commits its progress as the steps of a WriteBackOp.
 //
-// A written key is the key under which the cluster stores a name of such a namespace. All written
+// A write-back key is the key under which the cluster stores a name of such a namespace. All written
 // keys of a namespace hash to one shard, so one log orders them. A change is a queued put or
 // delete, identified by the index of its log entry. A value is dirty until the origin has it, and
 // clean afterwards. The watermark is a log index up to which no change is queued any longer. It is
@@ -33,7 +33,7 @@ import (
 //
 // # Steps
 //
-//  1. The entry that puts or deletes a written key also queues the change (enqueue), so no crash
+//  1. The entry that puts or deletes a write-back key also queues the change (enqueue), so no crash
 //     can separate the two. The change's After field says which earlier changes must reach the
 //     origin first: those that were committed when the write reached the leader. Writes that were
 //     in flight together, such as the files of different ranks, can be uploaded together.
@@ -101,7 +101,7 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 		if err != nil {
 			return err
 		}
-		if other, ok := manifestOf(source); ok && layout.IsWrittenKey(op.GetSourceKey()) && other.ETag() == m.ETag() {
+		if other, ok := manifestOf(source); ok && layout.IsWriteBackKey(op.GetSourceKey()) && other.ETag() == m.ETag() {
 			c.SourceKey = op.GetSourceKey()
 			c.SourceIndex = source.Version
 		}
@@ -121,8 +121,8 @@ func chunksOf(m layout.Manifest) (chunks []*kvdv1.Change_Chunks) {
 	return chunks
 }
 
-// deleteWritten replaces a written key's value, which may exist only in the origin, by a tombstone.
-func (s *Shard) deleteWritten(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) error {
+// deleteWriteBack replaces a write-back key's value, which may exist only in the origin, by a tombstone.
+func (s *Shard) deleteWriteBack(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) error {
 	c := &kvdv1.Change{Index: index, UnixMs: now, Key: op.GetKey(), Delete: true}
 	if err := s.enqueue(b, op, c, nil); err != nil {
 		return err
@@ -131,7 +131,7 @@ func (s *Shard) deleteWritten(b *engine.Batch, index uint64, now int64, op *kvdv
 	return s.replace(b, index, op.GetNamespaceId(), op.GetKey(), tombstone)
 }
 
-// queuedWrite is a put or delete of a written key.
+// queuedWrite is a put or delete of a write-back key.
 type queuedWrite interface {
 	conditionalWrite
 	GetArrival() *kvdv1.Arrival
@@ -262,7 +262,7 @@ func (s *Shard) replace(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// dropWritten deletes the auxiliary records of a written key that the caller is about to remove.
+// dropWritten deletes the auxiliary records of a write-back key that the caller is about to remove.
 // That includes the key's queued changes, of which there can be some only if the namespace has been
 // dropped.
 func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error {
@@ -444,7 +444,7 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 		return err
 	}
 	r.Objects++
-	r.LastKey = layout.WrittenName(key)
+	r.LastKey = layout.WriteBackName(key)
 	return putRecord(b, auxReplacements, layout.WatermarkKey(namespace), r)
 }
 
@@ -484,7 +484,7 @@ func (s *Shard) placeholder(namespace uint32, key []byte, state *kvdv1.OriginSta
 	m := layout.Tombstone()
 	if len(state.GetVersion()) > 0 {
 		scope := layout.CacheScope{Seed: s.cfg.HashSeed, Namespace: namespace}
-		m = scope.Manifest(layout.WrittenName(key), string(state.GetVersion()), state.GetSize())
+		m = scope.Manifest(layout.WriteBackName(key), string(state.GetVersion()), state.GetSize())
 	}
 	return engine.Value{Data: m.Encode(), Flags: layout.FlagManifest}
 }
@@ -515,11 +515,11 @@ func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, vers
 	return errors.Join(s.dropClean(b, namespace, version), s.replace(b, index, namespace, c.Key, stub))
 }
 
-// forget removes the record of a written key, so that reads of the key go to the origin again. It
+// forget removes the record of a write-back key, so that reads of the key go to the origin again. It
 // does nothing if the key no longer has the given version or has queued changes.
 func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []byte, version uint64) error {
 	v, _, stored, err := b.Stat(namespace, key)
-	if !stored || v.Version != version || !layout.IsWrittenKey(key) {
+	if !stored || v.Version != version || !layout.IsWriteBackKey(key) {
 		return err
 	}
 	if changes, err := changesOf(b, namespace, key); len(changes) > 0 || err != nil {
@@ -547,15 +547,15 @@ func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32
 	return s.replace(b, index, namespace, layout.WatermarkKey(namespace), v)
 }
 
-// subtractWrittenKeys subtracts a snapshot's written keys from the key and byte counts in m.
-func subtractWrittenKeys(snap *engine.Snapshot, m *engine.Meta) (err error) {
-	// Written keys are adjacent within each namespace, so each iteration seeks to those of one
+// subtractWriteBackKeys subtracts a snapshot's write-back keys from the key and byte counts in m.
+func subtractWriteBackKeys(snap *engine.Snapshot, m *engine.Meta) (err error) {
+	// Write-back keys are adjacent within each namespace, so each iteration seeks to those of one
 	// namespace and stops at the first other key.
 	for next := new(engine.Position); next != nil && err == nil; {
-		from := &engine.Position{Namespace: next.Namespace, Key: []byte(layout.WrittenPrefix)}
+		from := &engine.Position{Namespace: next.Namespace, Key: []byte(layout.WriteBackPrefix)}
 		next = nil
 		err = snap.KeyValues(from, func(namespace uint32, key []byte, v engine.Value) (bool, error) {
-			if namespace == from.Namespace && layout.IsWrittenKey(key) {
+			if namespace == from.Namespace && layout.IsWriteBackKey(key) {
 				m.Keys--
 				m.Bytes -= uint64(len(key) + len(v.Data))
 				return true, nil

@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func written(name string) []byte { return layout.WrittenKey(1, []byte(name)) }
+func written(name string) []byte { return layout.WriteBackKey(1, []byte(name)) }
 
-func (r *fixture) putWritten(name, value string, edits ...func(*kvdv1.PutOp)) WriteResult {
+func (r *fixture) putWriteBack(name, value string, edits ...func(*kvdv1.PutOp)) WriteResult {
 	op := &kvdv1.PutOp{NamespaceId: 1, Key: written(name), Value: []byte(value)}
 	for _, edit := range edits {
 		edit(op)
@@ -19,14 +19,14 @@ func (r *fixture) putWritten(name, value string, edits ...func(*kvdv1.PutOp)) Wr
 	return r.applyOne(putCommand(0, op)).(WriteResult)
 }
 
-// putLarge commits upload n under a written key.
+// putLarge commits upload n under a write-back key.
 func (r *fixture) putLarge(n byte, name, contents string, edits ...func(*kvdv1.PutOp)) uint64 {
 	begin := &kvdv1.UploadOp{Action: uploadBegin, Id: uploadID(n), NamespaceId: 1, Key: written(name), DeadlineUnixMs: 100}
 	r.applyOne(&kvdv1.Command{Op: &kvdv1.Command_Upload{Upload: begin}})
 	return r.commit(n, contents, append(edits, func(op *kvdv1.PutOp) { op.Key = written(name) })...).Version
 }
 
-func (r *fixture) deleteWritten(name string, unwritten uint64) WriteResult {
+func (r *fixture) deleteWriteBack(name string, unwritten uint64) WriteResult {
 	op := &kvdv1.DeleteOp{
 		NamespaceId: 1, Key: written(name), Precondition: &kvdv1.Precondition{UnwrittenVersion: unwritten},
 	}
@@ -66,7 +66,7 @@ func (r *fixture) watermark() uint64 {
 	return watermark
 }
 
-// manifestAt returns the manifest that a client finds under a written key.
+// manifestAt returns the manifest that a client finds under a write-back key.
 func (r *fixture) manifestAt(name string) (layout.Object, layout.Manifest) {
 	o, kind := r.lookup(1, written(name))
 	require.Equal(r.t, layout.AnswerFound, kind)
@@ -77,9 +77,9 @@ func (r *fixture) manifestAt(name string) (layout.Object, layout.Manifest) {
 
 func TestQueueKeepsReplacedValues(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putWritten("k", "one").Version, "")
+	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putWriteBack("k", "one").Version, "")
 	large := r.putLarge(1, "k", "second")
-	r.deleteWritten("k", 0)
+	r.deleteWriteBack("k", 0)
 	require.True(t, r.survivesSweep(1, 1000) && r.survivesSweep(1, 2000), "queued")
 
 	restored := newFixture(t, defaultWriterLimits, 8<<20)
@@ -105,10 +105,10 @@ func TestQueueKeepsReplacedValues(t *testing.T) {
 
 func TestChangeWaitsForWhatPrecededItsArrival(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	first := r.putWritten("a", "").Version
-	r.putWritten("b", "")
+	first := r.putWriteBack("a", "").Version
+	r.putWriteBack("b", "")
 	for term, name := range []string{"stale", "concurrent"} {
-		r.putWritten(name, "", func(op *kvdv1.PutOp) { op.Arrival = &kvdv1.Arrival{Term: uint64(term), Commit: first} })
+		r.putWriteBack(name, "", func(op *kvdv1.PutOp) { op.Arrival = &kvdv1.Arrival{Term: uint64(term), Commit: first} })
 	}
 	changes := r.queued()
 	require.Equal(t, changes[1].Index, changes[2].After, "another leader may have acknowledged b")
@@ -122,18 +122,18 @@ func TestConditionsSeeTheOrigin(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
 	when := func(p *kvdv1.Precondition) func(*kvdv1.PutOp) { return func(op *kvdv1.PutOp) { op.Precondition = p } }
 	require.Equal(t, WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, Version: 99},
-		r.putWritten("k", "x", when(&kvdv1.Precondition{IfAbsent: true, UnwrittenVersion: 99})))
-	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, r.deleteWritten("k", 0).Outcome)
+		r.putWriteBack("k", "x", when(&kvdv1.Precondition{IfAbsent: true, UnwrittenVersion: 99})))
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, r.deleteWriteBack("k", 0).Outcome)
 	require.Empty(t, r.queued())
 
-	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, r.deleteWritten("k", 99).Outcome)
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED, r.deleteWriteBack("k", 99).Outcome)
 	_, m := r.manifestAt("k")
 	require.True(t, m.IsTombstone())
-	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, r.deleteWritten("k", 99).Outcome, "the record is newer")
-	require.NotZero(t, r.putWritten("k", "x", when(&kvdv1.Precondition{IfAbsent: true, UnwrittenVersion: 99})).Version)
+	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_NOT_FOUND, r.deleteWriteBack("k", 99).Outcome, "the record is newer")
+	require.NotZero(t, r.putWriteBack("k", "x", when(&kvdv1.Precondition{IfAbsent: true, UnwrittenVersion: 99})).Version)
 	require.EqualValues(t, 99, r.originState("k").Seen)
 
-	r.putWritten("new", "x", when(&kvdv1.Precondition{IfAbsent: true}))
+	r.putWriteBack("new", "x", when(&kvdv1.Precondition{IfAbsent: true}))
 	r.step(kvdv1.WriteBackOp_ACTION_LEARN, r.shard.AppliedIndex(), "theirs")
 	require.Empty(t, r.originState("new").Version, "the writer meant to replace nothing")
 }
@@ -149,7 +149,7 @@ func TestOutstandingRequestsAreRemembered(t *testing.T) {
 		"answered": {[]kvdv1.WriteBackOp_Action{attempt, answered, attempt}, 0},
 		"unknown":  {[]kvdv1.WriteBackOp_Action{attempt, attempt}, settled},
 	} {
-		index := r.putWritten(name, "x").Version
+		index := r.putWriteBack(name, "x").Version
 		for _, action := range append(test.actions, kvdv1.WriteBackOp_ACTION_FINISH) {
 			r.step(action, index, "v")
 		}
@@ -159,14 +159,14 @@ func TestOutstandingRequestsAreRemembered(t *testing.T) {
 
 func TestStepsOfAnEarlierTermAreIgnored(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	finish := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Index: r.putWritten("k", "x").Version}
+	finish := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Index: r.putWriteBack("k", "x").Version}
 	require.Equal(t, kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT, r.steps(0, finish).Outcome)
 	require.Len(t, r.queued(), 1)
 }
 
 func TestOnlyCleanValuesAreEvictedOrForgotten(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	version := r.putWritten("k", "abc").Version
+	version := r.putWriteBack("k", "abc").Version
 	forget := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FORGET, Key: written("k"), Index: version}
 	r.step(kvdv1.WriteBackOp_ACTION_EVICT, version, "")
 	r.steps(1, forget)
@@ -194,7 +194,7 @@ func TestEvictionDoesNotDependOnBatches(t *testing.T) {
 	together := newFixture(t, defaultWriterLimits, 8<<20)
 	var version uint64
 	for _, r := range []*fixture{apart, together} {
-		version = r.putWritten("k", "abc", func(op *kvdv1.PutOp) { op.ModifiedUnixMs = 5 }).Version
+		version = r.putWriteBack("k", "abc", func(op *kvdv1.PutOp) { op.ModifiedUnixMs = 5 }).Version
 		r.step(kvdv1.WriteBackOp_ACTION_FINISH, version, "v1")
 	}
 	create := &kvdv1.PutOp{NamespaceId: 1, Key: written("k"), Precondition: &kvdv1.Precondition{IfAbsent: true}}
@@ -221,8 +221,8 @@ func TestCopyNamesItsSourceOnlyIfEqual(t *testing.T) {
 
 func TestUnindexedChangesCanBeDiscarded(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.putWritten("k", "x")
-	r.deleteWritten("k", 0)
+	r.putWriteBack("k", "x")
+	r.deleteWriteBack("k", 0)
 	b := r.shard.Store.NewBatch()
 	require.NoError(t, b.DeleteAux(auxKeyChanges, written("k")))
 	require.NoError(t, b.Commit())
@@ -237,9 +237,9 @@ func TestUnindexedChangesCanBeDiscarded(t *testing.T) {
 
 func TestPurgeEmptiesTheQueue(t *testing.T) {
 	r := newFixture(t, defaultWriterLimits, 8<<20)
-	r.step(kvdv1.WriteBackOp_ACTION_FINISH, r.putWritten("clean", "x").Version, "v")
+	r.step(kvdv1.WriteBackOp_ACTION_FINISH, r.putWriteBack("clean", "x").Version, "v")
 	r.step(kvdv1.WriteBackOp_ACTION_FREEZE, r.putLarge(1, "dirty", "first"), "")
-	r.putWritten("dirty", "second")
+	r.putWriteBack("dirty", "second")
 	r.applyOne(putCommand(0, put(2, "other", "value")))
 
 	snap, err := r.shard.Store.OpenSnapshot()
@@ -247,7 +247,7 @@ func TestPurgeEmptiesTheQueue(t *testing.T) {
 	exported, _, err := ExportMeta(snap)
 	require.NoError(t, err)
 	require.NoError(t, snap.Close())
-	require.EqualValues(t, 1, exported.Keys, "a backup has no written keys")
+	require.EqualValues(t, 1, exported.Keys, "a backup has no write-back keys")
 
 	for _, name := range []string{"", "clean", "dirty"} {
 		o, _ := r.lookup(1, written(name))

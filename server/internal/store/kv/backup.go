@@ -76,8 +76,8 @@ func (s *Service) Import(
 		if err := cmp.Or(err, s.checkContents(it)); err != nil {
 			return nil, err
 		}
-		if layout.IsWrittenKey(it.GetKey()) {
-			return nil, rpcerr.Invalid("a backup cannot contain the written keys of a namespace with an origin")
+		if layout.IsWriteBackKey(it.GetKey()) {
+			return nil, rpcerr.Invalid("a backup cannot contain the write-back keys of a namespace with an origin")
 		}
 		if _, err := checkAttributes(it); err != nil {
 			return nil, err

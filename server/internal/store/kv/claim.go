@@ -22,13 +22,13 @@ type Claim struct {
 	Begun bool
 }
 
-// proposeReservation proposes op, which begins or renews the upload of a written key. It first
+// proposeReservation proposes op, which begins or renews the upload of a write-back key. It first
 // claims space under the namespace's dirty limit, and records the granted amount in op. A renewal
 // asks for a total of at least size bytes.
 func (s *Service) proposeReservation(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
-	if err := cmp.Or(checkWrittenSize(ns, size), s.cfg.WriteBack.CheckLoss(ns.GetId())); err != nil {
+	if err := cmp.Or(checkWriteBackSize(ns, size), s.cfg.WriteBack.CheckLoss(ns.GetId())); err != nil {
 		return nil, err
 	}
 	shard := s.ShardOf(op.GetKey())

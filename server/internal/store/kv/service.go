@@ -160,8 +160,8 @@ func (s *Service) checkKey(
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"key is %d bytes long; it must be 1 to %d bytes", n, layout.MaxKeySize)
 	}
-	if want == meta.RightWrite && layout.IsWrittenKey(req.GetKey()) {
-		if err := checkWrittenKey(ns, req.GetKey()); err != nil {
+	if want == meta.RightWrite && layout.IsWriteBackKey(req.GetKey()) {
+		if err := checkWriteBackKey(ns, req.GetKey()); err != nil {
 			return nil, err
 		}
 		return ns, s.cfg.Permits.AwaitWritable(ctx, ns.GetId())
@@ -179,7 +179,7 @@ func (s *Service) checkKey(
 }
 
 // errReadOnlyCache returns the error for a write that a namespace with an origin does not accept.
-// Either the namespace is read-only, or the key lacks the form of a layout.WrittenKey.
+// Either the namespace is read-only, or the key lacks the form of a layout.WriteBackKey.
 func errReadOnlyCache(ns *kvdv1.NamespaceInfo) error {
 	if ns.GetWritable() {
 		return rpcerr.Invalid("namespace %s writes to origin %s, which needs the keys that the SDK derives; use the SDK",

@@ -29,7 +29,7 @@ func (s *Service) BeginUpload(
 	var id layout.ValueID
 	binary.BigEndian.PutUint32(id[:], s.ShardOf(req.GetKey()))
 	_, _ = rand.Read(id[4:]) // never fails
-	if layout.IsWrittenKey(req.GetKey()) {
+	if layout.IsWriteBackKey(req.GetKey()) {
 		id = id.WithPieces()
 	}
 	op := &kvdv1.UploadOp{
@@ -42,7 +42,7 @@ func (s *Service) BeginUpload(
 	if err != nil {
 		return nil, err
 	}
-	if layout.IsWrittenKey(req.GetKey()) {
+	if layout.IsWriteBackKey(req.GetKey()) {
 		if err := s.checkNewObject(ns, req.GetKey(), req.GetMultipart().GetAttributes()); err != nil {
 			return nil, err
 		}
@@ -76,7 +76,7 @@ func (s *Service) AbortUpload(
 }
 
 // updateUpload authorizes and validates op, an operation on an upload for req's key, and proposes
-// it with a deadline of ttl from now. For a written key, it reserves at least op.ReservedBytes
+// it with a deadline of ttl from now. For a write-back key, it reserves at least op.ReservedBytes
 // under the namespace's dirty limit.
 func (s *Service) updateUpload(
 	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
@@ -97,7 +97,7 @@ func (s *Service) updateUpload(
 	op.Key = req.GetKey()
 	op.Owner = p.ID()
 	needsRoom := op.GetAction() == kvdv1.UploadOp_ACTION_BEGIN || op.GetReservedBytes() > 0
-	if needsRoom && layout.IsWrittenKey(req.GetKey()) {
+	if needsRoom && layout.IsWriteBackKey(req.GetKey()) {
 		return s.proposeReservation(ctx, ns, op, op.GetReservedBytes(), ttl)
 	}
 	return s.proposeUpload(ctx, s.ShardOf(req.GetKey()), op, ttl)

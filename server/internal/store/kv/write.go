@@ -117,11 +117,11 @@ func (s *Service) checkPut(
 			return nil, nil, err
 		}
 	}
-	if layout.IsWrittenKey(op.GetKey()) {
+	if layout.IsWriteBackKey(op.GetKey()) {
 		op.Arrival = s.arrival(op.GetKey())
 		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
-		return ns, op, s.checkWrittenPut(ns, op)
+		return ns, op, s.checkWriteBackPut(ns, op)
 	}
 	return ns, op, nil
 }
@@ -131,7 +131,7 @@ func putCommand(op *kvdv1.PutOp, nowMs int64) *kvdv1.Command {
 	if op.GetManifest() || layout.IsChunkKey(op.GetKey()) {
 		cmd.Format = fsm.UploadFormat
 	}
-	if layout.IsWrittenKey(op.GetKey()) {
+	if layout.IsWriteBackKey(op.GetKey()) {
 		cmd.Format = fsm.WriteBackFormat
 	}
 	return cmd
@@ -182,7 +182,7 @@ func (s *Service) Delete(
 	}
 	op.LockedAt = req.GetLockedAt()
 	cmd := &kvdv1.Command{LeaderUnixMs: s.nowMs(), Op: &kvdv1.Command_Delete{Delete: op}}
-	if layout.IsWrittenKey(op.GetKey()) {
+	if layout.IsWriteBackKey(op.GetKey()) {
 		if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 			return nil, err
 		}

@@ -234,7 +234,7 @@ func lostKeys(shard *fsm.Shard, namespace uint32, missing map[piece.ID]bool) (ke
 		var needed []*kvdv1.Piece
 		needed, failure = queue.PiecesToSend(c)
 		if slices.ContainsFunc(needed, func(record *kvdv1.Piece) bool { return missing[idOf(record, 0)] }) {
-			keys = append(keys, string(layout.WrittenName(c.GetKey())))
+			keys = append(keys, string(layout.WriteBackName(c.GetKey())))
 		}
 		return failure == nil
 	})

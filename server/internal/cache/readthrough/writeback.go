@@ -14,9 +14,9 @@ import (
 
 // Pieces reads the large values of writable namespaces. holder.Reader implements it.
 type Pieces interface {
-	// Copy gives access to a written chunk in this node's own copy of its piece, which may not exist.
+	// Copy gives access to a write-back chunk in this node's own copy of its piece, which may not exist.
 	Copy(namespace uint32, c *chunks.Chunk) Copy
-	// FromHolders reads written chunks from the holders of their pieces. Afterwards, each chunk has
+	// FromHolders reads write-back chunks from the holders of their pieces. Afterwards, each chunk has
 	// been used or has a status error.
 	FromHolders(context.Context, chunks.Read)
 }
@@ -50,10 +50,10 @@ func (b sharedBuffer) Bytes() []byte { return b.buf.data }
 func (b sharedBuffer) Retain()       { b.buf.retain() }
 func (b sharedBuffer) Release()      { b.buf.release() }
 
-// writtenChunks implements backingStore for written chunks, which are the chunks of values that are
+// writeBackChunks implements backingStore for write-back chunks, which are the chunks of values that are
 // stored in pieces. They are cached only as local copies in spare memory, so a checkpoint never
 // displaces a dataset.
-type writtenChunks struct {
+type writeBackChunks struct {
 	store  *store
 	pieces Pieces
 }
@@ -62,7 +62,7 @@ func (c *chunk) written() bool { return c.upload.InPieces() }
 
 // identify implements backingStore. It can trust the size and index in the request, because wrong
 // ones match no chunk of any piece.
-func (w writtenChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
+func (w writeBackChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
 	}
@@ -73,11 +73,11 @@ func (w writtenChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool
 	return c.written() && c.index >= 0 && w.store.info.GetWritable()
 }
 
-func (w writtenChunks) copyOf(c *chunk) Copy {
+func (w writeBackChunks) copyOf(c *chunk) Copy {
 	return w.pieces.Copy(w.store.namespace, c.peerRequest())
 }
 
-func (w writtenChunks) locate(c *chunk) kvdv1.Tier {
+func (w writeBackChunks) locate(c *chunk) kvdv1.Tier {
 	tier := w.store.locate(c)
 	if tier == kvdv1.Tier_TIER_ORIGIN && w.copyOf(c).Exists() {
 		return kvdv1.Tier_TIER_DISK
@@ -85,7 +85,7 @@ func (w writtenChunks) locate(c *chunk) kvdv1.Tier {
 	return tier
 }
 
-func (w writtenChunks) readLocal(ctx context.Context, wanted []*chunk, r *reply) {
+func (w writeBackChunks) readLocal(ctx context.Context, wanted []*chunk, r *reply) {
 	var onDisk []*chunk
 	for _, c := range wanted {
 		if w.store.readMemory(c, r) {
@@ -97,8 +97,8 @@ func (w writtenChunks) readLocal(ctx context.Context, wanted []*chunk, r *reply)
 	parallel(onDisk, maxDiskReads, func(c *chunk) { w.readCopy(ctx, c, r) })
 }
 
-// readCopy sets the result of a written chunk if this node has a copy of the chunk's piece.
-func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
+// readCopy sets the result of a write-back chunk if this node has a copy of the chunk's piece.
+func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	if c.copyTried {
 		return
 	}
@@ -149,7 +149,7 @@ func (w writtenChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 
 // loadAsOwner implements backingStore. It reads the chunks from the holders of their pieces, and
 // keeps local copies.
-func (w writtenChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
+func (w writeBackChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {
 		wanted = slices.DeleteFunc(wanted, func(c *chunk) bool { return st.overflow.serve(c, finish) })

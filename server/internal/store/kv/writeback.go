@@ -47,10 +47,11 @@ func (s *Service) acknowledge(
 	return resp, nil
 }
 
-// checkWrittenKey validates a layout.WrittenKey that a client wants to change.
-func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
-	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WrittenKey(ns.GetId(), nil)) {
-		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY, "keys that start with %q are reserved", layout.WrittenPrefix)
+// checkWriteBackKey validates a layout.WriteBackKey that a client wants to change.
+func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
+	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WriteBackKey(ns.GetId(), nil)) {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
+			"keys that start with %q are reserved", layout.WriteBackPrefix)
 	}
 	if err := layout.CheckPath(objectName(key)); err != nil {
 		return errInvalidName(ns, key, err)
@@ -58,12 +59,12 @@ func checkWrittenKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	return nil
 }
 
-// objectName returns the name in a written key, without the slash that ends a directory marker.
-func objectName(key []byte) string { return strings.TrimSuffix(string(layout.WrittenName(key)), "/") }
+// objectName returns the name in a write-back key, without the slash that ends a directory marker.
+func objectName(key []byte) string { return strings.TrimSuffix(string(layout.WriteBackName(key)), "/") }
 
 func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
 	return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
-		"origin %s cannot store %.256q: %v", ns.GetOrigin(), layout.WrittenName(key), cause)
+		"origin %s cannot store %.256q: %v", ns.GetOrigin(), layout.WriteBackName(key), cause)
 }
 
 // checkNewObject returns an error if the origin would reject the name in key or the encoded
@@ -84,17 +85,17 @@ func (s *Service) checkNewObject(ns *kvdv1.NamespaceInfo, key, encoded []byte) e
 	return nil
 }
 
-func checkWrittenSize(ns *kvdv1.NamespaceInfo, size int64) error {
-	if size > layout.MaxWrittenSize {
+func checkWriteBackSize(ns *kvdv1.NamespaceInfo, size int64) error {
+	if size > layout.MaxWriteBackSize {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_TOO_LARGE,
 			"origin %s cannot store an object of more than %s; split it",
-			ns.GetOrigin(), humanize.IBytes(layout.MaxWrittenSize))
+			ns.GetOrigin(), humanize.IBytes(layout.MaxWriteBackSize))
 	}
 	return nil
 }
 
-// checkWrittenPut applies the rules for a namespace with an origin to a valid put of a written key.
-func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
+// checkWriteBackPut applies the rules for a namespace with an origin to a valid put of a write-back key.
+func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
 	if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 		return err
 	}
@@ -110,14 +111,14 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 	case bytes.HasSuffix(op.GetKey(), []byte("/")) && len(op.GetValue()) > 0:
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
 			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
-			ns.GetOrigin(), layout.WrittenName(op.GetKey()))
+			ns.GetOrigin(), layout.WriteBackName(op.GetKey()))
 	case op.GetSource() != nil:
 		return nil // a put from a source stores no new bytes, so it needs no space
 	case op.GetManifest():
 		// The value's upload has already reserved space for its chunks, so no claim is needed.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
 		isCopy := len(op.GetSourceKey()) > 0
-		return cmp.Or(checkWrittenSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
+		return cmp.Or(checkWriteBackSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
 	}
 	r := s.replicas.Get(s.ShardOf(op.GetKey()))
 	if r == nil || r.ServedTerm() == 0 {
@@ -139,7 +140,7 @@ func (s *Service) checkWrittenPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) erro
 func checkInPieces(m layout.Manifest) error {
 	for _, e := range m.Slice(0, m.Size) {
 		if !e.ID.InPieces() {
-			return rpcerr.Invalid("upload %x is not one of a written key; use the SDK", e.ID)
+			return rpcerr.Invalid("upload %x is not one of a write-back key; use the SDK", e.ID)
 		}
 	}
 	return nil
@@ -190,10 +191,10 @@ func (s *Service) checkSource(
 	if _, err := p.AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, ns.GetId()); err != nil {
 		return err
 	}
-	written := layout.WrittenKey(ns.GetId(), nil)
+	written := layout.WriteBackKey(ns.GetId(), nil)
 	source := req.GetSource()
 	switch {
-	case !layout.IsWrittenKey(req.GetKey()), !bytes.HasPrefix(req.GetSourceKey(), written):
+	case !layout.IsWriteBackKey(req.GetKey()), !bytes.HasPrefix(req.GetSourceKey(), written):
 		return rpcerr.Invalid("only the keys of a namespace that writes to an origin can have a source")
 	case len(req.GetValue()) > 0, req.GetManifest():
 		return rpcerr.Invalid("a put cannot have both a value and a source")

@@ -18,12 +18,12 @@ import (
 // OwnCopyTimeout is how long a node waits for its own copy of a piece before it tries other holders.
 const OwnCopyTimeout = 2 * time.Second
 
-// WrittenChunk returns a request for a chunk of the given size in bytes that is in a piece.
-func WrittenChunk(upload layout.ValueID, index int64, size int) *Chunk {
+// WriteBackChunk returns a request for a chunk of the given size in bytes that is in a piece.
+func WriteBackChunk(upload layout.ValueID, index int64, size int) *Chunk {
 	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
 }
 
-// RankHolders returns the holders of a written chunk's piece in the order in which to ask them,
+// RankHolders returns the holders of a write-back chunk's piece in the order in which to ask them,
 // omitting this node and nodes that are not members. synced has an entry for each holder, which is
 // true if its copy is known to be complete. Those holders come first.
 func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
@@ -49,7 +49,7 @@ func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool)
 	}
 }
 
-// FromHolder makes one attempt at reading some of the written chunks in read from another node's copies.
+// FromHolder makes one attempt at reading some of the write-back chunks in read from another node's copies.
 // A chunk that the node does not have is left with neither data nor an error.
 func (r *Reader) FromHolder(ctx context.Context, node uint64, read Read, batch []*Chunk) {
 	r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, batch)
