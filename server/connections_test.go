@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/simnic"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -54,6 +55,7 @@ func (c *countedClient) requireOneSided(t *testing.T) {
 }
 
 func TestClientsConnectOnlyToTheNodesTheyNeed(t *testing.T) {
+	testutil.Slow(t)
 	const (
 		nodes = 9
 		size  = 4 * layout.RunChunks * layout.ChunkSize

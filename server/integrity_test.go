@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/app/health"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -332,6 +333,7 @@ func TestDamagedNodeStepsAside(t *testing.T) {
 
 // A node starts with damage in shard 2, while shard 1 has no quorum without it.
 func TestDamagedNodeStartsWithIntactShards(t *testing.T) {
+	testutil.Slow(t)
 	small := randomValue(5000)
 	large := randomValue(100_000)
 	for name, c := range map[string]struct {

@@ -3,6 +3,7 @@ package server
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"fmt"
 	"io"
 	"io/fs"
@@ -60,9 +61,13 @@ func (c *largeFixture) dial() *client.Client {
 
 // randomValue returns pseudorandom bytes. The same size always yields the same bytes.
 func randomValue(size int) []byte {
-	b := make([]byte, size)
-	_, _ = rand.NewChaCha8([32]byte{byte(size), byte(size >> 8)}).Read(b)
-	return b
+	// The tests generate gigabytes, for which this is several times faster than ChaCha8.
+	random := rand.NewPCG(uint64(uint16(size)), 0)
+	b := make([]byte, size+8)
+	for i := 0; i < size; i += 8 {
+		binary.LittleEndian.PutUint64(b[i:], random.Uint64())
+	}
+	return b[:size:size]
 }
 
 // write starts writing randomValue(size) without committing it.

@@ -31,6 +31,7 @@ func withCacheHolders(t *testing.T, f func(*testing.T, placedFixture)) {
 
 func (w placedFixture) awaitReason(code health.Code) {
 	within(w.t, time.Minute, string(code), func() bool {
+		time.Sleep(500 * time.Millisecond) // A report asks every node, and these waits last half a minute.
 		report, err := w.admin.Report(w.ctx)
 		reasons := health.Check(report, health.Limits{}).Reasons
 		return err == nil && slices.ContainsFunc(reasons, func(r health.Reason) bool { return r.Code == code })

@@ -249,6 +249,7 @@ func TestAddressChange(t *testing.T) {
 // When a majority of the nodes change address at once, the meta group cannot commit the new
 // addresses until the nodes have found each other through their seeds.
 func TestAddressChangeWithoutQuorum(t *testing.T) {
+	testutil.Slow(t)
 	for name, tc := range map[string]struct {
 		restart, move []int
 		staleStreams  bool

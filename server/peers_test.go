@@ -197,6 +197,7 @@ func TestRanksShareOneTransfer(t *testing.T) {
 }
 
 func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		samples := [][]byte{c.write("a", layout.ChunkSize), c.write("b", layout.ChunkSize), c.write("c", 100<<10)}
 		c.refresh("")
@@ -241,6 +242,7 @@ func TestWhatIsReadThroughTheHostsNode(t *testing.T) {
 }
 
 func TestRanksShareWhenMemoryIsFull(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		for i := range 90 {
 			c.write(fmt.Sprint("s/", i), layout.ChunkSize)
@@ -294,6 +296,7 @@ func TestDamagedMemoryIsNotServed(t *testing.T) {
 
 // Each fault is on the last node. It may cost that node's share of the cache, and no more.
 func TestReadThroughSurvivesFaults(t *testing.T) {
+	testutil.Slow(t)
 	for name, test := range map[string]struct {
 		fault func(*hostsFixture)
 		lost  bool          // the node's chunks come from the origin
@@ -324,6 +327,7 @@ func TestReadThroughSurvivesFaults(t *testing.T) {
 }
 
 func TestReadThroughAvoidsSlowNode(t *testing.T) {
+	testutil.Slow(t)
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {
 		items := c.writeOwnedBy(3, 5, 100)
 		c.warm(client.WarmOptions{})
@@ -338,6 +342,7 @@ func TestReadThroughAvoidsSlowNode(t *testing.T) {
 }
 
 func TestReadThroughKeepsTheBytesOfATag(t *testing.T) {
+	testutil.Slow(t)
 	d := newVersionedDir(t)
 	store := origin.Store{Name: "versioned", Open: func(string) (origin.Driver, error) { return d, nil }}
 	withHosts(t, "tcp", func(t *testing.T, c *hostsFixture) {

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 )
@@ -214,6 +215,7 @@ func TestSnapshotWaitsForDiskSpace(t *testing.T) {
 
 // The leader retains the entries written during a transfer, so one snapshot is enough.
 func TestSnapshotRetainsLog(t *testing.T) {
+	testutil.Slow(t)
 	virtual(t, func(t *testing.T) {
 		c := startLagging(t, 6)
 		require.NoError(t, c.start(c.follower))

@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
 	"github.com/kvd-io/kvd/internal/clock"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -442,6 +443,7 @@ func TestFetchAuthorizesEachRequest(t *testing.T) {
 }
 
 func TestColdReadsKeepOriginBusy(t *testing.T) {
+	testutil.Slow(t)
 	const runs, latency = 12, time.Second
 	const size = runs * layout.RunChunks * layout.ChunkSize
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
@@ -524,6 +526,7 @@ func TestColdReadsFillMemoryAfterwards(t *testing.T) {
 
 // Readers that start together must not all wait for the owner of the first chunk.
 func TestReadersOfOneFileUseAllNodes(t *testing.T) {
+	testutil.Slow(t)
 	const readers, size = 4, 16 * layout.RunChunks * layout.ChunkSize
 	reads := map[string]func(*client.Client, context.Context, []byte) (int64, error){
 		"get": func(sdk *client.Client, ctx context.Context, key []byte) (int64, error) {

@@ -9,6 +9,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/storage/origin"
 )
@@ -93,6 +94,7 @@ func TestLimitDoesNotCountOmittedKeys(t *testing.T) {
 }
 
 func TestUnlistedKeysStayCached(t *testing.T) {
+	testutil.Slow(t)
 	withCache(t, 3, func(t *testing.T, c *cacheFixture) {
 		keys, _ := c.writeSamples(20)
 		c.write("other/a", 1)

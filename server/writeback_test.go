@@ -18,6 +18,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/admin"
+	"github.com/kvd-io/kvd/internal/test/testutil"
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 	"github.com/kvd-io/kvd/server/internal/store/replica"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -189,6 +190,7 @@ func (w *writableFixture) record(key string) (m layout.Manifest, found bool) {
 
 // This test runs in real time, so that its reads are one-sided.
 func TestWriteBack(t *testing.T) {
+	t.Parallel()
 	w := newWritableFixture(t, 3, 0)
 	require.True(t, w.runs.WritesBack())
 	large := randomValue(17 << 20)
@@ -553,6 +555,7 @@ func TestSharedBytesAreDirtyOnce(t *testing.T) {
 }
 
 func TestLeaderThatCannotWriteHandsOver(t *testing.T) {
+	testutil.Slow(t)
 	withWritable(t, 3, 0, func(t *testing.T, w *writableFixture) {
 		w.broken[w.leaderOf(w.runs.ShardOf([]byte("k")))].Store(true)
 		w.store("k", []byte("value"))
@@ -579,6 +582,7 @@ func TestUploadsNeedTheMark(t *testing.T) {
 }
 
 func TestRotationLeavesNoTombstones(t *testing.T) {
+	testutil.Slow(t)
 	withWritable(t, 1, 0, func(t *testing.T, w *writableFixture) {
 		var entries []client.Entry
 		var keys [][]byte
