@@ -89,8 +89,9 @@ demo: ## cache files from a slow bucket, save a checkpoint to it and kill a node
 	bin/demo $(DEMO_ARGS)
 
 .PHONY: test check check-full
+# Many packages mostly wait for timers, so twice as many run at once as there are cores.
 test: ## tier 1: fast tests with fixed seeds
-	@$(GOTEST) -short $(TEST_FLAGS) $(PKGS)
+	@$(GOTEST) -p $$((2 * $$(getconf _NPROCESSORS_ONLN))) -short $(TEST_FLAGS) $(PKGS)
 
 check: ## tier 2: what CI runs; installs missing Debian packages
 	@.ci/run
@@ -102,6 +103,7 @@ check-full: ## tier 3: every check; installs missing Debian packages
 lint: ## run static checks
 	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run $(MODULES:%=%/...)
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
+	$(GO) test -vet=off ./internal/tools/genproto
 
 vulncheck: ## look for calls into known vulnerabilities (downloads Go's database)
 	$(GO) run golang.org/x/vuln/cmd/govulncheck@latest ./cmd/... ./cmd/kvd-s3 ./cmd/kvd-csi
