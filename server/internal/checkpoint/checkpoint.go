@@ -21,8 +21,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store"
 )
 
-// leftoverInterval is how often a node looks for the copies of pieces that it stored while it was a
-// member of another cluster.
+// leftoverInterval is how often a node looks for the files of written data (copies of pieces) that
+// it stored while it was a member of another cluster.
 const leftoverInterval = time.Minute
 
 // Config configures Components. All fields except WriteThrough and WriteBufferBytes are required.
@@ -35,8 +35,8 @@ type Config struct {
 	// Drives must be open. The caller closes them after the Components.
 	Drives *holder.Drives
 
-	// Copies is the number of synced copies that a piece needs. PieceChunks limits the number of
-	// chunks in a piece.
+	// Copies is the number of nodes that must sync each piece, a run of a large value's chunks.
+	// PieceChunks limits the number of chunks in a piece.
 	Copies      int
 	PieceChunks int
 	// WriteBufferBytes limits the chunks that this node has received and not yet written to a
@@ -177,7 +177,8 @@ func (c *Components) Start() {
 // Tick performs the periodic tasks that never wait for another node. Call it every second.
 func (c *Components) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
 
-// sweepCopies periodically deletes this node's copies that no longer belong to a piece.
+// sweepCopies periodically deletes this node's files of written data (copies) that the cluster no
+// longer needs.
 func (c *Components) sweepCopies(ctx context.Context) {
 	clock.Every(ctx, c.cfg.Clock, c.cfg.Store.SweepInterval(), func() {
 		if err := c.Holder.Sweep(ctx); err != nil && ctx.Err() == nil {
@@ -186,8 +187,8 @@ func (c *Components) sweepCopies(ctx context.Context) {
 	})
 }
 
-// sweepLeftovers periodically finds the copies that the node stored as a member of another cluster,
-// and deletes them after piece.LeftoverLifetime.
+// sweepLeftovers periodically finds the files of written data that the node stored as a member of
+// another cluster, and deletes them after piece.LeftoverLifetime.
 func (c *Components) sweepLeftovers(ctx context.Context) {
 	sweep := func() {
 		now := c.cfg.Cluster.Members.Clock().Now()
@@ -200,8 +201,9 @@ func (c *Components) sweepLeftovers(ctx context.Context) {
 }
 
 // Flush waits until stopping this node cannot lose an acknowledged write, and returns the backlogs
-// for which that is not yet true; see [writeback.Service.Flush]. A cache node first asks for its
-// copies to be moved to other nodes, because unlike a server it is not expected to restart.
+// (changes that await upload) for which that is not yet true; see [writeback.Service.Flush]. A
+// cache node first asks for its files of written data to be moved to other nodes, because unlike a
+// server it is not expected to restart.
 func (c *Components) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	if c.cfg.Cluster.IsCacheNode() {
 		c.Holder.Depart()

@@ -13,22 +13,28 @@
 //
 // # Terms
 //
-// A value of more than about 1 MiB is split into chunks of that size. An upload is a client's
-// unfinished write of such a value, and a manifest is the small record that names a value's chunks.
-// A piece is up to 64 consecutive chunks of one upload. A copy is a file with one piece, and the
-// node that stores it is a holder. A change is a committed write or delete that the origin does not
-// have yet. All write-back keys of a namespace are in one shard, so one Raft log orders its changes.
-// Below, "the leader" is the leader of that shard.
+// A value above the inline size limit (--max-inline-size, 1 MiB by default) is split into chunks of
+// about 1 MiB. A manifest is the small record that names a value's chunks. A piece is up to 64
+// consecutive chunks of one write. A copy is a file with one piece, and the node that stores it is
+// a holder. A change is a committed write or delete that the origin does not have yet. All
+// write-back keys of a namespace are in one shard, so one Raft log orders its changes. Below, "the
+// leader" is the leader of that shard.
+//
+// "Upload" has two directions. A client's upload is its unfinished write of a large value to the
+// cluster; it has a record, chunks and pieces. The upload of a change goes from the cluster to the
+// origin; that is the meaning of the verb, and of "upload queue", "uploader" and "multipart
+// upload".
 //
 // # From a job's write to the bucket
 //
 // The job waits for these steps:
 //
 //  1. The job writes a file through the mount, the S3 gateway or an SDK. Each of them ends up in
-//     the Go client's object.Writer. Once the value outgrows one chunk, Writer.Write calls
-//     upload.Uploader.Begin.
+//     the Go client's object.Writer. In the mount (app/mount/filesystem), a sequential write passes
+//     through FS.Write, file.write and writeBuffer.write to object.Writer.Write. Once the value
+//     outgrows the inline size limit, that calls upload.Uploader.Begin.
 //  2. The leader serves that in kv.Service.BeginUpload. writeback.Service.ClaimRoom checks the
-//     namespace's limits, and fsm's beginUpload creates the upload's record.
+//     namespace's limits, and fsm's beginUpload creates the record of the client's upload.
 //  3. upload.Upload.Write fills buffers with chunks and passes them to a pieceSink, whose open
 //     method asks the leader for a piece. pieces.Manager.Open chooses two holders, preferably a
 //     node on the writer's host and that node's fixed partner. It commits the piece's record (fsm's
@@ -40,13 +46,16 @@
 //  5. When a piece is full or the value ends, pieceSink.seal calls pieces.Manager.Seal. That
 //     commits the piece's size and checksum (fsm's sealPiece), has the holders sync their files
 //     (holder.Service.Confirm), and commits their answers (fsm's updatePiece).
-//  6. The job closes the file. object.Writer.Close waits for all pieces in upload.Upload.Finish,
-//     and sends the manifest to kv.Service.Put. In one log entry, fsm's commitUpload checks that
-//     synced pieces cover the value and stores the manifest, and enqueuePut appends a change to the
-//     namespace's upload queue. The write is now acknowledged, and visible to all readers.
+//  6. The job closes the file. In the mount, handle.flush leads through file.commit to
+//     object.Writer.Close. That waits for all pieces in upload.Upload.Finish, and sends the
+//     manifest to kv.Service.Put. In one log entry, fsm's commitUpload checks that synced pieces
+//     cover the value and stores the manifest, and enqueuePut appends a change to the namespace's
+//     upload queue. The write is now visible to all readers. kv.Service.acknowledge answers the
+//     client, after waiting for a permit if the cluster saves its state (see package state).
 //
 // A small value skips steps 2 to 5, and is stored in the log entry of step 6. The rest happens in
-// the background, mostly in package writeback:
+// the background, mostly in package writeback. Only a mount without a cluster, which writes through
+// by default, makes the job wait for these steps too (app/writethrough):
 //
 //  1. On the leader, uploader.dispatch finds the change and starts task.run for it.
 //  2. task.uploadParts creates a multipart upload in the origin. For each part, leader.SendPart
@@ -68,12 +77,15 @@
 // holders have received, and continues in a new piece on other nodes. If a holder fails after the
 // piece is sealed, repair has another node pull the piece from the surviving holder. If the leader
 // fails, the next leader finds the pieces and the queue in its replica, and continues. If both
-// holders of a piece are lost before its upload, the write is lost. No later change is uploaded
-// then, so the origin keeps its last complete checkpoint.
+// holders of a piece are lost before the origin has it, the write is lost. No later change is
+// uploaded then, so the origin keeps its last complete checkpoint.
 //
-// Every request that changes the origin first waits for [writeback.Permits]. If the cluster saves
-// its state for a successor, package state grants that permit only under the cluster's lease, and
-// explains why that keeps the two clusters from uploading at once.
+// Every request with which package writeback changes the origin first waits for
+// [writeback.Permits], in origin.Origin.attemptWrite (storage/origin/write.go). If the cluster
+// saves its state for a successor, package state grants that permit only under the cluster's lease,
+// and explains why that keeps the two clusters from uploading at once. Creating a namespace needs
+// no permit, but writes only hidden objects: the mark that identifies the origin, and probes that
+// test access to it.
 //
 // # Rejected alternative
 //

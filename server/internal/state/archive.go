@@ -12,21 +12,23 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Archive reads the indexes of revisions directly from a state, for when their replicas are
-// unavailable. It needs neither a quorum nor the lease, and is safe for concurrent use.
+// Archive reads listing indexes, the sorted lists of an origin's objects, directly from the state
+// in the bucket, for when their replicas in the cluster are unavailable. It needs neither a quorum
+// nor the lease, and is safe for concurrent use.
 type Archive struct {
 	stores []origin.Store
 	name   func() string
 
-	// indexes maps index IDs to their blobs, according to the snapshot that was read last.
+	// indexes maps the IDs of listing indexes to their objects in the bucket, according to the
+	// saved snapshot that was read last.
 	indexes atomic.Pointer[map[uint64]*kvdv1.StateBlob]
 
 	mu       sync.Mutex
 	segments *segmentCache // nil until it is needed
 }
 
-// NewArchive returns an Archive. The name function returns the name of the state to read, or "" for
-// as long as the cluster has none. The caller must call Close.
+// NewArchive returns an Archive. The name function returns the STORE/PREFIX of the saved cluster
+// state to read, or "" for as long as the cluster has none. The caller must call Close.
 func NewArchive(stores []origin.Store, name func() string) *Archive {
 	a := &Archive{stores: stores, name: name}
 	a.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
@@ -42,8 +44,9 @@ func (a *Archive) Close() {
 	}
 }
 
-// OpenIndex returns an index, or nil if the cluster has no state. It performs no I/O. If the state lacks
-// the index or has it damaged, the file's errors wrap index.ErrDamaged.
+// OpenIndex returns a listing index from the state in the bucket, or nil if the cluster saves no
+// state. It performs no I/O. If the state lacks the index or has it damaged, the file's errors wrap
+// index.ErrDamaged.
 func (a *Archive) OpenIndex(id uint64) index.File {
 	segments := a.open()
 	if segments == nil {
@@ -52,8 +55,8 @@ func (a *Archive) OpenIndex(id uint64) index.File {
 	return archivedIndex{archive: a, segments: segments, id: id}
 }
 
-// open opens the state on first use. It returns nil if the cluster has no state, or if this node
-// lacks the state's store.
+// open opens the state in the bucket on first use. It returns nil if the cluster has no state, or
+// if this node lacks the state's store.
 func (a *Archive) open() *segmentCache {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -66,7 +69,7 @@ func (a *Archive) open() *segmentCache {
 	return a.segments
 }
 
-// find returns the blob of an index.
+// find returns where a listing index is stored in the bucket.
 func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBlob, error) {
 	for {
 		if blob := (*a.indexes.Load())[id]; blob != nil {
@@ -90,7 +93,8 @@ func (a *Archive) find(ctx context.Context, s *store, id uint64) (*kvdv1.StateBl
 	}
 }
 
-// archivedIndex implements index.File.
+// archivedIndex implements index.File for a listing index that is read from the state in the
+// bucket.
 type archivedIndex struct {
 	archive  *Archive
 	segments *segmentCache
@@ -114,7 +118,8 @@ func (x archivedIndex) classify(err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err
 	}
-	// The leader may write a damaged index again under another name, so forget the cached names.
+	// The leader may write a damaged listing index again under another name, so forget the cached
+	// names.
 	x.archive.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
 	return fmt.Errorf("%w: %v", index.ErrDamaged, err)
 }

@@ -20,14 +20,17 @@ import (
 )
 
 const (
-	// segmentSize is the size of the objects that hold a blob. They are read and verified as a whole.
+	// segmentSize is the size of the segments, the objects in the bucket into which a blob (a saved
+	// snapshot or listing index) is split. They are read and verified as a whole.
 	segmentSize = 4 << 20
-	// writeWindow is the number of a blob's segments that are written at once.
+	// writeWindow is the number of objects (segments) of one saved file that are written to the
+	// bucket at once.
 	writeWindow = 4
 	// writeAttempts is how many times a segment is sent if the outcome of the request stays
 	// unknown.
 	writeAttempts = 3
-	// cachedSegments is the capacity of a segmentCache.
+	// cachedSegments is the number of objects, of up to segmentSize bytes, that a segmentCache
+	// keeps in memory.
 	cachedSegments = 4
 )
 
@@ -37,7 +40,8 @@ func segmentKey(b *kvdv1.StateBlob, i int) string {
 	return fmt.Sprintf("%s%s.%d", blobDir, b.GetName(), i)
 }
 
-// blobNameOf returns the name of the blob that an object belongs to.
+// blobNameOf returns the name of the blob, a saved snapshot or listing index, that an object
+// belongs to.
 func blobNameOf(key string) (name string, ok bool) {
 	rest, inDir := strings.CutPrefix(key, blobDir)
 	name, _, isSegment := strings.Cut(rest, ".")
@@ -48,7 +52,7 @@ func segmentLength(b *kvdv1.StateBlob, i int) int64 {
 	return min(segmentSize, b.GetSize()-int64(i)*segmentSize)
 }
 
-// writeBlob stores the contents of a file under a new name.
+// writeBlob stores the contents of a file in the bucket, split into segments, under a new name.
 func (s *store) writeBlob(ctx context.Context, name string, file index.File) (*kvdv1.StateBlob, error) {
 	size, err := file.Size(ctx)
 	if err != nil {
@@ -98,7 +102,7 @@ func (s *store) readSegment(ctx context.Context, b *kvdv1.StateBlob, i int) ([]b
 	return data, nil
 }
 
-// objectSizes maps the keys in a listing of the state to the sizes of their objects.
+// objectSizes maps the key of each object under the state's prefix in the bucket to its size.
 type objectSizes map[string]int64
 
 func newObjectSizes(objects []origin.Object) objectSizes {
@@ -109,8 +113,8 @@ func newObjectSizes(objects []origin.Object) objectSizes {
 	return sizes
 }
 
-// missing returns the key of a segment of b that is absent or has the wrong size, or "" if b is
-// complete.
+// missing returns the key of an object (segment) of b that is absent from the bucket or has the
+// wrong size, or "" if b is complete.
 func (sizes objectSizes) missing(b *kvdv1.StateBlob) string {
 	for i := range b.GetChecksums() {
 		if key := segmentKey(b, i); sizes[key] != segmentLength(b, i) {
@@ -120,10 +124,12 @@ func (sizes objectSizes) missing(b *kvdv1.StateBlob) string {
 	return ""
 }
 
-// segmentCache reads blobs, and keeps the segments that it has read last. It is safe for concurrent use.
+// segmentCache reads saved snapshots and listing indexes (blobs) from the bucket, and keeps the
+// objects (segments) that it has read last. It is safe for concurrent use.
 type segmentCache struct {
 	store *store
-	// loading is held while a segment is read, so that concurrent readers of one segment share a request.
+	// loading is held while a segment is read, so that concurrent readers of one segment share a
+	// request.
 	loading *semaphore.Weighted
 	recent  *lru.Cache[string, []byte] // segments by key
 }

@@ -22,11 +22,12 @@
 //  1. The leader renews the lease every L/4 (leaderTerm.append). It reads the newest record, checks
 //     that it still leads and that the record is its cluster's, and appends. It then regards the
 //     lease as valid until 4/5 L after it sent the record.
-//  2. A node needs a permit for a namespace before each request that changes the origin
-//     (Service.AwaitUploadable), and to acknowledge a write (Service.AwaitWritable). The leader
-//     grants one (leaderTerm.permit) once the newest record lists the namespace as dirty. A permit
-//     lasts at most L/8 from when the node sent its request, and never longer than the leader's
-//     lease.
+//  2. A node needs a permit for a namespace before each request that uploads to the origin
+//     (Service.AwaitUploadable, enforced by origin.Origin.attemptWrite in storage/origin/write.go),
+//     and to acknowledge a write (Service.AwaitWritable, enforced by kv.Service.acknowledge). The
+//     leader grants one (leaderTerm.permit) once the newest record lists the namespace as dirty. A
+//     permit lasts at most L/8 from when the node sent its request, and never longer than the
+//     leader's lease.
 //  3. The leader saves a snapshot whenever something has changed, and removes namespaces that are
 //     idle and fully uploaded from the dirty list (leaderTerm.saveChanges).
 //  4. A successor's leader loads the newest snapshot into its own Raft groups (leaderTerm.load).
@@ -67,8 +68,12 @@
 //
 // A lease cannot stop a request that has passed its permit check, such as one whose process is
 // paused just before it sends. Such a request is conditional on the version of the object that the
-// uploader read before that check (see package origin), so it cannot overwrite what B has uploaded
-// since. With an origin that ignores conditions, that one request remains a risk.
+// uploader read before that check (see package origin), so it fails while B has left the key in any
+// other state. Two risks remain. An origin may ignore conditions. And a key can return to the state
+// that the request expects: if A's "create if absent" stalls, and B writes that key and then
+// deletes it, the late create brings the deleted object back. Within one cluster, the key's next
+// change waits for such a request to expire (see checkpoint/writeback/task.go). That wait is
+// recorded in A's Raft log and not in the state, so B does not inherit it.
 //
 // # Invariants
 //

@@ -10,13 +10,14 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Settings name the states of a cluster, each as STORE/PREFIX or "".
+// Settings say where in a bucket or directory a cluster's saved states are, each as STORE/PREFIX or
+// "".
 type Settings struct {
 	Stores []origin.Store
-	// Name is the cluster's own state.
+	// Name is where the cluster saves its own state.
 	Name string
-	// From is the source state, which is only read. A new cluster copies its read-only namespaces,
-	// unless the cluster's own state has a snapshot.
+	// From is the source state, another cluster's saved state, which is only read. A new cluster
+	// copies its read-only namespaces, unless the cluster's own state has a snapshot.
 	From string
 }
 
@@ -38,8 +39,8 @@ func (s Settings) Validate() error {
 	return nil
 }
 
-// checkNoOverlap returns a status error if the origin of ns overlaps one of the states, because the
-// namespace's clients could then read or write that state.
+// checkNoOverlap returns a status error if the origin of ns overlaps the prefix of a saved cluster
+// state, because the namespace's clients could then read or write that state.
 func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 	for _, name := range []string{s.Name, s.From} {
 		if name != "" && ns.GetOrigin() != "" && origin.Overlap(s.Stores, name, ns.GetOrigin()) {
@@ -51,9 +52,9 @@ func (s Settings) checkNoOverlap(ns *kvdv1.NamespaceInfo) error {
 }
 
 // Inherit prepares the spec of a cluster that is about to be created. It copies the hash seed and
-// the number of shards from the state, which makes the cluster a successor of those that used the
-// state before. It creates the state if there is none. An error wraps ErrInvalid if retrying cannot
-// help.
+// the number of shards from the state in the bucket, which makes the cluster a successor of those
+// that used the state before. It creates the state if there is none. An error wraps ErrInvalid if
+// retrying cannot help.
 func (s Settings) Inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	err := errSuperseded
 	for errors.Is(err, errSuperseded) && ctx.Err() == nil {
@@ -87,8 +88,8 @@ func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 			return err
 		}
 	}
-	// Create the first record now, so that clusters that start at the same time agree on one hash
-	// seed.
+	// Create the first record in the bucket now, so that clusters that start at the same time agree
+	// on one hash seed.
 	if r == nil {
 		r = firstRecord(spec)
 		if err := own.append(ctx, r); err != nil {
@@ -125,8 +126,8 @@ func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) er
 	return s.verify(ctx, source, r)
 }
 
-// verify checks that the snapshot of r is intact, and that this node's stores resolve each
-// read-only origin to the URL that was listed. Otherwise the saved listing would be applied to
+// verify checks that the saved snapshot that r names is intact, and that this node's stores resolve
+// each read-only origin to the URL that was listed. Otherwise the saved listing would be applied to
 // other data, which could look like a smaller dataset or be served from chunks that survive on
 // drives. Writable namespaces need no such check, because a successor starts them without a
 // listing.

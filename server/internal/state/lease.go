@@ -23,17 +23,18 @@ import (
 const (
 	// leaderPollInterval is how often a node checks whether it leads the meta group.
 	leaderPollInterval = 50 * time.Millisecond
-	// minStoreTimeout is the shortest timeout for reading or appending a record.
+	// minStoreTimeout is the shortest timeout for reading or appending a lease record in the
+	// bucket.
 	minStoreTimeout = 3 * time.Second
 )
 
-// A leaseManager runs a leaderTerm whenever this node leads the meta group, and passes requests to
-// it.
+// A leaseManager runs a leaderTerm, which renews the cluster's lease and saves its state, whenever
+// this node leads the Raft group for cluster metadata. It passes requests to that leaderTerm.
 type leaseManager struct {
 	cfg *Config
 
 	mu sync.Mutex
-	// current is nil while no term is running.
+	// current is nil while this node does not lead the meta group.
 	current *leaderTerm
 }
 
@@ -64,7 +65,7 @@ func (m *leaseManager) get() *leaderTerm {
 	return m.current
 }
 
-// withTerm calls f with the current term and a context that ends with that term. It returns
+// withTerm calls f with the running leaderTerm and a context that ends with that term. It returns
 // REASON_NOT_LEADER if no term is running, or if the term ends before f succeeds.
 func (m *leaseManager) withTerm(ctx context.Context, f func(context.Context, *leaderTerm) error) error {
 	t := m.get()
@@ -114,18 +115,21 @@ func (m *leaseManager) status() *kvdv1.StateStatus {
 	}
 }
 
-// A leaderTerm acquires and renews the lease, grants permits and saves snapshots. It ends when this
-// node's Raft term as the meta group's leader ends, or when it finds that the state was rolled
-// back. The next leaderTerm reads everything from the state again.
+// A leaderTerm acquires and renews the cluster's lease on uploading, grants nodes their permits to
+// upload, and saves snapshots of the cluster's metadata in the bucket. It ends when this node's
+// Raft term as the meta group's leader ends, or when it finds that the state was rolled back. The
+// next leaderTerm reads everything from the state again.
 type leaderTerm struct {
 	cfg *Config
-	// id is random. It marks the records that this term appends.
+	// id is random. It identifies the lease records that this leaderTerm appends in the bucket.
 	id string
 	// term is the Raft term of the meta group.
 	term uint64
-	// began is when this term began. All permits of earlier terms were requested before that time.
+	// began is when this term began. All upload permits that earlier leaders granted were requested
+	// before that time.
 	began time.Time
-	// store is nil if the state cannot be opened, or if the cluster only copies a source state.
+	// store accesses the state in the bucket. It is nil if that cannot be opened, or if the cluster
+	// only copies another's state (--state-from).
 	store *store
 
 	// ctx is done once the term has ended.
@@ -134,7 +138,8 @@ type leaderTerm struct {
 
 	renewals *rounds[error]
 	saves    *rounds[saveResult]
-	// appending serializes the appends, and guards stoppingAt.
+	// appending lets one goroutine at a time append a record to the log in the bucket, and guards
+	// stoppingAt.
 	appending *semaphore.Weighted
 	// stoppingAt is when the cluster was last known to be stopping.
 	stoppingAt time.Time
@@ -146,23 +151,25 @@ type leaderTerm struct {
 
 	mu struct {
 		sync.Mutex
-		// record is the latest record that this term has appended, or nil.
+		// record is the latest record that this leaderTerm has appended to the log in the bucket,
+		// or nil.
 		record *kvdv1.StateRecord
-		// lease is when the lease ends unless it is renewed.
+		// lease is when the cluster's right to upload ends unless it is renewed.
 		lease deadline
-		// listed has the namespaces that are certainly in the newest record's dirty list, whether
-		// or not an append with an unknown outcome has taken effect.
+		// listed has the namespaces that the newest record in the bucket certainly lists as dirty
+		// (having writes to upload), whether or not an append with an unknown outcome has taken
+		// effect.
 		listed []uint32
-		// requested has the time of the latest request for a permit, by namespace ID. The next
-		// record lists all of these namespaces as dirty.
+		// requested has the time of the latest request for a permit to write or upload, by
+		// namespace ID. The next record in the bucket lists all of these namespaces as dirty.
 		requested map[uint32]time.Time
 		// stopping counts the Stop requests in flight, by node ID.
 		stopping map[uint64]int
-		// fault is the error of the latest renewal. Until faultEnd, a request for a permit that
-		// needs a renewal gets this error instead of waiting for the next attempt.
+		// fault is the error of the latest renewal of the lease. Until faultEnd, a request for a
+		// permit that needs a renewal gets this error instead of waiting for the next attempt.
 		fault    error
 		faultEnd deadline
-		// saveFault is the error of the latest save.
+		// saveFault is the error of the latest attempt to save the cluster's state in the bucket.
 		saveFault error
 		// contested is set once another cluster has renewed the lease while this one waits for it.
 		contested bool
@@ -186,7 +193,7 @@ func newLeaderTerm(cfg *Config, term uint64) *leaderTerm {
 	return t
 }
 
-// run renews the lease and saves snapshots until the term ends.
+// run renews the cluster's lease and saves its state in the bucket until the term ends.
 func (t *leaderTerm) run(ctx context.Context) {
 	var openErr error
 	if name := t.cfg.name(); name != "" {
@@ -239,7 +246,8 @@ func (t *leaderTerm) confirmLeadership(ctx context.Context) error {
 	return err
 }
 
-// renew takes the next step toward holding the lease, or extends it.
+// renew takes the next step toward holding the lease that lets this cluster upload, or extends that
+// lease.
 func (t *leaderTerm) renew(ctx context.Context) error {
 	if err := t.confirmLeadership(ctx); err != nil {
 		return err
@@ -262,14 +270,14 @@ func (t *leaderTerm) endIfRestored() {
 	}
 }
 
-// recordRenewal stores the outcome of a renewal for permits and health checks. It stops the node if
-// a new cluster finds that it can never load its state.
+// recordRenewal stores the outcome of a lease renewal for requests for permits and health checks.
+// It stops the node if a new cluster finds that it can never load its state.
 func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 	if t.ctx.Err() != nil || errors.Is(err, errSuperseded) {
 		return
 	}
 	if isLeaseError(err) {
-		// Not holding the lease is no fault of the store, and the lease status already reports it.
+		// Not holding the lease is no fault of the bucket, and the lease status already reports it.
 		err = nil
 	}
 	t.mu.Lock()
@@ -286,13 +294,13 @@ func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 
 func (c *Config) storeTimeout() time.Duration { return max(c.LeaseDuration/2, minStoreTimeout) }
 
-// newest returns the newest record, after checking that the state is this cluster's and has lost no
-// record that the cluster knows of. It returns nil if the state does not exist and the cluster may
-// create it.
+// newest returns the newest lease record in the bucket, after checking that the state there is this
+// cluster's and has lost no record that the cluster knows of. It returns nil if the state does not
+// exist and the cluster may create it.
 func newest(ctx context.Context, cfg *Config, s *store) (*kvdv1.StateRecord, error) {
 	ctx, cancel := context.WithTimeout(ctx, cfg.storeTimeout())
 	defer cancel()
-	var known uint64 // the number of a record that the state has had
+	var known uint64 // the number of a record that the log in the bucket is known to have had
 	if lease := cfg.StateLease.Get(); lease.GetName() == s.name {
 		known = lease.GetNumber()
 	} else if cfg.Spec.GetState() == s.name {
@@ -330,9 +338,9 @@ func describeLeaseHolder(r *kvdv1.StateRecord) string {
 	return fmt.Sprintf("cluster %s at %s", r.GetClusterId(), r.GetAddress())
 }
 
-// append renews the lease by appending a record. If edit is not nil, it is called with t.mu held to
-// change that record first. If another cluster has taken the lease over, append marks this one as
-// replaced instead.
+// append renews the lease by appending a record to the log in the bucket. If edit is not nil, it is
+// called with t.mu held to change that record first. If another cluster has taken the lease over,
+// append marks this one as replaced instead.
 func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) error {
 	if err := t.appending.Acquire(ctx, 1); err != nil {
 		return err
@@ -351,7 +359,8 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 		return t.markReplaced(ctx, last)
 	}
 	if own := t.appended(); own != nil && (last.GetTermId() != t.id || last.GetNumber() < own.GetNumber()) {
-		// The state was rolled back, so what this term knows about its contents is wrong.
+		// The state in the bucket was rolled back, so what this term knows about its contents is
+		// wrong.
 		t.end()
 		return errSuperseded
 	}
@@ -365,9 +374,9 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	return nil
 }
 
-// nextRecord builds the record that renews the lease after last. It lists every namespace for which
-// a permit was requested as dirty, and releases the lease if the cluster is stopping with nothing
-// dirty.
+// nextRecord builds the record that renews the lease after last. It lists as dirty (possibly having
+// writes to upload) every namespace for which a permit was requested, and releases the lease if the
+// cluster is stopping with nothing dirty.
 func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateRecord)) *kvdv1.StateRecord {
 	next := t.recordAfter(last)
 	t.mu.Lock()
@@ -378,8 +387,8 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
 	slices.Sort(next.Dirty)
 	next.Dirty = slices.Compact(next.Dirty)
-	// An append that returns an error may still take effect, so stop granting permits now for the
-	// namespaces that this record no longer lists.
+	// An append that returns an error may still take effect, so stop granting permits to write or
+	// upload now for the namespaces that this record no longer lists.
 	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
 
 	losingQuorum := t.losingQuorumLocked()
@@ -405,8 +414,8 @@ func (t *leaderTerm) recordAfter(last *kvdv1.StateRecord) *kvdv1.StateRecord {
 	return next
 }
 
-// write appends r to the log and extends the lease. The lease counts from before the request,
-// because a successor can see the record at any time after that.
+// write appends r to the log in the bucket and extends the lease. The lease counts from before the
+// request, because a cluster that waits to take over can see the record at any time after that.
 func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.storeTimeout())
 	defer cancel()
@@ -418,13 +427,14 @@ func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	defer t.mu.Unlock()
 	t.mu.record = r
 	t.mu.listed = slices.Clone(r.GetDirty())
-	// The lease ends a fifth earlier here than a successor assumes. That margin is for clocks that
-	// run at different rates, and for requests on their way to an origin.
+	// The lease ends a fifth earlier here than a cluster that takes over assumes. That margin is
+	// for clocks that run at different rates, and for requests on their way to an origin.
 	t.mu.lease = deadline{sent.Add(t.cfg.LeaseDuration * 4 / 5)}
 	return nil
 }
 
-// appended returns the latest record that this term is known to have appended, or nil.
+// appended returns the latest record that this leaderTerm is known to have appended to the log in
+// the bucket, or nil.
 func (t *leaderTerm) appended() *kvdv1.StateRecord {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -480,9 +490,9 @@ func (t *leaderTerm) proposeLease(ctx context.Context, previous *kvdv1.StateLeas
 	return err
 }
 
-// permit grants a permit for a namespace. If the lease has ended or the namespace is not in the
-// dirty list yet, it first waits for a renewal. If the renewal fails, the response has the error
-// instead of a permit.
+// permit grants a node a permit, the short-lived right to acknowledge and upload a namespace's
+// writes. If the lease has ended or the bucket does not list the namespace as dirty yet, it first
+// waits for a renewal. If the renewal fails, the response has the error instead of a permit.
 func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.PermitResponse, error) {
 	var renewErr error
 	for renewed := false; ; renewed = true {
@@ -510,8 +520,9 @@ func (t *leaderTerm) permit(ctx context.Context, namespace uint32) (*kvdv1.Permi
 	}
 }
 
-// grant records a request for a permit and returns the permit's duration, which is zero if a record
-// must be appended first. It also returns the latest renewal's error, if that is recent.
+// grant records a request for a permit to write or upload, and returns the permit's duration, which
+// is zero if the lease must first be renewed in the bucket. It also returns the latest renewal's
+// error, if that is recent.
 func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFault error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -525,8 +536,8 @@ func (t *leaderTerm) grant(namespace uint32) (duration time.Duration, recentFaul
 	return min(t.cfg.permitDuration(), t.mu.lease.remaining()).Truncate(time.Millisecond), recentFault
 }
 
-// stop handles a Stop request. It counts the node as stopping and saves the state, which releases
-// the lease if no quorum will remain and no namespace is dirty.
+// stop handles a Stop request. It counts the node as stopping and saves the cluster's state in the
+// bucket, which releases the lease if no quorum will remain and no namespace has writes to upload.
 func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 	t.mu.Lock()
 	t.mu.stopping[node]++
@@ -539,18 +550,19 @@ func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 			delete(t.mu.stopping, node)
 		}
 	}()
-	// Wait for the current permits to end, so that their namespaces can leave the dirty list. This
-	// also gives other nodes that are being stopped the time to send their Stop requests.
+	// Wait for the nodes' permits to write to end, so that their namespaces can be recorded as
+	// fully uploaded. This also gives other nodes that are being stopped the time to send their
+	// Stop requests.
 	syncutil.Sleep(ctx, t.cfg.permitsEndAfter())
 	return t.awaitSaved(ctx, 0)
 }
 
-// permitsEndAfter returns the time from the request for a permit until that permit has certainly
-// ended, even on a node with a slow clock.
+// permitsEndAfter returns the time from the request for a permit to write or upload until that
+// permit has certainly ended, even on a node with a slow clock.
 func (c *Config) permitsEndAfter() time.Duration { return c.permitDuration() * 9 / 8 }
 
-// transferIfFailing transfers the leadership of the meta group if this node cannot use the state
-// but another voter can.
+// transferIfFailing transfers the leadership of the meta group if this node cannot use the state in
+// the bucket but another voter can.
 func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 	t.mu.Lock()
 	fault := t.mu.fault
@@ -563,7 +575,7 @@ func (t *leaderTerm) transferIfFailing(ctx context.Context) {
 			continue
 		}
 		if probe(ctx, t.cfg) == nil {
-			// This node can use the state again, so a transfer would not help.
+			// This node can use the state in the bucket again, so a transfer would not help.
 			return
 		}
 		if err := t.cfg.Leader.TransferMetaLeader(ctx, raft.NodeID(voter)); err == nil {
@@ -585,7 +597,7 @@ func (t *leaderTerm) probeAt(ctx context.Context, node uint64) error {
 	return err
 }
 
-// probe returns nil if this node can read and write the cluster's state.
+// probe returns nil if this node can read and write the cluster's state in the bucket.
 func probe(ctx context.Context, cfg *Config) error {
 	ctx, cancel := context.WithTimeout(ctx, minStoreTimeout)
 	defer cancel()

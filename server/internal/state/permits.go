@@ -11,31 +11,33 @@ import (
 )
 
 const (
-	// permitTimeout is how long a node waits for the leader to answer a request for a permit, and
-	// directReadTimeout is how long it then tries to read the state itself. Their sum is the
-	// longest time for which an unresponsive state delays a write.
+	// permitTimeout is how long a node waits for the leader to answer a request for a permit to
+	// write or upload, and directReadTimeout is how long it then tries to read the state in the
+	// bucket itself. Their sum is the longest time for which an unresponsive bucket delays a write.
 	permitTimeout     = 2 * time.Second
 	directReadTimeout = time.Second
-	// Once a node has found the state unreachable, it acknowledges writes without a permit for
-	// outageDuration. While writes arrive, it requests a permit every outageInterval to learn
-	// whether the outage has ended.
+	// Once a node has found the state in the bucket unreachable, it acknowledges writes without a
+	// permit for outageDuration. While writes arrive, it requests a permit every outageInterval to
+	// learn whether the outage has ended.
 	outageDuration = 2 * (permitTimeout + directReadTimeout)
 	outageInterval = 250 * time.Millisecond
 )
 
-// A permit holds the result of this node's latest request for a permit for one namespace.
-// Service.mu guards it.
+// A permit is this node's short-lived right to acknowledge and upload one namespace's writes. It
+// holds the result of the latest request for that right. Service.mu guards it.
 type permit struct {
 	permitResult
 	requested time.Time
 	pending   chan struct{} // closed when the request in flight has ended; nil if there is none
 }
 
-// A permitResult is the outcome of a request for a permit. At most one of its deadlines is set.
+// A permitResult is the outcome of a request for a permit to write or upload. At most one of its
+// deadlines is set.
 type permitResult struct {
 	// end is when the permit ends.
 	end deadline
-	// outage is set if the state is unreachable. Writes need no permit until then, but uploads do.
+	// outage is set if the state in the bucket is unreachable. Writes need no permit until then,
+	// but uploads to the origin do.
 	outage deadline
 	// err says why there is no permit.
 	err error
@@ -50,10 +52,10 @@ func (s *Service) mayAcknowledge(namespace uint32) bool {
 	return a.end.remaining() > 0 || (a.outage.remaining() > 0 && s.cfg.leaseStatus() == held)
 }
 
-// AwaitWritable returns nil once this node has a permit for the namespace. The state then lists the
-// namespace as dirty, so a successor would report the loss of its writes. It also returns nil if
-// the state is unreachable, because accepting writes during an outage matters more than that
-// report.
+// AwaitWritable returns nil once this node may acknowledge writes to the namespace. The state in
+// the bucket then lists the namespace as dirty, so a cluster that takes over would report the loss
+// of its writes. It also returns nil if the state is unreachable, because accepting writes during
+// an outage matters more than that report.
 func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 	for !s.mayAcknowledge(namespace) {
 		if err := s.cfg.checkLeaseHeld(); err != nil {
@@ -70,8 +72,8 @@ func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 	return nil
 }
 
-// AwaitUploadable returns nil once this node may send a request that changes a namespace's origin. Its
-// errors are those of package origin.
+// AwaitUploadable returns nil once this node may send a request that changes a namespace's origin.
+// Its errors are those of package origin.
 func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
 	for s.cfg.name() != "" {
 		a := s.current(namespace)
@@ -96,14 +98,16 @@ func (s *Service) AwaitUploadable(ctx context.Context, namespace uint32) error {
 	return nil
 }
 
-// isLeaseError reports whether err says that this cluster does not hold the lease.
+// isLeaseError reports whether err says that this cluster does not hold the lease that lets it
+// upload.
 func isLeaseError(err error) bool {
 	reason := rpcerr.ReasonOf(err)
 	return reason == kvdv1.ErrorDetail_REASON_REPLACED || reason == kvdv1.ErrorDetail_REASON_AWAITING_LEASE
 }
 
-// current returns the result of the latest request for a namespace's permit. If that permit ends
-// soon, or the state was unreachable, it starts another request in the background.
+// current returns the result of the latest request for a permit to write to or upload a namespace.
+// If that permit ends soon, or the state in the bucket was unreachable, it starts another request
+// in the background.
 func (s *Service) current(namespace uint32) permitResult {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -119,8 +123,8 @@ func (s *Service) current(namespace uint32) permitResult {
 	return p.permitResult
 }
 
-// renew requests a permit for a namespace, or joins the request in flight, and waits for the
-// result.
+// renew requests a permit to write to or upload a namespace, or joins the request in flight, and
+// waits for the result.
 func (s *Service) renew(ctx context.Context, namespace uint32) (permitResult, error) {
 	s.mu.Lock()
 	p := s.permits[namespace]
@@ -142,8 +146,8 @@ func (s *Service) renew(ctx context.Context, namespace uint32) (permitResult, er
 	return p.permitResult, nil
 }
 
-// requestLocked starts a request for a permit unless one is in flight. It returns a channel that is
-// closed when that request has ended.
+// requestLocked starts a request for a permit to write or upload, unless one is in flight. It
+// returns a channel that is closed when that request has ended.
 func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
 	if p.pending != nil {
 		return p.pending
@@ -161,8 +165,9 @@ func (s *Service) requestLocked(namespace uint32, p *permit) <-chan struct{} {
 	return p.pending
 }
 
-// requestPermit asks the meta group's leader for a permit. All deadlines count from before the
-// request, so a process that is paused while it waits gets a permit that has already ended.
+// requestPermit asks the meta group's leader for a permit to write to or upload a namespace. All
+// deadlines count from before the request, so a process that is paused while it waits gets a permit
+// that has already ended.
 func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitResult {
 	sent := time.Now()
 	req := &kvdv1.PermitRequest{NamespaceId: namespace}
@@ -178,28 +183,30 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	case ctx.Err() != nil:
 		return permitResult{err: rpcerr.ErrShuttingDown}
 	}
-	// The leader did not answer, so read the state directly. That tells an unreachable state,
-	// during which writes go on, from a cluster that was replaced while it was paused or had no
-	// quorum.
+	// The leader did not answer, so read the state in the bucket directly. That distinguishes an
+	// unreachable state, during which writes go on, from a cluster that was replaced while it was
+	// paused or had no quorum.
 	r := s.readNewest(ctx)
 	switch {
 	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():
 		return permitResult{outage: outage, err: err}
 	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
 		return permitResult{err: errReplaced(s.cfg.name(), describeLeaseHolder(r))}
-	// A leader exists but did not answer in time, presumably because it cannot reach the state. It
-	// will transfer its leadership to a voter that can.
+	// A leader exists but did not answer in time, presumably because it cannot reach the state in
+	// the bucket. It will transfer its leadership to a voter that can.
 	case s.cfg.Meta.Group.Status().Leader != 0:
 		return permitResult{outage: outage, err: err}
 	}
-	// The state is reachable, but there is no leader to list the namespace as dirty. That can last
-	// long, and a successor would not report the writes of that time, so writes must wait.
+	// The bucket is reachable, but there is no leader to record there that the namespace has
+	// writes. That can last long, and a cluster that takes over would not report the loss of the
+	// writes of that time, so writes must wait.
 	return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 		"no server has recorded in state %s that the namespace has writes: %s; see kvctl cluster health",
 		s.cfg.name(), rpcerr.Item(err).GetMessage())}
 }
 
-// readNewest returns the state's newest record, or nil if this node cannot read it promptly.
+// readNewest returns the newest lease record in the bucket, or nil if this node cannot read it
+// promptly.
 func (s *Service) readNewest(ctx context.Context) *kvdv1.StateRecord {
 	st, err := openStore(s.cfg.Settings.Stores, s.cfg.name())
 	if err != nil {

@@ -14,7 +14,7 @@ type rounds[R any] struct {
 	wake syncutil.Signal
 
 	mu   sync.Mutex
-	next *round[R] // nil unless somebody waits for it
+	next *round[R] // the next run of the task; nil unless somebody waits for it
 }
 
 type round[R any] struct {
@@ -65,7 +65,8 @@ func (r *rounds[R]) await(ctx context.Context) (result R, ok bool) {
 	}
 }
 
-// A deadline is the end of a lease or permit. The zero value has passed.
+// A deadline is the end of the cluster's lease, or of a node's permit to upload. The zero value has
+// passed.
 type deadline struct{ at time.Time }
 
 // remaining returns the time left by the monotonic clock or the wall clock, whichever is less.

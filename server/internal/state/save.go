@@ -22,29 +22,35 @@ import (
 )
 
 const (
-	// shardTimeout limits each read of a catalog or an upload queue, so that a shard without a
-	// leader does not keep everything else from being saved.
+	// shardTimeout limits each read of a namespace's catalog (its revisions and tags) or upload
+	// queue, so that a shard without a leader does not keep everything else from being saved.
 	shardTimeout = 2 * time.Second
-	// parallelRequests limits the catalogs that are read, and the objects that are deleted, at once.
+	// parallelRequests limits how many namespaces' catalogs are read at once, and how many objects
+	// are deleted from the bucket at once.
 	parallelRequests = 16
-	// parallelUploads limits the indexes that are uploaded at once.
+	// parallelUploads limits the listing indexes that are written to the bucket at once.
 	parallelUploads = 2
 )
 
-// A saver holds what a leaderTerm knows about the snapshot and indexes in the state.
+// A saver holds what the leader knows to be saved in the bucket: the snapshot of the cluster's
+// metadata, and the listing indexes.
 type saver struct {
-	// saved is the latest snapshot that was read from the state or saved there. It is nil at first.
+	// saved is the latest snapshot of the metadata that was read from the bucket or saved there. It
+	// is nil at first.
 	saved *kvdv1.StateSnapshot
-	// blob is where that snapshot is stored. It is nil if the snapshot must be written again.
+	// blob is where that snapshot is stored in the bucket. It is nil if the snapshot must be
+	// written again.
 	blob *kvdv1.StateBlob
-	// uploads has the indexes that are in the state or are being written there, by index ID.
+	// uploads has the listing indexes that are in the bucket or are being written there, by index
+	// ID.
 	uploads   map[uint64]*upload
 	uploading sync.WaitGroup
-	// collected is when the latest garbage collection began.
+	// collected is when the latest deletion of unused objects from the bucket began.
 	collected time.Time
 }
 
-// An upload copies an index to the state in the background, so that a large one delays no other change.
+// An upload copies a listing index to the state in the bucket in the background, so that a large
+// one delays no other change.
 type upload struct {
 	name string
 	done chan struct{}
@@ -62,19 +68,21 @@ func (u *upload) finished() bool {
 	}
 }
 
-// A saveResult describes what one round of saving has left unsaved.
+// A saveResult describes what one attempt to save the cluster's state in the bucket has left
+// unsaved.
 type saveResult struct {
 	// err is set if the round failed as a whole.
 	err error
-	// failed has the error of each catalog that could not be saved, by namespace ID.
+	// failed has the error of each catalog (a namespace's revisions and tags) that could not be
+	// saved, by namespace ID.
 	failed map[uint32]error
-	// pending has an index upload that each delayed catalog waits for, by namespace ID. An entry
-	// with ID zero delays the whole snapshot.
+	// pending has the unfinished upload of a listing index that keeps a namespace's revisions from
+	// being saved, by namespace ID. An entry with ID zero delays the whole snapshot.
 	pending map[uint32]*upload
 }
 
-// awaitSaved runs rounds of saving until the state has the current namespaces and tokens and,
-// unless its ID is zero, the catalog of the given namespace.
+// awaitSaved saves repeatedly until the state in the bucket has the current namespaces and tokens
+// and, unless its ID is zero, the revisions and tags (the catalog) of the given namespace.
 func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	for {
 		result, ok := t.saves.await(ctx)
@@ -96,8 +104,8 @@ func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	}
 }
 
-// save runs one round of saving, and records its outcome for health checks. The argument demanded
-// says whether a caller is waiting for the result.
+// save makes one attempt to save the cluster's state in the bucket, and records its outcome for
+// health checks. The argument demanded says whether a caller is waiting for the result.
 func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	if t.store == nil {
 		return saveResult{err: errors.New("this node does not have the state's store")}
@@ -123,9 +131,10 @@ func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	return result
 }
 
-// saveChanges writes a new snapshot if the cluster has changed, and appends a record that names it
-// and no longer lists the clean namespaces as dirty. Every two lease durations, it also deletes
-// unused objects. It adds the catalogs that it could not save to result.
+// saveChanges writes a new snapshot to the bucket if the cluster's metadata has changed, and
+// appends a record that names it and no longer lists the fully uploaded namespaces as dirty. Every
+// two lease durations, it also deletes unused objects. It adds the catalogs that it could not save
+// to result.
 func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
 	s := &t.saver
 	if err := t.readSaved(ctx); err != nil {
@@ -139,16 +148,17 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// Find the clean namespaces before taking the snapshot. A predecessor's dirty namespace may
-	// leave the dirty list only together with a snapshot in which it is marked with its possible
-	// loss.
+	// Find the fully uploaded namespaces before taking the snapshot. A namespace that the previous
+	// cluster left dirty must stay listed as dirty until a saved snapshot says that it may have
+	// lost writes.
 	clean := t.findClean(ctx)
 	snapshot, err := t.takeSnapshot(ctx, demanded, result)
 	if err != nil {
 		return err
 	}
-	// Once a state has a snapshot, a successor no longer copies the source state (--state-from).
-	// The first snapshot must therefore wait until it can include every catalog.
+	// Once the bucket has a snapshot, a cluster that starts from it no longer copies the source
+	// state (--state-from). The first snapshot must therefore wait until it can include the
+	// revisions of every namespace.
 	if s.saved.GetCluster() == nil && t.cfg.Spec.GetStateFrom() != "" && len(result.pending)+len(result.failed) > 0 {
 		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
 		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
@@ -185,8 +195,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 	return nil
 }
 
-// readSaved reads the state's current snapshot into t.saver, once per term. It first appends a
-// record, so that no earlier leader can replace that snapshot afterward.
+// readSaved reads the current snapshot of the metadata from the bucket into t.saver, once per term.
+// It first appends a record, so that no earlier leader can replace that snapshot afterward.
 func (t *leaderTerm) readSaved(ctx context.Context) error {
 	s := &t.saver
 	if s.saved != nil {
@@ -210,8 +220,9 @@ func (t *leaderTerm) readSaved(ctx context.Context) error {
 	return nil
 }
 
-// listObjects returns all objects in the state. It also forgets the blobs that have disappeared,
-// for example through a bucket's lifecycle rule, so that they are written again.
+// listObjects returns all objects under the state's prefix in the bucket. It also forgets the saved
+// snapshots and listing indexes that have disappeared, for example through a bucket's lifecycle
+// rule, so that they are written again.
 func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
 	s := &t.saver
 	complete := maps.Clone(s.uploads)
@@ -232,8 +243,9 @@ func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
 	return objects, nil
 }
 
-// collect deletes, in the background, the old records and unused blobs among the given objects. The
-// objects must have been listed before the latest append (invariant 7).
+// collect deletes, in the background, the old lease records and the unused snapshots and listing
+// indexes among the given objects. The objects must have been listed before the latest append
+// (invariant 7).
 func (t *leaderTerm) collect(objects []origin.Object) {
 	s := &t.saver
 	used := map[string]bool{s.blob.GetName(): true}
@@ -266,10 +278,11 @@ func (t *leaderTerm) collect(objects []origin.Object) {
 	})
 }
 
-// findClean returns the namespaces that can leave the dirty list, because their upload queues were
-// empty after all their permits had ended. It maps each to the time of its latest request for a
-// permit. Unless a node is stopping, a namespace must also have been idle for a whole lease
-// duration, so that a job that writes often does not wait for the state each time.
+// findClean returns the namespaces that the bucket need no longer list as dirty, because their
+// upload queues were empty after all permits to write to them had ended. It maps each to the time
+// of its latest request for a permit. Unless a node is stopping, a namespace must also have been
+// idle for a whole lease duration, so that a job that writes often does not wait for the bucket
+// each time.
 func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
 	t.mu.Lock()
 	pause := t.cfg.LeaseDuration
@@ -300,8 +313,9 @@ func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
 	return idle
 }
 
-// removeCleanLocked removes the namespaces that findClean has returned from the dirty list of r. It
-// skips those for which a permit has been requested since, because they may have new writes.
+// removeCleanLocked removes the namespaces that findClean has returned from r's list of namespaces
+// that may have writes to upload. It skips those for which a permit has been requested since,
+// because they may have new writes.
 func (t *leaderTerm) removeCleanLocked(r *kvdv1.StateRecord, clean map[uint32]time.Time) {
 	for id, requested := range clean {
 		if t.mu.requested[id].Equal(requested) {
@@ -311,9 +325,9 @@ func (t *leaderTerm) removeCleanLocked(r *kvdv1.StateRecord, clean map[uint32]ti
 	}
 }
 
-// takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs. If a
-// catalog cannot be read, or its indexes are not in the state yet, the snapshot keeps the
-// previously saved catalog, and result records why.
+// takeSnapshot returns a snapshot of the cluster's cache namespaces, tokens and catalogs (revisions
+// and tags). If a catalog cannot be read, or its listing indexes are not in the bucket yet, the
+// snapshot keeps the previously saved catalog, and result records why.
 func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result saveResult) (*kvdv1.StateSnapshot, error) {
 	s := &t.saver
 	all, err := t.cfg.Meta.Export(ctx)
@@ -373,7 +387,8 @@ func (t *leaderTerm) takeSnapshot(ctx context.Context, demanded bool, result sav
 	return snapshot, nil
 }
 
-// keepSaved copies the saved catalog of a namespace, if there is one, to a snapshot.
+// keepSaved copies a namespace's previously saved revisions and tags (its catalog), if any, to a
+// new snapshot.
 func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 	c := s.saved.GetCatalogs()[namespace]
 	if c == nil {
@@ -385,9 +400,9 @@ func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 	}
 }
 
-// readCatalog returns the part of a namespace's catalog that belongs in a snapshot. A linearizable
-// read wakes an idle shard, so unless a caller is waiting, it is skipped if the catalog appears
-// unchanged.
+// readCatalog returns the part of a namespace's catalog (its revisions, tags and jobs) that is
+// saved in the bucket. A linearizable read wakes an idle shard, so unless a caller is waiting, it
+// is skipped if the catalog appears unchanged.
 func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
@@ -403,8 +418,9 @@ func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded
 	return c.Portable(), nil
 }
 
-// uploadIndexes starts to upload those indexes of a catalog that the state lacks. It returns an
-// unfinished upload to wait for, or nil if the state has all of the indexes.
+// uploadIndexes starts to upload those of a namespace's listing indexes that the state in the
+// bucket lacks. It returns an unfinished upload to wait for, or nil if the state has all of the
+// indexes.
 func (t *leaderTerm) uploadIndexes(namespace uint32, c *kvdv1.Catalog) (pending *upload, err error) {
 	s := &t.saver
 	for _, p := range c.GetParts() {
@@ -447,8 +463,8 @@ func (t *leaderTerm) writeSnapshot(ctx context.Context, snapshot *kvdv1.StateSna
 	if err != nil {
 		return nil, err
 	}
-	// Check first that this node's store leads to the cluster's state. A misconfigured node must
-	// not write blobs into some other directory or bucket.
+	// Check first that this node's --store setting leads to the cluster's state. A misconfigured
+	// node must not write blobs into some other directory or bucket.
 	if _, err := newest(ctx, t.cfg, t.store); err != nil {
 		return nil, err
 	}

@@ -24,10 +24,11 @@ const (
 	held     = kvdv1.StateLease_STATUS_HELD
 	replaced = kvdv1.StateLease_STATUS_REPLACED
 
-	// saveTimeout is how long a change waits to be saved if its caller has no earlier deadline.
+	// saveTimeout is how long a change of a namespace, token or tag waits to be saved in the
+	// bucket, if its caller has no earlier deadline.
 	saveTimeout = 30 * time.Second
-	// stopTimeout is how long a stopping node waits for the leader's last save, in addition to the
-	// time that permits take to end.
+	// stopTimeout is how long a stopping node waits for the leader's last save to the bucket, in
+	// addition to the time that the nodes' permits to write take to end.
 	stopTimeout = 3 * time.Second
 )
 
@@ -47,15 +48,18 @@ type Leadership interface {
 
 // Queues reads the upload queues of writable namespaces. kv.Queues implements it.
 type Queues interface {
-	// CheckClean returns nil if the origin has every write to a namespace that was committed before the call.
+	// CheckClean returns nil if the origin has every write to a namespace that was committed before
+	// the call.
 	CheckClean(ctx context.Context, namespace uint32) error
 }
 
 // Config configures a Service. All fields are required.
 type Config struct {
-	// Settings are this node's settings. If they name no state, the node uses its cluster's state.
+	// Settings say where this node was told to save the cluster's state. If they name no place, the
+	// node uses the one that its cluster has recorded.
 	Settings Settings
-	// LeaseDuration is how long a successor must see no renewal before it takes the lease over.
+	// LeaseDuration is how long a new cluster must see no renewal by the old one before it takes
+	// over the right to upload.
 	LeaseDuration time.Duration
 
 	NodeID uint64
@@ -73,17 +77,17 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Name returns the name of the cluster's state, or "" if it has none. This node's setting takes
-// precedence over the name that the cluster has recorded.
+// Name returns the STORE/PREFIX under which the cluster saves its state, or "" if it has none. This
+// node's setting takes precedence over the name that the cluster has recorded.
 func Name(setting string, spec *kvdv1.ClusterSpec, lease *meta.StateLease) string {
 	return cmp.Or(setting, lease.Get().GetName(), spec.GetState())
 }
 
 func (c *Config) name() string { return Name(c.Settings.Name, c.Spec, c.StateLease) }
 
-// leaseStatus returns whether this cluster waits for the lease, holds it or was replaced, as far as
-// this node knows. It returns zero if the meta group has recorded no status for this cluster and
-// state.
+// leaseStatus returns whether this cluster waits for the lease on uploading, holds it or has lost
+// it to another cluster, as far as this node knows. It returns zero if the meta group has recorded
+// no status for this cluster and state.
 func (c *Config) leaseStatus() kvdv1.StateLease_Status {
 	lease := c.StateLease.Get()
 	if lease.GetName() != c.name() || lease.GetClusterId() != c.Spec.GetClusterId() {
@@ -92,15 +96,17 @@ func (c *Config) leaseStatus() kvdv1.StateLease_Status {
 	return lease.GetStatus()
 }
 
-// restored reports whether the cluster has loaded the states that it was created with.
+// restored reports whether the cluster has loaded the saved states (--state, --state-from) that it
+// was created with.
 func (c *Config) restored() bool { return c.StateLease.Restored(c.Spec) }
 
 func (c *Config) renewInterval() time.Duration { return c.LeaseDuration / 4 }
 
 func (c *Config) permitDuration() time.Duration { return c.LeaseDuration / 8 }
 
-// checkLeaseHeld returns a status error unless the cluster has taken the lease and is not known to
-// have been replaced. It does not check that the lease is still valid; only a permit shows that.
+// checkLeaseHeld returns a status error unless the cluster has taken the lease on uploading and is
+// not known to have lost it to another cluster. It does not check that the lease is still valid;
+// only a permit shows that.
 func (c *Config) checkLeaseHeld() error {
 	switch c.leaseStatus() {
 	case held:
@@ -122,8 +128,9 @@ func errReplaced(name, other string) error {
 		"this cluster was replaced by %s, which now holds state %s; use that cluster, and stop this one", other, name)
 }
 
-// Service is a node's access to the cluster's state. It implements kvdv1.StateServer. In a cluster without
-// a state, it permits everything. Its errors are status errors, unless a method says otherwise.
+// Service is a node's access to the cluster's state, the metadata and lease that it keeps in a
+// bucket. It implements kvdv1.StateServer. In a cluster without a state, it permits everything. Its
+// errors are status errors, unless a method says otherwise.
 type Service struct {
 	kvdv1.UnimplementedStateServer
 	cfg     Config
@@ -141,15 +148,16 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Run manages the lease and saves snapshots whenever this node leads the meta group, until ctx is
-// done.
+// Run manages the cluster's lease and saves its state in the bucket whenever this node leads the
+// meta group, until ctx is done.
 func (s *Service) Run(ctx context.Context) { s.manager.run(ctx) }
 
-// Restored reports whether the cluster has loaded its state. Until then, it must not tell a client that a
-// token, namespace or revision does not exist.
+// Restored reports whether the cluster has loaded its saved state from the bucket. Until then, it
+// must not tell a client that a token, namespace or revision does not exist.
 func (s *Service) Restored() bool { return s.cfg.restored() }
 
-// AwaitRestored waits until Restored is true. It returns the node's fatal error if the state is invalid.
+// AwaitRestored waits until the cluster has loaded its saved state. It returns the node's fatal
+// error if the state is invalid.
 func (s *Service) AwaitRestored(ctx context.Context) error {
 	done := func() bool { return s.Restored() || s.cfg.Life.Err() != nil }
 	for !s.Restored() {
@@ -163,8 +171,8 @@ func (s *Service) AwaitRestored(ctx context.Context) error {
 	return nil
 }
 
-// CheckOrigin returns an error if the origin of a new namespace overlaps a state, which the
-// namespace's clients must not be able to read or write.
+// CheckOrigin returns an error if the origin of a new namespace overlaps the prefix of a saved
+// cluster state, which the namespace's clients must not be able to read or write.
 func (s *Service) CheckOrigin(ns *kvdv1.NamespaceInfo) error {
 	settings := s.cfg.Settings
 	settings.Name = s.cfg.name()
@@ -179,7 +187,7 @@ func (s *Service) CheckChange() error {
 	return s.cfg.checkLeaseHeld()
 }
 
-// CheckRevocation returns an error if the cluster will load the tokens from its state again,
+// CheckRevocation returns an error if the cluster will load the tokens from the bucket again,
 // because that would undo a revocation. Any other cluster may revoke a token, even if it does not
 // hold the lease.
 func (s *Service) CheckRevocation() error {
@@ -191,8 +199,9 @@ func (s *Service) CheckRevocation() error {
 	return nil
 }
 
-// AwaitSaved waits until the state has the namespaces and tokens and, unless its ID is zero, the catalog of
-// a namespace. It gives up early enough for its error, which has REASON_NOT_SAVED, to reach the client.
+// AwaitSaved waits until the state in the bucket has the namespaces and tokens and, unless its ID
+// is zero, the revisions and tags (the catalog) of a namespace. It gives up early enough for its
+// error, which has REASON_NOT_SAVED, to reach the client.
 func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	if s.cfg.name() == "" {
 		return nil
@@ -222,7 +231,7 @@ func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 }
 
 // Leave tells the meta group's leader that this server is about to stop, and waits briefly for the
-// leader to save the state.
+// leader to save the cluster's state in the bucket.
 func (s *Service) Leave(ctx context.Context) {
 	if s.cfg.name() == "" || s.cfg.leaseStatus() != held || s.cfg.Meta.Group.Status().Leader == 0 {
 		return
@@ -244,7 +253,8 @@ func callLeader[Req, Resp any](
 	return router.Call(ctx, cfg.Meta.Router, router.Route{Timeout: limit, Unrepeatable: true}, method, req, handler)
 }
 
-// Status describes the state for health checks. It returns nil if there is none.
+// Status describes the state in the bucket and its lease, for health checks. It returns nil if
+// there is none.
 func (s *Service) Status() *kvdv1.StateStatus {
 	if s.cfg.name() == "" {
 		return nil
@@ -258,28 +268,29 @@ func (s *Service) Status() *kvdv1.StateStatus {
 	return status
 }
 
-// Permit implements kvdv1.StateServer.
+// Permit implements kvdv1.StateServer. It lets a node briefly write to and upload a namespace.
 func (s *Service) Permit(ctx context.Context, req *kvdv1.PermitRequest) (*kvdv1.PermitResponse, error) {
 	return s.manager.permit(ctx, req.GetNamespaceId())
 }
 
-// Save implements kvdv1.StateServer.
+// Save implements kvdv1.StateServer. It returns once the bucket has the current metadata.
 func (s *Service) Save(ctx context.Context, req *kvdv1.SaveStateRequest) (*kvdv1.SaveStateResponse, error) {
 	return &kvdv1.SaveStateResponse{}, toStatus(s.manager.awaitSaved(ctx, req.GetNamespaceId()))
 }
 
-// Stop implements kvdv1.StateServer.
+// Stop implements kvdv1.StateServer. It saves the cluster's state before a server stops.
 func (s *Service) Stop(ctx context.Context, req *kvdv1.StopRequest) (*kvdv1.StopResponse, error) {
 	return &kvdv1.StopResponse{}, toStatus(s.manager.stop(ctx, req.GetNodeId()))
 }
 
-// Probe implements kvdv1.StateServer.
+// Probe implements kvdv1.StateServer. It checks that this node can use the state in the bucket.
 func (s *Service) Probe(ctx context.Context, _ *kvdv1.ProbeStateRequest) (*kvdv1.ProbeStateResponse, error) {
 	return &kvdv1.ProbeStateResponse{}, toStatus(probe(ctx, &s.cfg))
 }
 
 // toStatus converts the error of a save to a status error. The caller may retry after a change of
-// leader or a lost race for a record. Any other error becomes REASON_NOT_SAVED, which is final.
+// leader or a lost race to append a record in the bucket. Any other error becomes REASON_NOT_SAVED,
+// which is final.
 func toStatus(err error) error {
 	switch {
 	case err == nil, rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_LEADER:

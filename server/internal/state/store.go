@@ -24,19 +24,22 @@ const (
 	// that encoding.
 	recordMagic    = "kvd state 1\n"
 	maxRecordBytes = 1 << 20
-	// keptRecords is how many old records garbage collection keeps. A listing is not atomic, and
-	// could otherwise miss both a record that is being deleted and the one that is being created.
+	// keptRecords is how many old lease records are kept in the bucket. A listing is not atomic,
+	// and could otherwise miss both a record that is being deleted and the one that is being
+	// created.
 	keptRecords = 8
 )
 
-// ErrInvalid means that a state is damaged, incomplete or not the cluster's, or that its store cannot
-// hold one. Retrying does not help.
+// ErrInvalid means that a saved cluster state is damaged, incomplete or not the cluster's, or that
+// its store cannot hold one. Retrying does not help.
 var ErrInvalid = errors.New("cannot be used")
 
-// errSuperseded means that the log has a newer record than the caller knew.
+// errSuperseded means that the log of lease records in the bucket has a newer record than the
+// caller knew.
 var errSuperseded = errors.New("another node has changed the state")
 
-// store reads and writes the objects of one state. It is safe for concurrent use.
+// store reads and writes the objects of one saved cluster state in a bucket or directory. It is
+// safe for concurrent use.
 type store struct {
 	name    string
 	objects *origin.Origin
@@ -80,7 +83,7 @@ func (s *store) list(ctx context.Context, prefix string) ([]origin.Object, error
 	return objects, nil
 }
 
-// lastNumber returns the highest number in the log, or zero.
+// lastNumber returns the number of the newest lease record in the bucket, or zero.
 func (s *store) lastNumber(ctx context.Context) (last uint64, err error) {
 	objects, err := s.list(ctx, logDir)
 	for _, obj := range objects {
@@ -91,7 +94,7 @@ func (s *store) lastNumber(ctx context.Context) (last uint64, err error) {
 	return last, err
 }
 
-// newest returns the newest record, or nil if the log is empty.
+// newest returns the newest lease record in the bucket, or nil if there is none.
 func (s *store) newest(ctx context.Context) (*kvdv1.StateRecord, error) {
 	number, err := s.lastNumber(ctx)
 	if number == 0 || err != nil {
@@ -121,7 +124,8 @@ func (s *store) read(ctx context.Context, key string, limit int) ([]byte, error)
 	return data, err
 }
 
-// append makes r the newest record, or returns errSuperseded. After any error, r may be in the log.
+// append makes r the newest record of the log in the bucket, or returns errSuperseded. After any
+// error, r may be in the log.
 func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	if err := s.checkAtomic(ctx); err != nil {
 		return err
@@ -148,8 +152,8 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	return err
 }
 
-// checkAtomic returns an error unless the store refuses to create an object that exists, on which
-// the lease depends. It remembers a success.
+// checkAtomic returns an error unless the bucket or directory refuses to create an object that
+// exists, on which the lease depends. It remembers a success.
 func (s *store) checkAtomic(ctx context.Context) error {
 	if s.checked.Load() {
 		return nil
@@ -162,8 +166,8 @@ func (s *store) checkAtomic(ctx context.Context) error {
 	return err
 }
 
-// newestOrPrepare is like newest, for a state that may not exist yet. It returns a nil record only
-// if the prefix is empty, so that a new state never mixes with other objects.
+// newestOrPrepare is like newest, for a saved state that may not exist yet. It returns a nil record
+// only if the prefix is empty, so that a new state never mixes with other objects.
 func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error) {
 	r, err := s.newest(ctx)
 	// The state's directory may not exist yet, in which case CheckWritable creates it.
@@ -193,7 +197,8 @@ func (s *store) newestOrPrepare(ctx context.Context) (*kvdv1.StateRecord, error)
 	return nil, nil
 }
 
-// snapshot returns the snapshot that a record names, which is empty if it names none.
+// snapshot returns the saved snapshot of the cluster's metadata that r names, which is empty if it
+// names none.
 func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateSnapshot, error) {
 	blob := r.GetSnapshot()
 	var encoded []byte
@@ -211,9 +216,9 @@ func (s *store) snapshot(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.Stat
 	return snapshot, nil
 }
 
-// supersededIfCollected interprets err, the result of reading the blobs that r names. If a blob
-// seems damaged but a newer snapshot exists, the blob may just have been deleted as garbage, so it
-// returns errSuperseded. Otherwise it returns err.
+// supersededIfCollected interprets err, the result of reading the saved files (blobs) that r names.
+// If a blob seems damaged but a newer snapshot exists, the blob may just have been deleted as
+// garbage, so it returns errSuperseded. Otherwise it returns err.
 func (s *store) supersededIfCollected(ctx context.Context, r *kvdv1.StateRecord, err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err
@@ -228,7 +233,8 @@ func (s *store) supersededIfCollected(ctx context.Context, r *kvdv1.StateRecord,
 	return err
 }
 
-// verify checks that the snapshot of r is intact, and that no segment of its indexes is missing.
+// verify checks that the saved snapshot that r names is intact, and that no object of its listing
+// indexes is missing from the bucket.
 func (s *store) verify(ctx context.Context, r *kvdv1.StateRecord) (*kvdv1.StateSnapshot, error) {
 	snapshot, err := s.snapshot(ctx, r)
 	if err != nil {

@@ -12,28 +12,29 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// skippedIDs is the number of namespace IDs that a successor leaves unused. Its predecessor may
-// have issued them after its last save, and the drives of cache nodes may still have chunks under
-// those IDs.
+// skippedIDs is the number of namespace IDs that a cluster leaves unused when it takes over a saved
+// state. The previous cluster may have issued them after its last save, and the drives of cache
+// nodes may still have chunks under those IDs.
 const skippedIDs = 100
 
-// lossCause is the value of NamespaceInfo.possible_loss for a namespace that was dirty at a
-// takeover.
+// lossCause is the value of NamespaceInfo.possible_loss for a namespace that may have had writes
+// left to upload when this cluster took over from the previous one.
 const lossCause = "the loss of the previous cluster"
 
 // successor holds what a leaderTerm has observed while it waits for another cluster's lease to end.
 type successor struct {
-	// watched is the number of the newest record that has been read.
+	// watched is the number of the newest lease record that has been read from the bucket.
 	watched uint64
 	// since is when the first read of that record returned.
 	since time.Time
-	// loaded is the record whose snapshot this term has loaded last, or nil.
+	// loaded is the lease record whose snapshot of the metadata this leader has loaded last, or
+	// nil.
 	loaded *kvdv1.StateRecord
 }
 
-// acquireLease makes one attempt to get the lease. It loads the newest record, and takes the lease
-// over if that record is released or has been the newest for the whole lease duration that it
-// states.
+// acquireLease makes one attempt to get the lease that lets this cluster upload. It loads the
+// newest record in the bucket, and takes the lease over if that record is released or has been the
+// newest for the whole lease duration that it states.
 func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	asked := time.Now()
 	r, err := newest(ctx, t.cfg, t.store)
@@ -69,7 +70,8 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	return t.takeOver(ctx, r)
 }
 
-// watch restarts the wait for the lease if r is not the record that was read last.
+// watch restarts the wait for the other cluster's lease to end if r is not the record that was read
+// last.
 func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s := &t.successor
 	if r.GetNumber() == s.watched {
@@ -82,7 +84,8 @@ func (t *leaderTerm) watch(r *kvdv1.StateRecord) {
 	s.since = time.Now()
 }
 
-// createState appends the first record of a state, for a cluster that has been running without one.
+// createState writes the first lease record to the bucket, for a cluster that has been running
+// without saving its state.
 func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) error {
 	if err := t.checkNoOverlap(t.cfg.Meta.Namespaces.List()); err != nil {
 		return err
@@ -98,7 +101,7 @@ func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) e
 }
 
 // writableNamespaces returns the IDs of all writable namespaces. A cluster that ran before it had
-// the lease lists them all as dirty, because any of them may have queued writes.
+// the lease records them all in the bucket as dirty, because any of them may have queued writes.
 func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 	for _, ns := range t.cfg.Meta.Namespaces.List() {
 		if ns.GetWritable() {
@@ -111,8 +114,8 @@ func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
 
 // takeOver takes the lease by appending this cluster's first record after last. The record keeps
-// the predecessor's dirty list, because no snapshot marks those namespaces with their possible loss
-// yet.
+// the previous cluster's list of namespaces with writes to upload, because no saved snapshot says
+// yet that those may have lost writes.
 func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	r := t.recordAfter(last)
 	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
@@ -125,8 +128,8 @@ func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) erro
 	return t.markHeld(ctx, t.cfg.StateLease.Get(), r)
 }
 
-// markHeld records in the meta group that this cluster holds the lease, which lets it grant
-// permits.
+// markHeld records in the meta group that this cluster holds the lease, which lets it permit its
+// nodes to write and upload.
 func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r *kvdv1.StateRecord) error {
 	op := &kvdv1.StateOp{Lease: t.newStateLease(held, r)}
 	if r.GetGeneration() > 1 {
@@ -140,9 +143,9 @@ func (t *leaderTerm) markHeld(ctx context.Context, previous *kvdv1.StateLease, r
 	return nil
 }
 
-// load replaces the cluster's cache namespaces, tokens and catalogs with those in the snapshot of
-// r. The argument final is true for the load just before the takeover, when the cluster that wrote
-// r can upload nothing more.
+// load replaces the cluster's cache namespaces, tokens and catalogs with those in the saved
+// snapshot that r names. The argument final is true for the load just before the takeover, when the
+// cluster that wrote r can upload nothing more.
 func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1.StateRecord, final bool) error {
 	loaded := t.successor.loaded
 	unchanged := loaded.GetSnapshotNumber() == r.GetSnapshotNumber() && slices.Equal(loaded.GetDirty(), r.GetDirty())
@@ -172,8 +175,8 @@ func (t *leaderTerm) load(ctx context.Context, lease *kvdv1.StateLease, r *kvdv1
 	return nil
 }
 
-// loadSnapshot restores the catalogs in the snapshot of r, and adds its namespaces and tokens to
-// op.
+// loadSnapshot restores the revisions and tags (catalogs) in the saved snapshot that r names, and
+// adds the snapshot's namespaces and tokens to op.
 func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, final bool, op *kvdv1.StateOp) error {
 	snapshot, err := t.store.snapshot(ctx, r)
 	if err != nil {
@@ -189,18 +192,18 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
 	op.ReplaceTokens = true
 	op.Tokens = snapshot.GetCluster().GetTokens()
-	// After "kvd recover", either the state or the recovered data may lack a revocation, so keep
-	// only the tokens that both have.
+	// After "kvd recover", either the state in the bucket or the recovered data may lack a
+	// revocation, so keep only the tokens that both have.
 	if t.recovered() {
 		op.Tokens = slices.DeleteFunc(op.Tokens, func(rec *kvdv1.TokenRecord) bool {
 			return t.cfg.Meta.Tokens.Find(rec.GetInfo().GetId()) == nil
 		})
 	}
 	for _, ns := range namespaces {
-		// A catalog is restored only if its order is higher than at the previous restore. The lease
-		// holder's uploads change a writable namespace's origin even if the snapshot stays the
-		// same, so the final load uses a higher order to discard what this cluster has listed there
-		// meanwhile.
+		// A namespace's revisions and tags are restored only if order, a sequence number, is higher
+		// than at the previous restore. The lease holder's uploads change a writable namespace's
+		// origin even if the snapshot stays the same, so the final load uses a higher order to
+		// discard what this cluster has listed there meanwhile.
 		order := 2 * r.GetSnapshotNumber()
 		if final && ns.GetWritable() {
 			order = 2*r.GetNumber() + 1
@@ -213,8 +216,9 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 }
 
 // mergeNamespaces adds to op the changes that replace the cluster's cache namespaces with the saved
-// ones, and marks those that r lists as dirty with a possible loss. A cluster that "kvd recover"
-// has built also keeps its own namespaces, because their upload queues may hold writes.
+// ones, and records a possible loss of writes for those that r lists as not fully uploaded. A
+// cluster that "kvd recover" has built also keeps its own namespaces, because their upload queues
+// may hold writes.
 func (t *leaderTerm) mergeNamespaces(r *kvdv1.StateRecord, saved []*kvdv1.NamespaceInfo, op *kvdv1.StateOp) error {
 	local := t.cfg.Meta.Namespaces
 	for _, ns := range saved {
@@ -270,7 +274,8 @@ func (t *leaderTerm) restoreCatalog(
 	return nil
 }
 
-// copySource loads the source state (--state-from) into a new cluster that has no state of its own.
+// copySource loads another cluster's saved state (--state-from) into a new cluster that has no
+// state of its own.
 func (t *leaderTerm) copySource(ctx context.Context) error {
 	if t.cfg.restored() {
 		return nil
@@ -282,9 +287,9 @@ func (t *leaderTerm) copySource(ctx context.Context) error {
 	return t.proposeLease(ctx, nil, op)
 }
 
-// loadSource restores the catalogs of the read-only namespaces in the source state (--state-from),
-// if there is one, and adds those namespaces to op. It copies no tokens, because this cluster would
-// never learn of their revocation.
+// loadSource restores the revisions and tags of the read-only namespaces in the source state
+// (--state-from), if there is one, and adds those namespaces to op. It copies no tokens, because
+// this cluster would never learn of their revocation.
 func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 	if t.cfg.Spec.GetStateFrom() == "" {
 		return nil
@@ -308,8 +313,8 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		return err
 	}
 	for _, ns := range op.Namespaces {
-		// Restore with order 1, so that any snapshot of the cluster's own state replaces these
-		// catalogs.
+		// Restore with the sequence number 1, so that any snapshot that this cluster saves itself
+		// replaces these revisions and tags.
 		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
 			return source.supersededIfCollected(ctx, r, err)
 		}

@@ -32,9 +32,9 @@ type writeBuffer struct {
 // their first use.
 const maxPrefault = 64 << 20
 
-// Prefault faults in and registers the write buffer's memory for the newest writable namespace.
-// Doing that on demand would take longer than the transfer of the first checkpoint. Call Prefault
-// periodically; it is cheap once the memory is ready.
+// Prefault faults in the write buffer's memory, and registers it for RDMA, for the newest writable
+// namespace. Doing that on demand would take longer than the transfer of the first checkpoint. Call
+// Prefault periodically; it is cheap once the memory is ready.
 func (s *Service) Prefault(namespaces []*kvdv1.NamespaceInfo) {
 	var newest *kvdv1.NamespaceInfo
 	for _, ns := range namespaces {
@@ -66,17 +66,18 @@ func newWriteBuffer(a *arena.Arena, size uint64) *writeBuffer {
 	return &writeBuffer{fromWriters: newShare(size / 2), fromHolders: newShare(size / 2), pulled: newShare(size / 4)}
 }
 
-// A buffer is a batch of chunks together with its reference-counted memory.
+// A buffer is a batch of received chunks together with the reference-counted memory that holds
+// them.
 type buffer struct {
 	piece.Batch
-	slot *arena.Slot // nil if the memory is on the heap
+	slot *arena.Slot // the memory in the arena; nil if it is on the heap
 	refs atomic.Int32
 	free func()
 }
 
-// acquire waits until the share has room for a batch, and returns a buffer that the caller must
-// release. The memory comes from the arena, or from the heap if the namespace has no free slot
-// there.
+// acquire waits until this part of the write buffer has room for a batch of chunks, and returns a
+// buffer that the caller must release. The memory comes from the RDMA-registered arena, or from the
+// heap if the namespace has no space left there.
 func (s share) acquire(ctx context.Context, namespace uint32, batch piece.Batch) (*buffer, error) {
 	size := batch.BufferSize()
 	weight := min(int64(size), s.limit)

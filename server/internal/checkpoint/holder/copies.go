@@ -9,13 +9,14 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// Copy implements readthrough.Pieces.
+// Copy implements readthrough.Pieces. It returns a handle for reading c from this node's own
+// drives, without checking that they have it.
 func (r *Reader) Copy(namespace uint32, c *chunks.Chunk) readthrough.Copy {
 	return ownCopy{store: r.cfg.Store, chunk: pieceChunk(namespace, c)}
 }
 
-// ownCopy gives the cache access to one chunk in this node's copies. It implements
-// readthrough.Copy.
+// ownCopy lets the cache read one chunk of a write-back value from this node's own drives. It
+// implements readthrough.Copy.
 type ownCopy struct {
 	store *piece.Store
 	chunk piece.Chunk

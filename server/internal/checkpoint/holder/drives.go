@@ -24,7 +24,8 @@ const lowDataDisk = 1 << 30
 // DrivesConfig configures Drives.
 type DrivesConfig struct {
 	FS vfs.FS
-	// WriteDirs has one directory for each drive. If it is empty, copies are stored in DataDir.
+	// WriteDirs has one directory for each drive. If it is empty, the files of large written values
+	// are stored in DataDir.
 	WriteDirs []string
 	DataDir   string
 	// DataDisk measures the free space of DataDir.
@@ -34,9 +35,9 @@ type DrivesConfig struct {
 	Logger       *slog.Logger
 }
 
-// Drives are the directories in which a node stores its copies of pieces. The node calls Lock
-// before it joins a cluster, Open once it knows which one, and Close in any case. The other methods
-// require Open, and are safe for concurrent use.
+// Drives are the directories in which a node stores its copies of pieces, the files with the data
+// of large written values. The node calls Lock before it joins a cluster, Open once it knows which
+// one, and Close in any case. The other methods require Open, and are safe for concurrent use.
 type Drives struct {
 	cfg   DrivesConfig
 	locks []io.Closer
@@ -46,9 +47,9 @@ type Drives struct {
 // NewDrives returns Drives that are neither locked nor open.
 func NewDrives(cfg DrivesConfig) *Drives { return &Drives{cfg: cfg} }
 
-// Lock makes sure that no other node uses the write directories, because a node treats all copies
-// that it finds there as its own. Lock skips a directory that cannot be opened; the health check
-// reports that drive later.
+// Lock makes sure that no other node uses the write directories, because a node treats all data
+// files that it finds there as its own. Lock skips a directory that cannot be opened; the health
+// check reports that drive later.
 func (d *Drives) Lock() error {
 	for _, dir := range d.cfg.WriteDirs {
 		if d.cfg.FS.MkdirAll(dir, 0o700) != nil {
@@ -66,7 +67,7 @@ func (d *Drives) Lock() error {
 	return nil
 }
 
-// Open finds the copies that the node has for a cluster.
+// Open finds the data files (copies) that the node has stored as a member of the given cluster.
 func (d *Drives) Open(clusterID string) {
 	dirs := slices.Clone(d.cfg.WriteDirs)
 	if len(dirs) == 0 {
@@ -85,23 +86,25 @@ func (d *Drives) Open(clusterID string) {
 		Dirs:   dirs,
 		OldDir: old,
 		FS:     d.cfg.FS,
-		// Copies leave 1.5 times MinFreeBytes free, which is what a node that has run out of space
-		// needs before it accepts writes again.
+		// The data files leave 1.5 times MinFreeBytes free, which is what a node that has run out
+		// of space needs before it accepts writes again.
 		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2),
 		Logger:  d.cfg.Logger,
 	})
 }
 
-// Store returns the store of the node's copies.
+// Store returns the piece.Store that manages the data files on these drives.
 func (d *Drives) Store() *piece.Store { return d.store }
 
-// Bytes returns the total size of the sealed copies.
+// Bytes returns the total size of the data files that are complete (sealed).
 func (d *Drives) Bytes() uint64 { return uint64(d.store.Bytes()) }
 
-// Reserved returns the space in bytes that open copies have reserved and not yet used.
+// Reserved returns the space in bytes that data files that are still being written have reserved
+// and not yet used.
 func (d *Drives) Reserved() int64 { return d.store.Reserved() }
 
-// Scrub verifies all copies at full speed, and returns the number of damaged ones.
+// Scrub verifies the checksums of all data files at full speed, and returns the number of damaged
+// ones.
 func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.store.Scrub(ctx, nil) }
 
 // Available returns how many more bytes of write-back values the node can store.
@@ -120,7 +123,7 @@ func (d *Drives) Available() uint64 {
 	return total
 }
 
-// Close closes the copies and unlocks the directories.
+// Close closes the data files and unlocks the directories.
 func (d *Drives) Close() error {
 	if d.store != nil {
 		d.store.Close()

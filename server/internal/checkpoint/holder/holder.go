@@ -25,13 +25,15 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// A Reporter tells the leader of a shard which copies this node has. pieces.Client implements it.
+// A Reporter tells the leader of a shard which files of written data (copies) this node has.
+// pieces.Client implements it.
 type Reporter interface {
 	// Report returns those of the reported copies that this node may delete.
 	Report(context.Context, *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error)
 }
 
-// Cache owns the staging memory of namespaces. readthrough.Service implements it.
+// Cache owns each namespace's staging memory, from which the write buffer is allocated.
+// readthrough.Service implements it.
 type Cache interface {
 	// Open keeps the arena from freeing a namespace's staging memory between checkpoints.
 	Open(*kvdv1.NamespaceInfo)
@@ -52,7 +54,8 @@ type Config struct {
 	Chunks     *chunks.Reader
 	Namespaces auth.Namespaces
 	Limiter    *admission.Limiter
-	// BufferBytes limits the write buffer. The default is half of the arena's staging memory.
+	// BufferBytes limits the memory for received chunks that are not on a drive yet. The default is
+	// half of the arena's staging memory.
 	BufferBytes uint64
 
 	Reader    *Reader
@@ -64,9 +67,9 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// A Service stores this node's copies of pieces. It implements kvdv1.HolderServer, which receives
-// chunks from writers and other holders, and kvdv1.CopiesServer, which serves the leaders of
-// shards. It is safe for concurrent use.
+// A Service stores this node's copies of pieces, the files that each hold a run of a large value's
+// chunks. It implements kvdv1.HolderServer, which receives chunks from writers and other holders,
+// and kvdv1.CopiesServer, which serves the leaders of shards. It is safe for concurrent use.
 type Service struct {
 	kvdv1.UnimplementedCopiesServer
 	kvdv1.UnimplementedHolderServer
@@ -83,10 +86,10 @@ type Service struct {
 }
 
 // Depart announces that this node is about to stop. The shards' leaders learn of that when they
-// next poll the node, and then move its copies to other nodes.
+// next poll the node, and then move its files of written data to other nodes.
 func (s *Service) Depart() { s.departing.Store(true) }
 
-// An openCopy is a copy that accepts chunks.
+// An openCopy is this node's file of a piece that a client is still writing.
 type openCopy struct {
 	id    piece.ID
 	piece *kvdv1.Piece
@@ -113,7 +116,7 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Drives describes the node's drives. It does no I/O.
+// Drives returns the usage and any fault of each drive that stores written data. It does no I/O.
 func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 	for _, d := range s.cfg.Store.Drives() {
 		drive := &kvdv1.WriteDrive{Dir: d.Dir, UsedBytes: uint64(d.Bytes), AvailableBytes: uint64(d.Available)}
@@ -129,8 +132,8 @@ func (s *Service) Drives() (drives []*kvdv1.WriteDrive) {
 	return drives
 }
 
-// commitTime is about how long a writer takes to seal its pieces and commit its value after its
-// last chunk has arrived.
+// commitTime is about how long a writer takes to have its data synced and its value committed after
+// its last chunk has arrived.
 const commitTime = 200 * time.Millisecond
 
 // AwaitWriters waits until this node is not receiving any chunks, or until ctx is done. If it had
@@ -141,8 +144,8 @@ func (s *Service) AwaitWriters(ctx context.Context) {
 	}
 }
 
-// parse validates a leader's assignment of a copy to this node, and returns the copy's ID in the
-// store.
+// parse validates a shard leader's instruction that this node store a copy of a piece, and returns
+// the ID of that file in piece.Store.
 func parse(a *kvdv1.Assignment) (piece.ID, error) {
 	p := a.GetPiece()
 	isAssigned := func(c *kvdv1.PieceCopy) bool { return c.GetId() == a.GetCopyId() }
@@ -209,8 +212,9 @@ func (s *Service) close(id piece.ID) {
 	delete(s.open, id.Copy)
 }
 
-// Confirm implements kvdv1.CopiesServer. It seals the given copies if they are still open, and
-// reports for each whether it is complete and durable. A request without copies is a poll.
+// Confirm implements kvdv1.CopiesServer. It ends the writing of the given files (copies) if they
+// are still open, and reports for each whether it is complete and durable. A request without copies
+// only checks that this node is alive.
 func (s *Service) Confirm(ctx context.Context, req *kvdv1.ConfirmCopiesRequest) (*kvdv1.ConfirmCopiesResponse, error) {
 	resp := &kvdv1.ConfirmCopiesResponse{Generation: s.cfg.Store.Generation(), Departing: s.departing.Load()}
 	for _, a := range req.GetAssignments() {

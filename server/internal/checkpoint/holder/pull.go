@@ -14,11 +14,11 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// parallelPulls is the number of a piece's batches that are read at a time.
+// parallelPulls is the number of batches of chunks that Pull reads from other nodes at a time.
 const parallelPulls = 2
 
-// Pull implements kvdv1.CopiesServer. It creates a copy of a sealed piece by reading the chunks
-// from the piece's other holders, and returns once the copy is durable.
+// Pull implements kvdv1.CopiesServer. It gives this node a copy of a completely written piece by
+// reading the chunks from the nodes that have it, and returns once the new file is durable.
 func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCopyResponse, error) {
 	id, err := parse(a)
 	if err != nil {
@@ -49,8 +49,8 @@ func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCop
 	return &kvdv1.PullCopyResponse{}, nil
 }
 
-// fill reads all chunks of a piece from its holders and writes them to an open copy. Each chunk may
-// come from a different holder, so two damaged copies can yield an intact one.
+// fill reads all chunks of a piece from the nodes that store it, and writes them to this node's new
+// file. Each chunk may come from a different node, so two damaged copies can yield an intact one.
 func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, contents piece.Contents) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallelPulls)
@@ -67,8 +67,8 @@ func (s *Service) fill(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID
 	return group.Wait()
 }
 
-// pullBatch reads one batch of chunks from the piece's holders, verifies it, and starts writing it
-// to the open copy.
+// pullBatch reads one batch of chunks from the nodes that store the piece, verifies it, and starts
+// writing it to this node's new file.
 func (s *Service) pullBatch(ctx context.Context, ns *kvdv1.NamespaceInfo, id piece.ID, batch piece.Batch) error {
 	b, err := s.buffer.pulled.acquire(ctx, id.Namespace, batch)
 	if err != nil {

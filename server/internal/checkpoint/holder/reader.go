@@ -23,14 +23,16 @@ import (
 )
 
 const (
-	// maxRounds limits how often one read asks a piece's holders, if they are busy or the piece
-	// keeps moving.
+	// maxRounds limits how often one read asks the nodes that store a chunk, if they are busy or
+	// repair keeps moving the data.
 	maxRounds = 10
-	// maxCachedSpans limits the number of entries in a locationCache.
+	// maxCachedSpans limits the number of entries in Reader.locations, the cache of where chunks
+	// are stored.
 	maxCachedSpans = 4096
 )
 
-// Locator finds the records of pieces. pieces.Client implements it.
+// Locator finds the records of pieces, which say on which nodes a value's chunks are stored.
+// pieces.Client implements it.
 type Locator interface {
 	Locate(context.Context, *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error)
 }
@@ -44,8 +46,8 @@ type ReaderConfig struct {
 	Namespaces auth.Namespaces
 }
 
-// A Reader reads the chunks of pieces, from this node's copies or from those of other holders. It
-// performs no authorization, and is safe for concurrent use.
+// A Reader reads the chunks of write-back values, from this node's drives or from the other nodes
+// that store them. It performs no authorization, and is safe for concurrent use.
 type Reader struct {
 	cfg ReaderConfig
 	// locations holds the piece records that this node has looked up. The contents of a sealed piece
@@ -63,16 +65,17 @@ func pieceChunk(namespace uint32, c *chunks.Chunk) piece.Chunk {
 	return piece.Chunk{Namespace: namespace, Upload: c.Upload, Index: c.Index, Size: c.Size()}
 }
 
-// A span is an aligned run of layout.PieceChunks chunks of one upload. Every piece lies within one
-// span.
+// A span is an aligned run of layout.PieceChunks chunks of one client upload. Every piece lies
+// within one span.
 type span struct {
 	namespace uint32
 	upload    layout.ValueID
 	first     int64
 }
 
-// locate looks up and caches the records of a span's pieces. lost has the first chunk of each piece
-// that a reader should not wait for. If stale is set, any replica may answer, and lost is empty.
+// locate looks up and caches the records that say which nodes store the chunks in s. lost has the
+// first chunk of each piece that a reader should not wait for. If stale is set, any replica may
+// answer, and lost is empty.
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
 	resp, err := r.cfg.Directory.Locate(ctx, &kvdv1.LocatePiecesRequest{
 		NamespaceId: s.namespace,
@@ -87,10 +90,11 @@ func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv
 	return resp.GetPieces(), resp.GetLost(), err
 }
 
-// FromHolders reads chunks from the holders of their pieces. Afterwards, each chunk has either been
-// passed to read.Use or has a status error: REASON_ORIGIN_CHANGED if its piece no longer exists,
-// REASON_VALUE_LOST if no member has the chunk, or another error if a retry may succeed. This
-// node's own copies are tried last, because callers have usually tried them already.
+// FromHolders reads chunks of write-back values from the nodes that store them. Afterwards, each
+// chunk has either been passed to read.Use or has a status error: REASON_ORIGIN_CHANGED if its
+// piece no longer exists, REASON_VALUE_LOST if no member has the chunk, or another error if a retry
+// may succeed. This node's own copies are tried last, because callers have usually tried them
+// already.
 func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	spanOf := func(c *chunks.Chunk) span {
 		return span{read.Namespace.GetId(), c.Upload, c.Index - c.Index%layout.PieceChunks}
@@ -106,9 +110,9 @@ func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	}
 }
 
-// fromSpan is FromHolders for the chunks of one span. It first tries the holders in the cached
-// records. While chunks are missing, it gets the current records from the leader and tries again,
-// until the records no longer change.
+// fromSpan is FromHolders for the chunks of one span. It first tries the nodes in the cached
+// location records. While chunks are missing, it gets the current records from the shard's leader
+// and tries again, until the records no longer change.
 func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
 	pieces, _ := r.locations.Get(s)
 	if pieces == nil {
@@ -156,7 +160,7 @@ func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending
 	}
 }
 
-// covers reports whether a piece has a chunk with the index and size of c.
+// covers reports whether the piece p includes a chunk with the index and size of c.
 func covers(p *kvdv1.Piece, c *chunks.Chunk) bool {
 	i := c.Index - p.GetFirstChunk()
 	contents := piece.Contents{ChunkSize: int(p.GetChunkSize()), Size: p.GetSize()}
@@ -203,7 +207,7 @@ func (r *Reader) holders(p *kvdv1.Piece, c *chunks.Chunk) []uint64 {
 	return append(others, r.cfg.NodeID)
 }
 
-// fromOwnCopy reads those chunks of batch that are in this node's copies.
+// fromOwnCopy reads those chunks of batch that this node has on its own drives.
 func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chunks.Chunk) {
 	for _, c := range batch {
 		wanted := pieceChunk(read.Namespace.GetId(), c)
@@ -224,8 +228,8 @@ func (r *Reader) fromOwnCopy(ctx context.Context, read chunks.Read, batch []*chu
 	}
 }
 
-// loadSpan reads a range of one chunk from this node's copy if it can, and otherwise from the other
-// holders.
+// loadSpan reads a range of one chunk from this node's drives if it can, and otherwise from the
+// other nodes that store it.
 func (r *Reader) loadSpan(ctx context.Context, namespace uint32, s layout.Span) (segment, error) {
 	c := chunks.WriteBackChunk(s.ID, s.Index, s.ChunkLen)
 	own, cancel := context.WithTimeout(ctx, chunks.OwnCopyTimeout)

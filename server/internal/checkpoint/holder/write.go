@@ -25,7 +25,8 @@ type batchInput struct {
 	read func(*incomingBatch, *buffer) (transport string, err error)
 }
 
-// An incomingBatch is a validated request to add a batch of chunks to an open copy.
+// An incomingBatch is a validated request to add a batch of chunks to a file that a client is still
+// writing.
 type incomingBatch struct {
 	*openCopy
 	namespace *kvdv1.NamespaceInfo
@@ -60,9 +61,9 @@ func (s *Service) WriteLent(
 	return s.fromWriter(ctx, req.GetBatch(), batchInput{read: read})
 }
 
-// fromWriter stores a writer's batch and forwards it to the piece's other holders. It returns once
-// all holders have the chunks in memory. If another holder fails, the response names that node, so
-// that the writer avoids it for its next pieces.
+// fromWriter stores a writer's batch and forwards it to the other nodes that store the piece, its
+// holders. It returns once all holders have the chunks in memory. If another holder fails, the
+// response names that node, so that the writer avoids it for its next pieces.
 func (s *Service) fromWriter(
 	ctx context.Context, batch *kvdv1.ChunkBatch, from batchInput,
 ) (*kvdv1.WriteChunksResponse, error) {
@@ -97,9 +98,9 @@ func (s *Service) fromWriter(
 	return &kvdv1.WriteChunksResponse{}, nil
 }
 
-// forward passes a batch to another holder. It first sends only the batch's address, for a
-// one-sided READ. If that is impossible or the holder fails to read the memory, it sends the data
-// over gRPC.
+// forward passes a batch of chunks to another node that must store it. It first sends only the
+// batch's address, for a one-sided READ. If that is impossible or the holder fails to read the
+// memory, it sends the data over gRPC.
 func forward(ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *buffer, copyID uint64) error {
 	batch := proto.CloneOf(d.batch)
 	batch.CopyId = copyID
@@ -114,7 +115,8 @@ func forward(ctx context.Context, to kvdv1.HolderClient, d *incomingBatch, b *bu
 	return err
 }
 
-// Forward implements kvdv1.HolderServer. It receives a batch from the piece's first holder.
+// Forward implements kvdv1.HolderServer. It receives a batch of chunks from the first holder, the
+// node to which the client sent them.
 func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) (*kvdv1.WriteChunksResponse, error) {
 	d, err := s.newIncomingBatch(ctx, req.GetBatch())
 	if err != nil {
@@ -143,7 +145,7 @@ func (s *Service) Forward(ctx context.Context, req *kvdv1.ForwardChunksRequest) 
 	return &kvdv1.WriteChunksResponse{Unread: b == nil}, nil
 }
 
-// newIncomingBatch checks that the caller may write to a batch's namespace, finds the open copy
+// newIncomingBatch checks that the caller may write to a batch's namespace, finds the open file
 // that the batch is for, and validates the batch's size.
 func (s *Service) newIncomingBatch(ctx context.Context, batch *kvdv1.ChunkBatch) (*incomingBatch, error) {
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightWrite, batch.GetNamespaceId())

@@ -40,13 +40,15 @@ type Shards interface {
 
 // Registry lists the cluster's nodes. membership.Manager implements it.
 type Registry interface {
-	// Nodes returns all nodes, including removed ones, and a number that changes with them.
+	// Nodes returns all nodes, including removed ones, and a number that changes whenever that list
+	// does.
 	Nodes() ([]*kvdv1.NodeRecord, uint64)
 }
 
 // DirectoryConfig configures a Directory. All fields are required.
 type DirectoryConfig struct {
-	// Copies is how many synced copies a piece needs, if the cluster has that many nodes.
+	// Copies is how many nodes must have each piece synced to a drive, if the cluster has that many
+	// nodes.
 	Copies int
 
 	Replicas Replicas
@@ -91,7 +93,8 @@ func (d *Directory) view() view {
 	}
 }
 
-// leaderOf returns the state of a shard that this node serves as leader, or a status error.
+// leaderOf returns this node's in-memory state as the leader of a shard, or a status error if it
+// does not serve as leader.
 func (d *Directory) leaderOf(shard uint32) (*leader, error) {
 	r := d.cfg.Replicas.Get(shard)
 	d.mu.Lock()
@@ -113,7 +116,7 @@ func (d *Directory) leaderOf(shard uint32) (*leader, error) {
 	return l, nil
 }
 
-// leaders returns the shards with pieces that this node leads, in order.
+// leaders returns the shards that this node leads and that record any piece, in order.
 func (d *Directory) leaders() (leaders []*leader) {
 	for _, r := range d.cfg.Replicas.All() {
 		if len(r.CopiesByNode()) == 0 {
@@ -136,8 +139,8 @@ func notServing(r *replica.Replica) error {
 }
 
 // Unavailable reports whether no reachable node has a synced copy of p. This node must lead the
-// piece's shard, because only the leader polls the holders. Unavailable does not block, and
-// reflects a node's failure within seconds.
+// piece's shard, because only the leader polls the nodes that store it. Unavailable does not block,
+// and reflects a node's failure within seconds.
 func (d *Directory) Unavailable(p *kvdv1.Piece) bool { return d.view().condition(p) >= Unreachable }
 
 // Monitor returns a Monitor for the pieces of a namespace, which lasts for one term of r, the
@@ -180,10 +183,10 @@ func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_
 	return s.replica.CommitWriteBack(ctx, cfg.Life, cfg.Clock.Now(), op)
 }
 
-// evictForReader is called when a reader needs p and no holder of p is reachable. If the origin has
-// all values that use p, evictForReader replaces those values by stubs, which send readers to the
-// origin, and returns true. Evicting that early only when a reader asks keeps the values cached
-// through a restart of the whole cluster.
+// evictForReader is called when a reader needs p and no node that stores p is reachable. If the
+// origin has all values that use p, evictForReader replaces those values by stubs, which send
+// readers to the origin, and returns true. Evicting that early only when a reader asks keeps the
+// values cached through a restart of the whole cluster.
 func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *kvdv1.Piece) bool {
 	d.mu.Lock()
 	m := d.monitors[p.GetNamespaceId()]
@@ -194,9 +197,9 @@ func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *k
 	return m.EvictForReader(ctx) == nil
 }
 
-// locate serves Pieces.Locate: it returns the records of the pieces in a range of an upload's
-// chunks. Unless the request allows a stale read, the response also names the pieces that a reader
-// should not wait for.
+// locate serves Pieces.Locate: it returns the records of the pieces, with their locations, in a
+// range of a client upload's chunks. Unless the request allows a stale read, the response also
+// names the pieces that a reader should not wait for.
 func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
 	id, err := parsePieceID(req)
 	if err != nil {
@@ -246,14 +249,14 @@ func checkRead(r *replica.Replica, err error) error {
 	return nil
 }
 
-// report serves Pieces.Report: it returns the reported copies that belong to no piece, which the
-// reporting node then deletes.
+// report serves Pieces.Report: it returns those of a node's data files (copies) that no piece's
+// record lists, which the reporting node then deletes.
 func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
 	l, err := d.leaderOf(req.GetShard())
 	if err != nil {
 		return nil, err
 	}
-	// The first comparison reads the replica without a barrier, because a barrier would wake an
+	// The first comparison reads the replica as it is, because a linearizable read would wake an
 	// idle shard. A stale read that wrongly finds a copy in use only delays the copy's deletion.
 	released, err := d.compareReport(l, req)
 	if err != nil {
@@ -270,17 +273,17 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 	return &kvdv1.ReportCopiesResponse{Released: released}, nil
 }
 
-// needsLinearizableRead reports whether the result of comparing a report with a possibly stale
-// replica must be checked again. A copy may be released only after a linearizable read, because a
-// stale replica may lack the record of a new copy (invariant 5).
+// needsLinearizableRead reports whether the result of comparing a node's list of files with a
+// possibly stale replica must be checked again. A file (copy) may be deleted only after a
+// linearizable read, because a stale replica may lack the record of a new copy (invariant 5).
 func needsLinearizableRead(released []uint64) bool {
 	return len(released) > 0 && !chaos.Broken(chaos.SweepStale)
 }
 
-// compareReport compares a node's report with the records of pieces, and returns the IDs of the
-// reported copies that are in no record. If a record expects a reported copy on another node, which
-// has left the cluster or has not synced it, compareReport notes the new location for repair. That
-// happens when a node rejoins under a new ID.
+// compareReport compares a node's list of its files (copies) with the records of pieces, and
+// returns the IDs of the reported copies that are in no record. If a record expects a reported copy
+// on another node, which has left the cluster or has not synced it, compareReport notes the new
+// location for repair. That happens when a node rejoins under a new ID.
 func (d *Directory) compareReport(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
 	v := d.view()
 	for _, reported := range req.GetCopies() {

@@ -10,31 +10,35 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/fsm"
 )
 
-// maxPulls is the number of failed pulls after which one call of ensure stops trying new holders.
+// maxPulls is the number of failed attempts to copy a piece to a new node after which one call of
+// ensure gives up.
 const maxPulls = 3
 
 // A goal says how many copies ensure must give a piece, and which copies count.
 type goal struct {
-	// forWriter means that a writer is waiting for the piece to be sealed. Any member may then get
-	// a copy, and every synced copy counts. During repair, a copy does not count if its holder is
-	// leaving, departing or dead.
+	// forWriter means that a writer is waiting for the piece to become durable. Any member may then
+	// get a copy, and every synced copy counts. During repair, a copy does not count if its holder
+	// is leaving, departing or dead.
 	forWriter bool
 	// failed has the IDs of the nodes to which the writer has failed to write.
 	failed []uint64
 
-	// allDamaged means that the piece's last synced copies have just failed their confirmation. A
-	// pull is tried anyway, because it succeeds if the copies are damaged in different chunks.
+	// allDamaged means that the piece's last synced copies have just been found damaged. Another
+	// node tries to fetch the piece anyway, which succeeds if the copies are damaged in different
+	// chunks.
 	allDamaged bool
 
-	// extraCopy means that the piece should have maxCopies copies, because its upload is overdue.
+	// extraCopy means that the piece should have maxCopies copies, because its upload to the origin
+	// is overdue.
 	extraCopy bool
-	// reportedAt maps the ID of a copy to the node that has reported it, if the piece's record
+	// reportedAt maps the ID of a copy to the node that says it has the file, if the piece's record
 	// expects the copy on another node.
 	reportedAt map[uint64]uint64
 }
 
-// maxCopies is the number of copies that a piece gets once it has waited for its upload for
-// extraCopyAfter. The longer the wait, the more likely two holders are to fail during it.
+// maxCopies is the number of copies that a piece gets once it has waited for its upload to the
+// origin for extraCopyAfter. The longer the wait, the more likely two holders are to fail during
+// it.
 const maxCopies = 3
 
 // copies returns the number of synced copies that the piece should have.
@@ -45,7 +49,7 @@ func (g goal) copies(v view) int {
 	return v.required
 }
 
-// counted returns the holders that count toward the goal.
+// counted returns the nodes whose synced copies of p count toward the wanted number.
 func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 	if g.forWriter {
 		return v.syncedMembers(p)
@@ -53,9 +57,9 @@ func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 	return v.retained(p, g.copies(v))
 }
 
-// target returns the member that should get another copy of a piece. It returns nil if no holder
-// can serve a pull, if no member is eligible, or if the piece has enough copies. Repair also adds a
-// copy if two of those share a host and a node on another host can take one.
+// target returns the member that should get another copy of a piece. It returns nil if no node can
+// supply the data, if no member is eligible, or if the piece has enough copies. Repair also adds a
+// copy if two existing ones share a host and a node on another host can take one.
 func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	holders := v.syncedMembers(p)
 	hasSource := v.countReachable(holders) > 0 || (g.forWriter && len(holders) > 0)
@@ -97,8 +101,8 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 			// A second copy on the same node is surplus, so each retained holder matches only once.
 			kept = slices.Delete(kept, i, i+1)
 		case c.GetSynced() && g.forWriter:
-			// This may be the extra copy of an overdue piece. Only repair knows that, so a writer's
-			// request keeps the copy.
+			// This may be the third copy that a piece gets when its upload to the origin is
+			// overdue. Only repair knows that, so a writer's request keeps the copy.
 		default:
 			ids = append(ids, c.GetId())
 		}
@@ -106,16 +110,16 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 	return ids
 }
 
-// met reports whether ensure would have nothing to do, if all holders confirmed their synced
-// copies.
+// met reports whether the record of p lists exactly the copies that it should, all synced, so that
+// ensure would have nothing to do unless a node has lost its file.
 func (g goal) met(v view, p *kvdv1.Piece) bool {
 	unconfirmed := func(c *kvdv1.PieceCopy) bool { return !c.GetSynced() || !v.isMember(c.GetNodeId()) }
 	return !slices.ContainsFunc(p.GetCopies(), unconfirmed) && int(p.GetRequiredCopies()) == v.required &&
 		g.target(v, p, nil) == nil && len(g.surplus(v, p)) == 0
 }
 
-// ensure gives a sealed piece the copies that it should have. It asks the holders about the
-// existing copies, adds the missing ones, and only then drops the surplus.
+// ensure gives a completely written (sealed) piece the copies that it should have. It asks the
+// holders about the existing copies, adds the missing ones, and only then drops the surplus.
 //
 // The outcome is the answer to a writer's Seal request: UPLOAD_CLOSED if the piece no longer
 // exists, and INCOMPLETE if every holder has lost it. A status error means that the piece has too
@@ -179,9 +183,9 @@ func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	return err
 }
 
-// confirmCopies asks the piece's holders whether their copies are synced, and commits the answers.
-// It skips holders that are unreachable or have failed the writer, unless a writer is waiting and
-// no other holder has the piece.
+// confirmCopies asks the nodes that store the piece, its holders, whether their copies are synced,
+// and commits the answers. It skips holders that are unreachable or have failed the writer, unless
+// a writer is waiting and no other holder has the piece.
 func (t *task) confirmCopies(ctx context.Context) error {
 	v := t.view()
 	var likely, unlikely []*kvdv1.PieceCopy
@@ -258,8 +262,8 @@ func (t *task) isSynced(ctx context.Context, v view, node, copyID uint64) (bool,
 	return slices.Contains(synced, true), err
 }
 
-// addCopies has new holders pull the piece, one at a time, until the goal is met, no member is
-// eligible, or maxPulls pulls have failed.
+// addCopies has more nodes fetch (pull) the piece, one at a time, until it has enough copies, no
+// member is eligible, or maxPulls pulls have failed.
 func (t *task) addCopies(ctx context.Context) error {
 	for failures := 0; failures < maxPulls && t.piece != nil && ctx.Err() == nil; {
 		m := t.goal.target(t.view(), t.piece, t.refused)
@@ -300,11 +304,11 @@ func (t *task) recordNewCopy(ctx context.Context, c *kvdv1.PieceCopy) error {
 	return t.update(ctx, u)
 }
 
-// dropCopies removes the piece's surplus copies from its record. Their holders delete the files
-// after their next reports.
+// dropCopies removes the piece's surplus copies from its record. The nodes delete those files when
+// they next report their files to the leader.
 func (t *task) dropCopies(ctx context.Context) error {
 	v := t.view()
-	// Nothing is dropped if a holder whose copy is retained has just failed a request, because that
+	// Nothing is dropped if a node that is to keep its copy has just failed a request, because that
 	// copy may be gone.
 	for _, m := range v.retained(t.piece, t.goal.copies(v)) {
 		if !t.refused.allows(m) {

@@ -15,14 +15,15 @@ import (
 const (
 	pollTimeout    = 2 * time.Second
 	prepareTimeout = 5 * time.Second
-	// confirmTimeout is how long a holder may take to sync a piece before another node gets a copy.
+	// confirmTimeout is how long a node may take to sync its file of a piece before another node is
+	// given the data instead.
 	confirmTimeout = 10 * time.Second
 	pullTimeout    = 2 * time.Minute
 )
 
-// holders sends the Manager's requests to holders, and records the outcomes in the node's health
-// table. It polls the holders instead of relying on gossip, because repair must know whether this
-// node can reach a holder, and whether the holder has restarted.
+// holders sends the Manager's requests to holders, the nodes that store pieces, and records the
+// outcomes in the node's health table. It polls the holders instead of relying on gossip, because
+// repair must know whether this node can reach a holder, and whether the holder has restarted.
 type holders struct {
 	cfg *ManagerConfig
 
@@ -70,7 +71,8 @@ func call[Req, Resp any](
 }
 
 // poll sends an empty Confirm request to a node. It records whether the node answered, whether the
-// node is about to stop, and the node's generation.
+// node is about to stop, and the node's generation, a number that changes when it may have lost
+// files.
 func (h *holders) poll(ctx context.Context, node uint64) error {
 	resp, err := call(ctx, h.cfg, node, pollTimeout,
 		kvdv1.Copies_Confirm_FullMethodName, &kvdv1.ConfirmCopiesRequest{}, kvdv1.CopiesServer.Confirm)
@@ -96,7 +98,8 @@ func (h *holders) penalize(ctx context.Context, node uint64, err error) {
 	}
 }
 
-// prepare has the holder of c create an empty file, to which only the token named owner may write.
+// prepare has the node that is to store c create an empty file, to which only the token named owner
+// may write.
 func (h *holders) prepare(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy, owner string) error {
 	req := &kvdv1.PrepareCopyRequest{Assignment: &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, Owner: owner}
 	_, err := call(ctx, h.cfg, c.GetNodeId(), prepareTimeout,
@@ -120,8 +123,8 @@ func (h *holders) confirm(ctx context.Context, node uint64, copies ...*kvdv1.Ass
 	return resp.GetSynced(), nil
 }
 
-// pull has the holder of c read the piece from the other holders and sync it. A failure does not
-// penalize the node, because the holders that it reads from may be at fault.
+// pull has the node that is to store c read the piece from the nodes that have it, and sync it. A
+// failure does not penalize the node, because the nodes that it reads from may be at fault.
 func (h *holders) pull(ctx context.Context, p *kvdv1.Piece, c *kvdv1.PieceCopy) error {
 	_, err := call(ctx, h.cfg, c.GetNodeId(), pullTimeout,
 		kvdv1.Copies_Pull_FullMethodName, &kvdv1.Assignment{Piece: p, CopyId: c.GetId()}, kvdv1.CopiesServer.Pull)

@@ -25,7 +25,7 @@ const (
 	commitTimeout = 10 * time.Second
 )
 
-// pieceID names a piece.
+// pieceID names a piece by the client upload that it belongs to and the index of its first chunk.
 type pieceID struct {
 	upload layout.ValueID
 	first  int64
@@ -41,16 +41,17 @@ type leader struct {
 	cfg     *DirectoryConfig
 	replica *replica.Replica
 	term    uint64
-	// last is used only by Manager.repairShard, so it needs no lock.
+	// last describes the previous repair pass. It is used only by Manager.repairShard, so it needs
+	// no lock.
 	last lastPass
 
 	mu       sync.Mutex
 	queue    []*queuedStep
 	inFlight int // the number of goroutines that are proposing log entries
-	// locked has the pieces for which ensure is running. A channel is closed when its piece is
-	// unlocked.
+	// locked has the pieces whose copies are being checked or changed by ensure. A channel is
+	// closed when its piece is unlocked.
 	locked map[pieceID]chan struct{}
-	// reportedAt maps the ID of a copy to the node that has reported it, if the piece's record
+	// reportedAt maps the ID of a copy to the node that says it has the file, if the piece's record
 	// expects the copy on another node.
 	reportedAt map[uint64]uint64
 }
@@ -182,8 +183,8 @@ func (l *leader) unlock(id pieceID) {
 	delete(l.locked, id)
 }
 
-// addReportedCopy records that a node has reported a copy which the piece's record expects on
-// another node.
+// addReportedCopy records that a node has a file (copy) which the piece's record expects on another
+// node.
 func (l *leader) addReportedCopy(copyID, node uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -21,7 +21,7 @@ type ManagerConfig struct {
 	Directory  *Directory
 	Namespaces auth.Namespaces
 	Quotas     Quotas
-	// Holder is the holder on this node, and Dialer connects to the holders on other nodes.
+	// Holder stores pieces on this node, and Dialer connects to the same service on other nodes.
 	Holder kvdv1.CopiesServer
 	Dialer peer.Dialer
 	Health *health.Table
@@ -52,12 +52,12 @@ func NewManager(cfg ManagerConfig) *Manager {
 	return &Manager{cfg: cfg, directory: cfg.Directory, holders: newHolders(&cfg)}
 }
 
-// Locate implements kvdv1.PiecesServer.
+// Locate implements kvdv1.PiecesServer. It says which nodes store a range of a value's chunks.
 func (m *Manager) Locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
 	return m.directory.locate(ctx, req)
 }
 
-// Report implements kvdv1.PiecesServer.
+// Report implements kvdv1.PiecesServer. It tells a node which of its data files it may delete.
 func (m *Manager) Report(ctx context.Context, req *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error) {
 	return m.directory.report(ctx, req)
 }

@@ -29,14 +29,15 @@ const (
 	maxEvictions = 256
 )
 
-// A Committer changes a namespace's upload queue during one term of its shard's leader.
+// A Committer changes a namespace's queue of changes that await upload, during one term of its
+// shard's leader.
 type Committer interface {
 	// Commit returns nil once the steps have been applied in that term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
 }
 
-// Cluster gives a Monitor access to the Raft log and to the health of holders. monitoredShard
-// implements it.
+// Cluster gives a Monitor access to the Raft log and to the health of the nodes that store pieces.
+// monitoredShard implements it.
 type Cluster interface {
 	Committer
 	// Condition says how many copies of a piece can be read, given the current health of its
@@ -53,9 +54,9 @@ type MonitorConfig struct {
 }
 
 // A Monitor periodically scans the pieces of one namespace, and finds the values that cannot be
-// read because their holders are unreachable. It evicts such a value if the origin has it. It lists
-// the remaining ones in a [Report], so that the uploader can hold back later changes and the health
-// check can name the affected files. It is safe for concurrent use.
+// read because the nodes that store them are unreachable. It evicts such a value if the origin has
+// it. It lists the remaining ones in a [Report], so that the uploader can hold back later changes
+// and the health check can name the affected files. It is safe for concurrent use.
 type Monitor struct {
 	cfg   MonitorConfig
 	queue fsm.Queue
@@ -73,23 +74,26 @@ type Report struct {
 	// Dirty says which nodes hold the pieces that the origin lacks. Its field Through is the log
 	// index up to which the scan has seen all changes.
 	Dirty *kvdv1.DirtyPieces
-	// Queued lists the queued changes that need an unavailable piece, by ascending index.
+	// Queued lists the queued changes whose data no reachable node has in full, by ascending Raft
+	// log index.
 	Queued []UnavailableValue
-	// clean lists the uploaded values that need an unavailable piece.
+	// clean lists the values that the origin already has, and whose data no reachable node has in
+	// full.
 	clean []UnavailableValue
 
-	// samples has one piece for each distinct set of holders. Pieces with the same holders have the
-	// same Condition, so checking the samples replaces a scan. It is nil unless all pieces are
-	// Safe.
+	// samples has one piece for each distinct set of nodes that store one. Pieces on the same nodes
+	// have the same Condition, so checking the samples replaces a scan. It is nil unless all pieces
+	// are Safe.
 	samples map[string]*kvdv1.Piece
 	// unavailableSince has the pieces that no node can serve, with the time at which a scan first
 	// found each in that state.
 	unavailableSince map[pieceID]time.Time
 }
 
-// An UnavailableValue is a write-back value with a piece that no node can serve.
+// An UnavailableValue is a value of a writable namespace, part of whose data (a piece) no node can
+// serve.
 type UnavailableValue struct {
-	// Index is the index of the value's change.
+	// Index is the Raft log index of the write that stored the value.
 	Index uint64
 	// Lost means that no member has the piece, or that its holders have been unreachable for
 	// health.DeadAfter. If Lost is false, the holders may only be restarting.
@@ -182,7 +186,8 @@ func (m *Monitor) evictUnavailable(ctx context.Context, readerWaits bool) error 
 	return Evict(ctx, m.cfg.Cluster, versions)
 }
 
-// Evict replaces the uploaded values with the given versions by stubs, which releases their pieces.
+// Evict replaces the uploaded values with the given versions by stubs, which point to the origin's
+// objects. That frees their space in the cluster.
 func Evict(ctx context.Context, c Committer, versions []uint64) error {
 	for batch := range slices.Chunk(versions, maxEvictions) {
 		var steps []*kvdv1.WriteBackOp_Step
@@ -287,8 +292,8 @@ func (r *Report) firstUnavailable(id pieceID) time.Time {
 	return time.Now()
 }
 
-// classify reports whether a value is unavailable or lost, given the index of its change and the
-// pieces that it needs.
+// classify reports whether a value is unavailable or lost, given the Raft log index of its write
+// and the pieces that it needs.
 //
 // It evaluates the pieces' conditions again instead of using the result of scanPieces, which may
 // have read a piece's record before the copies were confirmed and the value was committed.
@@ -307,7 +312,7 @@ func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v Un
 	return v, unavailable
 }
 
-// scanQueued adds to r.Queued each queued change that needs an unavailable piece.
+// scanQueued adds to r.Queued each queued change whose data no reachable node has in full.
 func (m *Monitor) scanQueued(r *Report) error {
 	var failure error
 	err := m.queue.Scan(0, func(c *kvdv1.Change) bool {
@@ -323,7 +328,8 @@ func (m *Monitor) scanQueued(r *Report) error {
 	return errors.Join(err, failure)
 }
 
-// scanClean adds to r.clean each uploaded value that needs an unavailable piece.
+// scanClean adds to r.clean each value that the origin already has and whose data no reachable node
+// has in full.
 func (m *Monitor) scanClean(r *Report) error {
 	var failure error
 	err := m.queue.ScanClean(func(c *kvdv1.Change) bool {

@@ -19,12 +19,12 @@ import (
 // ranks all members by the fields of rank. Rendezvous hashing of the piece's ID breaks ties, which
 // spreads the load of a failed partner over the cluster.
 
-// A member is a node that can hold copies.
+// A member is a node of the cluster that can store the data of large written values.
 type member struct {
 	*kvdv1.NodeRecord
 	share meta.CacheShare
-	// partner is the preferred holder of the second copy of a piece whose first copy is on this
-	// member. It may be nil.
+	// partner is the node that preferably stores the second copy of the data that is written to
+	// this member. It may be nil.
 	partner *member
 }
 
@@ -116,7 +116,7 @@ func (v view) isMember(node uint64) bool { return v.byID[node] != nil }
 // reachable reports whether a node is a member that has not failed its latest poll.
 func (v view) reachable(node uint64) bool { return v.isMember(node) && v.health[node] < health.Down }
 
-// ready reports whether a member is active and healthy, and so a good holder for a new copy.
+// ready reports whether a member is active and healthy, and so a good place for new data.
 func (v view) ready(m *member) bool {
 	return m.GetState() == meta.Active && v.health[m.GetNodeId()] == health.Healthy
 }
@@ -125,10 +125,10 @@ func sharesHost(m *member, others []*member) bool {
 	return slices.ContainsFunc(others, func(other *member) bool { return sameHost(m, other) })
 }
 
-// A choice describes the search for one more holder of a piece.
+// A choice describes the search for one more node to store a piece.
 type choice struct {
 	piece   pieceID
-	holders []*member // the piece's other holders
+	holders []*member // the nodes that already store the piece
 	local   []uint64  // the IDs of the nodes on the writer's host
 	failed  []uint64  // the IDs of the nodes to which the writer has failed to write
 	// eligible reports whether a member may be chosen at all.
@@ -161,8 +161,8 @@ type rank struct {
 	failing    bool
 	sharesHost bool
 	unready    bool
-	// notPreferred is false only for a node on the writer's host, when choosing the first holder,
-	// and for the partner of an existing holder, when choosing another.
+	// notPreferred is false only for a node on the writer's host, when placing the first copy, and
+	// for the fixed partner of a node that has a copy, when placing another.
 	notPreferred bool
 	// domains counts the zones, racks and hosts that the candidate shares with the other holders.
 	domains int

@@ -19,8 +19,8 @@ import (
 
 const (
 	pollInterval = time.Second
-	// auditInterval is how often a leader asks each holder to confirm all of its copies. Such an
-	// audit finds files that were deleted outside kvd.
+	// auditInterval is how often a leader asks each node to confirm that it still has all its data
+	// files (copies). Such an audit finds files that were deleted outside kvd.
 	auditInterval = time.Minute
 	// auditPage is the number of copies in one request of an audit. It is small, because a holder
 	// may have to read a whole file before it can confirm the copy.
@@ -28,8 +28,8 @@ const (
 	// retryInterval is the delay before repair retries a piece, unless the membership or a node's
 	// health changes first.
 	retryInterval = 5 * time.Second
-	// extraCopyAfter is how long a change stays in its upload queue before its pieces get a third
-	// copy.
+	// extraCopyAfter is how long a write waits for its upload to the origin before a third node
+	// gets a copy of its data.
 	extraCopyAfter = 5 * time.Minute
 
 	// repairsPerNode scales the number of pieces that are repaired at a time with the cluster.
@@ -46,16 +46,16 @@ type lastPass struct {
 	next    time.Time        // the time at which another pass is due even if nothing has changed
 }
 
-// An audit records when, and in which generation, a node last confirmed all of its synced copies.
+// An audit records when a node last confirmed that it has all its data files (copies), and its
+// generation then, a number that changes when it may have lost some.
 type audit struct {
 	generation uint64
 	at         time.Time
 }
 
-// Run polls holders and repairs pieces until ctx is done.
+// Run polls the nodes that store pieces, and replaces lost copies, until ctx is done.
 func (m *Manager) Run(ctx context.Context) {
-	// Polls have their own goroutine, so that the pieces' conditions stay current during a long
-	// repair.
+	// Polls have their own goroutine, so that failed nodes are still noticed during a long repair.
 	var polling sync.WaitGroup
 	defer polling.Wait()
 	polling.Go(func() { clock.Every(ctx, m.cfg.Clock, pollInterval, func() { m.poll(ctx) }) })
@@ -96,8 +96,8 @@ func (m *Manager) repair(ctx context.Context) error {
 	return cmp.Or(errs...)
 }
 
-// repairShard audits the holders that are due, and calls ensure for each of a shard's sealed pieces
-// that has too few, too many or misplaced copies.
+// repairShard asks the nodes that are due for an audit whether they still have their files, and
+// calls ensure for each of a shard's sealed pieces that has too few, too many or misplaced copies.
 func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	now := m.cfg.Clock.Now()
 	v := m.directory.view()
@@ -154,8 +154,9 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	return repairs.Wait()
 }
 
-// dueAudits returns the reachable holders whose generation has changed or whose last audit is older
-// than auditInterval. It maps each node ID to the audit to record on success.
+// dueAudits returns the reachable nodes that must confirm their files again, because they have
+// restarted or found damage, or because their last audit is older than auditInterval. It maps each
+// node ID to the audit to record on success.
 func (m *Manager) dueAudits(l *leader, v view, now time.Time) map[uint64]audit {
 	due := map[uint64]audit{}
 	copies := l.replica.CopiesByNode()
@@ -210,8 +211,8 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 	return missing
 }
 
-// overdueUploads returns the uploads whose chunks are used by a change that was queued before the
-// given time and is still queued. It examines the namespaces of the given pieces.
+// overdueUploads returns the IDs of the client uploads whose data has been waiting since before the
+// given time to be sent to the origin. It examines the namespaces of the given pieces.
 func overdueUploads(shard *fsm.Shard, pieces []*kvdv1.Piece, before time.Time) (map[layout.ValueID]bool, error) {
 	overdue := map[layout.ValueID]bool{}
 	examined := map[uint32]bool{}

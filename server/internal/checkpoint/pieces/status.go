@@ -11,13 +11,13 @@ import (
 // This file has the only definitions of a piece's state. Repair, the health check, drains, shutdown
 // and the uploader all act on these, so they cannot disagree about whether a piece is safe.
 
-// isOpen reports whether a piece is still being written. Its writer, not repair, is responsible for
-// it.
+// isOpen reports whether a piece is still being written. The writing client, not background repair,
+// then handles the failure of its nodes.
 func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
 
-// isDirty reports whether a change in the upload queue uses a piece. The cluster then has the only
-// copies of an acknowledged write. A piece that is neither open nor dirty has been uploaded, or
-// belongs to a value that is not committed yet.
+// isDirty reports whether a piece has data of a write that the origin lacks. The cluster then has
+// the only copies of an acknowledged write. A piece that is neither open nor dirty has been
+// uploaded, or belongs to a value that is not committed yet.
 func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
 	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
 }
@@ -69,8 +69,8 @@ func (v view) condition(p *kvdv1.Piece) Condition {
 	return Lost
 }
 
-// retained returns up to n holders that should keep their synced copies of a piece. It omits
-// holders that are leaving, departing or dead, and prefers holders on distinct hosts.
+// retained returns up to n nodes that should keep their synced copies of a piece. It omits nodes
+// that are being removed, about to stop or dead, and prefers nodes on distinct hosts.
 func (v view) retained(p *kvdv1.Piece, n int) (kept []*member) {
 	var colocated []*member
 	for _, m := range v.syncedMembers(p) {

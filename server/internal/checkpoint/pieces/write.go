@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	// writtenCopies is the number of copies that receive a piece's chunks while the client writes
-	// them. Any further copies are pulled after the piece is sealed.
+	// writtenCopies is the number of nodes that receive a piece's chunks while the client writes
+	// them. Any further node fetches the piece from those once it is complete.
 	writtenCopies = 2
 	// maxHints limits the number of local nodes and of failed nodes that a writer's request may
 	// list.
@@ -49,7 +49,7 @@ func parsePieceID(req pieceRequest) (pieceID, error) {
 	return pieceID{layout.ValueID(raw), req.GetFirstChunk()}, nil
 }
 
-// writerRequest is a request to open or seal a piece.
+// writerRequest is a client's request to begin (open) or end (seal) a piece.
 type writerRequest interface {
 	pieceRequest
 	GetNamespaceId() uint32
@@ -72,9 +72,9 @@ func (m *Manager) checkWriter(ctx context.Context, req writerRequest) (*kvdv1.Na
 	return ns, id, err
 }
 
-// Open implements kvdv1.PiecesServer. It chooses the holders of a new piece, commits the piece's
-// record, and then has the holders create their files. If a holder fails to, Open starts over
-// without that node.
+// Open implements kvdv1.PiecesServer. It chooses the holders of a new piece, which are the nodes
+// that will store it, commits the piece's record, and then has the holders create their files. If a
+// holder fails to, Open starts over without that node.
 func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1.PieceResponse, error) {
 	ns, id, err := m.checkWriter(ctx, req)
 	if err != nil {
@@ -120,7 +120,7 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	}
 }
 
-// commitOpen commits the record of a new piece. No holder may have been told of the piece yet,
+// commitOpen commits the record of a new piece. No node may have been told of the piece yet,
 // because a file without a record would be deleted as garbage (invariant 1).
 func (m *Manager) commitOpen(
 	ctx context.Context, l *leader, p *kvdv1.Piece, key []byte, owner string,
@@ -132,8 +132,8 @@ func (m *Manager) commitOpen(
 	return l.commit(ctx, step)
 }
 
-// place chooses the holders of a new piece and returns the piece's record. It returns nil if too
-// few nodes remain that have not refused the piece.
+// place chooses the nodes that will store a new piece, and returns the piece's record. It returns
+// nil if too few nodes remain that have not refused the piece.
 func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusals) *kvdv1.Piece {
 	v := m.directory.view()
 	toBoundary := uint32(layout.PieceChunks - id.first%layout.PieceChunks)
@@ -165,7 +165,7 @@ func (m *Manager) place(req *kvdv1.OpenPieceRequest, id pieceID, refused refusal
 	return p
 }
 
-// newCopy returns an unsynced copy with a random, nonzero ID.
+// newCopy returns the record of a file that holder has yet to write, with a random, nonzero ID.
 func newCopy(holder *member) *kvdv1.PieceCopy {
 	var random [8]byte
 	_, _ = rand.Read(random[:]) // rand.Read never fails
@@ -204,8 +204,9 @@ func (m *Manager) Seal(ctx context.Context, req *kvdv1.SealPieceRequest) (*kvdv1
 		return &kvdv1.PieceResponse{Outcome: outcome}, nil
 	}
 
-	// ensure runs under the node's context instead of the request's. Otherwise a pull that takes
-	// longer than the writer's timeout would be canceled on every retry.
+	// ensure runs under the context of the node's lifetime instead of the request's. Otherwise a
+	// transfer to another node that takes longer than the writer's timeout would be canceled on
+	// every retry.
 	type result struct {
 		outcome kvdv1.WriteOutcome
 		err     error

@@ -15,11 +15,13 @@ import (
 )
 
 const (
-	// maxWait is how long GetBacklog waits for a backlog to become empty.
+	// maxWait is how long GetBacklog waits for the requested changes to reach the origin.
 	maxWait = 200 * time.Millisecond
-	// leaderTimeout is how long a node looks for the leader of a queue.
+	// leaderTimeout is how long a node looks for the leader of the shard with a namespace's upload
+	// queue.
 	leaderTimeout = 3 * time.Second
-	// blockedAge is how old a backlog must be before a temporary error makes it count as blocked.
+	// blockedAge is how long changes must have awaited upload before a temporary error makes their
+	// namespace count as blocked.
 	blockedAge = 10 * time.Second
 )
 
@@ -31,8 +33,8 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 		return nil, err
 	}
 	if ns.GetPossibleLoss() != "" {
-		// The cached record may be outdated. Reading the latest one lets a flush succeed right
-		// after an operator has acknowledged the loss.
+		// The cached record of the namespace may be outdated. Reading the latest one lets a flush
+		// succeed right after an operator has acknowledged a possible loss of writes.
 		ns = s.cfg.Meta.Latest(ctx, ns)
 	}
 	return s.backlog(ctx, ns, req)
@@ -92,7 +94,8 @@ func (s *Service) backlog(
 	return s.addUploadStatus(ns, r, b)
 }
 
-// awaitWatermark waits for up to maxWait until the changes up to an index have left a queue.
+// awaitWatermark waits for up to maxWait until the changes up to a Raft log index have left an
+// upload queue.
 func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, index uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, maxWait)
 	defer cancel()
@@ -106,7 +109,8 @@ func awaitWatermark(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, inde
 	return nil
 }
 
-// wholeBacklog describes a replica's queue without reading more than its first change.
+// wholeBacklog describes all of a namespace's changes that await upload, without reading more than
+// its first change.
 func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kvdv1.Backlog, error) {
 	b := &kvdv1.Backlog{Namespace: ns.GetName(), Through: r.AppliedIndex(), LimitBytes: meta.DirtyLimit(ns)}
 	size, err := r.QueueSize(ns.GetId())
@@ -121,8 +125,9 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 	return s.addUploadStatus(ns, r, b)
 }
 
-// addUploadStatus completes a backlog that was read from r. It adds the namespace's reservations
-// and possible loss, and the progress and first error of its uploads.
+// addUploadStatus completes a backlog that was read from r. It adds the room reserved for
+// unfinished writes, any possible loss of writes, and the progress and first error of the uploads
+// to the origin.
 func (s *Service) addUploadStatus(
 	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog,
 ) (*kvdv1.Backlog, error) {
@@ -166,9 +171,9 @@ func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 		ns.GetName(), ns.GetOrigin(), ns.GetPossibleLoss()))
 }
 
-// BlockedReason returns why a namespace's uploads were blocked when this node, as the leader of
-// their queue, last checked. It returns "" if they were not blocked. It is cheap enough to call for
-// every write.
+// BlockedReason returns why a namespace's uploads to its origin were blocked when this node, as the
+// leader of their queue, last checked. It returns "" if they were not blocked. It is cheap enough
+// to call for every write.
 func (s *Service) BlockedReason(namespace uint32) string {
 	if queueErrors := s.queueErrors.Load(); queueErrors != nil {
 		return (*queueErrors)[namespace].message
@@ -199,9 +204,9 @@ func (s *Service) CheckLoss(namespace uint32) error {
 	return l.uploader.lossError(l.uploader.lostChanges())
 }
 
-// recordQueueErrors stores why each queue that this node leads is blocked, so that BlockedReason
-// and CheckLoss need not read the queues. It omits errors of the write-through namespace whose
-// changes the client is about to discard.
+// recordQueueErrors stores why each upload queue that this node leads is blocked, so that
+// BlockedReason and CheckLoss need not read the queues. It omits errors of the write-through
+// namespace whose changes the client is about to discard.
 func (s *Service) recordQueueErrors() {
 	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {
@@ -220,8 +225,8 @@ func (s *Service) recordQueueErrors() {
 
 func (s *Service) ageMs(c *kvdv1.Change) int64 { return max(s.cfg.Clock.Now().UnixMilli()-c.UnixMs, 0) }
 
-// LedBacklog returns a namespace's backlog if this node leads its queue, and nil otherwise. It does
-// not wake an idle shard.
+// LedBacklog returns a namespace's backlog, the changes that await upload, if this node leads its
+// queue, and nil otherwise. It does not wake an idle shard.
 func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	r := s.localReplica(ns)
 	if r == nil || r.ServedTerm() == 0 {
@@ -232,7 +237,8 @@ func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	return b
 }
 
-// askLeader returns a backlog from whichever node leads its queue.
+// askLeader returns a namespace's changes that await upload, as described by the leader of its
+// shard.
 func (s *Service) askLeader(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {

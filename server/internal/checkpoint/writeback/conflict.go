@@ -64,7 +64,7 @@ type observedObject struct {
 	change  *kvdv1.Change
 	known   *kvdv1.OriginState // what the cluster last knew about the key in the origin, or nil
 	current origin.Object      // the object in the origin; its Version is empty if there is none
-	writeID string             // the write ID that is stored with current
+	writeID string             // from current's metadata; names the change that wrote it, if any
 }
 
 // conflict returns nil if the change may replace the observed object. Otherwise it returns an error
@@ -104,7 +104,8 @@ func (o observedObject) isKnown() bool {
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
 	case own && version == seen:
-		// The writer read this cluster's own upload, and the key's record was pruned afterwards.
+		// The writer read an object that this cluster uploaded, and the cluster has since removed
+		// its record of the key.
 		return true
 	}
 	m := o.scope.Manifest(layout.WriteBackName(o.change.Key), o.current.Version, o.current.Size)
@@ -118,8 +119,8 @@ func (o observedObject) isOutside() bool {
 		return false
 	}
 	// An object without a write ID may still be the cluster's own, because a file system may have
-	// no place for the ID. The known state has a nonzero index if the cluster has uploaded the
-	// object, or has adopted it in a touch or a discard.
+	// no place for the ID. o.known has a nonzero log index if the cluster has uploaded the object,
+	// or has adopted it in a touch or a discard.
 	writtenOrSeen := o.known.GetIndex() != 0 || o.known.GetSeen() != 0
 	return !writtenOrSeen || !o.isKnown()
 }

@@ -54,7 +54,8 @@
 //  8. While a change is known to lack data, no change with a higher index sends a visible request,
 //     even if the two were concurrent, so that the origin keeps its last complete checkpoint. That
 //     knowledge is not stored, so it ends when a holder returns.
-//  9. If the cluster saves its state under a lease (see package state), a node sends a request that
-//     changes an origin only while that lease is valid. A cluster and its successor therefore never
-//     upload at once.
+//  9. If the cluster saves its state under a lease (see package state), this package sends a
+//     request that changes an origin only while that lease is valid. A cluster and its successor
+//     therefore never upload at once, although a request that was already under way can arrive
+//     late. Creating a namespace writes hidden objects (its mark and probes) without that check.
 package writeback

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// statConcurrency is the number of records that are looked up at a time.
+// statConcurrency is the number of objects that findHidden looks up in the origin at a time.
 const statConcurrency = 64
 
 // An obsoleteRecord is the record of an uploaded key that a listing of the origin contradicts or
@@ -35,7 +35,8 @@ func findHidden(ctx context.Context, stat statFunc, log *slog.Logger, records []
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(statConcurrency)
 	for i, r := range records {
-		// Revisions never list directory markers, so a marker's absence from a listing is expected.
+		// kvd's listings never include directory markers (objects whose names end in a slash), so
+		// the absence of one is expected.
 		isMarker := strings.HasSuffix(r.name, "/")
 		if r.listed != "" || r.uploaded == "" || isMarker {
 			continue

@@ -14,10 +14,12 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// indexCacheBytes is the memory in which a leader keeps blocks of the current revision's indexes.
+// indexCacheBytes is the memory in which a leader keeps blocks of the listing indexes, which say
+// what objects the origin had when it was last listed.
 const indexCacheBytes = 1 << 20
 
-// nodeWork sends parts on behalf of a leader, from this node or another. Service implements it.
+// nodeWork has this node or another send a part of a multipart upload to the origin. Service
+// implements it.
 type nodeWork interface {
 	sendPartFrom(ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64) (tag string, err error)
 }
@@ -27,7 +29,7 @@ type nodeWork interface {
 type leader struct {
 	cfg      *Config
 	node     nodeWork
-	ns       *kvdv1.NamespaceInfo // the record from the start of the term, so its limits may be outdated
+	ns       *kvdv1.NamespaceInfo // as of the start of the term, so its limits may be outdated
 	replica  *replica.Replica
 	term     uint64
 	stat     statFunc
@@ -38,11 +40,11 @@ type leader struct {
 	stop context.CancelFunc
 
 	mu       sync.Mutex
-	revision string     // identifies the revision that viewOf opened last
-	view     index.View // the index of that revision
+	revision string     // identifies the listing of the origin that viewOf opened last
+	view     index.View // a reader of that listing
 }
 
-// Commit implements Cluster.
+// Commit implements Cluster. It proposes the steps as one Raft log entry.
 func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
 	op := &kvdv1.WriteBackOp{
 		NamespaceId: l.ns.GetId(), Term: l.term, Steps: steps,
@@ -51,7 +53,7 @@ func (l *leader) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) e
 	return l.replica.CommitWriteBack(ctx, l.cfg.Life, l.cfg.Clock.Now(), op)
 }
 
-// Describe implements Cluster.
+// Describe implements Cluster. It returns the origin's object, ignoring writes of the key.
 func (l *leader) Describe(ctx context.Context, key string) (layout.Description, error) {
 	c, err := l.cfg.Catalogs.Read(ctx, l.ns.GetId())
 	if err != nil {
@@ -68,8 +70,8 @@ func (l *leader) Describe(ctx context.Context, key string) (layout.Description, 
 	return layout.Description{Size: entries[0].Size, ModTime: entries[0].ModTime, Version: entries[0].Version}, nil
 }
 
-// viewOf returns a reader for the index of a catalog's current revision. It reuses the previous
-// reader if the revision is the same.
+// viewOf returns a reader for the current revision in c, which is the latest listing of the origin.
+// It reuses the previous reader if the revision is the same.
 func (l *leader) viewOf(c catalog.Catalog) index.View {
 	// The cached view is keyed by the revision's list of index files instead of its ID, because a
 	// revision keeps its ID when a damaged index file is replaced.
@@ -89,7 +91,7 @@ func (l *leader) viewOf(c catalog.Catalog) index.View {
 	return l.view
 }
 
-// Read implements Cluster.
+// Read implements Cluster. It returns the bytes of a large value from the nodes that store it.
 func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
 	segments, free, err := l.cfg.Reader.Load(ctx, l.ns.GetId(), m)
 	if err != nil {
@@ -99,7 +101,7 @@ func (l *leader) Read(ctx context.Context, m layout.Manifest) ([]byte, error) {
 	return slices.Concat(segments...), nil
 }
 
-// SendPart implements Cluster.
+// SendPart implements Cluster. It prefers a node that has the part on its own drives.
 func (l *leader) SendPart(
 	ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest,
 ) (origin.Part, error) {
@@ -123,7 +125,7 @@ func (l *leader) SendPart(
 	return p, err
 }
 
-// Alone implements Cluster.
+// Alone implements Cluster. It reports whether the cluster has no other node.
 func (l *leader) Alone() bool { return l.cfg.Members.Alone() }
 
 // bind returns a context that is canceled when ctx is done or the leader's term ends.

@@ -16,16 +16,16 @@ import (
 const (
 	learnInterval      = time.Second
 	learnRetryInterval = 10 * time.Second
-	// learnConcurrency is the number of keys that are looked up at a time.
+	// learnConcurrency is the number of keys that are looked up in the origin at a time.
 	learnConcurrency = 16
 )
 
 // learn records in the Raft log which object the origin has under each key that was written without
-// being looked up first, until ctx is done. If the key's change later becomes stale, it may replace
-// only that object. No task waits for learn, and learn covers the whole queue, however far the
-// tasks are behind.
+// being looked up first, until ctx is done. If the key's change then stays queued for longer than
+// staleAfter, it may replace only that object. No task waits for learn, and learn covers the whole
+// queue, however far the tasks are behind.
 func (u *uploader) learn(ctx context.Context) {
-	var from uint64 // the index of the first change that may still need a lookup
+	var from uint64 // the log index of the first change that may still need a lookup
 	for delay := learnInterval; syncutil.Sleep(ctx, delay); {
 		var complete bool
 		from, complete = u.learnFrom(ctx, from)
@@ -36,8 +36,8 @@ func (u *uploader) learn(ctx context.Context) {
 	}
 }
 
-// learnFrom calls learnKeys for all queued changes from an index on. It returns the index at which
-// the next pass must begin, and whether all lookups succeeded.
+// learnFrom calls learnKeys for all queued changes from a Raft log index on. It returns the index
+// at which the next pass must begin, and whether all lookups succeeded.
 func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, complete bool) {
 	resume = from
 	complete = true
@@ -84,12 +84,12 @@ func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error
 	return lookupErr
 }
 
-// learnKey returns the step that records the origin's object for a change's key, or nil if there is
-// nothing to record.
+// learnKey returns the Raft log operation that records the origin's object for a change's key, or
+// nil if there is nothing to record.
 func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
 	name := string(layout.WriteBackName(c.Key))
-	// Nothing is learned for a stale change, because by now the origin may have a newer object,
-	// which the change must not replace.
+	// Nothing is learned for a change that has been queued for longer than staleAfter, because by
+	// now the origin may have a newer object, which the change must not replace.
 	if isStale(c, u.clock.Now()) || origin.CheckKey(name) != nil {
 		return nil, nil
 	}

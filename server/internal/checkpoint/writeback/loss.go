@@ -52,14 +52,14 @@ const (
 	namedKeys     = 5
 	listedChanges = 1000
 
-	// A rollback aborts uploads and inspects objects for cleanUpConcurrency keys at a time, and
-	// spends at most cleanUpTimeout on that.
+	// A rollback aborts multipart uploads and inspects objects for cleanUpConcurrency keys at a
+	// time, and spends at most cleanUpTimeout on that.
 	cleanUpConcurrency = 32
 	cleanUpTimeout     = 4 * time.Second
 )
 
-// unavailableChanges returns the changes that cannot be uploaded because no node can serve one of
-// their pieces, in order.
+// unavailableChanges returns the changes that cannot be uploaded because no node can serve some of
+// their data, in order.
 func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	report := u.monitor.Report()
 	if report == nil || len(report.Queued) == 0 {
@@ -73,9 +73,9 @@ func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	return slices.DeleteFunc(slices.Clone(report.Queued), needsNoPieces)
 }
 
-// lostIndexes returns the sorted indexes of the changes that have lost their data. Some may have
-// left the queue since. The monitor finds the changes that have lost a piece, and a task finds out
-// if a recovery has lost the records of its change's data.
+// lostIndexes returns the sorted Raft log indexes of the changes that have lost their data. Some
+// may have left the queue since. The monitor finds the changes that have lost a piece, and a task
+// finds out if a recovery from quorum loss has lost the records of its change's data.
 func (u *uploader) lostIndexes() (indexes []uint64) {
 	for _, v := range u.unavailableChanges() {
 		if v.Lost {
@@ -102,8 +102,8 @@ func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 	return lost
 }
 
-// checkEarlier returns a status error while a queued change before the given index has lost its
-// data or needs a piece whose holders are unreachable.
+// checkEarlier returns a status error while a queued change before the given Raft log index has
+// lost its data, or has it only on unreachable nodes.
 func (u *uploader) checkEarlier(index uint64) error {
 	lacking := u.lostIndexes()
 	for _, v := range u.unavailableChanges() {
@@ -125,8 +125,8 @@ func (u *uploader) checkEarlier(index uint64) error {
 	return nil
 }
 
-// progressesBefore reports whether changes before an index are still being uploaded, and none of
-// them is failing.
+// progressesBefore reports whether changes before a Raft log index are still being uploaded, and
+// none of them is failing.
 func (u *uploader) progressesBefore(index uint64) bool {
 	earlier := slices.DeleteFunc(u.currentTasks(), func(t *task) bool { return t.index >= index })
 	return len(earlier) > 0 && !slices.ContainsFunc(earlier, func(t *task) bool { return t.failure.Load() != nil })

@@ -11,8 +11,8 @@ import (
 // a slash. A marker holds no data, so it never conflicts, and a late request for it does too little
 // harm to make later changes wait.
 func (t *task) publishMarker(ctx context.Context) error {
-	// A marker whose key has a later queued change is not uploaded. That is common, because a mount
-	// deletes the marker of a new directory as soon as the directory has a file.
+	// A directory marker whose key has a later queued change is not uploaded. That is common,
+	// because a mount deletes the marker of a new directory as soon as the directory has a file.
 	if !t.change.Delete && t.change.Next != 0 {
 		return t.finish(ctx, "")
 	}

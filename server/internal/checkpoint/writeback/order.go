@@ -42,8 +42,8 @@ import (
 // ends early (expedite) if a change or a flush waits for the log, or if writers wait for room. A
 // flush waits for all earlier logs, so that the watermark can be a single number.
 
-// logInterval is how long the upload of a log is deferred, unless a flush or another change waits
-// for it.
+// logInterval is how long the upload of a log, a value that grows by appends, is deferred, unless a
+// flush or another change waits for it.
 const logInterval = 30 * time.Second
 
 // An order tracks the queued changes that have a task, and decides which must wait for which. A
@@ -61,11 +61,11 @@ type turn struct {
 	index     uint64
 	storedKey []byte
 	isLog     bool
-	// stubSource is the key of the origin object from which the change is copied, if the change is
-	// a stub.
+	// stubSource is the key of the origin object from which the change is copied, if the cluster
+	// has only a reference to that object (a stub) and not its bytes.
 	stubSource []byte
 
-	expedited syncutil.Signal // notified to upload a deferred log immediately
+	expedited syncutil.Signal // notified to end the deferral of an appended file's upload
 	done      chan struct{}   // closed when the change has left the queue
 }
 
@@ -114,8 +114,9 @@ func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
 	return turns
 }
 
-// awaitKeys waits for the earlier changes that involve t's key or source, the key that t was copied
-// from; see dependsOnKey. Like the other methods that wait, it returns false if ctx is done first.
+// awaitKeys waits for the earlier changes that involve t's key or the key source, from which t's
+// value was copied; see dependsOnKey. Like the other methods that wait, it returns false if ctx is
+// done first.
 func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 	turns := t.earlier(func(other *turn) bool { return t.dependsOnKey(other, source) })
 	if !t.isLog {
@@ -125,8 +126,9 @@ func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 }
 
 // dependsOnKey reports whether t must wait for an earlier change because of the keys that the two
-// involve. That is so if the earlier change has t's key, has the key source from which t was copied,
-// or is a server-side copy of the object that t replaces. It holds for logs too.
+// involve. That is so if the earlier change has t's key, has the key source from which t was
+// copied, or is a server-side copy of the object that t replaces. It holds even for values that
+// grow by appends (logs).
 func (t *turn) dependsOnKey(earlier *turn, source []byte) bool {
 	if earlier.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
 		return false
@@ -137,9 +139,9 @@ func (t *turn) dependsOnKey(earlier *turn, source []byte) bool {
 	return bytes.Equal(earlier.storedKey, t.storedKey) || bytes.Equal(earlier.storedKey, source)
 }
 
-// awaitDue waits until a log is due for upload, which is after logInterval or once it is expedited.
-// The interval starts when the key's previous upload has ended, which bounds the bandwidth that one
-// log can take.
+// awaitDue waits until a log, a value that grows by appends, is due for upload, which is after
+// logInterval or once it is expedited. The interval starts when the key's previous upload has
+// ended, which bounds the bandwidth that one log can take.
 func (t *turn) awaitDue(ctx context.Context) bool {
 	timer := time.NewTimer(logInterval)
 	defer timer.Stop()
@@ -153,7 +155,7 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 }
 
 // awaitEarlier waits for the changes that were committed before c arrived at the leader. Unless c
-// is a delete, it does not wait for the logs among them.
+// is a delete, it does not wait for those of logs, the values that grow by appends.
 func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	ordered := t.earlier(func(other *turn) bool { return t.mustFollow(other, c.After) })
 	if !await(ctx, ordered) {
@@ -162,16 +164,16 @@ func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	if !waitsForLogs(c) {
 		return true
 	}
-	// The logs are expedited only after the other changes have finished, so that each log is
-	// uploaded once, in its newest version.
+	// The deferred uploads of logs (values that grow by appends) start only after the other changes
+	// have finished, so that each log is uploaded once, in its newest version.
 	logs := t.earlier(func(other *turn) bool { return other.index <= c.After })
 	expedite(logs)
 	return await(ctx, logs)
 }
 
 // mustFollow reports whether t must reach the origin after an earlier change of any key. That is so
-// if the earlier change is not a log and its index is at most after, the leader's commit index when
-// t's change arrived (invariant 1).
+// if the earlier change is not to a log (a value that grows by appends) and its Raft index is at
+// most after, the leader's commit index when t's change arrived (invariant 1).
 func (t *turn) mustFollow(earlier *turn, after uint64) bool {
 	if (t.isLog && chaos.Broken(chaos.LogUnordered)) || (!t.isLog && chaos.Broken(chaos.UploadUnordered)) {
 		return false
@@ -179,15 +181,16 @@ func (t *turn) mustFollow(earlier *turn, after uint64) bool {
 	return earlier.index <= after && !earlier.isLog
 }
 
-// waitsForLogs reports whether c must also wait for the earlier logs of other keys. Only a delete
-// does, because it may remove data that was moved into a log, or a file that the log's previous
-// version names. Deleting a directory marker does neither.
+// waitsForLogs reports whether c must also wait for the earlier changes of logs, the values that
+// grow by appends, under other keys. Only a delete does, because it may remove data that was moved
+// into a log, or a file that the log's previous version names. Deleting a directory marker does
+// neither.
 func waitsForLogs(c *kvdv1.Change) bool {
 	isMarker := bytes.HasSuffix(c.Key, []byte("/"))
 	return c.Delete && !isMarker && !chaos.Broken(chaos.DeleteBeforeLog)
 }
 
-// expedite ends the deferral of the logs among turns.
+// expedite lets the deferred uploads among turns, those of values that grow by appends, start now.
 func expedite(turns []*turn) {
 	for _, t := range turns {
 		t.expedited.Notify()

@@ -27,8 +27,8 @@ const (
 	maxYield = time.Second
 )
 
-// holdersOf returns the nodes that should upload the bytes of m: those that hold more than half as
-// many of its chunks as the node that holds the most.
+// holdersOf returns the nodes that should upload the bytes of m to the origin: those that hold more
+// than half as many of its chunks as the node that holds the most.
 func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
 	held := map[uint64]int64{} // the number of m's chunks that each node holds
 	var most int64
@@ -49,7 +49,8 @@ func holdersOf(shard *fsm.Shard, m layout.Manifest) ([]uint64, error) {
 	return slices.Sorted(maps.Keys(held)), nil
 }
 
-// sendPartFrom has a node upload a part, and returns the part's tag.
+// sendPartFrom has a node send a part of a multipart upload to the origin, and returns the tag
+// (ETag) that the origin gave it.
 func (s *Service) sendPartFrom(
 	ctx context.Context, node uint64, req *kvdv1.SendPartRequest, size int64,
 ) (string, error) {
@@ -76,8 +77,8 @@ func (s *Service) SendPart(ctx context.Context, req *kvdv1.SendPartRequest) (*kv
 	return &kvdv1.SendPartResponse{Tag: tag}, readthrough.ToStatus(err)
 }
 
-// sendPart reads a part from the pieces that contain it, uploads it to the origin, and returns the
-// part's tag.
+// sendPart reads a part of a multipart upload from the nodes that store it, uploads it to the
+// origin, and returns the tag (ETag) that the origin gave it.
 func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag string, err error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
@@ -110,7 +111,7 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 
 // yieldToWriters waits for up to maxYield while this node is receiving chunks, because a job waits
 // for its writes but not for their upload. The upload of a checkpoint's first files would otherwise
-// take the node's link and drives from the writes of its last files.
+// take the node's network link and drives from the writes of its last files.
 func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	// The writers of a write-through namespace wait for the upload too, so delaying it would not
 	// help them.

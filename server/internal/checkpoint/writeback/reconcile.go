@@ -12,7 +12,8 @@ import (
 
 // Reconcile implements kvdv1.WriteBackServer. It removes the records of uploaded keys that a client
 // has found changed in the origin. It is refused unless clients read the origin directly, because a
-// client that reads revisions would then find an object older than the removed record.
+// client that reads through a saved listing (a revision) would then find an object older than the
+// removed record.
 func (s *Service) Reconcile(ctx context.Context, req *kvdv1.ReconcileRequest) (*kvdv1.ReconcileResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {

@@ -45,30 +45,33 @@ import (
 const (
 	// dirtyRetryDelay is how long a client waits before it asks for room again.
 	dirtyRetryDelay = 100 * time.Millisecond
-	// waitingFor is how long a writer still counts as waiting after it was last told to wait for
-	// room.
+	// waitingFor is how long a writer still counts as waiting after it was last told to wait
+	// because too much data awaits upload to the origin.
 	waitingFor = 5 * time.Second
 
-	// A growing upload is granted more room than it asks for, so that it rarely has to ask again.
-	// The extra is an eighth of its size, up to maxSpareBytes, plus up to headStartBytes as long as
-	// all reservations together take less than a sixteenth of the hard limit.
+	// A client's upload that may still grow is granted more room than it asks for, so that it
+	// rarely has to ask again. The extra is an eighth of its size, up to maxSpareBytes, plus up to
+	// headStartBytes as long as all reservations together take less than a sixteenth of the hard
+	// limit.
 	maxSpareBytes  = 256 << 20
 	headStartBytes = 16 << 20
 )
 
-// room describes the space of a writable namespace. Sizes are in bytes.
+// room describes how much data a writable namespace may have that its origin lacks, and how much it
+// has. Sizes are in bytes.
 type room struct {
 	dirtyLimit, hardLimit int64
 
-	dirty int64 // the size of the queued changes
-	open  int64 // the room that open uploads have reserved
+	dirty int64 // the size of the committed changes that the origin lacks
+	open  int64 // what clients' unfinished uploads have reserved against hardLimit
 	// pending is the room granted to writes whose log entries are in flight. open may already
 	// include some of it.
 	pending int64
-	blocked bool // whether the namespace's uploads are blocked
+	blocked bool // whether the namespace's uploads to its origin are failing
 }
 
-// A decision is the answer to a write's request for room.
+// A decision is the answer to a write's request for room under the limits on data that awaits
+// upload.
 type decision int
 
 const (
@@ -82,8 +85,9 @@ func (r room) free() int64 { return r.hardLimit - r.dirty - r.open - r.pending }
 
 // decide returns whether a write gets the room that it claims, and how many bytes it is granted.
 func (r room) decide(c kv.Claim) (decision, int64) {
-	// Reservations count for at most half of the dirty limit. An open upload's writer may be
-	// waiting for this write, so reservations alone must never block it.
+	// The reservations of clients' unfinished uploads count for at most half of the dirty limit.
+	// The writer of such an upload may be waiting for this write, so reservations alone must never
+	// block it.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
 	free := r.free()
 	switch {
@@ -93,7 +97,7 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 		return mustWait, 0
 	case atDirtyLimit && (!c.Begun || r.blocked):
 		// At the dirty limit, new writes wait. A write that has begun continues unless the uploads
-		// are blocked, because stopping it halfway would only risk a timeout.
+		// to the origin are blocked, because stopping it halfway would only risk a timeout.
 		return mustWait, 0
 	}
 	if !c.Grows {
@@ -104,8 +108,8 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 	return granted, min(c.Bytes+spare, free)
 }
 
-// A claimTable holds a leader's unreplicated state about claims for room, by namespace ID. It is
-// safe for concurrent use.
+// A claimTable holds a leader's unreplicated state about writes' requests for room under the limits
+// on data that awaits upload, by namespace ID. It is safe for concurrent use.
 type claimTable struct {
 	mu      sync.Mutex
 	pending map[uint32]int64     // bytes that were granted to writes which are still in flight
@@ -116,7 +120,8 @@ func newClaimTable() *claimTable {
 	return &claimTable{pending: map[uint32]int64{}, waited: map[uint32]time.Time{}}
 }
 
-// ClaimRoom implements kv.WriteBack.
+// ClaimRoom implements kv.WriteBack. It reserves room for a write under the namespace's limits on
+// data that awaits upload.
 func (s *Service) ClaimRoom(
 	ns *kvdv1.NamespaceInfo, queue *replica.Replica, c kv.Claim,
 ) (bytes int64, release func(), err error) {
@@ -128,7 +133,7 @@ func (s *Service) ClaimRoom(
 }
 
 // claim returns the number of bytes that a write is granted, or a status error. blockedReason is
-// empty while the namespace's queue is moving.
+// empty while the namespace's uploads to its origin are succeeding.
 func (t *claimTable) claim(
 	ns *kvdv1.NamespaceInfo, queue *replica.Replica, c kv.Claim, blockedReason string,
 ) (int64, error) {

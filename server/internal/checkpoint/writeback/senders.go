@@ -27,8 +27,8 @@ import (
 // earlier changes.
 
 const (
-	// partsPerNode is the number of a namespace's parts that one node has in flight, if its memory
-	// allows.
+	// partsPerNode is the number of parts of a namespace's multipart uploads that one node sends to
+	// the origin at a time, if its memory allows.
 	partsPerNode = 16
 
 	// A node is a straggler if it has been sending a part for slowFactor times as long as an idle
@@ -37,7 +37,8 @@ const (
 	slowFactor            = 4
 	minStragglerTimeout   = 2 * time.Second
 	firstStragglerTimeout = 10 * time.Second
-	// stragglerCheckInterval is how often each running part is checked for a straggler.
+	// stragglerCheckInterval is how often the node that sends a part is checked for being much
+	// slower than another would be.
 	stragglerCheckInterval = 500 * time.Millisecond
 )
 
@@ -45,16 +46,16 @@ var errStraggler = errors.New("the node is much slower than another holder")
 
 // A partJob is a part of a multipart upload that some node must send to the origin.
 type partJob struct {
-	change  uint64   // the index of the change that the part belongs to
+	change  uint64   // the log index of the change that the part belongs to
 	size    int64    // in bytes
 	holders []uint64 // the nodes that can read the part from their own drives
 
 	tried []uint64 // the nodes that have been asked to send the part
 }
 
-// senders decides which node sends each part of a namespace's uploads. It prefers a holder of the
-// part, so that the bytes cross the network only on their way to the origin. The parts of older
-// changes go first, because later changes cannot complete before them.
+// senders decides which node sends each part of a namespace's multipart uploads. It prefers a
+// holder, a node that stores the part, so that the bytes cross the network only on their way to the
+// origin. The parts of older changes go first, because later changes cannot complete before them.
 type senders struct {
 	self      uint64
 	nodes     func() []uint64 // returns the IDs of this node and the nodes connected to it
@@ -74,7 +75,8 @@ type sentPart struct {
 	took time.Duration
 }
 
-// A waiter is a part that waits for one of its candidate nodes to have a free slot.
+// A waiter is a part of a multipart upload that waits until a node that may send it has fewer than
+// partsPerNode parts in flight.
 type waiter struct {
 	job        partJob
 	candidates []uint64
@@ -149,9 +151,9 @@ func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(c
 	return err
 }
 
-// isStraggler reports whether another holder would finish a part sooner than the node that has been
-// sending it for elapsed. Holders are compared with each other, because a fixed timeout cannot tell
-// a slow node from a slow origin.
+// isStraggler reports whether another node that stores a part (a holder) would upload it sooner
+// than the node that has been sending it for elapsed. Holders are compared with each other, because
+// a fixed timeout cannot tell a slow node from a slow origin.
 func (s *senders) isStraggler(job partJob, node uint64, elapsed time.Duration) bool {
 	if elapsed < minStragglerTimeout {
 		return false
@@ -179,9 +181,9 @@ func (s *senders) untried(job partJob, nodes []uint64) []uint64 {
 	})
 }
 
-// candidates returns the nodes that may send a part next. It prefers the part's untried holders.
-// Without any, the first attempt may use any healthy node and the last attempt uses this node; such
-// a node reads the part from a holder.
+// candidates returns the nodes that may send a part next. It prefers the untried holders, which
+// have the part on their own drives. Without any, the first attempt may use any healthy node and
+// the last attempt uses this node; such a node reads the part from a holder.
 func (s *senders) candidates(job partJob) []uint64 {
 	if holders := s.untried(job, job.holders); len(holders) > 0 {
 		return holders
@@ -198,7 +200,8 @@ func (s *senders) candidates(job partJob) []uint64 {
 }
 
 // acquire waits until one of a part's candidate nodes is sending fewer than partsPerNode parts,
-// takes a slot on that node, and returns its ID. It returns zero if no candidate is left.
+// counts the part against that node, and returns the node's ID. It returns zero if no candidate is
+// left.
 func (s *senders) acquire(ctx context.Context, job partJob) (node uint64, err error) {
 	w := &waiter{job: job, granted: make(chan uint64, 1)}
 	s.mu.Lock()
@@ -241,8 +244,8 @@ func (s *senders) grantLocked(w *waiter) bool {
 	return true
 }
 
-// release frees the slot that acquire took on a node, and gives it to the oldest waiting part that
-// can use it.
+// release ends a part that acquire counted against a node, and gives the node to the oldest waiting
+// part that can use it.
 func (s *senders) release(node uint64) {
 	if node == 0 {
 		return

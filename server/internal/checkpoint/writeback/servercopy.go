@@ -16,8 +16,8 @@ import (
 var errSourceLost = errors.New("was changed or deleted outside kvd before the origin had copied it")
 
 // copyFromStub fills the task's multipart upload by a server-side copy of the object that the
-// change's stub names. Such a change comes from copying or renaming a value whose bytes only the
-// origin has.
+// change refers to (its stub). Such a change comes from copying or renaming a value whose bytes
+// only the origin has.
 func (t *task) copyFromStub(ctx context.Context) error {
 	if t.parts != nil {
 		return nil
@@ -59,7 +59,7 @@ func (t *task) relay(ctx context.Context, source origin.Object, copyErr error) (
 	return t.origin.RelayParts(ctx, t.upload, source)
 }
 
-// isSourceLost reports whether the origin no longer has the object that c's stub names.
+// isSourceLost reports whether the origin no longer has the object that c is to be copied from.
 func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, error) {
 	m, err := layout.DecodeManifest(c.Stub)
 	if err != nil {
@@ -73,7 +73,7 @@ func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, err
 }
 
 // checkDependentCopies returns a status error if discarding c would lose the value of another key.
-// That happens if the other key was copied from c, so that both stubs name the same origin object,
+// That happens if the other key was copied from c, so that both refer to the same origin object,
 // and only c keeps the queued changes of that object's key from replacing the object.
 func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) error {
 	dependent, err := u.dependentCopy(c)
@@ -94,9 +94,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 		layout.WriteBackName(c.Key), layout.WriteBackName(dependent.Key), u.name)
 }
 
-// dependentCopy returns a queued change whose stub was copied from c, or nil. It ignores keys that
-// also have a change before c, so that discarding one key and discarding another never each require
-// the other first.
+// dependentCopy returns a queued change that was copied from c and refers to the same origin
+// object, or nil. It ignores keys that also have a change before c, so that discarding one key and
+// discarding another never each require the other first.
 func (u *uploader) dependentCopy(c *kvdv1.Change) (*kvdv1.Change, error) {
 	for _, index := range c.Copies {
 		other, err := u.queue.Change(index)

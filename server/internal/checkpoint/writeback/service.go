@@ -32,12 +32,14 @@ import (
 )
 
 const (
-	// leaderCheckInterval is how often a node checks which queues it leads.
+	// leaderCheckInterval is how often a node checks for which namespaces it leads the shard, and
+	// so must upload.
 	leaderCheckInterval = 200 * time.Millisecond
 	// diskInterval is how often a node checks whether uploaded values take too much of its disk
 	// space.
 	diskInterval = 5 * time.Second
-	// abortTimeout limits the time for aborting the uploads of a dropped namespace.
+	// abortTimeout limits the time for aborting a dropped namespace's multipart uploads in its
+	// origin.
 	abortTimeout = 10 * time.Second
 
 	defaultMemoryBytes = 256 << 20
@@ -66,7 +68,8 @@ type Replicas interface {
 	Get(shard uint32) *replica.Replica
 }
 
-// Meta looks up namespaces in the meta group. meta.Client implements it.
+// Meta looks up namespaces in the meta group, the Raft group for cluster metadata. meta.Client
+// implements it.
 type Meta interface {
 	auth.Namespaces
 	// Latest returns the current record of a namespace, or the given one if the meta group is
@@ -82,7 +85,7 @@ type Members interface {
 	ConnectedPeers() []uint64
 }
 
-// A Reader reads values that are in pieces. holder.Reader implements it.
+// A Reader reads large written values from the nodes that store them. holder.Reader implements it.
 type Reader interface {
 	// Load returns the bytes of a value as consecutive segments, which are valid until free
 	// is called.
@@ -93,14 +96,14 @@ type Reader interface {
 type Drives interface {
 	// Available returns how many more bytes this node can store.
 	Available() uint64
-	// Bytes returns the size of this node's copies of pieces.
+	// Bytes returns the size of this node's files of large written values.
 	Bytes() uint64
 }
 
 // Holder is the part of this node that receives chunks from writers. holder.Service implements it.
 type Holder interface {
-	// AwaitWriters returns once no writer is waiting for this node's drives or link, or ctx is
-	// done.
+	// AwaitWriters returns once no writer is waiting for this node's drives or network link, or ctx
+	// is done.
 	AwaitWriters(context.Context)
 }
 
@@ -128,8 +131,8 @@ type Config struct {
 	// before BeginWriteThrough has been called.
 	WriteThrough string
 
-	// MovesCopies means that repair moves this node's copies of pieces to other nodes during Flush,
-	// as it does for a cache node. Flush then need not wait for the uploads.
+	// MovesCopies means that repair moves this node's files of written data to other nodes during
+	// Flush, as it does for a cache node. Flush then need not wait for the uploads to the origin.
 	MovesCopies bool
 
 	Namespaces *meta.Namespaces
@@ -158,7 +161,8 @@ type Config struct {
 }
 
 // A Service uploads the queued changes of the namespaces whose shards this node leads, and sends
-// parts for the leaders of other namespaces. It implements kvdv1.WriteBackServer.
+// parts of multipart uploads for the leaders of other namespaces. It implements
+// kvdv1.WriteBackServer.
 type Service struct {
 	kvdv1.UnimplementedWriteBackServer
 	cfg    Config
@@ -174,13 +178,15 @@ type Service struct {
 		leaders map[uint32]*leader
 		origins map[uint32]*origin.Origin
 	}
-	// queueErrors has the errors of the blocked namespaces, by ID. It is nil until Run is called.
+	// queueErrors has the errors of the namespaces whose uploads are blocked, by ID. It is nil
+	// until Run is called.
 	queueErrors atomic.Pointer[map[uint32]queueError]
 
 	throughBegun chan struct{} // closed by BeginWriteThrough
 
 	running sync.WaitGroup
-	// accepting is canceled once this node no longer sends parts for other nodes.
+	// accepting is canceled once this node no longer sends parts of multipart uploads for other
+	// nodes.
 	accepting     context.Context
 	stopAccepting context.CancelFunc
 }
@@ -205,7 +211,8 @@ func New(cfg Config) *Service {
 	return s
 }
 
-// Run uploads the changes in the queues that this node leads, until ctx is done.
+// Run uploads the changes in the upload queues of the shards that this node leads, until ctx is
+// done.
 func (s *Service) Run(ctx context.Context) {
 	defer s.running.Wait()
 	s.recordQueueErrors()
@@ -239,12 +246,12 @@ func (s *Service) UpdateLeaders(ctx context.Context) {
 	}
 }
 
-// Drain fails the parts that this node is sending for other nodes, so that its shutdown does not
-// wait for an origin. The queues' leaders have other nodes send those parts.
+// Drain fails the parts of multipart uploads that this node is sending for other nodes, so that its
+// shutdown does not wait for an origin. The queues' leaders have other nodes send those parts.
 func (s *Service) Drain() { s.stopAccepting() }
 
-// Close closes the origins. Call it when the context of Run or Elect is done and no request is
-// running.
+// Close closes the connections to origins. Call it when the context of Run or UpdateLeaders is done
+// and no request is running.
 func (s *Service) Close() {
 	s.running.Wait()
 	s.mu.Lock()
@@ -272,7 +279,8 @@ func (s *Service) retireLeaders() {
 	}
 }
 
-// expediteForWriters uploads the deferred logs of the namespaces in which writers wait for room.
+// expediteForWriters starts the deferred uploads of logs (values that grow by appends) in the
+// namespaces whose writers wait for the queue to shrink.
 func (s *Service) expediteForWriters() {
 	for _, ns := range s.cfg.Namespaces.List() {
 		if l := s.leaderOf(ns.GetId()); l != nil && s.claims.writersWaiting(ns.GetId()) {
@@ -289,7 +297,7 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	}
 	o, err := s.origin(ns)
 	if err != nil {
-		// The error is not logged, because the namespace's backlog reports it.
+		// The error is not logged, because GetBacklog reports it to flushes and health checks.
 		return
 	}
 	l := &leader{
@@ -346,8 +354,8 @@ func (s *Service) leaderOf(namespace uint32) *leader {
 }
 
 // origin returns a namespace's origin, which it opens on first use, or a status error. Every
-// request that changes the origin first checks the namespace's mark and the cluster's permit to
-// upload.
+// request that changes the origin first checks that it is the right origin (its mark) and that this
+// cluster may upload (its permit).
 func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -368,7 +376,8 @@ func (s *Service) shardOf(ns *kvdv1.NamespaceInfo) uint32 {
 	return s.cfg.Shards.ShardOf(layout.WatermarkKey(ns.GetId()))
 }
 
-// localReplica returns this node's replica of a namespace's queue, or nil if it has none.
+// localReplica returns this node's replica of the shard with a namespace's upload queue, or nil if
+// it has none.
 func (s *Service) localReplica(ns *kvdv1.NamespaceInfo) *replica.Replica {
 	if !ns.GetWritable() {
 		return nil
@@ -434,8 +443,8 @@ func (s *Service) asLeader(ctx context.Context, ns *kvdv1.NamespaceInfo, f func(
 	return readthrough.ToStatus(err)
 }
 
-// Resolve implements kvdv1.WriteBackServer. It ends a key's conflict, by either overwriting the
-// origin's object or discarding the key's queued changes.
+// Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
+// in the origin, by either overwriting the origin's object or discarding the key's queued changes.
 func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv1.ResolveResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
 	if err != nil {
@@ -460,8 +469,8 @@ func (s *Service) Resolve(ctx context.Context, req *kvdv1.ResolveRequest) (*kvdv
 	})
 }
 
-// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of a lost
-// change and all later ones.
+// Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of a change
+// whose data was lost before its upload, and of all later changes.
 func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	ns, err := s.authorize(ctx, meta.RightAdmin, req.GetNamespaceId())
 	if err != nil {
@@ -478,8 +487,8 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 	return plan, err
 }
 
-// Prune implements kvdv1.WriteBackServer. It removes the obsolete records of uploaded keys under a
-// prefix.
+// Prune implements kvdv1.WriteBackServer. It removes the cluster's records of the uploaded keys
+// under a prefix that reads no longer need.
 func (s *Service) Prune(ctx context.Context, req *kvdv1.PruneRequest) (*kvdv1.PruneResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {

@@ -52,13 +52,13 @@ const (
 	pruneInterval = time.Minute
 	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
-	// minUnlistedTombstones is the least number of tombstones outside listed prefixes that prune
-	// removes at once. Removing any of them requires invalidating what all nodes have cached about
-	// unlisted keys, which is not worthwhile for a few.
+	// minUnlistedTombstones is the least number of records of deleted keys (tombstones) outside
+	// listed prefixes that prune removes at once. Removing any of them requires invalidating what
+	// all nodes have cached about unlisted keys, which is not worthwhile for a few.
 	minUnlistedTombstones = 1000
-	// keptStubs is the number of a namespace's newest stubs that prune keeps even though a listing
-	// has their objects. Removing a stub is visible to clients, because the value then gets the
-	// version, ETag and time of the origin's object.
+	// keptStubs is the number of a namespace's newest stubs, the records of evicted values, that
+	// prune keeps even though a listing has their objects. Removing a stub is visible to clients,
+	// because the value then gets the version, ETag and time of the origin's object.
 	keptStubs = 100_000
 )
 
@@ -83,8 +83,8 @@ func (l *leader) reclaimSpace(ctx context.Context) {
 	}
 }
 
-// evict replaces the oldest uploaded values by stubs until the remaining uploaded values take at
-// most keep bytes.
+// evict replaces the oldest uploaded values by stubs, which point to the origin's objects, until
+// the remaining uploaded values take at most keep bytes.
 func (l *leader) evict(ctx context.Context, keep int64) error {
 	for {
 		excess := l.replica.Usage(l.ns.GetId()).CleanBytes - max(keep, 0)
@@ -145,7 +145,7 @@ func (l *leader) evictFromNode(ctx context.Context, req *kvdv1.EvictRequest) err
 	return pieces.Evict(ctx, l, evicted)
 }
 
-// bytesOn returns the size of the pieces of which a node has a copy.
+// bytesOn returns the total size of those of the given pieces that a node stores.
 func bytesOn(node uint64, all []*kvdv1.Piece) (total int64) {
 	for _, p := range all {
 		if slices.Contains(pieces.SyncedHolders(p), node) {
@@ -155,15 +155,16 @@ func bytesOn(node uint64, all []*kvdv1.Piece) (total int64) {
 	return total
 }
 
-// pruneInputs summarizes the state that pruning depends on: the namespace's watermark, and its
-// catalog's sequence number and running jobs. Pruning has new work only if this has changed.
+// pruneInputs summarizes the state that pruning depends on: the log index up to which the origin
+// has all writes (the watermark), and the sequence number and running jobs of the record of its
+// listings (the catalog). Pruning has new work only if this has changed.
 type pruneInputs struct {
 	watermark, sequence uint64
 	running             int
 }
 
-// pruneIfChanged prunes all keys unless the inputs equal last, and returns the inputs of the latest
-// successful pruning. Skipping the work lets idle shards stay quiesced.
+// pruneIfChanged removes the obsolete records of all keys unless the inputs equal last, and returns
+// the inputs of the latest successful pruning. Skipping the work lets idle shards stay quiesced.
 func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInputs, error) {
 	watermark, err := l.uploader.queue.Watermark()
 	if err != nil {
@@ -188,15 +189,16 @@ func (l *leader) pruneIfChanged(ctx context.Context, last pruneInputs) (pruneInp
 type record struct {
 	name    []byte
 	version uint64
-	// placeholder is set if the record is a stub or a tombstone, and so holds no data.
+	// placeholder is set if the record holds no data, because the value was evicted (a stub) or
+	// deleted (a tombstone).
 	placeholder, tombstone bool
 	originVersion          string // the version of the origin's object, as the cluster last knew it
 }
 
 // obsolete reports whether a record should be removed. listed is the version of the key's object in
-// the catalog's current revision, or empty if it has none. Stubs with a version of oldestKept or
-// higher stay unless the listing contradicts them. If no listing covers the key, the caller must
-// have invalidated the nodes' cached lookups.
+// the current revision (the latest listing of the origin), or empty if it has none. Records of
+// evicted values (stubs) with a version of oldestKept or higher stay unless the listing contradicts
+// them. If no listing covers the key, the caller must have invalidated the nodes' cached lookups.
 func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
 	listing := catalog.Longest(c.Listings, r.name)
 	if listing.GetWatermark() >= r.version {
@@ -204,17 +206,19 @@ func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bo
 		// value that the listing confirms stays, so that it keeps its version and ETag.
 		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
 	}
-	// Jobs that rotate checkpoints leave many tombstones, and the origin may never be listed again.
-	// A tombstone can be removed without a new listing if the current revision has no object for it
-	// to hide, and no running listing can have seen the deleted object.
+	// Jobs that rotate checkpoints leave many tombstones (records of deleted keys), and the origin
+	// may never be listed again. A tombstone can be removed without a new listing if the current
+	// revision has no object for it to hide, and no running listing can have seen the deleted
+	// object.
 	outdated := func(j *kvdv1.Job) bool { return j.Watermark < r.version && bytes.HasPrefix(r.name, j.Prefix) }
 	return r.tombstone && listed == "" && !slices.ContainsFunc(c.Running(), outdated)
 }
 
-// prune removes the obsolete records under a prefix.
+// prune removes the records of the uploaded keys under a prefix that reads no longer need.
 func (l *leader) prune(ctx context.Context, prefix []byte) error {
-	// The watermark is read before the catalog. A listing job that is missing from the catalog
-	// therefore begins after all changes up to the watermark have reached the origin.
+	// The watermark, up to which the origin has all changes, is read before the catalog of listing
+	// jobs. A listing job that is missing from the catalog therefore begins after all changes up to
+	// the watermark have reached the origin.
 	watermark, err := l.uploader.queue.Watermark()
 	if err != nil {
 		return err
@@ -269,7 +273,7 @@ func oldestOfNewest(versions []uint64, n int) uint64 {
 	return versions[len(versions)-n]
 }
 
-// forgetObsolete looks up a page of records in the catalog's current revision, and removes those
+// forgetObsolete looks up a page of records in the latest listing of the origin, and removes those
 // that are obsolete.
 func (l *leader) forgetObsolete(ctx context.Context, c catalog.Catalog, page []record, oldestKept uint64) error {
 	names := make([]string, len(page))
@@ -323,9 +327,9 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 	return removed, nil
 }
 
-// scanClean calls f with pages of the records under a prefix whose versions are at or below a
-// watermark. It omits keys for which an unanswered request may still take effect, because their
-// records must stay until then.
+// scanClean calls f with pages of the records under a prefix whose versions are at or below
+// watermark, which means that they have been uploaded. It omits keys for which an unanswered
+// request may still take effect, because their records must stay until then.
 func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) error) error {
 	id := l.ns.GetId()
 	options := engine.ListOptions{

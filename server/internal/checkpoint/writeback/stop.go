@@ -34,13 +34,15 @@ import (
 // find a leader, and reports nothing. The last one finds none, and reports the write. Waiting for
 // an empty queue instead would never end while a job keeps writing.
 
-// linger is how long a stopping node keeps running after its flush. Other nodes that were told to
-// stop at about the same time need a quorum to learn that their flushes are complete too.
+// linger is how long a stopping node keeps running after it has waited for the uploads to the
+// origins (its flush). Other nodes that were told to stop at about the same time need a quorum to
+// learn that their flushes are complete too.
 const linger = time.Second
 
 // Flush waits until the origins have all writes that were acknowledged before the call. On a cache
-// node, it is enough that other nodes have taken over this node's copies of the pieces that an
-// origin lacks. Flush passes the backlogs that it still waits for to progress, one call at a time.
+// node, it is enough that other nodes have taken over this node's files of the data that an origin
+// lacks. Flush passes the backlogs (queued changes) that it still waits for to progress, one call
+// at a time.
 //
 // It returns the backlogs that remain because ctx is done or because they need an operator. A
 // backlog of unknown size has only an error. Flush also returns an empty backlog for each other
@@ -105,30 +107,30 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	return nil
 }
 
-// hasMovedCopies reports whether this node can stop before a backlog is uploaded, because repair
-// has moved all of its copies of the backlog's pieces to other nodes.
+// hasMovedCopies reports whether this node can stop before the changes in b are uploaded, because
+// repair has moved all of this node's files of their data to other nodes.
 func (s *Service) hasMovedCopies(b *kvdv1.Backlog) bool {
 	return s.cfg.MovesCopies && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
 }
 
-// awaitsRepair reports whether repair may be about to copy a piece that the origin lacks from this
-// node. That is the case if the node's copies are being moved, or if it may have a piece's last
+// awaitsRepair reports whether repair may be about to fetch from this node data that the origin
+// lacks. That is the case if the node's copies are being moved, or if it may have a piece's last
 // copy.
 func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
 	return s.cfg.MovesCopies || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
 }
 
-// holdsDirty reports whether this node has a copy of a piece that the origin lacks.
+// holdsDirty reports whether this node stores data of a large value that the origin lacks.
 func (s *Service) holdsDirty(b *kvdv1.Backlog) bool {
 	return slices.ContainsFunc(b.GetPieces().GetGroups(), func(g *kvdv1.DirtyPieces_Group) bool {
 		return slices.Contains(g.GetHolders(), s.cfg.NodeID)
 	})
 }
 
-// RemainingBacklogs returns the backlogs in this node's replicas for which no leader answers, so
-// that nobody is uploading them. Call it once this node answers no more requests. Of several nodes
-// that stop together, the last one then gets no answer, and reports the writes that were
-// acknowledged during the nodes' flushes.
+// RemainingBacklogs returns the changes that await upload (backlogs) in this node's replicas for
+// which no leader answers, so that nobody is uploading them. Call it once this node answers no more
+// requests. Of several nodes that stop together, the last one then gets no answer, and reports the
+// writes that were acknowledged during the nodes' flushes.
 func (s *Service) RemainingBacklogs(ctx context.Context) []*kvdv1.Backlog {
 	stopped := func(context.Context, *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 		return nil, rpcerr.ErrShuttingDown
@@ -149,8 +151,9 @@ func (s *Service) RemainingBacklogs(ctx context.Context) []*kvdv1.Backlog {
 	})
 }
 
-// localBacklog returns the backlog in this node's replica of a queue, which may lag. It returns nil
-// if there is no such replica, or if it is still empty or cannot be read.
+// localBacklog returns a namespace's changes that await upload, according to this node's replica,
+// which may lag. It returns nil if there is no such replica, or if it is still empty or cannot be
+// read.
 func (s *Service) localBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 	r := s.localReplica(ns)
 	if r == nil || r.AppliedIndex() == 0 {

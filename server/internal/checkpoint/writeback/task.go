@@ -55,11 +55,11 @@ type task struct {
 	*turn
 	queue            fsm.Queue
 	serverSideCopies *semaphore.Weighted
-	// checkEarlier fails while a change before the given index lacks data.
+	// checkEarlier fails while a change before the given Raft log index lacks data.
 	checkEarlier func(index uint64) error
 
 	// Only the goroutine that executes task.run uses these four fields.
-	change *kvdv1.Change // the queued change; merges can replace its value until it is frozen
+	change *kvdv1.Change // the queued change; later writes can replace its value until freeze
 	upload origin.Upload // the multipart upload; it has no ID until this task has recorded one
 	parts  []origin.Part // the upload's parts; a part without a tag has not been sent yet
 	alone  bool          // whether the cluster had only one node when the task began
@@ -137,8 +137,8 @@ func (t *task) freeze(ctx context.Context) error {
 	return t.reload(ctx)
 }
 
-// retry calls try with backoff until it succeeds, and publishes each error in t.failure for
-// backlogs to report. It returns false if ctx is done first.
+// retry calls try with backoff until it succeeds, and stores each error in t.failure for GetBacklog
+// to report. It returns false if ctx is done first.
 func (t *task) retry(ctx context.Context, try func(context.Context) error) bool {
 	delay := backoff.Backoff{Min: minRetryDelay, Max: maxRetryDelay}
 	for {
@@ -179,9 +179,9 @@ func isInvalidKey(err error) bool {
 	return errors.Is(err, origin.ErrInvalidKey) || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_INVALID_KEY
 }
 
-// explain converts an upload's error to the form that backlogs report. It adds a remedy to errors
-// that retrying will not end. Every other error gets the reason ORIGIN_UNAVAILABLE or NOT_READY,
-// which tell clients and health checks to wait.
+// explain converts an upload's error to the form that flushes and health checks show. It adds a
+// remedy to errors that retrying will not end. Every other error gets the reason ORIGIN_UNAVAILABLE
+// or NOT_READY, which tell clients and health checks to wait.
 func (t *task) explain(err error) *kvdv1.ItemError {
 	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
 	refuse := func(reason kvdv1.ErrorDetail_Reason, cause, remedy string) error {
@@ -283,7 +283,7 @@ func (t *task) write() origin.Write {
 }
 
 // multipart reports whether the change is uploaded as a multipart upload. Even a value of one part
-// is, if another node may hold its pieces, because that node can then send the part without waiting
+// is, if another node may store its data, because that node can then send the part without waiting
 // for earlier changes.
 func (t *task) multipart() bool {
 	c := t.change
@@ -305,7 +305,8 @@ func (t *task) uploadParts(ctx context.Context) error {
 	if !t.multipart() {
 		return nil
 	}
-	// Only server-side copies are limited here, because senders limits the parts that nodes send.
+	// Only server-side copies are limited here, because the type senders limits the parts that
+	// nodes send.
 	if t.change.SourceIndex != 0 {
 		if err := t.serverSideCopies.Acquire(ctx, 1); err != nil {
 			return err
@@ -438,8 +439,8 @@ func (t *task) manifest() (layout.Manifest, error) {
 	}
 	m, err := layout.DecodeManifest(data)
 	if err == nil {
-		// The Monitor scans only existing records, so a piece whose record is missing must be
-		// detected here.
+		// The background scan for lost data (pieces.Monitor) sees only the pieces that have a
+		// record, so a missing record must be detected here.
 		_, err = t.shard.PiecesOf(m)
 	}
 	return m, err
@@ -453,7 +454,8 @@ func (t *task) publish(ctx context.Context) error {
 		// an error.
 		return err
 	}
-	// The change is reloaded, because an operator may have removed its condition.
+	// The change is reloaded, because an operator may have allowed it to overwrite the origin's
+	// object.
 	t.change = c
 	if origin.IsMarker(t.key()) {
 		return t.publishMarker(ctx)
@@ -535,8 +537,8 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {
-	// An empty value needs no read. It may also be a stub, which has no data to read; larger stubs
-	// never get here, because the origin copies them.
+	// An empty value needs no read. It may also be a stub, a reference to an origin object, which
+	// has no data to read; larger stubs never get here, because the origin copies them.
 	if t.change.Size == 0 {
 		return nil, nil
 	}
@@ -598,8 +600,8 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	return err
 }
 
-// finish commits the step that removes the change from the queue, and records the version of the
-// object that the origin now has.
+// finish commits the Raft log entry that removes the change from the queue, and records the version
+// of the object that the origin now has.
 func (t *task) finish(ctx context.Context, version string) error {
 	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
 	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {

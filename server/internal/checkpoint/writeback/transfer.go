@@ -10,15 +10,16 @@ import (
 )
 
 const (
-	// transferAfter is how long a queue must have been blocked before its leader looks for a voter
-	// that can write to the origin. It is also the interval between those checks.
+	// transferAfter is how long a namespace's uploads must have been failing before its shard's
+	// leader looks for a voter that can write to the origin. It is also the interval between those
+	// checks.
 	transferAfter = 15 * time.Second
 	probeTimeout  = 4 * time.Second
 )
 
-// transferBlockedQueues transfers the leadership of each blocked queue whose origin another voter
-// can write to while this node cannot. Only a leader completes uploads, so one node's missing mount
-// or expired credentials would otherwise stop all of a namespace's uploads.
+// transferBlockedQueues transfers the leadership of each shard with failing uploads whose origin
+// another voter can write to while this node cannot. Only a leader completes uploads, so one node's
+// missing mount or expired credentials would otherwise stop all of a namespace's uploads.
 func (s *Service) transferBlockedQueues(ctx context.Context) {
 	for _, ns := range s.cfg.Namespaces.List() {
 		b := s.LedBacklog(ns)
@@ -58,7 +59,7 @@ func (s *Service) probeAt(ctx context.Context, node uint64, req *kvdv1.ProbeOrig
 }
 
 // Probe implements kvdv1.WriteBackServer. It checks that this node can write to a namespace's
-// origin or, with req.MarkOnly, that it sees the namespace's mark there.
+// origin or, with req.MarkOnly, that it sees the object that identifies that origin (the mark).
 func (s *Service) Probe(ctx context.Context, req *kvdv1.ProbeOriginRequest) (*kvdv1.ProbeOriginResponse, error) {
 	ns, err := s.cfg.Meta.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {

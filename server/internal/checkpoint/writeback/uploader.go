@@ -59,8 +59,9 @@ import (
 // state machine would let the dirty bytes grow throughout an outage.
 
 const (
-	// maxTasks limits the number of queued changes that have a task at a time. Logs do not count,
-	// because they are deferred and would keep other changes from starting.
+	// maxTasks limits the number of queued changes that are being uploaded at a time. Logs (values
+	// that grow by appends) do not count, because they are deferred and would keep other changes
+	// from starting.
 	maxTasks = 256
 	// maxServerSideCopies limits the number of values that the origin is copying at a time.
 	maxServerSideCopies = 16
@@ -70,8 +71,8 @@ const (
 	minRetryDelay = 100 * time.Millisecond
 	maxRetryDelay = 2 * time.Second
 
-	// discardTimeout limits a discard's requests to the origin. The discard proceeds even if they
-	// fail.
+	// discardTimeout limits the requests to the origin that are made while queued changes are
+	// discarded. The discard proceeds even if they fail.
 	discardTimeout = 2 * time.Second
 )
 
@@ -91,17 +92,18 @@ type Origin interface {
 // Cluster gives an uploader access to the Raft log, to the data of values and to other nodes.
 // leader implements it.
 type Cluster interface {
-	// Commit returns nil once the steps have been applied in the uploader's term.
+	// Commit returns nil once the steps, which update the upload queue, have been applied in the
+	// uploader's Raft term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
 	// Describe returns the origin's object for a key, as a read would see it if the key had never
 	// been written. The version is empty if there is no object.
 	Describe(ctx context.Context, key string) (layout.Description, error)
 	// Read returns the bytes of a large value.
 	Read(ctx context.Context, m layout.Manifest) ([]byte, error)
-	// SendPart has some node upload the bytes of m as a part of the change with the given index. It
-	// limits the parts in flight.
+	// SendPart has some node upload the bytes of m as a part of the change with the given Raft log
+	// index. It limits the parts in flight.
 	SendPart(ctx context.Context, change uint64, u origin.Upload, p origin.Part, m layout.Manifest) (origin.Part, error)
-	// Alone reports whether this node is the only one, and so holds all pieces.
+	// Alone reports whether this node is the only one, and so stores all data itself.
 	Alone() bool
 }
 
@@ -118,7 +120,8 @@ type uploaderConfig struct {
 	// writeThrough means that the namespace's client discards and reports a change that the origin
 	// refuses, so no operator is needed.
 	writeThrough bool
-	// throughBegun is closed once a write-through queue has no changes of an earlier process.
+	// throughBegun is closed once BeginWriteThrough has discarded the changes that an earlier
+	// process left.
 	throughBegun <-chan struct{}
 
 	uploadedBytes prometheus.Counter
@@ -154,14 +157,14 @@ func newUploader(cfg uploaderConfig) *uploader {
 
 // run uploads changes until ctx is done.
 func (u *uploader) run(ctx context.Context) {
-	// The monitor keeps running while the tasks are paused. It evicts only uploaded values, and a
-	// discard or a rollback concerns only queued ones.
+	// The scan for lost data keeps running while the tasks are paused. It evicts only uploaded
+	// values, and a discard or a rollback concerns only queued ones.
 	var monitoring sync.WaitGroup
 	defer monitoring.Wait()
 	monitoring.Go(func() { u.monitor.Run(ctx) })
 	for ctx.Err() == nil {
-		// The pieces are scanned before any task starts, so that no task can pass a change that has
-		// lost its data.
+		// The scan for lost data runs before any task starts, so that no task can pass a change
+		// that has lost its data.
 		u.monitor.Scan()
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
@@ -174,7 +177,7 @@ func (u *uploader) run(ctx context.Context) {
 		}
 		stop()
 		wg.Wait()
-		// All tasks have stopped, so the work can discard changes without a task sending them. The
+		// All tasks have stopped, so p.work can discard changes without a task sending them. The
 		// remaining changes then start over, as they would under a new leader.
 		if p.work != nil {
 			err := p.work()
@@ -239,7 +242,7 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 	}
 }
 
-// read returns up to maxTasks queued changes, starting at an index.
+// read returns up to maxTasks queued changes, starting at a Raft log index.
 func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
 		// The scan is skipped for an empty queue. That is the common case, because dispatch wakes
@@ -253,7 +256,7 @@ func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// add creates the task of a change.
+// add creates the task that uploads a change.
 func (u *uploader) add(c *kvdv1.Change, turn *turn) *task {
 	t := &task{
 		uploaderConfig:   &u.uploaderConfig,
@@ -289,8 +292,8 @@ func (u *uploader) currentTasks() []*task {
 	return slices.Clone(u.tasks)
 }
 
-// describe adds to a backlog the state of its pieces, and the progress and first failure of its
-// tasks.
+// describe adds to b which nodes store the queued data, and the progress and first failure of the
+// uploads to the origin.
 func (u *uploader) describe(b *kvdv1.Backlog) {
 	if report := u.monitor.Report(); report != nil {
 		b.Pieces = report.Dirty
@@ -316,8 +319,9 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 	}
 }
 
-// expedite ends the deferral of the logs up to an index. It affects only logs that already have a
-// task, so a caller that waits for the logs must call it repeatedly.
+// expedite ends the deferral of the uploads of logs (values that grow by appends) up to a Raft
+// index. It affects only logs that already have a task, so a caller that waits for the logs must
+// call it repeatedly.
 func (u *uploader) expedite(through uint64) {
 	for _, t := range u.currentTasks() {
 		if t.index <= through {
