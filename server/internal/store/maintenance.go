@@ -43,7 +43,7 @@ func (s *Store) every(interval time.Duration, task func(context.Context)) {
 	})
 }
 
-// SweepInterval returns how often the node looks for data whose grace period has ended.
+// SweepInterval returns how often the node looks for chunks of large values that can be deleted.
 func (s *Store) SweepInterval() time.Duration { return min(s.cfg.ChunkGrace/4, maxSweepInterval) }
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second, from one
@@ -63,14 +63,14 @@ func (s *Store) Tick() {
 	s.Snapshots.Sweep()
 }
 
-// expire deletes expired tokens, keys and leases.
+// expire deletes expired access tokens and keys, and expires the leases of file locks.
 func (s *Store) expire(ctx context.Context) {
 	s.cluster.Meta.ExpireTokens(ctx)
 	s.KV.Expire(ctx)
 	s.KV.ExpireLeases(ctx)
 }
 
-// sweep deletes the chunks of abandoned uploads and replaced values.
+// sweep deletes the chunks of abandoned uploads and of overwritten or deleted values.
 func (s *Store) sweep(ctx context.Context) {
 	if err := s.Sweeper.Sweep(ctx); err != nil && ctx.Err() == nil {
 		s.cfg.Logger.Info("failed to garbage collect unused chunks; will retry", "err", err)

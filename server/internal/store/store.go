@@ -45,8 +45,8 @@ import (
 // Config configures a Store. All fields except those of the simulator are required.
 type Config struct {
 	Cluster *cluster.Cluster
-	// Copies gives access to the node's copies of pieces, so that an operator's scrub verifies them
-	// too.
+	// Copies gives access to the files in which the node stores large values outside the Raft log,
+	// so that an operator's check for corruption verifies them too.
 	Copies integrity.Copies
 
 	// BootID identifies this run of the node.
@@ -58,8 +58,8 @@ type Config struct {
 	Raft   raft.Config
 	// SnapshotRate limits snapshot traffic in each direction, in bytes per second.
 	SnapshotRate int64
-	// ChunkGrace is how long an upload stays open, or a replaced value readable, without being
-	// renewed.
+	// ChunkGrace is how long a client's upload stays open, or an overwritten or deleted large value
+	// stays readable, without being renewed.
 	ChunkGrace time.Duration
 
 	Life    *lifecycle.State
@@ -84,7 +84,7 @@ type Store struct {
 
 	// OpenReplicas sets these fields.
 	Host       *raft.Host
-	Meta       *fsm.StateMachine // nil on a cache node
+	Meta       *fsm.StateMachine // the cluster's metadata; nil on a cache node, which runs no Raft group
 	Replicas   *replica.Manager
 	Reconciler *replica.Reconciler
 	Snapshots  *snapshot.Manager
@@ -111,7 +111,8 @@ func New(cfg Config) *Store {
 	}
 }
 
-// OpenStorage opens the engine and the arena. The node must have an identity.
+// OpenStorage opens the engine (the store on disk) and the arena (the memory that clients read
+// directly). The node must have an identity.
 func (s *Store) OpenStorage() (err error) {
 	s.Engine, err = engine.Open(s.engineConfig())
 	if err != nil {
@@ -122,8 +123,8 @@ func (s *Store) OpenStorage() (err error) {
 	cfg.HashSeed = spec.GetHashSeed()
 	cfg.BootID = s.cfg.BootID
 	cfg.Shards = spec.GetShards()
-	// A process never reuses the slot of a control record, so there are extra slots for replicas
-	// that are removed from this node and later recreated.
+	// Each replica needs a slot of memory in which clients check its term. A process never reuses a
+	// slot, so there are extra ones for replicas that are removed and later recreated.
 	cfg.Slots = max(4096, 4*int(spec.GetShards()))
 	cfg.Name = session.MemoryName(s.cluster.Members.Self())
 	cfg.Clock = s.cfg.Clock
@@ -258,8 +259,8 @@ func (s *Store) openShards() {
 	s.Sweeper = sweeper.New(shards, c.Members.Clock(), s.cfg.ChunkGrace)
 }
 
-// Queues returns a reader of the upload queues on all nodes. It must be called after
-// cluster.Cluster.Attach.
+// Queues returns a reader of the writes, on all nodes, that have yet to reach their origins. It
+// must be called after cluster.Cluster.Attach.
 func (s *Store) Queues() kv.Queues {
 	return kv.Queues{Shards: s.Shards, Router: s.cluster.Router, Namespaces: s.cluster.Meta}
 }
@@ -298,8 +299,8 @@ func (s *Store) OpenKV(cfg KVConfig) {
 	s.cfg.Metrics.MustRegister(quota.Collector{Manager: s.Quotas, Cache: cfg.Cache})
 }
 
-// RetireRecords invalidates the control records of all replicas, so that clients can no longer
-// count this node toward the quorum of a one-sided read. It is the first step of closing a node.
+// RetireRecords marks all replicas as invalid in the memory that clients read directly, so that
+// such reads no longer count this node toward their quorum. It is the first step of closing a node.
 func (s *Store) RetireRecords() {
 	if s.Replicas == nil {
 		return
@@ -325,7 +326,8 @@ func (s *Store) StopSnapshots() error {
 	return s.Snapshots.Close()
 }
 
-// Close closes the arena and the engine. Nothing may use them any longer.
+// Close releases the node's memory for values and closes its store on disk. Nothing may use them
+// any longer.
 func (s *Store) Close() error {
 	var errs []error
 	if s.Arena != nil {

@@ -8,9 +8,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// replaceCatalog stores a cache namespace's catalog, if the catalog still has the version that op
-// expects. The catalog's head is also stored under a key of its own. That key is rewritten only if
-// the head has changed, so that the memory locations which readers have cached stay valid.
+// replaceCatalog stores a cache namespace's catalog, the record of its dataset versions, if the
+// catalog still has the version that op expects. The catalog's head is also stored under a key of
+// its own. That key is rewritten only if the head has changed, so that the memory locations which
+// readers have cached stay valid.
 func (s *Shard) replaceCatalog(b *engine.Batch, index uint64, now int64, op *kvdv1.CatalogOp) (WriteResult, error) {
 	namespace := op.GetNamespaceId()
 	key := layout.CatalogKey(namespace)

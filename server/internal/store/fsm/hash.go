@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// preparedTTL limits how long a prepared state holds memory and disk space if TakePrepared is never
-// called.
+// preparedTTL limits how long a snapshot that was taken for comparing replicas holds memory and
+// disk space if TakePrepared is never called.
 const preparedTTL = 30 * time.Second
 
 // A preparedState is a snapshot of a group's state at a PrepareHashOp log entry. It lets replicas
@@ -50,7 +50,8 @@ func (m *StateMachine) TakePrepared(index uint64) *engine.Snapshot {
 	return nil
 }
 
-// dropPrepared releases the prepared state if it has expired or if the force parameter is true.
+// dropPrepared closes the snapshot that was kept for comparing replicas, if it has expired or if
+// force is true.
 func (m *StateMachine) dropPrepared(force bool) {
 	if c := m.prepared.Load(); c != nil && (force || time.Now().After(c.expires)) && m.prepared.CompareAndSwap(c, nil) {
 		_ = c.Close() // nothing was read, so there is no error to report

@@ -84,7 +84,8 @@ const (
 	auxLockState = 'S' // namespace ID -> LockStateRecord
 )
 
-// LockFormat is the Command.Format of entries that involve locks.
+// LockFormat is the Command.Format of Raft log entries that involve file locks. A node that knows
+// only older formats stops at such an entry instead of misapplying it.
 const LockFormat = 4
 
 const (
@@ -128,7 +129,8 @@ func decodeLockRecord(value []byte, record proto.Message) error {
 	return nil
 }
 
-// loadLease returns nil if there is no such lease.
+// loadLease returns the record of a lease, under which a client holds its file locks, or nil if
+// there is no such lease.
 func loadLease(r stateReader, id uint64) (*kvdv1.LeaseRecord, error) {
 	value, ok, err := r.GetAux(auxLease, leaseKey(id))
 	if err != nil || !ok {
@@ -153,8 +155,9 @@ type lockedWrite interface {
 	GetLockedAt() uint64
 }
 
-// unlessFenced calls write and returns its result, unless the lease that op was sent under may have
-// been revoked since. In that case it returns the outcome FENCED, with the fence as the version.
+// unlessFenced calls write and returns its result, unless op's sender may have lost its file locks
+// since it sent op. In that case it returns the outcome FENCED, and as the version the fence: the
+// Raft log index of the namespace's latest revocation of a lease.
 func unlessFenced(b *engine.Batch, op lockedWrite, write func() (WriteResult, error)) (WriteResult, error) {
 	if op.GetLockedAt() == 0 {
 		return write()
@@ -223,7 +226,7 @@ func (s *Shard) LockBlocker(req *kvdv1.LockRequest) (kvdv1.LockMode, error) {
 	return c.blocker, err
 }
 
-// Leases calls f for each of the shard's leases.
+// Leases calls f for each lease under which a client can hold file locks in this shard.
 func (s *Shard) Leases(f func(id uint64, lease *kvdv1.LeaseRecord)) error {
 	return s.Store.ScanAux(auxLease, nil, nil, func(key, value []byte) (bool, error) {
 		lease := &kvdv1.LeaseRecord{}
@@ -256,8 +259,8 @@ func editLocks(b *engine.Batch, index uint64, namespace uint32, edit func(*lockE
 	return putRecord(b, auxLockState, lockStateKey(namespace), state)
 }
 
-// applyLock applies a request that opens a lease, updates a lease's locks, or raises this shard's
-// fence.
+// applyLock applies a request that opens a lease for file locks, updates a lease's locks, or raises
+// this shard's fence, which rejects delayed writes from clients that have lost their locks.
 func applyLock(b *engine.Batch, index uint64, op *kvdv1.LockOp) (*kvdv1.LockResponse, error) {
 	req := op.GetRequest()
 	resp := &kvdv1.LockResponse{Outcome: kvdv1.LockResponse_OUTCOME_GRANTED, Applied: index}
@@ -326,7 +329,8 @@ func (e *lockEditor) update(op *kvdv1.LockOp, resp *kvdv1.LockResponse) error {
 	return putRecord(e.b, auxLease, leaseKey(req.GetLease()), lease)
 }
 
-// setMode changes the auxLock record with the given key, and the counts that depend on it.
+// setMode changes the mode of the lock whose auxLock record has the given key, and updates the
+// counts of held locks.
 func (e *lockEditor) setMode(lease *kvdv1.LeaseRecord, key []byte, from, to kvdv1.LockMode) error {
 	if from == to {
 		return nil

@@ -81,8 +81,8 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 	if err != nil {
 		return err
 	}
-	// If last is an inline log, the change before it may be stored only as a prefix of last's
-	// value. last can then take only a value that extends its own.
+	// If last is a small version of an appended file, the change before it may be stored only as a
+	// prefix of last's value. last can then take only a value that extends its own.
 	if merge && (extends || !last.Log || !isInline(last)) {
 		return s.merge(b, namespace, last, c)
 	}
@@ -102,8 +102,8 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 
 func isInline(c *kvdv1.Change) bool { return !c.Delete && len(c.ValueId) == 0 && len(c.Stub) == 0 }
 
-// freeze fixes the value of c, a key's first change, so that it can be uploaded. Before that, it
-// merges as many of the key's later changes into c as canMerge now allows.
+// freeze makes the value of c, a key's oldest queued change, final so that it can be uploaded to
+// the origin. Before that, it merges as many of the key's later changes into c as it can.
 func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	for c.Next != 0 {
 		next, err := loadChange(b, auxChange, namespace, c.Next)
@@ -128,12 +128,12 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 	return s.saveChange(b, namespace, c)
 }
 
-// canMerge reports whether change c can take the value of next, the following change of the same
-// key. Only logs may be queued between the two.
+// canMerge reports whether queued change c can take the value of next, the following change of the
+// same key. Only logs (files that are appended to) may be queued between the two.
 func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, error) {
 	// A delete or a copy of another key must wait for changes that may lie between c and next, so
-	// it cannot move to c's position. A change with a stub must keep its value, because the stubs
-	// of other keys may depend on it.
+	// it cannot move to c's position. A change with a stub, which the origin will copy from another
+	// object, must keep its value, because further copies may depend on it.
 	if c.Frozen || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
 		return false, nil
 	}

@@ -43,7 +43,7 @@ func (m *StateMachine) AddPending(s *engine.Incoming, index uint64) ([]byte, boo
 	return binary.LittleEndian.AppendUint64(nil, token), !closed
 }
 
-// NumPending returns the number of snapshots awaiting installation.
+// NumPending returns the number of received Raft snapshots that await installation.
 func (m *StateMachine) NumPending() (n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -91,7 +91,8 @@ func (m *StateMachine) DropSnapshot(data []byte) {
 	}
 }
 
-// SweepPending deletes the snapshots that Raft rejected and releases an expired prepared state.
+// SweepPending deletes the received snapshots that Raft rejected. It also closes the snapshot that
+// was kept for comparing replicas, if that has expired.
 func (m *StateMachine) SweepPending() error {
 	m.dropPrepared(false)
 	m.mu.Lock()
@@ -150,8 +151,9 @@ func (m *StateMachine) ValidateItem(key, value []byte) error {
 	return nil
 }
 
-// InstallSnapshot implements raft.StateMachine. Arena readers see the old state until the new state
-// is published atomically. The replica does not serve as leader in the meantime.
+// InstallSnapshot implements raft.StateMachine. Clients that read this node's memory see the old
+// keys until the snapshot's keys replace them atomically. The replica does not serve as leader in
+// the meantime.
 func (m *StateMachine) InstallSnapshot(meta *raftpb.SnapshotMetadata, data []byte) (raft.AppliedState, error) {
 	m.applyMu.Lock()
 	defer m.applyMu.Unlock()

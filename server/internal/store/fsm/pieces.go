@@ -72,7 +72,8 @@ import (
 // Manifests could list the holders. But manifests are copied and cached, so repair could not update
 // them.
 
-// auxPiece is the kind of the auxiliary records of pieces.
+// auxPiece is the kind of the records that describe pieces. A piece is a run of a large value's
+// chunks that is stored in files outside the Raft log.
 
 const (
 	auxPiece = 'P' // upload ID | first chunk -> Piece
@@ -80,7 +81,9 @@ const (
 	pieceKeyLen = idLen + 8
 )
 
-// PieceFormat is the Command.Format of entries that involve pieces.
+// PieceFormat is the Command.Format of Raft log entries that involve pieces, the runs of chunks
+// that are stored in files. A node that knows only older formats stops at such an entry instead of
+// misapplying it.
 const PieceFormat = 5
 
 const (
@@ -91,22 +94,24 @@ const (
 
 var uploadIncomplete = WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_INCOMPLETE}
 
-// Sealed reports whether a piece's contents are fixed. p may be nil.
+// Sealed reports whether the writer has finished piece p, so that its contents are fixed. p may be
+// nil.
 func Sealed(p *kvdv1.Piece) bool { return p.GetSize() > 0 }
 
-// EndChunk returns the index of the chunk that follows a sealed piece.
+// EndChunk returns the index of the first chunk after piece p, which must be sealed (complete).
 func EndChunk(p *kvdv1.Piece) int64 {
 	chunkSize := int64(p.GetChunkSize())
 	return p.GetFirstChunk() + (p.GetSize()+chunkSize-1)/chunkSize
 }
 
-// ChunkRange returns the index of an extent's first chunk, and the one after its last.
+// ChunkRange returns the index of the first chunk that the byte range e touches, and the index
+// after the last.
 func ChunkRange(e layout.Extent) (first, end int64) {
 	size := int64(e.ChunkSize)
 	return e.Offset / size, (e.Offset + e.Length + size - 1) / size
 }
 
-// SyncedCopies returns the number of nodes that have a synced copy of a piece.
+// SyncedCopies returns the number of nodes that have synced a file with piece p to disk.
 func SyncedCopies(p *kvdv1.Piece) int {
 	var nodes []uint64
 	for _, c := range p.GetCopies() {
@@ -121,7 +126,7 @@ func pieceKey(id []byte, first int64) []byte {
 	return binary.BigEndian.AppendUint64(bytes.Clone(id), uint64(first))
 }
 
-// loadPiece returns nil if there is no such piece.
+// loadPiece returns the record of the piece of upload id that begins with the given chunk, or nil.
 func loadPiece(r stateReader, id []byte, first int64) (*kvdv1.Piece, error) {
 	value, ok, err := r.GetAux(auxPiece, pieceKey(id, first))
 	if !ok {
@@ -146,7 +151,7 @@ func scanPieces(r auxScanner, prefix, start []byte, f func(*kvdv1.Piece) bool) e
 	})
 }
 
-// piecesOf returns all pieces of an upload, in order.
+// piecesOf returns the records of all pieces (files of chunks) of a client's upload, in order.
 func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error) {
 	if !id.InPieces() {
 		return nil, nil
@@ -158,8 +163,8 @@ func piecesOf(r auxScanner, id layout.ValueID) (pieces []*kvdv1.Piece, err error
 	return pieces, err
 }
 
-// sealedPieces returns the sealed pieces of upload id that contain a chunk with an index in [first,
-// end).
+// sealedPieces returns the completely written pieces of upload id that contain a chunk with an
+// index in [first, end).
 func sealedPieces(r auxScanner, id []byte, first, end int64) (pieces []*kvdv1.Piece, err error) {
 	start := pieceKey(id, first-first%layout.PieceChunks)
 	err = scanPieces(r, id, start, func(p *kvdv1.Piece) bool {
@@ -179,18 +184,19 @@ func (s *Shard) Piece(id layout.ValueID, first int64) (*kvdv1.Piece, error) {
 	return loadPiece(s.Store, id[:], first)
 }
 
-// Pieces returns the sealed pieces of upload id that contain a chunk with an index in [first,
-// first+n), in order.
+// Pieces returns, in order, the records of the completely written pieces (files of chunks) of
+// upload id that contain a chunk with an index in [first, first+n).
 func (s *Shard) Pieces(id layout.ValueID, first, n int64) ([]*kvdv1.Piece, error) {
 	return sealedPieces(s.Store, id[:], first, first+n)
 }
 
-// ScanPieces calls f for each of the shard's pieces, sealed or not, until it returns false.
+// ScanPieces calls f for each of the shard's records of pieces, including those that are still
+// being written, until f returns false.
 func (s *Shard) ScanPieces(f func(*kvdv1.Piece) bool) error { return scanPieces(s.Store, nil, nil, f) }
 
-// PiecesOf returns the sealed pieces that hold the bytes of the value with manifest m. It returns
-// ErrValueLost if a piece's record is missing, which happens only if its upload has been deleted or
-// the record was lost in a recovery from quorum loss.
+// PiecesOf returns the records of the pieces (files of chunks) that hold the large value m. It
+// returns ErrValueLost if a record is missing, which happens only if the value's upload has been
+// deleted or the record was lost in a recovery from quorum loss.
 func (s *Shard) PiecesOf(m layout.Manifest) (all []*kvdv1.Piece, err error) {
 	for _, e := range m.Slice(0, m.Size) {
 		first, end := ChunkRange(e)
@@ -211,7 +217,8 @@ func (s *Shard) PiecesOf(m layout.Manifest) (all []*kvdv1.Piece, err error) {
 	return all, nil
 }
 
-// HasPieces reports whether a shard's stored state has the record of any piece.
+// HasPieces reports whether a shard's data on disk has the record of any piece, that is, of chunks
+// that are stored in files outside the Raft log.
 func HasPieces(store *engine.Group) (found bool, err error) {
 	err = scanPieces(store, nil, nil, func(*kvdv1.Piece) bool {
 		found = true
@@ -232,7 +239,7 @@ func checkPieceItem(it engine.Item) error {
 	return nil
 }
 
-// savePiece stores a new or modified piece, and updates the usage.
+// savePiece stores the new or modified record of a piece, and updates its namespace's usage.
 func (s *Shard) savePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
 	if err != nil {
@@ -254,8 +261,8 @@ func (s *Shard) deletePiece(b *engine.Batch, p *kvdv1.Piece) error {
 	return b.DeleteAux(auxPiece, pieceKey(p.UploadId, p.FirstChunk))
 }
 
-// trimPieces deletes the records of an upload's pieces, except for the sealed pieces that hold its
-// first size bytes.
+// trimPieces deletes the records of an upload's pieces, except for the completely written pieces
+// that hold the upload's first size bytes.
 func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error {
 	pieces, err := piecesOf(b, id)
 	if err != nil {
@@ -304,9 +311,9 @@ func (s *Shard) decidedInTerm(op *kvdv1.PieceOp) bool {
 	return op.GetTerm() == s.applyingTerm || chaos.Broken(chaos.RowsUnfenced)
 }
 
-// uploadOfStep returns the record of upload id if the writer that step names may add pieces to it.
-// It returns nil if the upload is not open, belongs to another key or token, or does not store its
-// chunks in pieces.
+// uploadOfStep returns the record of upload id if the writer that step names may add data to it. It
+// returns nil if the upload is not open, belongs to another key or access token, or keeps its
+// chunks in the Raft log instead of in pieces.
 func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id []byte) (*kvdv1.UploadRecord, error) {
 	rec, err := openUpload(r, id, &kvdv1.UploadOp{NamespaceId: namespace, Key: step.GetKey(), Owner: step.GetOwner()})
 	if rec == nil || rec.Multipart != nil || !layout.ValueID(id).InPieces() {
@@ -315,14 +322,14 @@ func uploadOfStep(r stateReader, step *kvdv1.PieceOp_Step, namespace uint32, id 
 	return rec, nil
 }
 
-// openPiece stores the record of a new, unsealed piece. It reports a conflict if the piece is
-// already sealed or has been opened by a later attempt.
+// openPiece records a piece (a file of chunks) that a client is about to write. It reports a
+// conflict if the piece is already complete, or if a later attempt of the client has opened it.
 func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Piece) (kvdv1.WriteOutcome, error) {
 	if rec, err := uploadOfStep(b, step, p.NamespaceId, p.UploadId); rec == nil {
 		return outcomeClosed, err
 	}
-	// An unsealed record may be replaced by the same or a later attempt. The leader repeats an
-	// attempt with other holders if the first ones refuse the piece.
+	// The record of an unfinished piece may be replaced by the same or a later attempt. The leader
+	// repeats an attempt with other nodes if the first ones refuse to store the piece.
 	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
 	if err != nil || !mayReplacePiece(old, p) {
 		return outcomeConflict, err
@@ -330,16 +337,16 @@ func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Pi
 	return outcomeApplied, s.savePiece(b, p)
 }
 
-// mayReplacePiece reports whether p may take the place of old, which may be nil. A late request
-// must undo neither a seal nor a later attempt.
+// mayReplacePiece reports whether record p may take the place of old, which may be nil. A delayed
+// request must neither reopen a finished piece nor undo a later attempt to write it.
 func mayReplacePiece(old, p *kvdv1.Piece) bool {
 	open := !Sealed(old) || chaos.Broken(chaos.SealIgnored)
 	return open && old.GetAttempt() <= p.Attempt
 }
 
-// sealPiece ends a piece by recording its size and checksum. A size of zero deletes the piece
-// instead. It reports a conflict if req is from another attempt, or if the piece would exceed its
-// upload's reservation or overlap a sealed piece.
+// sealPiece marks a piece as completely written by recording its size and checksum. A size of zero
+// deletes the piece instead. It reports a conflict if req is from another attempt to write the
+// piece, or if the piece would exceed the space reserved for its upload or overlap a sealed piece.
 func (s *Shard) sealPiece(
 	b *engine.Batch, step *kvdv1.PieceOp_Step, req *kvdv1.SealPieceRequest,
 ) (kvdv1.WriteOutcome, error) {
@@ -374,8 +381,8 @@ func (s *Shard) sealPiece(
 	return outcomeApplied, s.savePiece(b, p)
 }
 
-// updatePiece replaces, adds and drops copies in the record of a sealed piece, in that order. It
-// changes nothing if dropping would leave too few synced copies.
+// updatePiece edits the list of nodes that store a completely written piece. It replaces, adds and
+// drops copies, in that order, and changes nothing if too few synced copies would remain.
 func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.WriteOutcome, error) {
 	p, err := loadPiece(b, u.UploadId, u.FirstChunk)
 	if !Sealed(p) {
@@ -405,21 +412,22 @@ func keepsEnoughCopies(p *kvdv1.Piece, before int) bool {
 	return SyncedCopies(p) >= min(before, int(p.RequiredCopies)) || chaos.Broken(chaos.DropBeforeConfirm)
 }
 
-// Coverage says whether the pieces of an upload allow it to commit.
+// Coverage says whether a client's upload has all its bytes on enough disks to commit.
 type Coverage int
 
 const (
-	// Covered means that every byte of the upload is in a sealed piece with enough synced copies.
+	// Covered means that every byte of the upload is in a finished file that enough nodes have
+	// synced.
 	Covered Coverage = iota
-	// LacksCopies means that all bytes are present, but a piece has too few synced copies until it
-	// is repaired.
+	// LacksCopies means that all bytes are present, but some are on too few nodes until they are
+	// repaired.
 	LacksCopies
-	// LacksBytes means that some bytes are in no sealed piece with a synced copy.
+	// LacksBytes means that no node has synced a finished file with some of the upload's bytes.
 	LacksBytes
 )
 
-// Coverage reports whether the upload of manifest m has the pieces that it needs to commit. It
-// ignores the bytes that m shares with other uploads.
+// Coverage reports whether the large value m has all its bytes on enough disks to commit. It
+// ignores the bytes that m shares with earlier uploads.
 func (s *Shard) Coverage(m layout.Manifest) (Coverage, error) { return coverage(s.Store, m) }
 
 // coverage checks that the sealed pieces of m's upload cover the upload's own bytes without gaps,

@@ -111,7 +111,8 @@ func TestPieceChanges(t *testing.T) {
 	require.Equal(t, outcomeClosed, u.openPiece(2, 5))
 }
 
-// Whatever a writer and a leader do, a value commits exactly when its bytes are in confirmed pieces.
+// Whatever a writer and a leader do, a value commits exactly when its bytes are in confirmed
+// pieces.
 func TestCommitNeedsCoverage(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 	r := newFixture(t, defaultWriterLimits, 8<<20)

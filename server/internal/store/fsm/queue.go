@@ -13,15 +13,16 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Kinds of auxiliary records for the upload queue, which writeback.go describes. The comments show
-// each record as key -> value, where | means concatenation.
+// Kinds of auxiliary records for the upload queue, which holds the changes (puts and deletes) that
+// the origin has yet to get; see writeback.go. The comments show each record as key -> value, where
+// | means concatenation.
 const (
 	auxChange       = 'q' // namespace ID | log index -> Change
 	auxSuperseded   = 's' // namespace ID | version -> data of a queued value that its key no longer has
 	auxClean        = 'k' // namespace ID | version -> Change whose value the key and the origin both have
-	auxKeyChanges   = 'e' // write-back key that has queued changes -> KeyChanges
-	auxOrigin       = 'o' // write-back key -> OriginState
-	auxReplacements = 'n' // watermark key -> Replacements
+	auxKeyChanges   = 'e' // key that has queued changes -> KeyChanges, the indexes of the first and last
+	auxOrigin       = 'o' // key -> OriginState, what the origin is known to have under the key
+	auxReplacements = 'n' // layout.WatermarkKey -> Replacements (see Queue.Replacements)
 
 	changeKeyLen = 4 + 8
 )
@@ -119,15 +120,16 @@ func checkQueueItem(it engine.Item) error {
 	return decodeRecord(it.Value, &kvdv1.Change{})
 }
 
-// IsTombstone reports whether v, which must include the data of a manifest, marks a deleted written
-// key.
+// IsTombstone reports whether v marks a key as deleted, which hides the object that the origin may
+// still have. If v is a manifest, it must include its data.
 func IsTombstone(v engine.Value) bool {
 	m, ok := manifestOf(v)
 	return ok && m.IsTombstone()
 }
 
-// IsPlaceholder reports whether v is a stub or a tombstone, that is, whether the cluster stores no
-// bytes for it. v must include the data of a manifest.
+// IsPlaceholder reports whether the cluster stores no bytes for v, because v only points to an
+// object in the origin (a stub) or marks a deletion (a tombstone). If v is a manifest, it must
+// include its data.
 func IsPlaceholder(v engine.Value) bool {
 	m, ok := manifestOf(v)
 	return ok && m.Cached()
@@ -141,23 +143,24 @@ func manifestOf(v engine.Value) (m layout.Manifest, ok bool) {
 	return m, err == nil
 }
 
-// A Queue reads the write-back state of one namespace from a replica's engine. Reads are
-// independent of each other, and may be stale.
+// A Queue reads one namespace's upload queue, the puts and deletes that its origin has yet to get,
+// from a replica's disk. Reads are independent of each other, and may be stale.
 type Queue struct {
 	shard     *Shard
 	namespace uint32
 }
 
-// Queue returns the upload queue of a namespace whose write-back keys are in this shard.
+// Queue returns the queue of a namespace's uploads to its origin. This must be the shard that
+// stores the namespace's writes.
 func (s *Shard) Queue(namespace uint32) Queue { return Queue{s, namespace} }
 
-// Watermark returns a log index at or below which no change is queued.
+// Watermark returns a Raft log index at or below which no write still awaits upload to the origin.
 func (q Queue) Watermark() (uint64, error) { return loadWatermark(q.shard.Store, q.namespace) }
 
 // Scan calls f for the queued changes with at least the given index, in order, until it returns
 // false.
 func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
-	// Start at the watermark, because no change is queued below it and the engine would otherwise
+	// Start at the watermark, the index up to which the queue is empty. The engine would otherwise
 	// have to step over the deleted records of finished changes.
 	watermark, err := q.Watermark()
 	if err != nil {
@@ -166,14 +169,15 @@ func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxChange, q.namespace, max(from, watermark), f)
 }
 
-// ScanClean calls f for each clean value that can be evicted, in the order of their versions, until
-// f returns false. Each Change has only its Index (the value's version), Key and Size set.
+// ScanClean calls f for each value that can be evicted because the origin has it too, in the order
+// of their versions, until f returns false. Each Change has only its Index (the value's version),
+// Key and Size set.
 func (q Queue) ScanClean(f func(*kvdv1.Change) bool) error {
 	return scanChanges(q.shard.Store, auxClean, q.namespace, 0, f)
 }
 
-// CleanPieces returns the pieces of a value that ScanClean has found. It returns none if the value
-// is inline, or if the key no longer has it.
+// CleanPieces returns the pieces (files of chunks) of an evictable value that ScanClean has found.
+// It returns none for a small value, or if the key no longer has the value.
 func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	v, _, _, err := statWithManifest(q.shard.Store, q.namespace, c.Key)
 	m, ok := manifestOf(v)
@@ -183,8 +187,8 @@ func (q Queue) CleanPieces(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
-// PiecesToSend returns the pieces that hold the value of a queued change. It returns none for a
-// small value, a delete, or a change that has left the queue.
+// PiecesToSend returns the pieces (files of chunks) that must be read to upload change c to the
+// origin. It returns none for a small value, a delete, or a change that has left the queue.
 func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	if len(c.ValueId) == 0 {
 		return nil, nil
@@ -223,7 +227,8 @@ func ignoreValueLost(pieces []*kvdv1.Piece, err error) ([]*kvdv1.Piece, error) {
 	return pieces, err
 }
 
-// Needs reports whether a queued change uses chunks of an upload.
+// Needs reports whether a write that has yet to reach the origin uses chunks of the given client
+// upload.
 func (q Queue) Needs(uploadID []byte) bool {
 	usage := &q.shard.usage
 	usage.mu.Lock()
@@ -231,7 +236,7 @@ func (q Queue) Needs(uploadID []byte) bool {
 	return usage.queuedChunks[string(uploadID)] > 0
 }
 
-// Change returns a queued change, or nil.
+// Change returns the queued put or delete with the given Raft log index, or nil.
 func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
@@ -249,8 +254,8 @@ func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	return changes, err
 }
 
-// changesOf returns the queued changes of a write-back key, oldest first. It follows the key's list,
-// which starts in its auxKeyChanges record and continues through Change.Next.
+// changesOf returns a key's puts and deletes that await upload, oldest first. It follows the key's
+// list, which starts in its auxKeyChanges record and continues through Change.Next.
 func changesOf(r stateReader, namespace uint32, key []byte) (changes []*kvdv1.Change, err error) {
 	ends, err := loadKeyChanges(r, key)
 	if err != nil {
@@ -281,11 +286,11 @@ func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 // queue, or a recovery from quorum loss could not read the data.
 var ErrValueLost = errors.New("the value was lost")
 
-// Data returns the inline value or the manifest that the queued put c is to upload. Unless c is
-// frozen, a merge can replace that value at any time.
+// Data returns the inline value or the manifest that the queued put c is to upload. Unless c.Frozen
+// is set, a later put of the key can replace that value at any time.
 //
-// A version of a log may be stored only as a prefix of a later version. Data then follows the key's
-// changes to the first one whose data is stored, and cuts that data to c's size.
+// A version of an appended file may be stored only as a prefix of a later version. Data then
+// follows the key's changes to the first one whose data is stored, and cuts that data to c's size.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	for container := c; ; {
 		index := container.Next

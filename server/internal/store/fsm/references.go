@@ -17,7 +17,8 @@ import (
 
 func referenceKey(id, referrer []byte) []byte { return slices.Concat(id, referrer) }
 
-// share adds a reference from upload op.Id to each of op.Shared, or to none of them.
+// share lets upload op.Id use the chunks of the uploads in op.Shared. It adds a reference, which
+// keeps those chunks from being deleted, to all of them or to none.
 func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
 	for _, id := range op.GetShared() {
 		rec, err := loadUpload(b, auxUpload, id)
@@ -37,8 +38,8 @@ func (s *Shard) share(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) 
 	return uploadApplied, nil
 }
 
-// addReference adds a reference to upload id, unless the referrer already has one, and saves rec as
-// that upload's record.
+// addReference records that the upload referrer uses the chunks of upload id, unless that is
+// already recorded, and saves rec as the record of id.
 func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord, referrer []byte) error {
 	key := referenceKey(id, referrer)
 	_, exists, err := b.GetAux(auxReference, key)
@@ -54,7 +55,7 @@ func (s *Shard) addReference(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord
 	return s.saveUpload(b, id, rec)
 }
 
-// dropReference removes a reference to upload id, if the referrer has one.
+// dropReference deletes the record, if any, that the upload referrer uses the chunks of upload id.
 func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
 	key := referenceKey(id, referrer)
 	if _, exists, err := b.GetAux(auxReference, key); !exists {
@@ -95,7 +96,7 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 			return err
 		}
 		// Only a committed upload can be shared. If its record is missing or still open, this shard
-		// has lost the commit, so the record is recreated as retired.
+		// has lost the commit, so the record is recreated as retired: kept only for other uploads.
 		if rec == nil || rec.State == stateOpen {
 			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
 			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {

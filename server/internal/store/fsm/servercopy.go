@@ -77,8 +77,8 @@ func originStateOf(source *kvdv1.CopySource) *kvdv1.OriginState {
 	return &kvdv1.OriginState{Version: source.GetOriginVersion(), Size: source.GetSize()}
 }
 
-// withSourceStub returns a clone of op whose value is a stub for the same origin object as source,
-// with the same ETag.
+// withSourceStub returns a clone of op whose value is a stub, a pointer to an object in the origin.
+// It names the same object as source, and has the same ETag.
 func withSourceStub(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
 	m, _ := manifestOf(source)
 	m.OriginKey = cmp.Or(m.OriginKey, string(layout.WriteBackName(op.GetSourceKey())))
@@ -106,9 +106,9 @@ func (s *Shard) rewrite(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// addStub stores a stub under op's key for an object that so far exists only in the origin. It
-// queues no change, and advances the watermark so that the stub counts as clean once no older
-// change is queued.
+// addStub stores under op's key a stub, a pointer to an object that so far exists only in the
+// origin. There is nothing to upload, so it only advances the upload queue's watermark. The stub
+// then counts as uploaded once no older write is queued.
 func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) error {
 	if _, err := s.store(b, stub.Version, op.GetNamespaceId(), op.GetKey(), stub); err != nil {
 		return err
@@ -121,16 +121,16 @@ func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) err
 	return s.advanceWatermark(b, stub.Version, op.GetNamespaceId())
 }
 
-// enqueueServerSideCopy queues change c for a put whose value is a stub for another key's object. m
-// is the stub's manifest. If the source key is itself waiting for a server-side copy, the source's
-// change records c as depending on it.
+// enqueueServerSideCopy queues change c for a put that asks the origin to copy another key's
+// object, which m names. If the source key is itself waiting for such a copy, the source's change
+// records c as depending on it.
 func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1.Change, m layout.Manifest) error {
 	c.Size = m.Size
 	c.Stub = op.GetValue()
 	c.SourceKey = op.GetSourceKey()
 	c.SourceIndex = op.GetSource().GetVersion()
-	// A change with a stub is never merged, so the source's version is also the index under which
-	// such a change is queued.
+	// A queued server-side copy is never merged with a later put, so if the source is one, its
+	// version is also its index in the queue.
 	source, err := loadChange(b, auxChange, op.GetNamespaceId(), c.SourceIndex)
 	if err != nil {
 		return err
@@ -144,9 +144,9 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	return s.enqueue(b, op, c, c.Stub)
 }
 
-// finishServerSideCopy is called when the origin has made the object for change c. It points the
-// stub of c's key to the new object, and does the same for all queued changes that were copied from
-// c, directly or indirectly. The object that those stubs named before may then be deleted.
+// finishServerSideCopy is called when the origin has made the copy that change c asked for. It
+// points c's key to the new object, and does the same for all queued changes that were copied from
+// c, directly or indirectly. The object that they pointed to before may then be deleted.
 func (s *Shard) finishServerSideCopy(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -176,8 +176,8 @@ func (s *Shard) finishServerSideCopy(
 	return nil
 }
 
-// setStub replaces the manifest stored under c's key, unless the key has been written again since
-// c.
+// setStub points c's key to the origin object that manifest names, unless the key has been written
+// again since change c.
 func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, manifest []byte) error {
 	v, _, _, err := b.Stat(namespace, c.Key)
 	if err != nil || v.Version != c.Version {

@@ -40,7 +40,8 @@ type ShardConfig struct {
 	Store  *engine.Group
 	Arena  *arena.Arena
 	Record *arena.Record
-	// OnChange, if set, is called when leadership or the configuration changes. It must not block.
+	// OnChange, if set, is called when the shard's leader or Raft membership changes. It must not
+	// block.
 	OnChange func()
 }
 
@@ -74,8 +75,8 @@ func NewShard(cfg ShardConfig) *Shard {
 	return s
 }
 
-// Retire invalidates the replica for one-sided and gRPC readers. It must be called before any of
-// the replica's state is deleted.
+// Retire makes all reads of the replica fail, both over gRPC and directly from its memory. It must
+// be called before any of the replica's data is deleted.
 func (s *Shard) Retire() {
 	s.Record.Retire()
 	s.retired.Store(true)
@@ -85,7 +86,7 @@ func (s *Shard) Retire() {
 // false afterwards; otherwise it may have seen partially deleted state.
 func (s *Shard) Retired() bool { return s.retired.Load() }
 
-// FreeMemory releases the arena memory of a retired shard.
+// FreeMemory releases the memory that holds the shard's values. Retire must have been called.
 func (s *Shard) FreeMemory() {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
@@ -103,13 +104,15 @@ func (s *Shard) FreeNamespace(namespace uint32) {
 	}
 }
 
-// Spaces returns the shard's arena indexes by namespace. The caller must not modify the map.
+// Spaces returns, by namespace, the hash indexes through which clients find the shard's values in
+// memory. The caller must not modify the map.
 func (s *Shard) Spaces() map[uint32]*arena.Shard { return *s.spaces.Load() }
 
-// Space returns the shard's arena index for a namespace, or nil if it has none.
+// Space returns the hash index of a namespace's values in memory, or nil if the shard has none.
 func (s *Shard) Space(namespace uint32) *arena.Shard { return s.Spaces()[namespace] }
 
-// openSpace is like Space but creates a missing index. The caller must hold applyMu.
+// openSpace returns the hash index of a namespace's values in memory, and creates it if it is
+// missing. The caller must hold applyMu.
 func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 	if sp := s.Space(namespace); sp != nil {
 		return sp
@@ -123,7 +126,7 @@ func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 	return sp
 }
 
-// Load implements Applier. It replaces the shard's arena contents with the state in the engine.
+// Load implements Applier. It replaces the shard's values in memory with those on disk.
 func (s *Shard) Load(meta engine.Meta) (err error) {
 	for i := range s.lastWrite {
 		s.lastWrite[i] = meta.Applied
@@ -133,7 +136,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		if err == nil {
 			return
 		}
-		s.Retire() // the replica may still vote, but its memory does not match its state
+		s.Retire() // the replica may still vote, but its memory does not match its disk
 		for _, l := range loads {
 			l.Abort()
 		}
@@ -268,8 +271,8 @@ type sequencedWrite interface {
 }
 
 // deduplicate calls write to apply op, and records the result for retries. If op is itself a retry,
-// it returns the original result instead. It does not call write for an op that is fenced (see
-// locks.go).
+// it returns the original result instead. It does not call write if op's sender may have lost its
+// file locks (see locks.go).
 func (s *Shard) deduplicate(
 	b *engine.Batch, now int64, op sequencedWrite, write func() (WriteResult, error),
 ) (any, error) {
@@ -295,11 +298,12 @@ type conditionalWrite interface {
 }
 
 // currentValue returns the metadata of the key's value, and the data only for the manifest of a
-// write-back key. The value is live if it has not expired by the given time. That time comes from the
-// log entry, so all replicas agree even before an expired value is removed.
+// write-back key (a key that is uploaded to an origin). The value is live if it has not expired by
+// the given time. That time comes from the log entry, so all replicas agree even before an expired
+// value is removed.
 //
-// A write-back key that is stored is live unless it is a tombstone. One that is not stored may still
-// exist in the origin, so it gets the version that the client found there.
+// A write-back key that is stored is live unless it is marked as deleted. One that is not stored
+// may still exist in the origin, so it gets the version that the client found there.
 func currentValue(b *engine.Batch, op conditionalWrite, now int64) (old engine.Value, stored, live bool, err error) {
 	if layout.IsWriteBackKey(op.GetKey()) {
 		old, _, stored, err = statWithManifest(b, op.GetNamespaceId(), op.GetKey())
@@ -323,10 +327,10 @@ func conflicts(p *kvdv1.Precondition, old engine.Value, live bool) bool {
 	return false
 }
 
-// put stores op's value unless its precondition fails or the key is immutable. For a write-back key,
-// it also queues the change for the origin.
+// put stores op's value unless its precondition fails or the key is immutable. In a namespace that
+// writes to an origin, it also queues the value for upload.
 func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
-	// A key's header in the arena is much cheaper to look up than its record in the engine.
+	// A key's metadata is much cheaper to look up in memory than on disk.
 	if sp := s.Space(op.GetNamespaceId()); sp != nil && mayAssumeFromArena(op.GetKey()) {
 		if h, ok := sp.Header(op.GetKey()); ok && h.AttributesLen == 0 {
 			b.Assume(op.GetNamespaceId(), op.GetKey(),
@@ -371,19 +375,19 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
 }
 
-// mayAssumeFromArena reports whether a put may take the key's previous state from its header in the
-// arena, which is current. The variant EngineAhead leaves the arena stale, and is meant to affect
-// only readers.
+// mayAssumeFromArena reports whether a put may take the key's previous metadata from its header in
+// memory, which is current, instead of from disk. EngineAhead, a deliberate bug for tests, leaves
+// memory stale, and is meant to affect only readers.
 //
 // The header lacks the modification time and the digest, and if the put conflicts, later entries of
-// the batch see that incomplete value. Write-back keys do not use the shortcut, because their eviction
-// stores both fields again.
+// the batch see that incomplete value. Write-back keys, which are uploaded to an origin, do not use
+// the shortcut, because their eviction stores both fields again.
 func mayAssumeFromArena(key []byte) bool {
 	return !layout.IsWriteBackKey(key) && !chaos.Broken(chaos.EngineAhead)
 }
 
-// store publishes v in the arena and adds it to the batch. If the key has a previous value, the
-// caller must have called releaseValue.
+// store makes v visible to clients that read this node's memory, and adds it to the batch for the
+// disk. If the key has a previous value, the caller must have called releaseValue.
 func (s *Shard) store(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value,
 ) (WriteResult, error) {
@@ -400,9 +404,9 @@ func (s *Shard) store(
 	return r, b.Put(namespace, key, v)
 }
 
-// publishPut shows one-sided readers a new value of the given size. The arena must change before
-// the engine does, or a read of the arena could return an older value than an earlier read of the
-// engine.
+// publishPut shows a new value of the given size to clients that read this node's memory. Memory
+// must change before the disk does, or a read from memory could return an older value than an
+// earlier read from disk.
 func (s *Shard) publishPut(sp *arena.Shard, it arena.Item, size int) (loc arena.Location, resident bool) {
 	switch {
 	case chaos.Enabled && chaos.Broken(chaos.EngineAhead):
@@ -415,7 +419,8 @@ func (s *Shard) publishPut(sp *arena.Shard, it arena.Item, size int) (loc arena.
 	return arena.Location{}, false
 }
 
-// publishDelete is like publishPut for the removal of a key.
+// publishDelete shows clients that read this node's memory that a key is gone. Like publishPut, it
+// must precede the change on disk.
 func (s *Shard) publishDelete(sp *arena.Shard, key []byte, state layout.State) {
 	if chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
 		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })

@@ -22,31 +22,32 @@ type StateMachine struct {
 	ID      uint64
 	Store   *engine.Group
 	applier Applier
-	// Record is the control record, the block of the arena in which one-sided readers check the
-	// replica's term and applied index. It is nil for the meta group.
+	// Record is the control record, the block of memory in which clients that read values directly
+	// check the replica's term and applied index. It is nil for the group of the cluster's
+	// metadata.
 	Record *arena.Record
-	// onChange is called when leadership or the configuration changes; see ShardConfig.OnChange.
+	// onChange is called when the group's leader or Raft membership changes. It must not block.
 	onChange func()
 
-	// applyMu serializes state changes: applying entries, installing a snapshot and readmitting a
-	// value to the arena.
+	// applyMu serializes everything that changes the replica: applying entries, installing a
+	// snapshot and loading an evicted value back into memory.
 	applyMu sync.Mutex
 	meta    engine.Meta // guarded by applyMu
 	// applyingTerm is the term of the entry that is being applied. Guarded by applyMu.
 	applyingTerm uint64
 
-	applied atomic.Uint64 // lower bound on the index that engine reads observe
-	// maxVisible is an upper bound on the index that engine reads observe. It advances before each
-	// engine commit, so applied <= maxVisible always holds.
+	applied atomic.Uint64 // lower bound on the Raft log index that reads of Store observe
+	// maxVisible is an upper bound on the Raft log index that reads of Store observe. It advances
+	// before each commit to Store, so applied <= maxVisible always holds.
 	maxVisible atomic.Uint64
 
-	prepared atomic.Pointer[preparedState] // nil after TakePrepared or expiry
+	prepared atomic.Pointer[preparedState] // snapshot for comparing replicas; nil once taken or expired
 
 	mu struct {
 		sync.Mutex
 		waiters map[chan struct{}]uint64 // each channel is closed once its log index is applied
 		token   uint64
-		pending []pendingSnapshot // received, not yet installed; oldest first
+		pending []pendingSnapshot // Raft snapshots received but not yet installed; oldest first
 		closed  bool
 	}
 }
@@ -102,7 +103,7 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	state := raft.AppliedState{Index: meta.Applied, Term: meta.AppliedTerm, ConfigID: meta.ConfigID, Conf: meta.Conf}
 	if err := m.applier.Load(meta); err != nil {
 		if m.ID == 0 {
-			state = raft.AppliedState{} // unlike a shard, the meta group cannot open without its state
+			state = raft.AppliedState{} // unlike a shard, the cluster's metadata cannot open without its data
 		}
 		return state, fmt.Errorf("load the state of group %d: %w", m.ID, err)
 	}
@@ -209,9 +210,9 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 	return results, nil
 }
 
-// commitLocked commits a batch whose entries are already published in the arena. It advances the
-// control record before the engine and the applied index after it, so that no gRPC read can return
-// a write that a one-sided read would miss.
+// commitLocked writes to disk a batch whose entries are already visible in memory. The applied
+// index that direct readers of memory see advances before that write, and the one for gRPC reads
+// after it, so that no gRPC read can return a write that a direct read would miss.
 func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	if err := cmp.Or(recordTermEnd(b, m.meta, meta), b.SetMeta(meta)); err != nil {
 		b.Discard()
@@ -249,8 +250,8 @@ func (m *StateMachine) AppliedIndex() uint64 { return m.applied.Load() }
 // commits.
 func (m *StateMachine) MaxVisibleIndex() uint64 { return m.maxVisible.Load() }
 
-// ServedTerm returns the term in which this replica serves as leader, or 0. It must not be called
-// for the meta group, which has no control record.
+// ServedTerm returns the term in which this replica serves as leader, or 0. It must be called only
+// for shards, because m.Record is nil for the group of the cluster's metadata.
 func (m *StateMachine) ServedTerm() uint64 { return m.Record.Load().ServedTerm }
 
 // WaitApplied blocks until reads of Store see all entries up to the given index, or until ctx is

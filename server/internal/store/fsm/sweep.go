@@ -12,8 +12,9 @@ import (
 // stepsPerSeek is the number of records that can be stepped over for about the cost of one seek.
 const stepsPerSeek = 8
 
-// sweep applies the sweeper's findings: it advances the uploads that are due, drops the references
-// that have ended, and deletes this shard's chunks of the uploads that no longer have a record.
+// sweep applies what the garbage collector of large values has found. It moves overdue uploads
+// toward deletion, drops the references that have ended, and deletes this shard's chunks of the
+// uploads that no longer have a record.
 func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepOp) error {
 	for _, id := range op.GetDue() {
 		if err := s.advanceUpload(b, id, now, op.GetGraceMs()); err != nil {
@@ -40,10 +41,11 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 	return nil
 }
 
-// uploadDue reports whether an upload is ready for its next step toward garbage collection. An open
-// upload is due at its deadline. A replaced one is due at once to start its grace period, and again
-// when that has ended and no backup holds the shard. No other upload is ever due, nor is one that
-// the upload queue needs, so a wrong clock cannot affect a stored value.
+// uploadDue reports whether a client's upload is ready for its next step toward garbage collection.
+// An open upload is due at its deadline. One whose value was overwritten or deleted is due at once
+// to start its grace period, and again when that has ended and no backup holds the shard. No other
+// upload is ever due, nor is one that has yet to reach the origin, so a wrong clock cannot affect a
+// stored value.
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
 	case rec.State == stateStored || rec.State == stateRetired || rec.Queued || rec.DeadlineUnixMs > now:
@@ -55,8 +57,9 @@ func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) 
 	return backup.GetDeadlineUnixMs() <= now, err
 }
 
-// advanceUpload starts the grace period of a replaced upload, or retires an upload whose deadline
-// has passed. It does nothing unless uploadDue still reports true.
+// advanceUpload starts the grace period of an upload whose value was overwritten or deleted, or
+// gives an upload up for garbage collection if its deadline has passed. It does nothing if the
+// upload is no longer due.
 func (s *Shard) advanceUpload(b *engine.Batch, id []byte, now, graceMs int64) error {
 	rec, err := loadUpload(b, auxUpload, id)
 	if rec == nil {
@@ -96,8 +99,8 @@ func (s *Shard) DueUploads(now int64, start []byte, limit int) (ids [][]byte, ne
 	return ids, next, err
 }
 
-// References returns one page of the references to this shard's uploads. Pagination works as in
-// DueUploads.
+// References returns one page of the references to this shard's uploads, each of which says that
+// another upload uses their chunks. Pagination works as in DueUploads.
 func (s *Shard) References(start []byte, limit int) (refs []*kvdv1.Reference, next []byte, err error) {
 	err = s.Store.ScanAux(auxReference, nil, start, func(key, _ []byte) (bool, error) {
 		key = bytes.Clone(key)

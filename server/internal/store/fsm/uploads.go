@@ -88,7 +88,7 @@ import (
 const (
 	auxUpload    = 'u' // upload ID -> UploadRecord
 	auxChunk     = 'c' // upload ID | namespace ID | chunk index -> size of the chunk's key and value
-	auxHold      = 'h' // empty key -> UploadRecord whose deadline delays retirement during a backup
+	auxHold      = 'h' // empty key -> UploadRecord whose deadline delays garbage collection for a backup
 	auxReference = 'f' // upload ID | ID of an upload that uses its chunks -> empty
 	auxMultipart = 'm' // namespace ID | ID of an open multipart upload -> empty
 	auxPart      = 'p' // ID of an open multipart upload | part number -> Part
@@ -110,10 +110,13 @@ const (
 	stateRetired  = kvdv1.UploadRecord_STATE_RETIRED
 )
 
-// UploadFormat is the Command.Format of entries that involve chunks or manifests.
+// UploadFormat is the Command.Format of Raft log entries that involve large values. A node that
+// knows only older formats stops at such an entry instead of misapplying it.
 const UploadFormat = 2
 
-// WriteBackFormat is the Command.Format of entries that involve write-back keys.
+// WriteBackFormat is the Command.Format of Raft log entries for keys that are uploaded to an
+// origin. A node that knows only older formats stops at such an entry instead of storing the key
+// without queuing its upload.
 const WriteBackFormat = 3
 
 var (
@@ -137,7 +140,8 @@ func decodeUpload(value []byte) (*kvdv1.UploadRecord, error) {
 	return rec, nil
 }
 
-// loadUpload reads the stored state of an upload. It returns nil if there is none.
+// loadUpload reads the record of a client's upload of a large value. It returns nil if there is
+// none.
 func loadUpload(r stateReader, kind byte, id []byte) (*kvdv1.UploadRecord, error) {
 	value, ok, err := r.GetAux(kind, id)
 	if err != nil || !ok {
@@ -160,8 +164,9 @@ func putRecord(b *engine.Batch, kind byte, key []byte, record proto.Message) err
 	return b.PutAux(kind, key, value)
 }
 
-// saveUpload stores a record and updates its namespace's usage. It deletes a record that is retired
-// and has no references, which is the only way in which chunks become garbage.
+// saveUpload stores an upload's record and updates its namespace's usage. It deletes the record if
+// neither the upload's own value nor another upload needs the chunks, which is the only way in
+// which chunks become garbage.
 func (s *Shard) saveUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) error {
 	old, err := loadUpload(b, auxUpload, id)
 	if err != nil {
@@ -277,8 +282,8 @@ func (s *Shard) beginUpload(b *engine.Batch, now int64, op *kvdv1.UploadOp) (Wri
 	})
 }
 
-// retireUpload marks an open or replaced upload as retired. Its record is deleted at once unless
-// other uploads have references to it.
+// retireUpload records that a client's upload is no longer a readable value and cannot become one.
+// Its record is deleted at once unless other uploads use its chunks.
 func (s *Shard) retireUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) error {
 	if err := s.closeMultipart(b, id, rec, nil); err != nil {
 		return err
@@ -296,9 +301,9 @@ func Readable(rec *kvdv1.UploadRecord, namespace uint32, key []byte) bool {
 	return (rec.GetState() == stateStored || rec.GetState() == stateReplaced) && hasKey(rec, namespace, key)
 }
 
-// holdValue extends the deadline of a replaced value's upload, so that a reader can finish. The
-// upload's references end only when it retires, so this also keeps the chunks that the value shares
-// with others.
+// holdValue delays the garbage collection of an overwritten or deleted large value, so that a
+// reader can finish. That also keeps the chunks that the value shares with others, because its
+// references to them last as long as it does.
 func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
 	rec, err := loadUpload(b, auxUpload, op.GetId())
 	if !Readable(rec, op.GetNamespaceId(), op.GetKey()) {
@@ -311,7 +316,8 @@ func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, err
 	return uploadApplied, s.saveUpload(b, op.GetId(), rec)
 }
 
-// applyPut stores an inline value, a chunk or a manifest.
+// applyPut stores a small value, one chunk of a large value, or the manifest that lists a large
+// value's chunks.
 func (s *Shard) applyPut(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	if id, i, ok := layout.ParseChunkKey(op.GetKey()); ok {
 		r, err := s.put(b, index, now, op)
@@ -380,7 +386,8 @@ func decodeManifest(value []byte) (layout.Manifest, error) {
 }
 
 // releaseValue prepares for a key to be overwritten or deleted. It subtracts the key's current
-// value, if any, from the usage. If that is a large value, it marks the value's upload as replaced.
+// value, if any, from the namespace's usage. If that is a large value, it marks the value's upload
+// as replaced, so that its chunks are collected later.
 func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) error {
 	v, size, ok, err := statWithManifest(b, namespace, key)
 	if !ok {
@@ -395,7 +402,8 @@ func (s *Shard) releaseValue(b *engine.Batch, namespace uint32, key []byte) erro
 	return s.saveUpload(b, id[:], rec)
 }
 
-// uploadOf returns the upload that committed v. The record is nil if v is inline.
+// uploadOf returns the ID and record of the client's upload that committed v. The record is nil for
+// a small value, which needs no upload.
 func uploadOf(r stateReader, v engine.Value) (layout.ValueID, *kvdv1.UploadRecord, error) {
 	if v.Flags&layout.FlagManifest == 0 {
 		return layout.ValueID{}, nil, nil
@@ -434,7 +442,8 @@ func SameContents(v engine.Value, op *kvdv1.PutOp) bool {
 }
 
 // ExportMeta returns a snapshot's metadata for a backup. The key and byte counts exclude chunks and
-// write-back keys. hasUploads reports whether the snapshot may contain manifests of large values.
+// the keys that are uploaded to an origin. hasUploads reports whether the snapshot may contain
+// large values.
 func ExportMeta(snap *engine.Snapshot) (m engine.Meta, hasUploads bool, err error) {
 	m = snap.Meta()
 	err = errors.Join(subtractWriteBackKeys(snap, &m), snap.Aux(auxChunk, func(_, value []byte) (bool, error) {

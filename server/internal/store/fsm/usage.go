@@ -21,17 +21,18 @@ type Usage struct {
 	// LogicalBytes is like Bytes, but counts the whole size of each large value instead of chunks.
 	LogicalBytes int64
 	Chunks       int64 // number of chunks that this shard holds; Keys excludes them
-	Pieces       int64 // number of pieces that this shard has the records of
-	// ChunkBytes is the total size of the chunks and pieces, whether or not a value needs them. An
-	// unsealed piece counts with its maximum size. Unlike Bytes, ChunkBytes does not depend on the
-	// sizes that a client has stated in a manifest.
+	Pieces       int64 // number of files of chunks (pieces) that this shard has the records of
+	// ChunkBytes is the total size of the chunks, in the shard or in files, whether or not a value
+	// needs them. A file that is still being written counts with its maximum size. Unlike Bytes,
+	// ChunkBytes does not depend on the sizes that a client has stated in a manifest.
 	ChunkBytes int64
-	// OpenBytes is the number of bytes that the open uploads of write-back keys have reserved.
+	// OpenBytes is the space that clients' unfinished uploads have reserved under the namespace's
+	// limit on data that has yet to reach the origin.
 	OpenBytes int64
 
-	// DirtyChanges and DirtyBytes are the number and size of the changes in the upload queue. Bytes
-	// that several changes share count once. CleanBytes is the size of the values that the origin
-	// has too, and that can therefore be evicted.
+	// DirtyChanges and DirtyBytes are the number and size of the writes that the origin has yet to
+	// get. Bytes that several writes share count once. CleanBytes is the size of the values that
+	// the origin has too, and that can therefore be evicted.
 	DirtyChanges, DirtyBytes, CleanBytes int64
 }
 
@@ -40,8 +41,9 @@ type Usage struct {
 type usageTable struct {
 	mu          sync.Mutex
 	byNamespace map[uint32]Usage
-	copies      map[uint64]uint64 // number of copies of pieces, by node ID
-	// queuedChunks counts the queued changes that use each upload's chunks.
+	copies      map[uint64]uint64 // number of files of chunks that each node stores, by node ID
+	// queuedChunks counts, for each client upload, the writes that use its chunks and have yet to
+	// reach the origin.
 	queuedChunks map[string]int64
 }
 
@@ -202,7 +204,8 @@ func (s *Shard) Usage(namespace uint32) Usage {
 	return s.usage.byNamespace[namespace]
 }
 
-// NamespacesWithPieces returns the IDs of the namespaces that have pieces in this shard, in order.
+// NamespacesWithPieces returns, in order, the IDs of the namespaces for which this shard tracks
+// pieces, the files that hold large values outside the Raft log.
 func (s *Shard) NamespacesWithPieces() (ids []uint32) {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
@@ -215,7 +218,8 @@ func (s *Shard) NamespacesWithPieces() (ids []uint32) {
 	return ids
 }
 
-// CopiesByNode returns how many copies the shard's pieces have on each node that has any.
+// CopiesByNode returns, by node ID, how many files of chunks (copies of pieces) each node stores
+// for this shard. It omits nodes that have none.
 func (s *Shard) CopiesByNode() map[uint64]uint64 {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()

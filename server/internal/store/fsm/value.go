@@ -30,8 +30,8 @@ func newValue(op *kvdv1.PutOp, index uint64, now int64) engine.Value {
 	return v
 }
 
-// arenaItem returns the form in which a value is published. It has no digest, because a one-sided
-// reader has the data and can compute one.
+// arenaItem returns the form of a value that clients read directly from memory. It has no digest,
+// because such a client has the data and can compute one.
 func arenaItem(key []byte, v engine.Value) arena.Item {
 	return arena.Item{
 		Key:        key,

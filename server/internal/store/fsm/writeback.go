@@ -11,21 +11,21 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// The upload queue
+// The replicated state of the upload queue
 //
 // A writable namespace acknowledges a write once the cluster has it, and uploads it later to the
-// origin, the bucket behind the namespace. Frameworks mark a checkpoint as complete by writing a
-// last file, and then delete older checkpoints. The origin must therefore get the writes in order,
-// across crashes and changes of leader. This file keeps the replicated state for that: the queue of
-// changes, and what is known about the origin. The uploader, in package writeback, runs on the
-// shard's leader, sends the requests and commits its progress as the steps of a WriteBackOp.
+// origin, the bucket behind the namespace. This file keeps the replicated state for that: the queue
+// of changes, and what is known about the origin. The shard's leader runs an uploader, which
+// commits its progress as the steps of a WriteBackOp. Package writeback describes that side: the
+// order of uploads (doc.go), the steps of one upload (uploader.go), and requests that take effect
+// late (task.go).
 //
-// A write-back key is the key under which the cluster stores a name of such a namespace. All written
-// keys of a namespace hash to one shard, so one log orders them. A change is a queued put or
-// delete, identified by the index of its log entry. A value is dirty until the origin has it, and
-// clean afterwards. The watermark is a log index up to which no change is queued any longer. It is
-// stored as a key, so that clients can read it: a value counts as dirty if its version is above the
-// watermark.
+// A write-back key is the key under which the cluster stores a name of such a namespace. All
+// write-back keys of a namespace hash to one shard, so one Raft log orders them. A change is a
+// queued put or delete, identified by the index of its log entry. A value is dirty until the origin
+// has it, and clean afterwards. The watermark is a log index up to which no change is queued any
+// longer. It is stored as a key, so that clients can read it: a value counts as dirty if its
+// version is above the watermark. A dirty flag in each value would mean writing each value twice.
 //
 // Two kinds of values have no bytes in the cluster. A stub is a manifest that names a version of an
 // object in the origin. A tombstone marks a deleted key, and hides the object that the origin or an
@@ -35,34 +35,25 @@ import (
 //
 //  1. The entry that puts or deletes a write-back key also queues the change (enqueue), so no crash
 //     can separate the two. The change's After field says which earlier changes must reach the
-//     origin first: those that were committed when the write reached the leader. Writes that were
-//     in flight together, such as the files of different ranks, can be uploaded together.
-//  2. The uploader freezes the change, which fixes its value (see merge.go).
-//  3. Before each request that would make the change visible in the origin, the uploader commits an
-//     ATTEMPT step (applyStep). A later leader thus knows that the request may have been sent.
-//  4. When the origin has the change, finish removes it from the queue and records the object's
+//     origin first.
+//  2. applyStep records the uploader's progress in the change: that its value is frozen (see
+//     merge.go), and how many requests may have been sent for it. Steps take effect only in the
+//     term whose leader decided on them.
+//  3. When the origin has the change, finish removes it from the queue and records the object's
 //     version. If an operator gives the change up, discard removes it instead, and the key reverts
-//     to what the origin has.
-//  5. advanceWatermark moves the watermark to just before the oldest remaining change.
-//  6. A clean value stays in the cluster for reads until its space is needed. evictClean then
+//     to what the origin has. If a request is still unanswered (hasOutstandingRequests), the key's
+//     OriginState records until when it may take effect.
+//  4. advanceWatermark moves the watermark to just before the oldest remaining change.
+//  5. A clean value stays in the cluster for reads until its space is needed. evictClean then
 //     replaces it by a stub with the same version, attributes and ETag, so clients notice no
 //     change.
-//  7. forget removes a key's record when the uploader finds that it is no longer needed, for
+//  6. forget removes a key's record when the uploader finds that it is no longer needed, for
 //     example a tombstone whose object is not in the current listing.
-//
-// # Example
-//
-// A job writes a marker and later deletes it. The leader commits ATTEMPT for the put, sends the
-// request and crashes. The next leader commits a second ATTEMPT, and its request succeeds. The
-// first request may still be on its way, and would bring the marker back if it arrived after the
-// delete. FINISH sees two attempts for one success (hasOutstandingRequests), and records in the
-// key's origin state until when a request can take effect. The uploader delays the delete until
-// then. Steps that the first leader decided on are ignored in any other term.
 //
 // # Invariants
 //
 //  1. A queued write keeps its data, whatever happens to its key, because the origin may need that
-//     version before a later marker. Inline data moves to an auxSuperseded record or is a prefix of
+//     version before a later change. Inline data moves to an auxSuperseded record or is a prefix of
 //     the next change's data, and the upload of a large value does not retire.
 //  2. A key that has a queued change or an origin state has a record, if only a tombstone. Reads
 //     thus never fall back to an outdated object, and deleting a namespace's keys finds all its
@@ -71,15 +62,8 @@ import (
 //     number.
 //  4. The changes of a key leave the queue in order, and only the first can be frozen. An older
 //     value thus never replaces a newer one in the origin.
-//
-// # Rejected alternatives
-//
-// A queue per shard would spread small writes over the cluster, but every marker would have to ask
-// all shards what precedes it. A dirty flag in each value, instead of the watermark, would mean
-// writing each value twice. Uploading from the client would need the origin's credentials in every
-// job, and would stop when the job is preempted, which is when the checkpoint matters.
 
-// enqueuePut queues a put that is about to store v.
+// enqueuePut adds a put that is about to store v to the queue of uploads to the origin.
 func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine.Value) error {
 	c := &kvdv1.Change{
 		Index:      v.Version,
@@ -109,7 +93,7 @@ func (s *Shard) enqueuePut(b *engine.Batch, now int64, op *kvdv1.PutOp, v engine
 	return s.enqueue(b, op, c, v.Data)
 }
 
-// chunksOf returns the distinct uploads that hold a large value's bytes.
+// chunksOf returns the distinct client uploads whose chunks hold the bytes of the large value m.
 func chunksOf(m layout.Manifest) (chunks []*kvdv1.Change_Chunks) {
 	seen := map[layout.ValueID]bool{}
 	for _, e := range m.Slice(0, m.Size) {
@@ -121,7 +105,8 @@ func chunksOf(m layout.Manifest) (chunks []*kvdv1.Change_Chunks) {
 	return chunks
 }
 
-// deleteWriteBack replaces a write-back key's value, which may exist only in the origin, by a tombstone.
+// deleteWriteBack queues the deletion of a key from the origin. It replaces the key's value by a
+// tombstone, which hides the origin's object from reads.
 func (s *Shard) deleteWriteBack(b *engine.Batch, index uint64, now int64, op *kvdv1.DeleteOp) error {
 	c := &kvdv1.Change{Index: index, UnixMs: now, Key: op.GetKey(), Delete: true}
 	if err := s.enqueue(b, op, c, nil); err != nil {
@@ -131,7 +116,7 @@ func (s *Shard) deleteWriteBack(b *engine.Batch, index uint64, now int64, op *kv
 	return s.replace(b, index, op.GetNamespaceId(), op.GetKey(), tombstone)
 }
 
-// queuedWrite is a put or delete of a write-back key.
+// queuedWrite is a put or delete that is queued for upload to the origin.
 type queuedWrite interface {
 	conditionalWrite
 	GetArrival() *kvdv1.Arrival
@@ -228,8 +213,9 @@ func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) erro
 	return updateKeyChanges(b, c.Key, func(ends *kvdv1.KeyChanges) { ends.First = c.Next })
 }
 
-// releaseData frees what was kept only so that change c could be uploaded. It deletes the
-// superseded data of c, and allows the upload of a large value to retire.
+// releaseData frees what was kept only so that change c could be uploaded to the origin. It deletes
+// the data of c that was set aside when its key was overwritten, and allows a large value's chunks
+// to be garbage collected.
 func (s *Shard) releaseData(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if err := b.DeleteAux(auxSuperseded, changeKey(namespace, c.Version)); err != nil || len(c.ValueId) == 0 {
 		return err
@@ -242,8 +228,8 @@ func (s *Shard) releaseData(b *engine.Batch, namespace uint32, c *kvdv1.Change) 
 	return s.saveUpload(b, c.ValueId, rec)
 }
 
-// dropClean removes the value with the given version from the list of clean values that can be
-// evicted, if it is listed.
+// dropClean removes the value with the given version from the list of values that can be evicted
+// because the origin has them, if it is listed.
 func (s *Shard) dropClean(b *engine.Batch, namespace uint32, version uint64) error {
 	c, err := loadChange(b, auxClean, namespace, version)
 	if c == nil {
@@ -253,7 +239,7 @@ func (s *Shard) dropClean(b *engine.Batch, namespace uint32, version uint64) err
 	return b.DeleteAux(auxClean, changeKey(namespace, version))
 }
 
-// replace stores v under a key without a condition, and without queuing a change.
+// replace stores v under a key without a condition, and without queuing an upload to the origin.
 func (s *Shard) replace(b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value) error {
 	if err := s.releaseValue(b, namespace, key); err != nil {
 		return err
@@ -262,9 +248,9 @@ func (s *Shard) replace(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// dropWritten deletes the auxiliary records of a write-back key that the caller is about to remove.
-// That includes the key's queued changes, of which there can be some only if the namespace has been
-// dropped.
+// dropWritten deletes what the upload queue has recorded about a key that the caller is about to
+// remove. That includes the key's queued changes, of which there can be some only if the namespace
+// has been dropped.
 func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error {
 	v, _, _, err := b.Stat(namespace, key)
 	if err != nil {
@@ -283,9 +269,9 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 		b.DeleteAux(auxReplacements, key))
 }
 
-// applyWriteBack applies the uploader's steps in op, and advances the watermark if changes have
-// left the queue. If op was decided in another term than that of its log entry, it applies nothing
-// and reports a conflict.
+// applyWriteBack records the progress of uploads to the origin that the leader reports in op. If op
+// was decided in another term than that of its log entry, it applies nothing and reports a
+// conflict.
 func (s *Shard) applyWriteBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp) (WriteResult, error) {
 	if op.GetTerm() != s.applyingTerm {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}, nil
@@ -449,8 +435,8 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 }
 
 // discard removes change c from the queue without uploading it. If c is the key's latest change,
-// the key gets a stub or tombstone for state, which is what the origin has. Removing the key's
-// record instead would expose whichever older version the namespace's listing has.
+// the key reverts to what the origin has, which state describes. Removing the key's record instead
+// would expose whichever older version the namespace's listing of the origin has.
 func (s *Shard) discard(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -479,7 +465,8 @@ func (s *Shard) discardUnknown(b *engine.Batch, index uint64, namespace uint32, 
 	return s.remove(b, index, namespace, c.Key, 0, layout.StateDeleted)
 }
 
-// placeholder returns the stub or tombstone for a key's state in the origin.
+// placeholder returns a value that stands for what the origin has under a key: a stub that points
+// to the object, or a tombstone if there is no object.
 func (s *Shard) placeholder(namespace uint32, key []byte, state *kvdv1.OriginState) engine.Value {
 	m := layout.Tombstone()
 	if len(state.GetVersion()) > 0 {
@@ -489,7 +476,8 @@ func (s *Shard) placeholder(namespace uint32, key []byte, state *kvdv1.OriginSta
 	return engine.Value{Data: m.Encode(), Flags: layout.FlagManifest}
 }
 
-// evictClean replaces a clean value by a stub with the same version, time, attributes and ETag.
+// evictClean frees a value that the origin has too. It leaves a stub, a pointer to the origin's
+// object, with the same version, time, attributes and ETag.
 func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, version uint64) error {
 	c, err := loadChange(b, auxClean, namespace, version)
 	if c == nil {
@@ -515,8 +503,8 @@ func (s *Shard) evictClean(b *engine.Batch, index uint64, namespace uint32, vers
 	return errors.Join(s.dropClean(b, namespace, version), s.replace(b, index, namespace, c.Key, stub))
 }
 
-// forget removes the record of a write-back key, so that reads of the key go to the origin again. It
-// does nothing if the key no longer has the given version or has queued changes.
+// forget removes the cluster's record of a key, so that reads of the key go to the origin again. It
+// does nothing if the key no longer has the given version or has writes that await upload.
 func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []byte, version uint64) error {
 	v, _, stored, err := b.Stat(namespace, key)
 	if !stored || v.Version != version || !layout.IsWriteBackKey(key) {
@@ -528,8 +516,9 @@ func (s *Shard) forget(b *engine.Batch, index uint64, namespace uint32, key []by
 	return s.remove(b, index, namespace, key, 0, layout.StateDeleted)
 }
 
-// advanceWatermark moves a namespace's watermark to just before its oldest queued change. If the
-// queue is empty, the watermark becomes index, the index of the entry that is being applied.
+// advanceWatermark moves a namespace's watermark, the Raft log index up to which no write awaits
+// upload, to just before its oldest queued change. If the queue is empty, the watermark becomes
+// index, the index of the entry that is being applied.
 func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32) error {
 	old, err := loadWatermark(b, namespace)
 	if err != nil {
@@ -547,7 +536,8 @@ func (s *Shard) advanceWatermark(b *engine.Batch, index uint64, namespace uint32
 	return s.replace(b, index, namespace, layout.WatermarkKey(namespace), v)
 }
 
-// subtractWriteBackKeys subtracts a snapshot's write-back keys from the key and byte counts in m.
+// subtractWriteBackKeys subtracts a snapshot's write-back keys, those that are uploaded to an
+// origin, from the key and byte counts in m.
 func subtractWriteBackKeys(snap *engine.Snapshot, m *engine.Meta) (err error) {
 	// Write-back keys are adjacent within each namespace, so each iteration seeks to those of one
 	// namespace and stops at the first other key.

@@ -67,7 +67,7 @@ type writers struct {
 }
 
 type writer struct {
-	lastUse    int64 // leader's timestamp of the latest entry, in Unix milliseconds
+	lastUse    int64 // leader's timestamp of this writer's latest log entry, in Unix milliseconds
 	ackedBelow uint64
 	results    map[uint64]WriteResult
 	// owner is the ID of the authentication token that allocated this writer ID, if any. Only that
@@ -202,7 +202,7 @@ func (w *writers) record(b *engine.Batch, s *kvdv1.WriterStamp, now int64, r Wri
 	defer w.mu.Unlock()
 	id := s.GetWriterId()
 	wr := w.mu.byID[s.GetWriterId()]
-	r.Resident = false // omit the arena location, which may be stale by the time of a retry
+	r.Resident = false // omit the value's location in memory, which may be stale by the time of a retry
 	wr.results[s.GetSequence()] = r
 	v := binary.BigEndian.AppendUint32(make([]byte, 0, 12), uint32(r.Outcome))
 	if err := b.CreateAux(auxResult, resultKey(id, s.GetSequence()),
@@ -244,7 +244,8 @@ func (w *writers) dropBelowLocked(b *engine.Batch, id uint64, wr *writer, below 
 	return nil
 }
 
-// expire removes the given writers unless they were used after idleSince.
+// expire deletes the deduplication state of the given writers, unless they were used after
+// idleSince.
 func (w *writers) expire(b *engine.Batch, ids []uint64, idleSince int64) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -96,9 +96,10 @@ type Replicas interface {
 	Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine)
 }
 
-// Copies are the files in which this node stores pieces. holder.Drives implements it.
+// Copies are the files in which this node stores large values outside the Raft log. holder.Drives
+// implements it.
 type Copies interface {
-	// Scrub verifies all copies and returns the number of damaged ones.
+	// Scrub verifies all those files and returns the number of damaged ones.
 	Scrub(context.Context) (damaged int, err error)
 }
 
@@ -117,7 +118,8 @@ type Config struct {
 	Metrics  prometheus.Registerer
 }
 
-// Monitor implements kvdv1.IntegrityServer. It is safe for concurrent use.
+// Monitor responds to corruption on this node and to replicas that have diverged. It implements
+// kvdv1.IntegrityServer, and is safe for concurrent use.
 type Monitor struct {
 	kvdv1.UnimplementedIntegrityServer
 	cfg      Config
@@ -148,7 +150,7 @@ func Open(cfg Config) (*Monitor, error) {
 
 func (m *Monitor) damagedReplicas() float64 {
 	if m.cfg.Life.Damage() != nil {
-		return float64(len(m.cfg.Replicas.All()) + 1) // includes the meta group
+		return float64(len(m.cfg.Replicas.All()) + 1) // includes the group of the cluster's metadata
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -182,7 +184,7 @@ func (m *Monitor) Run(ctx context.Context) {
 	}
 }
 
-// groups returns all local groups, including the meta group.
+// groups returns all of this node's Raft groups, including the one for the cluster's metadata.
 func (m *Monitor) groups() (groups []*raft.Group) {
 	if metaGroup, _ := m.cfg.Replicas.Group(0); metaGroup != nil {
 		groups = append(groups, metaGroup)

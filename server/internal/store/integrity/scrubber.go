@@ -12,7 +12,8 @@ import (
 const (
 	// minScrubRate, in bytes per second, is about 1% of an NVMe drive, and covers 1.3 TiB per day.
 	minScrubRate = 16 << 20
-	// scrubDelay keeps the first pass from competing with the node's recovery after a start.
+	// scrubDelay keeps the first verification of all data from competing with the node's recovery
+	// after a start.
 	scrubDelay    = 10 * time.Minute
 	scrubInterval = 24 * time.Hour
 )
@@ -21,7 +22,7 @@ const (
 // scrubInterval. A slower pass might never reach the last files, because each restart of the node
 // begins a new one.
 func scrubRate(m engine.Metrics) float64 {
-	read := 2*(m.LogBytes+m.StateBytes) + m.ValueBytes // tables are read as files and as pairs
+	read := 2*(m.LogBytes+m.StateBytes) + m.ValueBytes // SSTables are read twice: as files and key by key
 	return max(minScrubRate, float64(read)/scrubInterval.Seconds())
 }
 

@@ -30,8 +30,8 @@ func checkAttributes(req attributesRequest) (layout.Attributes, error) {
 }
 
 // describeInline answers a request with OmitValue set without reading the value's data. The caller
-// must have passed the read barrier in the given term. It returns nil if the key holds a manifest,
-// which must be read to describe the value.
+// must have passed the read barrier in the given term. It returns nil for a large value, whose
+// manifest (its list of chunks) must be read to describe it.
 func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	v, size, ok, err := r.Store.Stat(req.GetNamespaceId(), req.GetKey())
 	if err != nil {

@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// This file lets nodes read and write the catalogs and indexes of cache namespaces on their own
-// behalf. Its exported methods perform no authorization.
+// This file lets nodes read and write, on their own behalf, the listing indexes of cache namespaces
+// and the catalogs that name them. Its exported methods perform no authorization.
 
 // ReadRecord reads a key's whole stored value from the engine. Unlike Service.Get, it performs no
 // authorization and does not load the value into memory.
@@ -60,7 +60,8 @@ func (s *Shards) Leads(key []byte) bool {
 	return r != nil && r.ServedTerm() != 0
 }
 
-// LedIndexes returns the IDs of a cache namespace's indexes in the shards that this node leads.
+// LedIndexes returns the IDs of a cache namespace's listing indexes (its stored listings of the
+// origin) in the shards that this node leads.
 func (s *Shards) LedIndexes(namespace uint32) ([]uint64, error) {
 	var ids []uint64
 	for _, r := range s.replicas.All() {
@@ -81,16 +82,17 @@ func (s *Shards) LedIndexes(namespace uint32) ([]uint64, error) {
 	return ids, nil
 }
 
-// isCatalogItem reports whether an item of a backup is the catalog or head of a cache namespace.
+// isCatalogItem reports whether an item of a backup is a cache namespace's catalog, the record of
+// its dataset versions, or the separately stored head of that catalog.
 func isCatalogItem(ns *kvdv1.NamespaceInfo, it *kvdv1.BackupItem) bool {
 	key := it.GetKey()
 	id := ns.GetId()
 	return ns.GetOrigin() != "" && (bytes.Equal(key, layout.CatalogKey(id)) || bytes.Equal(key, layout.HeadKey(id)))
 }
 
-// importCatalog restores a catalog unless the namespace has already run a job, and adds the outcome
-// to counts. It ignores the item that holds the catalog's head, because restoring the catalog
-// writes that key too.
+// importCatalog restores a namespace's catalog, the record of its dataset versions, unless the
+// namespace has already run a job. It adds the outcome to counts. It ignores the item that holds
+// the catalog's head, because restoring the catalog writes that key too.
 func (s *Service) importCatalog(ctx context.Context, it *kvdv1.BackupItem, counts *kvdv1.ImportResponse) error {
 	if !bytes.Equal(it.GetKey(), layout.CatalogKey(it.GetNamespaceId())) {
 		return nil

@@ -10,21 +10,22 @@ import (
 )
 
 // A Claim is a write's request for space under the dirty limit of a writable namespace, which
-// bounds the data that awaits upload. Sizes are in bytes.
+// bounds the data that has yet to reach the origin. Sizes are in bytes.
 type Claim struct {
-	// Bytes is what the write needs in addition to what its upload has already reserved.
+	// Bytes is the space that the write needs in addition to what it has already reserved.
 	Bytes int64
 	// Size is the total size of the write's chunks so far.
 	Size int64
 	// Grows means that the write may ask for more space later.
 	Grows bool
-	// Begun means that the write continues an upload that is already open.
+	// Begun means that the client has already opened its upload to the cluster, and is continuing
+	// it.
 	Begun bool
 }
 
-// proposeReservation proposes op, which begins or renews the upload of a write-back key. It first
-// claims space under the namespace's dirty limit, and records the granted amount in op. A renewal
-// asks for a total of at least size bytes.
+// proposeReservation proposes op, which begins or renews a client's upload to a writable namespace.
+// It first claims space under the namespace's limit on data that has yet to reach the origin, and
+// records the granted amount in op. A renewal asks for a total of at least size bytes.
 func (s *Service) proposeReservation(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, op *kvdv1.UploadOp, size int64, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {

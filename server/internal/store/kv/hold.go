@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	// backupHoldTTL is how long one call to HoldUploads keeps the chunks of replaced values. It is
-	// longer than the timeout of an idle backup export.
+	// backupHoldTTL is how long one call to HoldUploads keeps the chunks of overwritten or deleted
+	// values. It is longer than the timeout of an idle backup export.
 	backupHoldTTL = 3 * time.Minute
-	// maxReadOnlyHolds is the number of replaced values that a read-only token can hold through one
-	// node. It limits the disk space that such a token can keep from being freed.
+	// maxReadOnlyHolds is the number of overwritten or deleted values that a read-only token can
+	// keep readable through one node. It limits the disk space that such a token can keep in use.
 	maxReadOnlyHolds = 1024
 )
 
@@ -90,8 +90,9 @@ func (s *Service) HoldValue(
 	return s.proposeUpload(ctx, r.Number, op, s.uploadTTL)
 }
 
-// holdTable counts the holds that this node has granted to read-only tokens. It is not replicated:
-// after a leader change, the next renewal of each hold is counted by the new leader.
+// holdTable counts the overwritten or deleted values that this node keeps readable for read-only
+// tokens. It is not replicated: a new leader counts each value when its reader next renews the
+// hold.
 type holdTable struct {
 	mu        sync.Mutex
 	deadlines map[string]map[layout.ValueID]int64 // by token ID, in Unix milliseconds

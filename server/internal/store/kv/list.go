@@ -20,9 +20,10 @@ import (
 const (
 	listDefaultLimit = 1000
 	listMaxLimit     = 10_000
-	// listMaxBytes bounds the size of a page and, separately, of what the cursors have read ahead.
+	// listMaxBytes bounds the size of a page of a listing and, separately, of the keys that have
+	// been read ahead from the shards.
 	listMaxBytes = 2 << 20
-	// listMaxExpired bounds the work that a page spends on keys that it does not return.
+	// listMaxExpired bounds the number of expired keys that one page of a listing skips.
 	listMaxExpired = 10_000
 )
 
@@ -146,7 +147,7 @@ func commonPrefix(key []byte, req *kvdv1.ListRequest) []byte {
 // cursor reads the keys of one shard in batches.
 type cursor struct {
 	replica   *replica.Replica
-	term      uint64 // from readBarrier
+	term      uint64 // the Raft term in which the shard is read; 0 for a stale read
 	namespace uint32
 	options   engine.ListOptions // the options with which the last batch was read
 	maxBatch  int

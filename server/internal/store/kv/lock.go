@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// expiredLeaseTTL is how long an expired lease keeps its locks if no other client asks for them.
+// expiredLeaseTTL is how long a client that has stopped renewing its lease keeps its file locks if
+// no other client asks for them.
 const expiredLeaseTTL = 24 * time.Hour
 
 // Lock takes, renews, releases or tests advisory locks. A refusal is an outcome, not an error.
@@ -104,8 +105,8 @@ func testLock(ctx context.Context, r *replica.Replica, req *kvdv1.LockRequest) (
 	return resp, nil
 }
 
-// leaseTimers measures how long each lease has gone without a renewal, in the shards that this node
-// leads.
+// leaseTimers measures how long each client's lease on its file locks has gone without a renewal,
+// in the shards that this node leads.
 type leaseTimers struct {
 	mu     sync.Mutex
 	shards map[uint32]*shardTimers

@@ -16,7 +16,8 @@ const (
 	otherFallback      = "other"
 )
 
-// fallbackCounts counts gets by the client's reason for not using a one-sided read.
+// fallbackCounts counts gets over gRPC by the client's reason for not reading the server's memory
+// directly.
 type fallbackCounts struct {
 	vec *prometheus.CounterVec
 

@@ -104,7 +104,7 @@ func (s *Service) ListMultiparts(
 }
 
 // AbortDropped aborts one page of the open multipart uploads of each dropped namespace, in the
-// shards that this node leads. Their pieces would otherwise use disk space until multipartTTL has
+// shards that this node leads. Their parts would otherwise use disk space until multipartTTL has
 // passed.
 func (s *Service) AbortDropped(ctx context.Context, dropped func(namespace uint32) bool) error {
 	for _, r := range s.replicas.All() {

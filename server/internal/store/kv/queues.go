@@ -13,11 +13,12 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// queueLeaderTimeout is how long a node looks for the leader of an upload queue.
+// queueLeaderTimeout is how long a node looks for the leader of the shard that queues a namespace's
+// uploads to its origin.
 const queueLeaderTimeout = 3 * time.Second
 
-// Queues reads the upload queues of writable namespaces, whichever nodes lead them. All fields are
-// required.
+// Queues reads the queues of writes that have yet to reach the origins of writable namespaces,
+// whichever nodes lead them. All fields are required.
 type Queues struct {
 	Shards     *Shards
 	Router     *router.Router

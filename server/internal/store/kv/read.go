@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Get reads a key. If possible, it also loads the value into registered memory and returns its
-// location for later one-sided reads.
+// Get reads a key. If possible, it also loads the value into memory and returns its location, so
+// that the client can read it directly next time.
 func (s *Service) Get(ctx context.Context, p auth.Principal, req *kvdv1.GetRequest) (*kvdv1.GetResponse, error) {
 	release, err := s.admit(p, 0)
 	if err != nil {
@@ -145,8 +145,8 @@ func clip(part *kvdv1.ByteRange, size int) (start, end int) {
 	return int(min(offset, int64(size))), int(min(offset+int64(part.GetLength()), int64(size)))
 }
 
-// estimateSize returns the bytes to reserve for reading a value. The size of a value that is not
-// resident is unknown until it has been read, so the maximum is assumed.
+// estimateSize returns the bytes of memory to reserve for reading a value. The size of a value that
+// is only on disk is unknown until it has been read, so the maximum is assumed.
 func (s *Service) estimateSize(r *replica.Replica, req keyRequest) int64 {
 	if space := r.Space(req.GetNamespaceId()); space != nil {
 		if loc, ok := space.Lookup(req.GetKey()); ok {

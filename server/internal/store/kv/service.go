@@ -54,8 +54,8 @@ type Quotas interface {
 	// Check returns an error if a write would exceed the namespace's storage quota. size and
 	// replaced are the sizes in bytes of the new data and of the data that the write replaces.
 	Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error
-	// CheckChunk returns an error if the namespace has no space for a chunk that makes its upload
-	// at least uploadBytes long.
+	// CheckChunk returns an error if the namespace has no space for a chunk that makes a client's
+	// upload at least uploadBytes long.
 	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
 }
 
@@ -65,13 +65,14 @@ type Permits interface {
 	AwaitWritable(ctx context.Context, namespace uint32) error
 }
 
-// WriteBack admits writes to the upload queues that this node leads. writeback.Service implements
-// it.
+// WriteBack decides whether a write may join a namespace's queue of uploads to its origin, for the
+// queues that this node leads. writeback.Service implements it.
 type WriteBack interface {
-	// CheckLoss returns a status error while a namespace's queue has a change that has lost its
-	// data.
+	// CheckLoss returns a status error while an acknowledged write to the namespace has lost its
+	// data before reaching the origin.
 	CheckLoss(namespace uint32) error
-	// BlockedReason says why a namespace's uploads are blocked, or returns "" if they are not.
+	// BlockedReason says why a namespace's uploads to its origin are blocked, or returns "" if they
+	// are not.
 	BlockedReason(namespace uint32) string
 	// ClaimRoom returns the number of bytes that a write may add to a namespace, or a status error.
 	// The bytes count as used until the caller calls release, which it does once the write has
@@ -82,8 +83,8 @@ type WriteBack interface {
 // Pieces knows which nodes have the large values of writable namespaces. pieces.Directory
 // implements it.
 type Pieces interface {
-	// Unavailable reports whether no reachable node has a copy of the piece. This node must lead
-	// the shard that has the piece's record.
+	// Unavailable reports whether no reachable node stores the piece, a file with part of a large
+	// value. This node must lead the shard that has the piece's record.
 	Unavailable(*kvdv1.Piece) bool
 }
 
@@ -93,9 +94,10 @@ type Config struct {
 
 	MaxInlineBytes int
 	ArenaBytes     uint64
-	// LockTTL is how long a lease protects its locks without being renewed.
+	// LockTTL is how long a client's file locks are protected if it does not renew its lease.
 	LockTTL time.Duration
-	// Stores are the configured stores, which limit the length of names in writable namespaces.
+	// Stores are the configured object stores, which limit the length of names in writable
+	// namespaces.
 	Stores []origin.Store
 
 	Namespaces auth.Namespaces
@@ -119,7 +121,7 @@ type Service struct {
 	leaseTimers leaseTimers
 }
 
-// New returns a Service.
+// New returns a Service that serves clients from the replicas in cfg.Shards.
 func New(cfg Config) *Service {
 	return &Service{
 		Shards:    cfg.Shards,

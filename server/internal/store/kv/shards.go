@@ -35,8 +35,8 @@ type ShardsConfig struct {
 	// BootID identifies this run of the node. It tells clients which process's memory the value
 	// locations in responses refer to.
 	BootID uint64
-	// UploadTTL is how long an upload stays open, or a replaced value readable, without being
-	// renewed.
+	// UploadTTL is how long a client's upload stays open, or an overwritten or deleted large value
+	// stays readable, without being renewed.
 	UploadTTL time.Duration
 
 	Replicas Replicas
@@ -58,7 +58,7 @@ type Shards struct {
 	clock     clock.Clock
 }
 
-// NewShards returns a Shards.
+// NewShards returns a Shards for the replicas in cfg.Replicas.
 func NewShards(cfg ShardsConfig) *Shards {
 	return &Shards{
 		spec:      cfg.Spec,

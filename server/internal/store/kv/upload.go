@@ -60,7 +60,8 @@ func (s *Service) BeginUpload(
 	return s.updateUpload(ctx, p, req, op, multipartTTL)
 }
 
-// RenewUpload extends the deadline of an open upload, and its reservation if req asks for that.
+// RenewUpload extends the deadline of a client's unfinished upload, and reserves more space for it
+// if req asks for that.
 func (s *Service) RenewUpload(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
@@ -75,9 +76,9 @@ func (s *Service) AbortUpload(
 	return s.updateUpload(ctx, p, req, &kvdv1.UploadOp{Action: kvdv1.UploadOp_ACTION_ABORT, Id: req.GetId()}, 0)
 }
 
-// updateUpload authorizes and validates op, an operation on an upload for req's key, and proposes
-// it with a deadline of ttl from now. For a write-back key, it reserves at least op.ReservedBytes
-// under the namespace's dirty limit.
+// updateUpload authorizes and validates op, an operation on a client's upload for req's key, and
+// proposes it with a deadline of ttl from now. In a writable namespace, it reserves at least
+// op.ReservedBytes under the limit on data that has yet to reach the origin.
 func (s *Service) updateUpload(
 	ctx context.Context, p auth.Principal, req keyRequest, op *kvdv1.UploadOp, ttl time.Duration,
 ) (*kvdv1.UploadResponse, error) {
@@ -166,7 +167,7 @@ func (s *Service) PutChunk(
 	if err != nil {
 		return nil, err
 	}
-	if ns.GetOrigin() != "" && !p.IsOperator() { // an operator may be restoring an index
+	if ns.GetOrigin() != "" && !p.IsOperator() { // an operator may be restoring a listing index
 		return nil, errReadOnlyCache(ns)
 	}
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
@@ -216,8 +217,8 @@ func (s *Service) checkContents(req valueRequest) error {
 	return nil
 }
 
-// FindReleased returns those of the given uploads that have retired or been deleted. Only nodes
-// call it, so it performs no authorization.
+// FindReleased returns those of the given uploads whose values can no longer be read or committed,
+// so that their chunks may be garbage. Only nodes call it, so it performs no authorization.
 func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error) {
 	r, err := s.replica(req.GetShard())
 	if err != nil {

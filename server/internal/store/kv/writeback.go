@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// These limits on the size and the version string of a put's source only reject nonsense. No origin
-// has objects that exceed them.
+// These limits on the size and the version string of an origin object that a put copies only reject
+// nonsense. No origin has objects that exceed them.
 const (
 	maxSourceBytes        = 1 << 50
 	maxSourceVersionBytes = 1 << 10
@@ -47,7 +47,8 @@ func (s *Service) acknowledge(
 	return resp, nil
 }
 
-// checkWriteBackKey validates a layout.WriteBackKey that a client wants to change.
+// checkWriteBackKey validates a key that a client wants to put or delete, and that has the prefix
+// reserved for writes to an origin (see layout.WriteBackKey).
 func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	if !ns.GetWritable() || !bytes.HasPrefix(key, layout.WriteBackKey(ns.GetId(), nil)) {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_INVALID_KEY,
@@ -59,7 +60,8 @@ func checkWriteBackKey(ns *kvdv1.NamespaceInfo, key []byte) error {
 	return nil
 }
 
-// objectName returns the name in a write-back key, without the slash that ends a directory marker.
+// objectName returns the name of key's object in the origin, without the slash that ends a
+// directory marker.
 func objectName(key []byte) string { return strings.TrimSuffix(string(layout.WriteBackName(key)), "/") }
 
 func errInvalidName(ns *kvdv1.NamespaceInfo, key []byte, cause error) error {
@@ -94,7 +96,8 @@ func checkWriteBackSize(ns *kvdv1.NamespaceInfo, size int64) error {
 	return nil
 }
 
-// checkWriteBackPut applies the rules for a namespace with an origin to a valid put of a write-back key.
+// checkWriteBackPut makes the additional checks for an otherwise valid put that will be uploaded to
+// an origin, such as whether the namespace has space for it.
 func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
 	if err := s.cfg.WriteBack.CheckLoss(ns.GetId()); err != nil {
 		return err
@@ -115,7 +118,7 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	case op.GetSource() != nil:
 		return nil // a put from a source stores no new bytes, so it needs no space
 	case op.GetManifest():
-		// The value's upload has already reserved space for its chunks, so no claim is needed.
+		// The client reserved space while it uploaded the value's chunks, so no more is needed.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
 		isCopy := len(op.GetSourceKey()) > 0
 		return cmp.Or(checkWriteBackSize(ns, m.Size), checkInPieces(m), s.checkCopies(op.GetKey(), m, isCopy))
@@ -135,8 +138,9 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	return nil
 }
 
-// checkInPieces returns an error unless all chunks of manifest m are stored in pieces. The uploader
-// reads only pieces, so a value with chunks in the Raft log could never reach the origin.
+// checkInPieces returns an error unless all chunks of the large value m are stored in pieces, which
+// are files outside the Raft log. Only those files are uploaded, so other chunks could never reach
+// the origin.
 func checkInPieces(m layout.Manifest) error {
 	for _, e := range m.Slice(0, m.Size) {
 		if !e.ID.InPieces() {
@@ -146,8 +150,8 @@ func checkInPieces(m layout.Manifest) error {
 	return nil
 }
 
-// checkCopies returns a retryable error if the value with manifest m should not be committed yet,
-// because one of its pieces has lost copies since it was sealed. There are two cases:
+// checkCopies returns a retryable error if the large value m should not be committed yet, because
+// one of its pieces (files of chunks) has lost copies since it was written. There are two cases:
 //
 //   - The piece's record has too few copies. The state machine would reject the commit for good,
 //     although repair is about to replace them.
@@ -222,7 +226,8 @@ func (s *Service) arrival(key []byte) *kvdv1.Arrival {
 	return &kvdv1.Arrival{Term: term, Commit: max(r.Raft.Status().Commit, r.MaxVisibleIndex())}
 }
 
-// prefixItem returns the item for the common prefix of the cursor's next key.
+// prefixItem returns the listing's item for a common prefix, under which the cursor's next key
+// lies.
 func (c *cursor) prefixItem(prefix []byte) (item *kvdv1.ListResponse_Item, err error) {
 	item = &kvdv1.ListResponse_Item{Key: prefix, IsPrefix: true}
 	if fsm.IsTombstone(c.items[0].Value) {

@@ -13,9 +13,9 @@ import (
 // reachable leader then counts as empty, so an outage never causes rejections or evictions.
 const reportTTL = 3 * Interval
 
-// aggregator adds up the usage of all shards on the meta group's leader, so that the cluster makes
-// one request per node and Interval instead of one per pair of nodes. It is not replicated: a new
-// leader has heard from every node after one Interval.
+// aggregator adds up the usage of all shards on one node, the leader of the cluster's metadata, so
+// that the cluster makes one request per node and Interval instead of one per pair of nodes. It is
+// not replicated: a new leader has heard from every node after one Interval.
 type aggregator struct {
 	mu      sync.Mutex
 	byShard map[uint32]report

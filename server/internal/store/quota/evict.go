@@ -55,8 +55,8 @@ func (m *Manager) evict(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	}
 	excess := min(used-target, usageIn(leading, id).LogicalBytes-target/int64(m.cfg.Shards)*int64(len(leading)))
 	for start := m.cfg.Clock.Now(); excess > 0 && m.cfg.Clock.Now().Sub(start) < Interval; {
-		// Do not evict the chunks of large values. They are garbage collected once the manifest
-		// that refers to them has been evicted.
+		// Do not evict the chunks of large values. They are garbage collected once the value's own
+		// key has been evicted.
 		keys, err := m.sample(leading, id, []byte(layout.ChunkPrefix))
 		if len(keys) == 0 {
 			return err

@@ -19,7 +19,8 @@ func newDesc(name, help string) *prometheus.Desc {
 	return prometheus.NewDesc(name, help, []string{"namespace"}, nil)
 }
 
-// Cache knows how much of the disk tier each namespace uses. readthrough.Service implements it.
+// Cache knows how much disk space each namespace's cached objects use. readthrough.Service
+// implements it.
 type Cache interface {
 	// FillUsage sets the fields of u that describe the cache, for the namespace that u names.
 	FillUsage(u *kvdv1.NamespaceUsage)

@@ -46,8 +46,8 @@ type Remover interface {
 	Remove(ctx context.Context, r *replica.Replica, op *kvdv1.ExpireOp) error
 }
 
-// MetaGroup locates the meta group's leader, which adds up the usage. cluster.Cluster implements
-// it.
+// MetaGroup locates the leader of the cluster's metadata, which adds up the usage of all shards.
+// cluster.Cluster implements it.
 type MetaGroup interface {
 	// MetaLeader returns the leader's ID, or 0 if there is no leader.
 	MetaLeader() raft.NodeID
@@ -158,9 +158,9 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 	return nil
 }
 
-// CheckChunk returns a status error if the namespace cannot store a chunk that makes its upload at
-// least uploadBytes long. For a writable namespace, call it on the leader of the shard that has its
-// pieces.
+// CheckChunk returns a status error if the namespace cannot store a chunk that makes a client's
+// upload at least uploadBytes long. For a writable namespace, call it on the leader of the shard
+// that stores the namespace's writes.
 //
 // A value is charged what its manifest says, and only from its commit to its deletion. So that no
 // client can fill the disks with chunks that it never commits or understates, the chunks that are

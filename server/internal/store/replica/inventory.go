@@ -22,8 +22,9 @@ const (
 	inventoryFormat = 1
 )
 
-// state is the state of a replica in the inventory. A replica is added to the inventory before its
-// Raft log and applied state are created, and stays in it until they are durably deleted.
+// state is the state of a replica in the inventory, the file that lists this node's replicas. A
+// replica is added to it before its Raft log and applied state are created, and stays in it until
+// they are durably deleted.
 type state string
 
 const (
@@ -88,7 +89,8 @@ func dataLoss(format string, args ...any) error {
 
 func (m *Manager) inventoryPath() string { return m.cfg.FS.PathJoin(m.cfg.Dir, inventoryFile) }
 
-// loadInventory returns the inventory stored in dir, or nil if none has been written.
+// loadInventory returns the list of replicas that is stored in dir, or nil if none has been
+// written.
 func loadInventory(files vfs.FS, dir string) (inventory, error) {
 	path := files.PathJoin(dir, inventoryFile)
 	b, err := fsutil.ReadFile(files, path)
@@ -101,14 +103,14 @@ func loadInventory(files vfs.FS, dir string) (inventory, error) {
 	return decodeInventory(path, b)
 }
 
-// CheckFormat returns datadir.ErrInvalid if the inventory in dir is corrupt or has a newer format.
-// It modifies nothing.
+// CheckFormat returns datadir.ErrInvalid if the file in dir that lists the node's replicas is
+// corrupt or has a newer format. It modifies nothing.
 func CheckFormat(files vfs.FS, dir string) error {
 	_, err := loadInventory(files, dir)
 	return err
 }
 
-// setStateLocked durably records the state of a replica.
+// setStateLocked durably records whether a replica is absent, being created, open or being removed.
 func (m *Manager) setStateLocked(shard uint32, s state) error {
 	next := maps.Clone(m.mu.inventory)
 	if s == stateAbsent {
@@ -123,8 +125,9 @@ func (m *Manager) setStateLocked(shard uint32, s state) error {
 	return nil
 }
 
-// recoverInventoryLocked loads and verifies the inventory, and deletes the replicas whose creation
-// or removal was interrupted by a crash. A leader that still needs one will request it again.
+// recoverInventoryLocked loads and verifies the list of this node's replicas, and deletes those
+// whose creation or removal was interrupted by a crash. A leader that still needs one will request
+// it again.
 func (m *Manager) recoverInventoryLocked() error {
 	c, err := loadInventory(m.cfg.FS, m.cfg.Dir)
 	if err != nil {

@@ -50,10 +50,10 @@ type Config struct {
 	Engine   *engine.Engine
 	Arena    *arena.Arena
 	Host     *raft.Host
-	Meta     *fsm.StateMachine // nil on a cache node, which has no group at all
+	Meta     *fsm.StateMachine // the cluster's metadata; nil on a cache node, which runs no Raft group
 
-	// OnChange is called when a replica is added or removed, or when its leadership or
-	// configuration changes. It must not block.
+	// OnChange is called when a replica is added or removed, or when its shard's leader or Raft
+	// membership changes. It must not block.
 	OnChange func()
 	// OnRemove is called after a replica is closed and before its data is deleted.
 	OnRemove func()
@@ -71,7 +71,8 @@ type Config struct {
 type Manager struct {
 	cfg      Config
 	replicas atomic.Pointer[map[uint32]*Replica] // copy-on-write, under mu
-	// unreadable holds the shards whose stored replicas stay closed. Only Open modifies it.
+	// unreadable holds the shards whose stored replicas are too damaged to be opened. Only Open
+	// modifies it.
 	unreadable map[uint32]bool
 
 	// mu is held for the whole creation or removal of a replica, including disk I/O.
@@ -106,8 +107,8 @@ func (m *Manager) openAll() error {
 		m.cfg.Logger.Warn(
 			"the last write to the log is unreadable; this node votes only once its peers have shown where their logs end")
 	}
-	// Control records are allocated in shard order, so one RDMA read can fetch the control records
-	// of adjacent shards.
+	// Each replica's control record, the memory in which clients check its term, is allocated in
+	// shard order, so that one RDMA read can fetch the records of adjacent shards.
 	groups := []uint64{0}
 	for _, shard := range slices.Sorted(maps.Keys(m.mu.inventory)) {
 		// OpenLog also reads the metadata of the replica's applied state, so it finds damage in
@@ -135,7 +136,7 @@ func (m *Manager) openAll() error {
 	return nil
 }
 
-// keepClosed records that a shard's replica cannot be opened, because its configuration, vote or
+// keepClosed records that a shard's replica cannot be opened, because its Raft membership, vote or
 // position in the log is unreadable. Its peers see the replica as down.
 func (m *Manager) keepClosed(shard uint32, cause error) {
 	m.unreadable[shard] = true
@@ -153,8 +154,8 @@ func (m *Manager) All() []*Replica {
 	})
 }
 
-// Group returns the Raft group and state machine of a shard or, for ID 0, of the meta group. Both
-// belong to the same replica, and both are nil if there is none.
+// Group returns the Raft group and state machine of a shard or, for ID 0, of the cluster's
+// metadata. Both belong to the same replica, and both are nil if there is none.
 func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	if id == 0 {
 		return m.cfg.Host.Group(0), m.cfg.Meta
@@ -165,7 +166,8 @@ func (m *Manager) Group(id raft.GroupID) (*raft.Group, *fsm.StateMachine) {
 	return nil, nil
 }
 
-// groups iterates over all local groups, including the meta group.
+// groups iterates over all of this node's Raft groups, including the one for the cluster's
+// metadata.
 func (m *Manager) groups(yield func(*raft.Group, *fsm.StateMachine) bool) {
 	if m.cfg.Meta != nil && !yield(m.Group(0)) {
 		return
@@ -287,8 +289,8 @@ func (m *Manager) publishLocked(shard uint32, r *Replica) {
 	m.cfg.OnChange()
 }
 
-// createLocked creates an empty replica at the request of the shard's leader, whose term and
-// configuration ID are given.
+// createLocked creates an empty replica at the request of the shard's leader. term is that leader's
+// term, and configID identifies the Raft membership that it has.
 func (m *Manager) createLocked(shard uint32, term, configID uint64) error {
 	if err := m.setStateLocked(shard, stateCreating); err != nil {
 		return err
@@ -370,7 +372,7 @@ func (m *Manager) Replica(_ context.Context, req *kvdv1.ReplicaRequest) (*kvdv1.
 }
 
 // ensureEmpty creates an empty replica, replacing any existing one, unless the requesting leader's
-// term or configuration is stale.
+// term or Raft membership is stale.
 func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	if m.unreadable[shard] {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_CORRUPT,
@@ -382,9 +384,9 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	if r := m.Get(shard); r != nil {
 		switch st := r.Raft.Status(); {
 		case st.Applied == 0 && st.LastIndex == 0 && r.createdAt == configID:
-			// An earlier attempt of this request already created the replica. An empty replica from
-			// another configuration cannot be reused, because an outdated snapshot for it may still
-			// be in flight.
+			// An earlier attempt of this request already created the replica. An empty replica that
+			// was created under another Raft membership cannot be reused, because an outdated
+			// snapshot for it may still be in flight.
 			return nil
 		case st.Term > term || st.ConfigID > configID:
 			return rpcerr.Invalid(
@@ -406,7 +408,7 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	return nil
 }
 
-// Configuration returns a shard's current configuration. It succeeds only on the shard's leader.
+// Configuration returns a shard's current Raft membership. It succeeds only on the shard's leader.
 func (m *Manager) Configuration(
 	ctx context.Context, req *kvdv1.ConfigurationRequest,
 ) (*kvdv1.ConfigurationResponse, error) {
@@ -423,7 +425,8 @@ func (m *Manager) Configuration(
 	return &kvdv1.ConfigurationResponse{Self: m.cfg.Members.Self(), Report: r.Report()}, nil
 }
 
-// Stats describes each replica to the scheduler on the meta group's leader.
+// Stats describes each local replica for the scheduler, which decides where the cluster's replicas
+// go.
 func (m *Manager) Stats() (all []*kvdv1.ReplicaStats) {
 	for _, r := range m.All() {
 		stats := &kvdv1.ReplicaStats{Report: r.Report(), IsLeader: r.ServedTerm() != 0}

@@ -27,7 +27,8 @@ const (
 	removalBackoff = time.Second
 )
 
-// Placement is the meta group's view of the shards. See meta.ShardMap.
+// Placement says which nodes should have each shard and which have it, according to the cluster's
+// metadata. See meta.ShardMap.
 type Placement interface {
 	Desired(shard uint32) []uint64
 	Observed(shard uint32) *kvdv1.ShardReport
@@ -84,7 +85,7 @@ func (c *Reconciler) Run(ctx context.Context) {
 	}
 }
 
-// pending reports whether Step has work to do for replica r.
+// pending reports whether replica r's shard needs to be moved, or r may need to be removed.
 func (c *Reconciler) pending(r *Replica) bool {
 	st := r.Raft.Status()
 	if st.Leading {
@@ -153,7 +154,7 @@ func (c *Reconciler) move(ctx context.Context, r *Replica) error {
 		return nil
 	case step.transferTo != 0:
 		return r.Raft.TransferLeader(ctx, raft.NodeID(step.transferTo))
-	case step.leaveJoint: // an empty change leaves the joint configuration
+	case step.leaveJoint: // an empty membership change ends Raft's joint consensus
 	case step.addLearner != 0:
 		if _, err := c.callReplica(ctx, r, st, step.addLearner, true); err != nil {
 			return err
@@ -215,14 +216,14 @@ func (c *Reconciler) callReplica(
 	})
 }
 
-// excludesSelf reports whether conf is at least as new as the local configuration and does not
-// include this node.
+// excludesSelf reports whether the Raft membership conf is at least as new as the local replica's
+// and does not include this node.
 func (c *Reconciler) excludesSelf(conf *kvdv1.ShardReport, st raft.Status) bool {
 	return conf != nil && conf.GetConfigId() >= st.ConfigID && !meta.HasReplica(conf, c.nodeID())
 }
 
-// seemsObsolete reports whether, according to the meta group, r is not a member of its shard and is
-// not about to become one.
+// seemsObsolete reports whether, according to the cluster's metadata, r is not a member of its
+// shard and is not about to become one.
 func (c *Reconciler) seemsObsolete(r *Replica, st raft.Status) bool {
 	return c.excludesSelf(c.placement.Observed(r.Number), st) &&
 		!slices.Contains(c.placement.Desired(r.Number), c.nodeID()) &&
@@ -244,8 +245,8 @@ func (c *Reconciler) removeIfObsolete(ctx context.Context, r *Replica) error {
 	return c.m.removeLocked(r)
 }
 
-// leaderConfiguration queries all peers for a shard's configuration, because a removed replica does
-// not know the leader. It returns nil if no leader responds.
+// leaderConfiguration queries all peers for a shard's Raft membership, because a removed replica
+// does not know the leader. It returns nil if no leader responds.
 func (c *Reconciler) leaderConfiguration(ctx context.Context, shard uint32) (newest *kvdv1.ShardReport) {
 	members := c.m.cfg.Members
 	nodes, _ := members.Nodes()

@@ -76,7 +76,7 @@ type Replica struct {
 	inactiveSince sync.Map // raft.NodeID -> time.Time
 }
 
-// Report returns the shard's configuration as applied by this replica.
+// Report returns the shard's Raft membership as applied by this replica.
 func (r *Replica) Report() *kvdv1.ShardReport {
 	st := r.Raft.Status()
 	return &kvdv1.ShardReport{
@@ -85,8 +85,8 @@ func (r *Replica) Report() *kvdv1.ShardReport {
 	}
 }
 
-// CommitWriteBack commits the uploader's steps in op to a namespace's upload queue. It returns nil
-// once they have been applied in the term that op names, and a status error otherwise.
+// CommitWriteBack commits op, which records the progress of a namespace's uploads to its origin. It
+// returns nil once op has been applied in the term that it names, and a status error otherwise.
 func (r *Replica) CommitWriteBack(
 	ctx context.Context, life *lifecycle.State, now time.Time, op *kvdv1.WriteBackOp,
 ) error {
@@ -110,11 +110,11 @@ func (r *Replica) CommitWriteBack(
 	return nil
 }
 
-// A QueueSize describes the changes in a namespace's upload queue.
+// A QueueSize describes a namespace's puts and deletes that have yet to reach its origin.
 type QueueSize struct {
 	Changes int64
 	Bytes   int64
-	// Oldest is the first change, or nil if the queue is empty.
+	// Oldest is the first queued put or delete, or nil if the queue is empty.
 	Oldest *kvdv1.Change
 }
 

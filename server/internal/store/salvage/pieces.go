@@ -18,24 +18,26 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// stepsPerEntry limits the size of the log entries that rewrite the records of pieces.
+// stepsPerEntry limits the size of the Raft log entries that assign the recovered files of large
+// values to the new node.
 const stepsPerEntry = 256
 
-// A LostValue is an acknowledged write that had not reached the origin, and that needs a piece of
-// which no surviving directory has a copy.
+// A LostValue is an acknowledged write that had not reached the origin, and part of whose data is
+// in none of the surviving directories.
 type LostValue struct {
 	Namespace string
 	Key       string
 }
 
-// A copyFile is an intact copy of a piece in a surviving directory.
+// A copyFile is an intact file in a surviving directory that holds a piece, a run of a large
+// value's chunks.
 type copyFile struct {
 	piece.File
 	path string
 }
 
-// pieceImport is the plan for bringing pieces into the new cluster: the files to install on the new
-// node, and the log entries that update the pieces' records.
+// pieceImport is the plan for bringing pieces, the files that hold large values, into the new
+// cluster: the files to install on the new node, and the log entries that update their records.
 type pieceImport struct {
 	found map[piece.ID]copyFile
 
@@ -43,8 +45,8 @@ type pieceImport struct {
 	commands map[uint32][]*kvdv1.Command // by shard
 }
 
-// findCopies returns the intact copies of a cluster's pieces in data directories and write
-// directories.
+// findCopies returns a cluster's intact files of chunks (copies of pieces) in dirs, which are data
+// directories or separate directories for written data.
 func findCopies(ctx context.Context, dirs []string, clusterID string, report *Report) (map[piece.ID]copyFile, error) {
 	found := map[piece.ID]copyFile{}
 	for _, parent := range dirs {
@@ -63,9 +65,9 @@ func findCopies(ctx context.Context, dirs []string, clusterID string, report *Re
 	return found, nil
 }
 
-// verifyCopies checks the copies of sealed pieces in dir, and returns the intact ones and the
-// number of damaged ones. It ignores unsealed copies, because no acknowledged write depends on
-// them.
+// verifyCopies checks the completely written files of chunks in dir, and returns the intact ones
+// and the number of damaged ones. It ignores unfinished files, because no acknowledged write
+// depends on them.
 func verifyCopies(ctx context.Context, dir string) (intact []piece.File, damaged int, err error) {
 	files, err := piece.List(vfs.Default, dir)
 	if err != nil || len(files) == 0 {
@@ -105,14 +107,14 @@ type unsyncedDir struct{ vfs.File }
 
 func (unsyncedDir) Sync() error { return nil }
 
-// hasPieces reports whether a directory has the pieces of any cluster.
+// hasPieces reports whether a directory has any cluster's pieces, the files that hold large values.
 func hasPieces(dir string) bool {
 	_, err := os.Stat(piece.Dir(dir, ""))
 	return err == nil
 }
 
-// planPieces chooses one copy of each piece for the new node, and adds the values that lack one to
-// the report.
+// planPieces chooses one surviving file for each piece (a run of a large value's chunks) to give to
+// the new node. It adds the values that lack a file to the report.
 func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *Report) (*pieceImport, error) {
 	found, err := findCopies(ctx, dirs, chosen[0].id.Spec.GetClusterId(), report)
 	if err != nil {
@@ -210,7 +212,7 @@ func idOf(record *kvdv1.Piece, copyID uint64) piece.ID {
 	}
 }
 
-// copyOf returns an intact copy of a piece.
+// copyOf returns a surviving file whose size and checksum match the record of a piece.
 func (p *pieceImport) copyOf(record *kvdv1.Piece) (copyFile, bool) {
 	for _, c := range record.GetCopies() {
 		f, ok := p.found[idOf(record, c.GetId())]
@@ -241,8 +243,8 @@ func lostKeys(shard *fsm.Shard, namespace uint32, missing map[piece.ID]bool) (ke
 	return keys, errors.Join(err, failure)
 }
 
-// install puts the chosen copies into the new data directory. It uses hard links where it can,
-// which is safe because sealed pieces never change.
+// install puts the chosen files into the new data directory. It uses hard links where it can, which
+// is safe because the files never change once they are complete.
 func (p *pieceImport) install(ctx context.Context, dataDir, clusterID string) error {
 	if len(p.files) == 0 {
 		return nil

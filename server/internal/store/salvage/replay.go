@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/storage/arena"
 )
 
-// replayArenaBytes is the size of the arena for replaying a shard's log. It can be small, because
-// no client reads values from it.
+// replayArenaBytes is the memory for values while a shard's Raft log is replayed. It can be small,
+// because no client reads values from it.
 const replayArenaBytes = 8 << 20
 
 // A replayer computes the state that a shard will have on the new node, by applying the rest of its
@@ -120,7 +120,8 @@ func (r *replica) unappliedCommands(f func(*kvdv1.Command)) error {
 	})
 }
 
-// mayHavePieces reports whether r's state or log has the record of a piece.
+// mayHavePieces reports whether r's applied state or Raft log mentions a piece, a file that holds
+// chunks of a large value.
 func (r *replica) mayHavePieces() (bool, error) {
 	found, err := fsm.HasPieces(r.engine.Group(r.group))
 	if found || err != nil {

@@ -80,14 +80,15 @@ func newTransferID(from *kvdv1.Identity, snapshot uint64) transferID {
 // stream is a Snapshot RPC in flight.
 type stream struct {
 	id        transferID
-	shrinks   bool // the snapshot is smaller than the replica; see Receiver.shrinks
+	shrinks   bool // the snapshot is smaller than the replica, so installing it frees space
 	preempted <-chan struct{}
 	preempt   func()
 	done      chan struct{}
 }
 
 // incoming is a partially received snapshot. It is owned by a stream or, between streams, by
-// Receiver.mu.retained. The exported fields are persisted with each savepoint.
+// Receiver.mu.retained. The exported fields are saved to disk at intervals, so that the transfer
+// can resume after a crash.
 type incoming struct {
 	ID    transferID
 	Index uint64

@@ -40,7 +40,8 @@ const (
 	// maxSenders is the number of nodes that stallTimeout assumes may be sending snapshots to one
 	// receiver at the same time.
 	maxSenders = 32
-	// maxTermEnds is the number of terms for which a receiver can check a snapshot's history.
+	// maxTermEnds is the number of recent Raft terms whose last entries are sent with a snapshot,
+	// so that the receiver can detect that its history has diverged.
 	maxTermEnds = 16 << 10
 )
 
@@ -160,7 +161,7 @@ func (s *Sender) open(to raft.NodeID, g raft.GroupID) (*outgoing, error) {
 	s.mu.Unlock()
 	for _, o := range retained { // at most one
 		// To reuse the snapshot, the Raft log must still have all entries that follow it. The
-		// snapshot must also cover everything before the current configuration: the follower may
+		// snapshot must also cover everything before the latest membership change: the follower may
 		// have been removed and added again, and its new replica must not lack entries that the old
 		// one acknowledged.
 		if st := group.Status(); max(st.FirstIndex, st.ConfigID) <= o.snap.Meta().Applied+1 {

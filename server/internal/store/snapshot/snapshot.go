@@ -73,7 +73,8 @@ const (
 	streamFormat = 1
 	// chunkBytes is the approximate size of a stream message.
 	chunkBytes = 1 << 20
-	// maxRetained is the number of interrupted transfers retained in each direction.
+	// maxRetained is the number of interrupted snapshot transfers in each direction that are kept
+	// so that they can resume.
 	maxRetained = 4
 )
 

@@ -70,8 +70,8 @@ type Cluster interface {
 	// Leading returns the shards that this node leads, by number.
 	Leading() map[uint32]Shard
 	Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error
-	// FindReleased returns those of the given uploads that a linearizable read finds retired or
-	// deleted.
+	// FindReleased returns those of the given uploads whose values can no longer be read or
+	// committed, according to a linearizable read.
 	FindReleased(ctx context.Context, uploads *kvdv1.UploadSet) (*kvdv1.ReleasedUploads, error)
 }
 
@@ -93,8 +93,8 @@ type term struct {
 	since  time.Time
 }
 
-// New returns a Sweeper that keeps the chunks of a replaced value for at least the given grace
-// period.
+// New returns a Sweeper that keeps the chunks of an overwritten or deleted value for at least the
+// given grace period.
 func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 	return &Sweeper{
 		cluster:       cluster,
