@@ -220,8 +220,8 @@ func (n *Node) openTransports() error {
 	return configError(n.access.Exporter.Open(n.cluster.Members.NodeID()))
 }
 
-// openGroups opens storage and the node's Raft groups, which are its replicas of the meta group and
-// the shards. They send their Raft messages through the given sender.
+// openGroups opens storage and the node's Raft groups, which are its replicas of the shards and of
+// the cluster's metadata. They send their Raft messages through the given sender.
 func (n *Node) openGroups(messages store.MessageSender) error {
 	if err := n.store.OpenStorage(); err != nil {
 		return err
@@ -253,7 +253,8 @@ func (n *Node) openGroups(messages store.MessageSender) error {
 	return nil
 }
 
-// openDiskTier returns the disk tier of the cache, or nil if the node has no store to cache.
+// openDiskTier returns the cache of chunks on the node's drives, or nil if the node has no object
+// store to cache.
 func (n *Node) openDiskTier() *diskcache.Cache {
 	if len(n.cfg.Stores) == 0 {
 		return nil
@@ -263,7 +264,8 @@ func (n *Node) openDiskTier() *diskcache.Cache {
 			Dirs:     n.cfg.DiskCacheDirs,
 			FS:       n.cfg.DiskCacheFS,
 			Capacity: n.cfg.driveCapacity,
-			// Cached chunks are evicted well before the disk is so full that the node rejects writes.
+			// Cached chunks are evicted well before the disk is so full that the node rejects
+			// writes.
 			MinFree:    4 * int64(n.cfg.MinFreeDisk),
 			Reserved:   n.drives.Reserved,
 			MaxEntries: int(n.cfg.Memory.DiskCacheIndex() / diskcache.MemoryPerEntry),

@@ -48,12 +48,12 @@ const (
 
 	defaultShards = 128
 	// minSnapshotRate is the lowest valid Config.SnapshotRate, in bytes per second. A slower
-	// transfer could take so long that the log entries following the snapshot are truncated before
-	// it ends.
+	// transfer could take so long that the Raft log entries following the snapshot are truncated
+	// before it ends.
 	minSnapshotRate = 64 << 10
 )
 
-// GossipConfig configures gossip between nodes.
+// GossipConfig configures the gossip protocol, by which nodes learn about each other.
 type GossipConfig = membership.GossipConfig
 
 // MemoryBudget divides a node's memory among its components.
@@ -61,7 +61,8 @@ type MemoryBudget = memory.Budget
 
 // Config configures a node. A zero field selects its default.
 type Config struct {
-	// Role is fixed for a data directory. The default is a server.
+	// Role says whether the node is a server, the default, or a cache node, which has no Raft
+	// replicas. It is fixed for a data directory.
 	Role kvdv1.Role
 	// DataDir is the data directory. It is locked while the node runs.
 	DataDir string
@@ -79,7 +80,8 @@ type Config struct {
 	// them must report an empty data directory. If BootstrapExpect is zero, the node can only join
 	// an existing cluster. A cache node ignores it.
 	BootstrapExpect int
-	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no limit.
+	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no
+	// limit.
 	BootstrapTimeout time.Duration
 	// BootstrapDelay is how long the nodes in Join wait before they create a cluster, in case the
 	// servers of an existing cluster contact them. A server's attempts can be three seconds apart.
@@ -89,7 +91,8 @@ type Config struct {
 	// is 20 seconds.
 	DuplicateTimeout time.Duration
 
-	// Shards and Replication are fixed at bootstrap. The defaults are 128 and 3.
+	// Shards is the number of shards, and Replication the number of replicas of each. Both are
+	// fixed when the cluster is created. The defaults are 128 and 3.
 	Shards, Replication uint32
 	// Zone, Rack and Host are the node's failure domains, from largest to smallest. The replicas of
 	// a shard are spread across them. An empty field keeps the value that the cluster has recorded
@@ -100,27 +103,29 @@ type Config struct {
 	// ReplaceAfter is how long a node may be unreachable before its replicas are recreated on other
 	// nodes. The default is 10 minutes.
 	ReplaceAfter time.Duration
-	// DisableBalancing stops this node, while it leads the meta group, from moving replicas and
-	// leaders to even out load. Repairs, drains and Rebalance requests still take effect.
+	// DisableBalancing stops this node, while it leads the Raft group of cluster metadata, from
+	// moving replicas and leaders to even out load. Repairs, drains and Rebalance requests still
+	// take effect.
 	DisableBalancing bool
 
 	// Memory sizes the node's caches and queues. If it is zero, each has an independent default.
 	// Limiting the Go heap is left to the program that embeds the node; see Node.ShedLoad.
 	Memory MemoryBudget
-	// ArenaBytes limits the node's registered memory. The default is Memory.Arena, or else 1 GiB.
+	// ArenaBytes limits the node's arena, the memory that clients read directly. The default is
+	// Memory.Arena, or else 1 GiB.
 	ArenaBytes uint64
 	// MaxRegionBytes limits the size of one memory region. The default is 64 MiB.
 	MaxRegionBytes uint64
-	// HugePages requests huge pages for the arena.
+	// HugePages requests huge pages for the memory that clients read directly.
 	HugePages bool
-	// MemoryReuseDelay is how long freed memory stays unused, so that reads in flight can finish.
-	// The default is 10 seconds.
+	// MemoryReuseDelay is how long freed memory stays unused, so that clients' direct reads of it
+	// can finish. The default is 10 seconds.
 	MemoryReuseDelay time.Duration
 	// CacheBytes is the size of the storage engine's block cache. The default is Memory.BlockCache,
 	// or else 64 MiB.
 	CacheBytes int64
-	// MaxInlineBytes limits the size of a value in one log entry. Clients split larger values into
-	// chunks. The default is 1 MiB.
+	// MaxInlineBytes limits the size of a value in one Raft log entry. Clients split larger values
+	// into chunks. The default is 1 MiB.
 	MaxInlineBytes int
 	// MinFreeDisk is the free disk space, in bytes, below which writes are rejected. They resume at
 	// 1.5 times that amount. The default is 256 MiB.
@@ -128,11 +133,12 @@ type Config struct {
 	// LockTTL is how long a client's locks last if it does not renew them. The default is 30
 	// seconds.
 	LockTTL time.Duration
-	// ChunkGrace is how long the chunks of a replaced value or of an abandoned upload are kept. The
-	// default is 1 minute.
+	// ChunkGrace is how long the chunks of an overwritten value, or of a large value that a client
+	// never finished writing, are kept. The default is 1 minute.
 	ChunkGrace time.Duration
-	// Copies is the number of nodes that must have synced a large value of a writable cache namespace before
-	// it is acknowledged: 2, which is the default, or 3. A smaller cluster keeps a copy on each node.
+	// Copies is the number of nodes that must have a large value of a writable cache namespace on
+	// disk before the write is acknowledged: 2, which is the default, or 3. A smaller cluster keeps
+	// a copy on each node.
 	Copies int
 	// PieceChunks limits the number of chunks in a piece, the unit in which nodes store the large
 	// values of writable cache namespaces. The default is the maximum, 64.
@@ -140,57 +146,59 @@ type Config struct {
 	// OriginRequestLifetime is how long an origin may still apply a write after the node's request
 	// has timed out. The next change of the same key waits that long. The default is one minute.
 	OriginRequestLifetime time.Duration
-	// OriginTTL, if set, makes clients follow the origins instead of the current revisions: a read sees
-	// every change in the origin that is older than this, unless the key has a dirty write. It is meant for
-	// the private node of a mount. All nodes of a cluster must agree on it.
+	// OriginTTL, if set, makes clients follow the origins instead of stored listings of them: a
+	// read sees every change in the origin that is older than this, unless the key has a write that
+	// is not yet uploaded. It is meant for the private node of a mount. All nodes of a cluster must
+	// agree on it.
 	OriginTTL time.Duration
-	// WriteThroughNamespace, if set, names a namespace whose client waits for each upload. That
-	// client discards and reports the changes that the origin refuses, so the node does not report
-	// them as needing an operator. See [Node.BeginWriteThrough].
+	// WriteThroughNamespace, if set, names a namespace whose client waits for each upload to the
+	// origin. That client discards and reports the changes that the origin refuses, so the node
+	// does not report them as needing an operator. See [Node.BeginWriteThrough].
 	WriteThroughNamespace string
 
-	// Stores are the object stores and directory trees in which the origins of cache namespaces can be.
-	// All nodes must have the same names, and the same data under them.
+	// Stores are the object stores and directory trees in which the origins of cache namespaces can
+	// be. All nodes must have the same names, and the same data under them.
 	Stores []origin.Store
 	// State, if set, is where the cluster saves its cache namespaces, tokens and tags, as
 	// STORE/PREFIX. A new cluster starts from what is saved there. A node without this setting uses
-	// its cluster's state.
+	// the location that its cluster has recorded.
 	State string
-	// StateFrom, if set, names a state that is only read. A new cluster that finds nothing in State
-	// copies the read-only namespaces from there.
+	// StateFrom, if set, names another cluster's saved state, which is only read. A new cluster
+	// that finds nothing in State copies the read-only namespaces from there.
 	StateFrom string
 	// StateLease is how long a new cluster with the same State waits after this one has failed,
-	// before it takes over the uploads. The default is 15 seconds.
+	// before it takes over the uploads to origins. The default is 15 seconds.
 	StateLease time.Duration
-	// DiskCacheDirs hold the disk tier of cache namespaces, one directory per drive. By default it
-	// is inside DataDir.
+	// DiskCacheDirs hold the cached chunks of cache namespaces, one directory per drive. By default
+	// it is inside DataDir.
 	DiskCacheDirs []string
-	// DiskCacheBytes limits the disk tier in each directory. The default is 80% of the directory's
-	// volume, or half of it inside DataDir.
+	// DiskCacheBytes limits the cached data in each directory. The default is 80% of the
+	// directory's volume, or half of it inside DataDir.
 	DiskCacheBytes uint64
-	// WriteDirs hold the large values of writable cache namespaces, one directory per drive. They are locked
-	// while the node runs. The default is DataDir.
+	// WriteDirs hold the large values of writable cache namespaces, one directory per drive. They
+	// are locked while the node runs. The default is DataDir.
 	WriteDirs []string
 	// WriteBufferBytes limits the memory that buffers the large values of writable cache namespaces
-	// until they are written to a drive. The default is half of the arena's staging memory.
+	// until they are written to a drive. The default is half of the memory set aside for temporary
+	// read buffers.
 	WriteBufferBytes uint64
 
 	// TickInterval is Raft's unit of time. The default is 100 ms.
 	TickInterval time.Duration
-	// ElectionTicks is the minimum election timeout. The actual timeout is random, up to twice as
-	// long. The default is 10.
+	// ElectionTicks is the minimum Raft election timeout, in ticks. The actual timeout is random,
+	// up to twice as long. The default is 10.
 	ElectionTicks int
-	// QuiesceTicks is how long a group must be idle before it stops sending Raft heartbeats and
-	// relies on the node-level heartbeats that all groups share. The default is ElectionTicks. A
-	// negative value disables quiescence.
+	// QuiesceTicks is for how many ticks a Raft group must be idle before it stops sending Raft
+	// heartbeats and relies on the node-level heartbeats that all groups share. The default is
+	// ElectionTicks. A negative value disables quiescence.
 	QuiesceTicks int
-	// LogRetainEntries and LogRetainBytes limit the applied log that each shard keeps. A follower
-	// that falls further behind needs a snapshot. As long as that follower responds, however, the
-	// log may exceed these limits and grow to the size of the shard. LogRetainEntries defaults to
-	// 16384. LogRetainBytes defaults to 512 MiB divided by Shards, but at least 4 MiB.
+	// LogRetainEntries and LogRetainBytes limit the applied Raft log that each shard keeps. A
+	// follower that falls further behind needs a snapshot. As long as that follower responds,
+	// however, the log may exceed these limits and grow to the size of the shard. LogRetainEntries
+	// defaults to 16384. LogRetainBytes defaults to 512 MiB divided by Shards, but at least 4 MiB.
 	LogRetainEntries, LogRetainBytes uint64
-	// SnapshotRate limits the node's snapshot traffic in each direction, in bytes per second. The
-	// default is 32 MiB. A negative value removes the limit.
+	// SnapshotRate limits the node's Raft snapshot traffic in each direction, in bytes per second.
+	// The default is 32 MiB. A negative value removes the limit.
 	SnapshotRate int64
 
 	// Providers are the read transports that expose the node's memory, in the order in which
@@ -201,7 +209,7 @@ type Config struct {
 	// TransportsByDefault indicates that the user did not choose Providers, so an unavailable
 	// provider causes no warning.
 	TransportsByDefault bool
-	// RequireRDMA makes Start fail unless an RDMA device can register the whole arena.
+	// RequireRDMA makes Start fail unless an RDMA device can register all of ArenaBytes.
 	RequireRDMA bool
 
 	Gossip GossipConfig
@@ -216,7 +224,7 @@ type Config struct {
 	Dial   func(ctx context.Context, addr string) (net.Conn, error)
 
 	FS          vfs.FS // file system of the storage engine
-	DiskCacheFS vfs.FS // file system of the disk tier
+	DiskCacheFS vfs.FS // file system of the cached chunks
 	Clock       clock.Clock
 	Logger      *slog.Logger
 }
@@ -379,7 +387,7 @@ func (c Config) sharedSettings() map[string]string {
 func (c Config) isCache() bool { return c.Role == kvdv1.Role_ROLE_CACHE }
 
 // cacheID returns the ID that a cache node requests when it joins, which determines the chunks that
-// it owns. It returns zero for a server.
+// it caches. It returns zero for a server.
 func (c Config) cacheID() uint64 {
 	if !c.isCache() {
 		return 0
@@ -387,7 +395,8 @@ func (c Config) cacheID() uint64 {
 	return cache.ShareID(c.Host, c.ListenAddr)
 }
 
-// followsOrigins reports whether clients read what an origin has now instead of its current revision.
+// followsOrigins reports whether clients read what an origin has now instead of a stored listing of
+// it.
 func (c Config) followsOrigins() bool { return c.OriginTTL > 0 }
 
 // allowsOverlaps reports whether writable namespaces may have overlapping origins. That is safe on

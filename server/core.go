@@ -44,11 +44,12 @@ type CoreConfig struct {
 	SendHeartbeat func(to raft.NodeID, hb raft.NodeHeartbeat)
 	// Dial connects to another node's services, for snapshots and replica moves.
 	Dial func(to raft.NodeID) (grpc.ClientConnInterface, error)
-	// OnStore is passed to arena.Config.
+	// OnStore lets the simulator run between the writes to memory that clients read; see
+	// arena.Config.
 	OnStore func(inRecord bool)
-	// BeforeProposal is passed to lifecycle.State.
+	// BeforeProposal is called before each Raft proposal and may delay it; see lifecycle.State.
 	BeforeProposal func(ctx context.Context, cmd proto.Message)
-	// MinPayloadBytes and SegmentBytes are passed to engine.Config.
+	// MinPayloadBytes and SegmentBytes tune the storage engine; see engine.Config.
 	MinPayloadBytes int
 	SegmentBytes    int64
 }
@@ -107,7 +108,7 @@ func (c *Core) Register(r grpc.ServiceRegistrar) {
 }
 
 // Admit runs the checks that this node applies before it accepts a Raft stream from the given node.
-// It returns the function that receives the sender's Progress.
+// It returns the function that receives the sender's reports of [Core.Progress].
 func (c *Core) Admit(from *Core) (advance func(progress uint64), err error) {
 	id := from.n.cluster.Members.Self()
 	if err := c.n.cluster.Members.CheckPeer(id, c.n.cluster.Members.Self().GetIncarnation()); err != nil {
@@ -116,16 +117,17 @@ func (c *Core) Admit(from *Core) (advance func(progress uint64), err error) {
 	return c.n.cluster.Members.RecordPeerBoot(id)
 }
 
-// Progress returns the progress of the node's log.
+// Progress returns a counter of how far the node's Raft log has advanced. Peers remember it to
+// detect a node that has lost writes.
 func (c *Core) Progress() uint64 { return c.n.cluster.Members.Progress() }
 
-// SaveProgress durably stores the latest log progress that the node has seen of each peer.
+// SaveProgress durably stores the latest [Core.Progress] that the node has seen of each peer.
 func (c *Core) SaveProgress() error { return c.n.cluster.Members.SaveProgress() }
 
 // Scrub verifies the checksums of all stored data.
 func (c *Core) Scrub(ctx context.Context) error { return c.n.store.Engine.Scrub(ctx, nil) }
 
-// Hash returns the applied index of the local replica of a shard and the hash of its state.
+// Hash returns the applied Raft log index of the local replica of a shard and the hash of its data.
 func (c *Core) Hash(ctx context.Context, shard uint32) (applied, hash uint64, err error) {
 	s, err := c.n.store.Engine.Group(uint64(shard)).OpenSnapshot()
 	if err != nil {
@@ -149,10 +151,10 @@ func (c *Core) Damage() error {
 	return err
 }
 
-// Host returns the Raft host.
+// Host returns the raft.Host that runs all of the node's Raft groups.
 func (c *Core) Host() *raft.Host { return c.n.store.Host }
 
-// Flush makes the applied state durable, which allows log truncation.
+// Flush makes the applied writes durable, which allows the Raft log to be truncated.
 func (c *Core) Flush() error { return c.n.store.Engine.Flush() }
 
 // Collect runs one round of disk garbage collection and returns the bytes it copied and freed.
@@ -163,7 +165,7 @@ func (c *Core) Collect(ctx context.Context) (relocated, reclaimed uint64, err er
 	return after.RelocatedBytes - before.RelocatedBytes, after.ReclaimedBytes - before.ReclaimedBytes, err
 }
 
-// Tick frees arena memory whose reuse delay has passed.
+// Tick makes freed memory reusable once Config.MemoryReuseDelay has passed.
 func (c *Core) Tick() { c.n.store.Arena.Tick() }
 
 // Expire removes expired keys and the deduplication state of idle clients from the shards that this
@@ -173,21 +175,23 @@ func (c *Core) Expire(ctx context.Context) { c.n.store.KV.Expire(ctx) }
 // Sweep deletes unused chunks from the shards that this node leads. Calls must not overlap.
 func (c *Core) Sweep(ctx context.Context) error { return c.n.store.Sweeper.Sweep(ctx) }
 
-// RepairPieces runs one round of audits and repairs in the shards that this node leads. Calls must not
-// overlap.
+// RepairPieces checks once that each piece (a part of a large written value) has enough intact
+// copies, and restores missing ones, in the shards that this node leads. Calls must not overlap.
 func (c *Core) RepairPieces(ctx context.Context) error { return c.n.checkpoint.Manager.Repair(ctx) }
 
-// SweepCopies deletes the node's copies of pieces that no piece record refers to. Calls must not
-// overlap.
+// SweepCopies deletes the node's copies of pieces (parts of large written values) that the cluster
+// no longer records. Calls must not overlap.
 func (c *Core) SweepCopies(ctx context.Context) error { return c.n.checkpoint.Holder.Sweep(ctx) }
 
-// ScrubCopies verifies the node's copies of pieces. RepairPieces then replaces the damaged ones.
+// ScrubCopies verifies the node's copies of pieces (parts of large written values). RepairPieces
+// then replaces the damaged ones.
 func (c *Core) ScrubCopies(ctx context.Context) error {
 	_, err := c.n.drives.Scrub(ctx)
 	return err
 }
 
-// Pieces returns the records of all pieces in the local replica of a shard, which must exist.
+// Pieces returns the records of all pieces (parts of large written values) in the local replica of
+// a shard, which must exist.
 func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 	err = c.n.store.Replicas.Get(shard).ScanPieces(func(p *kvdv1.Piece) bool {
 		pieces = append(pieces, p)
@@ -196,37 +200,40 @@ func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 	return pieces, err
 }
 
-// Upload starts background uploads for the upload queues whose shards this node now leads, and
-// stops those of earlier Raft terms.
+// Upload starts background uploads to origins for the upload queues whose shards this node now
+// leads, and stops those of earlier Raft terms.
 func (c *Core) Upload(context.Context) error {
 	c.n.checkpoint.WriteBack.UpdateLeaders(c.n.life.Context())
 	return nil
 }
 
-// Place proposes placement changes to the meta group, which this node must lead.
+// Place proposes changes of a shard's replica placement to the Raft group of cluster metadata,
+// which this node must lead.
 func (c *Core) Place(ctx context.Context, op *kvdv1.ShardOp) error {
 	cmd := &kvdv1.Command{LeaderUnixMs: c.n.cfg.Clock.Now().UnixMilli(), Op: &kvdv1.Command_Shard{Shard: op}}
 	_, _, err := proposal.Submit(ctx, c.n.life, 0, c.n.store.Host.Group(0), cmd)
 	return err
 }
 
-// Join proposes a new member to the meta group, which this node must lead.
+// Join proposes a new member to the Raft group of cluster metadata, which this node must lead.
 func (c *Core) Join(ctx context.Context, r *kvdv1.NodeRecord) error {
 	_, err := c.n.cluster.Meta.ProposeNode(ctx, &kvdv1.NodeOp{Change: &kvdv1.NodeOp_Join{Join: r}})
 	return err
 }
 
-// Metadata returns a server's state of the meta group.
+// Metadata returns the cluster's metadata, such as its members and namespaces, as this server has
+// it.
 func (c *Core) Metadata(ctx context.Context) (*kvdv1.Metadata, error) {
 	resp, err := c.n.cluster.Meta.GetMetadata(ctx, &kvdv1.GetMetadataRequest{})
 	return resp.GetMetadata(), err
 }
 
-// InstallMetadata updates a cache node's mirror of the meta group with a result of Metadata, unless
-// the mirror is newer.
+// InstallMetadata updates a cache node's duplicate of the cluster's metadata with a result of
+// Metadata, unless the duplicate is newer.
 func (c *Core) InstallMetadata(md *kvdv1.Metadata) { c.n.cluster.Mirror.Install(md) }
 
-// Configuration returns the local replica's view of a shard, or nil if there is no local replica.
+// Configuration returns the local replica's view of a shard's Raft membership, or nil if there is
+// no local replica.
 func (c *Core) Configuration(shard uint32) *kvdv1.ShardReport {
 	sh := c.n.store.Replicas.Get(shard)
 	if sh == nil {
@@ -252,7 +259,7 @@ func (c *Core) StoredKeys(shard uint32) (uint64, error) {
 	return stored.Keys, err
 }
 
-// Evictions returns the number of values evicted from the arena.
+// Evictions returns the number of values evicted from the memory that clients read directly.
 func (c *Core) Evictions() uint64 { return c.n.store.Arena.Stats().Evictions }
 
 // Fatal returns a channel that delivers an unrecoverable error.

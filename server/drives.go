@@ -10,10 +10,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// maxDriveBytes keeps sums of capacities from overflowing.
+// maxDriveBytes caps the cache capacity of one drive, to keep sums of capacities from overflowing.
 const maxDriveBytes = math.MaxInt64 >> 13
 
-// driveCapacity returns the limit on the disk tier in a directory on a volume of the given size.
+// driveCapacity returns the limit on the bytes cached in a directory on a volume of the given size.
 func (c *Config) driveCapacity(volume int64) int64 {
 	switch {
 	case c.DiskCacheBytes != 0:
@@ -24,8 +24,9 @@ func (c *Config) driveCapacity(volume int64) int64 {
 	return min(volume/5*4, maxDriveBytes)
 }
 
-// DiskCacheCapacity returns the capacity in bytes that the disk tier will have, so that memory can
-// be planned for its index. A volume that does not answer within a second counts as very large.
+// DiskCacheCapacity returns the capacity in bytes that the cache on disk will have, so that memory
+// can be planned for that cache's index. A volume that does not answer within a second counts as
+// very large.
 func (c *Config) DiskCacheCapacity() (total uint64) {
 	dirs := c.DiskCacheDirs
 	if len(dirs) == 0 {

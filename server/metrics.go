@@ -20,7 +20,8 @@ type metrics struct {
 	activity activity.Recorder
 }
 
-// newMetrics returns a registry with the metrics of the process. t is nil if the node does not use TLS.
+// newMetrics returns a registry with the metrics of the process. t is nil if the node does not use
+// TLS.
 func newMetrics(t *TLS) *metrics {
 	m := &metrics{registry: prometheus.NewRegistry()}
 	m.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))

@@ -30,14 +30,15 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// fenceDelay is how long Start waits after an unclean shutdown, because the queue pairs of a killed
-// process can briefly keep serving reads.
+// fenceDelay is how long Start waits after an unclean shutdown, because the RDMA queue pairs of a
+// killed process can briefly keep serving reads.
 const fenceDelay = 250 * time.Millisecond
 
 // tickInterval is how often Node.tick runs.
 const tickInterval = time.Second
 
-// Node is a running kvd node. It only holds the groups of components, and starts and stops them in order.
+// Node is a running kvd node. It only holds the groups of components, and starts and stops them in
+// order.
 type Node struct {
 	cfg       Config
 	log       *slog.Logger
@@ -100,8 +101,8 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// load locks and fences the data directory, and checks all file formats. No device is opened and no
-// stored data is modified before it succeeds.
+// load locks the data directory, waits until no earlier process can still serve reads, and checks
+// all file formats. No device is opened and no stored data is modified before it succeeds.
 func (n *Node) load(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(n.cfg.DataDir); err != nil {
 		return err
@@ -207,7 +208,7 @@ func (n *Node) serve(ctx context.Context) error {
 		return err
 	}
 	if n.cluster.Members.Identity().Joined == 0 {
-		n.life.Set(lifecycle.Ready) // a founding member already has the meta group's state
+		n.life.Set(lifecycle.Ready) // a founding member already has the cluster's metadata
 	}
 	n.store.Host.Start()
 	n.life.Go(n.stalls.Run)
@@ -229,8 +230,8 @@ func (n *Node) serve(ctx context.Context) error {
 	return nil
 }
 
-// runQuotas periodically enforces quotas and frees the data of dropped namespaces. Clients lose access to
-// a dropped namespace's memory first.
+// runQuotas periodically enforces quotas and frees the data of dropped namespaces. Clients lose
+// access to a dropped namespace's memory first.
 func (n *Node) runQuotas(ctx context.Context) {
 	clock.Every(ctx, n.cfg.Clock, quota.Interval, func() {
 		n.access.RevokeDropped()
@@ -238,8 +239,8 @@ func (n *Node) runQuotas(ctx context.Context) {
 	})
 }
 
-// tick performs the periodic tasks that never wait for another node. They share one timer, so that an idle
-// node wakes up as rarely as possible.
+// tick performs the periodic tasks that never wait for another node. They share one timer, so that
+// an idle node wakes up as rarely as possible.
 func (n *Node) tick() {
 	n.store.Tick()
 	n.access.Tick()
@@ -257,10 +258,10 @@ func (n *Node) Address() string { return n.cluster.Members.Address() }
 func (n *Node) ClusterID() string { return n.cluster.Members.ClusterID() }
 
 // Flush waits until the origins of all writable namespaces have the writes that were acknowledged
-// before the call. Several times per second, it calls progress with a backlog that it still waits
-// for. It returns the backlogs that are left because ctx is done or because they need an operator.
-// If no leader answered and this node has no replica of the queue, a backlog has an error but no
-// size.
+// before the call. Several times per second, it calls progress with a backlog (a namespace's writes
+// that are not yet uploaded) that it still waits for. It returns the backlogs that are left because
+// ctx is done or because they need an operator. If no leader answered and this node has no replica
+// of the upload queue, a backlog has an error but no size.
 //
 // Stop does not wait for origins, so call Flush first if the cluster may not come back.
 func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
@@ -268,8 +269,8 @@ func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left [
 }
 
 // BeginWriteThrough discards the unacknowledged changes that an earlier process has left in
-// [Config.WriteThroughNamespace], and returns their number. It must succeed once, before any client writes
-// there. That namespace uploads nothing until then.
+// [Config.WriteThroughNamespace], and returns their number. It must succeed once, before any client
+// writes there. That namespace uploads nothing to its origin until then.
 func (n *Node) BeginWriteThrough(ctx context.Context) (discarded int, err error) {
 	return n.checkpoint.WriteBack.BeginWriteThrough(ctx)
 }
@@ -294,9 +295,9 @@ func (n *Node) Stop(ctx context.Context) (err error) {
 	return err
 }
 
-// Leave does the part of Stop that needs the other nodes: it transfers leadership and stops serving.
-// It returns the backlogs that the remaining nodes, if there are any, cannot upload. The caller must
-// still call Stop.
+// Leave does the part of Stop that needs the other nodes: it transfers leadership and stops
+// serving. It returns the backlogs of writes that the remaining nodes, if there are any, cannot
+// upload to their origins. The caller must still call Stop.
 func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
 	if n.life.Err() == nil {
 		n.drainOnce.Do(func() { n.drain(ctx) })
@@ -305,7 +306,8 @@ func (n *Node) Leave(ctx context.Context) (stranded []*kvdv1.Backlog) {
 }
 
 // drain performs the graceful part of a shutdown, while the other nodes can still be reached. It
-// saves the cluster's state, transfers leadership and waits for the requests in flight.
+// saves the cluster's state to the bucket, transfers leadership and waits for the requests in
+// flight.
 func (n *Node) drain(ctx context.Context) {
 	if !n.cfg.isCache() {
 		n.state.Leave(ctx)
@@ -364,8 +366,9 @@ func (n *Node) release() error {
 	errs = append(errs, n.drives.Close())
 	errs = append(errs, n.store.Close())
 	if n.dir != nil {
-		// If the transports failed to close, memory may still be readable. The shutdown then counts
-		// as unclean, so that the next start waits for this process to exit.
+		// If the transports failed to close, clients may still be able to read this process's
+		// memory. The shutdown then counts as unclean, so that the next start waits for this
+		// process to exit.
 		if exportErr == nil {
 			errs = append(errs, n.dir.MarkClean())
 		}

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/store/salvage"
 )
 
-// ErrRestart is returned by Stop if the node found its data damaged, or is a cache node whose cluster
-// has been replaced. On its next start, the node joins as a new member.
+// ErrRestart is returned by Stop if the node found its data damaged, or is a cache node whose
+// cluster has been replaced by a new one. On its next start, the node joins as a new member.
 var ErrRestart = errors.New("the node must restart to join again")
 
 // IsDamage reports whether err means that a node's stored data cannot be trusted.
@@ -55,8 +55,8 @@ func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 }
 
 // prepareRestart marks the data directory and returns ErrRestart if a restart can resolve the given
-// fatal error, as it can for damaged data or a cache node whose cluster was replaced. It returns
-// nil if a restart would not help, and another error if the directory cannot be marked.
+// fatal error, as it can for damaged data or a cache node whose cluster was replaced by a new one.
+// It returns nil if a restart would not help, and another error if the directory cannot be marked.
 func (n *Node) prepareRestart(cause error) error {
 	if !errors.Is(cause, membership.ErrReplaced) {
 		return n.markIfDamaged(cause)

@@ -13,12 +13,13 @@ func (c Config) stateSettings() state.Settings {
 	return state.Settings{Stores: c.Stores, Name: c.State, From: c.StateFrom}
 }
 
-// inherit implements membership.Config.Inherit.
+// inherit implements membership.Config.Inherit. It fills in a new cluster's spec from the state
+// that an earlier cluster saved in the bucket.
 func (c Config) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if err := c.stateSettings().Inherit(ctx, spec); err != nil {
 		return refuseInvalidState(err)
 	}
-	// A mistyped name looks the same as a first start, so warn in both cases.
+	// A mistyped --state location looks the same as a first start, so warn in both cases.
 	if spec.GetGeneration() == 1 {
 		c.Logger.Warn("no cluster has used this state before; if this one should be a successor, "+
 			"correct --state and start the servers again with empty data directories", "state", c.State)
@@ -34,7 +35,7 @@ func refuseInvalidState(err error) error {
 }
 
 // loadState starts the task that manages the cluster's state in the bucket whenever this node leads
-// the meta group. It then waits until a new cluster has loaded that state.
+// the Raft group of cluster metadata. It then waits until a new cluster has loaded that state.
 func (n *Node) loadState(ctx context.Context) error {
 	if !n.cfg.isCache() {
 		n.life.Go(n.state.Run)

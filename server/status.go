@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
-// CheckReady returns nil if the node serves requests and has caught up since it started, and otherwise
-// the reason. Once a node is ready, the failure of others does not change that.
+// CheckReady returns nil if the node serves requests and has caught up since it started, and
+// otherwise the reason. Once a node is ready, the failure of others does not change that.
 func (n *Node) CheckReady(ctx context.Context) error {
 	if err := n.life.CheckHealth(); err != nil || n.cfg.isCache() {
 		return err
@@ -21,7 +21,7 @@ func (n *Node) CheckReady(ctx context.Context) error {
 
 // Authenticate verifies the credentials of an HTTP request. It reports whether the caller is an
 // operator and returns the namespaces in which it has any permission. The namespaces come from this
-// node's replica of the meta group, so that the status page works without a quorum.
+// node's replica of the cluster's metadata, so that the status page works without a quorum.
 func (n *Node) Authenticate(r *http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error) {
 	p, err := n.api.Authenticator().HTTPClient(r)
 	if err != nil {

@@ -1,9 +1,11 @@
-// Package cache serves the objects of origins, such as buckets, from the memory and drives of all nodes.
-// Cached data can be fetched again, so only the listings of origins are replicated through Raft.
+// Package cache serves the objects of origins, such as buckets, from the memory and drives of all
+// nodes. Cached data can be fetched again, so only the listings of origins are replicated through
+// Raft.
 //
 //   - Package readthrough keeps the chunks that this node owns, and fetches misses from the origin.
 //   - Package chunks reads chunks from other nodes.
-//   - Package catalog stores each namespace's revisions, which are immutable listings of its origin.
+//   - Package catalog stores each namespace's revisions, which are immutable listings of its
+//     origin.
 //   - Package revision runs the jobs that list, warm and evict.
 package cache
 
@@ -34,17 +36,19 @@ type Config struct {
 	Cluster *cluster.Cluster
 	Store   *store.Store
 	Limiter *admission.Limiter
-	// Disk is the disk tier, or nil if the node has no stores. The Cache closes it.
+	// Disk is the disk tier, or nil if the node has no object stores to cache. The Cache closes it.
 	Disk *diskcache.Cache
-	// Archive stores the indexes of revisions outside the cluster.
+	// Archive stores the listing indexes in a bucket, where they outlive the cluster.
 	Archive catalog.Archive
 
 	Stores []origin.Store
 	// Providers lists the transports over which this node reads the memory of others, best first.
 	Providers []rdma.Provider
-	// FollowsOrigins means that clients read what an origin has now instead of its current revision.
+	// FollowsOrigins means that clients read what an origin has now instead of a stored listing of
+	// it.
 	FollowsOrigins bool
-	// ChunkGrace is how long the upload of an index stays open without being renewed.
+	// ChunkGrace is how long a partial write of a listing index to the cluster is kept without
+	// being renewed.
 	ChunkGrace time.Duration
 	Memory     memory.Budget
 	ArenaBytes uint64
@@ -63,7 +67,7 @@ type Cache struct {
 	cfg Config
 
 	// Open sets these fields.
-	Disk        *diskcache.Cache // nil if the node has no stores
+	Disk        *diskcache.Cache // nil if the node has no object stores to cache
 	Chunks      *chunks.Reader
 	Catalogs    *catalog.Store
 	ReadThrough *readthrough.Service
@@ -130,8 +134,8 @@ func Open(cfg Config) *Cache {
 }
 
 // OpenServices creates the gRPC services of the cache. They are separate from [Open] because they
-// need components that depend on the cache: the readers of replicated values and of pieces, and the
-// service that saves catalogs outside the cluster.
+// need components that depend on the cache: the readers of replicated values and of large values
+// written to writable namespaces, and the service that saves listings outside the cluster.
 func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.Pieces, state revision.State) {
 	cfg := c.cfg
 	c.Server = readthrough.NewServer(c.ReadThrough, replicas, pieces)
@@ -162,8 +166,9 @@ func (c *Cache) Tick() {
 	c.registerCapacity()
 }
 
-// registerCapacity sets the node's weight as an owner of chunks, once the size of every drive is known.
-// Drives that are out of use still count, because a change of weight moves chunks between nodes.
+// registerCapacity sets the node's weight, which decides its share of the cached chunks, once the
+// size of every drive is known. Drives that are out of use still count, because a change of weight
+// moves chunks between nodes.
 func (c *Cache) registerCapacity() {
 	if c.Disk == nil {
 		return
@@ -178,8 +183,8 @@ func (c *Cache) registerCapacity() {
 	c.cfg.Cluster.Members.SetCacheBytes(max(total, c.cfg.ArenaBytes))
 }
 
-// Close closes the origins, the connections to other nodes and the disk tier. No request or background
-// task may be running.
+// Close closes the origins, the connections to other nodes and the disk tier. No request or
+// background task may be running.
 func (c *Cache) Close() error {
 	c.ReadThrough.Close()
 	err := c.Chunks.Close()

@@ -15,8 +15,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// minCacheID is the lowest share ID of a cache node. A share ID is the input with which rendezvous
-// hashing assigns chunks to a node. Servers use node IDs for that, which are all lower.
+// minCacheID is the lowest share ID of a cache node, a member without Raft replicas. A share ID is
+// the input with which rendezvous hashing assigns chunks to a node. Servers use node IDs for that,
+// which are all lower.
 const minCacheID = 1 << 62
 
 // ShareID returns the ID under which a cache node asks to take part in rendezvous hashing. The ID
@@ -26,20 +27,20 @@ func ShareID(host, listenAddr string) uint64 {
 	return xxh3.HashString(host+" "+listenAddr)>>2 | minCacheID
 }
 
-// DiskConfig configures the disk tier.
+// DiskConfig configures the disk tier, the cache of chunks on the node's drives.
 type DiskConfig struct {
 	// Config holds the node's settings. Config.Dirs lists the directories that the operator has
 	// named, and may be empty. OpenDisk sets Config.Owned.
 	diskcache.Config
-	// DataDir holds the disk tier if Dirs is empty.
+	// DataDir is the node's data directory, which holds the cached chunks if Dirs is empty.
 	DataDir string
-	// ShareID is the result of [ShareID] on a cache node, and zero on a server.
+	// ShareID decides which chunks a cache node caches (see [ShareID]). It is zero on a server.
 	ShareID uint64
 	Members *membership.Manager
 }
 
-// OpenDisk opens the disk tier. A drive that does not work is reported by the health check instead of
-// keeping the node from starting.
+// OpenDisk opens the disk tier, the cache of chunks on the node's drives. A drive that does not
+// work is reported by the health check instead of keeping the node from starting.
 func OpenDisk(cfg DiskConfig) *diskcache.Cache {
 	settings := cfg.Config
 	settings.Dirs = cfg.ownDirs()
@@ -60,7 +61,8 @@ func (cfg DiskConfig) ownDirs() []string {
 	id := cmp.Or(meta.CacheShares(nodes)[cfg.Members.NodeID()].ID, cfg.Members.NodeID())
 	name := fmt.Sprintf("%016x-%d", cfg.Members.Spec().GetHashSeed(), id)
 	if cfg.ShareID != 0 && cfg.Members.Node(cfg.Members.NodeID()) == nil {
-		// The cluster has forgotten this cache node, which is about to ask for its share again.
+		// The cluster has forgotten this cache node, which is about to rejoin and ask for the same
+		// share of the chunks.
 		id = cfg.ShareID
 	}
 	if id >= minCacheID {
@@ -74,9 +76,9 @@ func (cfg DiskConfig) ownDirs() []string {
 	return slices.Compact(dirs)
 }
 
-// OwnedChunks returns a function that reports whether this node owns the chunk with a given
-// placement hash. Only connected nodes compete, so while another node is down, this node owns a
-// part of that node's chunks.
+// OwnedChunks returns a function that reports whether this node owns (is assigned to cache) the
+// chunk with a given placement hash. Only connected nodes compete, so while another node is down,
+// this node owns a part of that node's chunks.
 func OwnedChunks(members *membership.Manager) func(layout.KeyHash) bool {
 	nodes, _ := members.Nodes()
 	shares := meta.CacheShares(nodes)

@@ -19,7 +19,7 @@ import (
 
 const (
 	// MaxExports limits the open backup exports of a node, because each holds files and memory in
-	// the engine.
+	// the storage engine.
 	MaxExports = 16
 	// ExportIdleTimeout is how long an unused backup export stays open.
 	ExportIdleTimeout = 2 * time.Minute
@@ -237,8 +237,8 @@ func (b *backupService) ReadExport(
 }
 
 // scanWithoutChunks is like snap.KeyValues, but skips the chunks of large values, which sort last
-// in each namespace. It also skips the keys written to cache namespaces, because a restore would
-// upload those to the origin again, out of order and over newer data.
+// in each namespace. It also skips the keys that clients wrote to cache namespaces, because a
+// restore would upload those to the origin again, out of order and over newer data.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {

@@ -141,7 +141,8 @@ func (s clusterService) RevokeToken(
 	}
 	err := s.backend().Meta.RevokeToken(ctx, req)
 	// A client that retries takes an unknown token for success, because its earlier attempt may
-	// have revoked it. That revocation must then have been saved in the cluster's state too.
+	// have revoked it. That revocation must then have been saved to the cluster's state in the
+	// bucket too.
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN && s.awaitSaved(ctx) != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
 			"no token has ID %q, but the cluster's state may still have it, and a successor would then accept it; "+
@@ -167,8 +168,8 @@ func (s *Server) awaitSaved(ctx context.Context) error {
 }
 
 // applyChange calls the handler of a request that changes namespaces or tokens, provided that the
-// cluster holds the lease on its state or has no state. If saved is true, the change belongs in
-// that state, and applyChange waits until it is there.
+// cluster holds the lease that lets it write its saved state in the bucket, or saves none. If saved
+// is true, the change belongs in that state, and applyChange waits until it is there.
 func applyChange[Req, Resp any](
 	ctx context.Context, s *Server, saved bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
@@ -182,8 +183,8 @@ func applyChange[Req, Resp any](
 	return resp, err
 }
 
-// isSavedInState reports whether a namespace belongs in the cluster's state, as all cache
-// namespaces do. It returns true for a namespace that this node does not know.
+// isSavedInState reports whether a namespace belongs in the cluster's saved state in the bucket, as
+// all cache namespaces do. It returns true for a namespace that this node does not know.
 func (s *Server) isSavedInState(namespace uint32) bool {
 	ns := s.backend().Meta.Namespaces.ByID(namespace)
 	return ns == nil || ns.GetOrigin() != ""

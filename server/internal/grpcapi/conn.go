@@ -42,7 +42,7 @@ type conn struct {
 	responses responseQueue
 
 	unauthenticated *connlimit.Set
-	releaseSlot     func()        // removes the connection from Server.unauthenticated
+	releaseSlot     func()        // ends the count toward maxUnauthenticated
 	budget          *rate.Limiter // limits the bytes read until the connection is authenticated
 	authenticated   atomic.Bool
 
@@ -108,8 +108,8 @@ func (e evictor) Close() error {
 	return e.conn.Conn.Close()
 }
 
-// markAuthenticated marks the connection as authenticated, which lifts the limits that apply to unauthenticated
-// connections.
+// markAuthenticated marks the connection as authenticated, which lifts the limits that apply to
+// unauthenticated connections.
 func (c *conn) markAuthenticated() {
 	if !c.authenticated.Swap(true) {
 		c.releaseSlot()

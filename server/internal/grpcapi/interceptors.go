@@ -55,9 +55,9 @@ func (s *Server) authenticate(ctx context.Context, r rule) (auth.Principal, erro
 	return p, err
 }
 
-// stateHint returns advice to append to a wrong-cluster error if this cluster began with an empty
-// state, because a mistyped --state may be why it is not the successor of the client's cluster. The
-// advice does not name the state, because the caller is not authenticated.
+// stateHint returns advice to append to a wrong-cluster error if this cluster found no saved state
+// in the bucket when it began, because a mistyped --state may be why it is not the successor of the
+// client's cluster. The advice does not name the state, because the caller is not authenticated.
 func (s *Server) stateHint() string {
 	spec := s.cfg.Members.Spec()
 	if spec.GetState() == "" || spec.GetGeneration() > 1 {
@@ -85,7 +85,7 @@ func (s *Server) identify(ctx context.Context, r rule) (auth.Principal, error) {
 }
 
 // arrivedKey is the context key of a func() to call once the whole request has arrived. It lifts
-// the limits that checkHeaders set.
+// the time and memory limits that apply while the request is in transit.
 type arrivedKey struct{}
 
 // checkHeaders runs before gRPC buffers a request. It rejects invalid credentials, limits how long

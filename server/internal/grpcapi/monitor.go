@@ -28,9 +28,9 @@ func (s monitorService) Activity(context.Context, *kvdv1.ActivityRequest) (*kvdv
 	}, nil
 }
 
-// Connect returns a connection to the member at addr. It supports only unary RPCs, and they run with
-// this node's permissions. Calls to this node bypass the network, because a single node may have no
-// peer credentials.
+// Connect returns a connection to the member at addr. It supports only unary RPCs, and they run
+// with this node's permissions. Calls to this node bypass the network, because a single node may
+// have no peer credentials.
 func (s *Server) Connect(addr string) (grpc.ClientConnInterface, error) {
 	if addr == s.cfg.Members.Address() {
 		c := localConn{server: s, methods: map[string]localMethod{}}

@@ -9,8 +9,8 @@ import (
 )
 
 // newOrigins implements meta.Origins. It checks that the origin of a new namespace is usable and
-// overlaps neither the cluster's state nor another writable origin, and writes the namespace's
-// marker object there.
+// overlaps neither the cluster's saved state nor another writable origin, and writes the
+// namespace's marker object there.
 type newOrigins struct {
 	backend       *Backend
 	allowOverlaps bool
@@ -23,7 +23,8 @@ func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	if err := o.backend.Cache.CheckOrigin(ctx, ns); err != nil {
 		return err
 	}
-	// Comparing origins can be slow, and a node that forwards a request has already done so.
+	// Checking origins for overlaps can be slow, and a node that forwards a request has already
+	// done so.
 	if !ns.GetWritable() || o.allowOverlaps || meta.IsForwarded(ctx) {
 		return nil
 	}

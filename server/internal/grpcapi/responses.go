@@ -35,8 +35,8 @@ func (s *Server) queueResponse(ctx context.Context, r rule, p auth.Principal, re
 }
 
 // chargedStream counts a stream's unsent responses toward admission control (see queueResponse). It
-// is used for streams that need no credentials or whose rule is unaryLike. Other streams are
-// limited only by flow control, because their clients may legitimately pause.
+// is used for streams that need no credentials or that answer with bounded data (rule.unaryLike).
+// Other streams are limited only by flow control, because their clients may legitimately pause.
 type chargedStream struct {
 	grpc.ServerStream
 	srv       *Server

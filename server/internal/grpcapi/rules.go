@@ -22,10 +22,10 @@ const (
 // rule describes how the interceptors treat a method.
 type rule struct {
 	audience audience
-	// audited marks an administrative action, which is logged with its principal.
+	// audited marks an administrative action, which is logged with its caller's identity.
 	audited bool
-	// unaryLike marks a streaming RPC that answers requests with bounded data, as a unary call does.
-	// Its queued responses are charged to admission control.
+	// unaryLike marks a streaming RPC that answers requests with bounded data, as a unary call
+	// does. Its queued responses are charged to admission control.
 	unaryLike bool
 	// forwarded marks a method that nodes call to get data for their clients. Admission control
 	// applies to those calls too, because all nodes together can request more than one node has
@@ -36,8 +36,8 @@ type rule struct {
 	// selfAdmitting means that the RPC handler, rather than the interceptor, applies admission
 	// control, because only the handler knows the request's cost.
 	selfAdmitting bool
-	// sheddable marks a unary method with large requests. ShedLoad cancels such requests if they
-	// have not fully arrived.
+	// sheddable marks a unary method with large requests. When memory is nearly full, ShedLoad
+	// cancels such requests if they have not fully arrived.
 	sheddable bool
 	// requestBytes is the expected size of a unary request. Admission control reserves this much
 	// memory before the request body is read, so that an overloaded node can reject the request

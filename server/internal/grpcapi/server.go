@@ -81,8 +81,8 @@ type Config struct {
 	Exporter *session.Exporter
 	Disk     *datadir.DiskMonitor
 	Stalls   *lifecycle.Stalls
-	// StateLease says whether the cluster has loaded its state from the bucket. It is used only
-	// once Life is ready.
+	// StateLease says whether the cluster has loaded its saved state from the bucket. It is used
+	// only once Life is ready.
 	StateLease *meta.StateLease
 
 	// AllowOverlaps lets the origins of writable namespaces overlap. That is safe on a node that
@@ -106,7 +106,8 @@ type Config struct {
 	Metrics prometheus.Registerer
 }
 
-// Backend holds the components that need the node's storage.
+// Backend holds the components behind the gRPC services that can be created only once the node's
+// storage is open.
 type Backend struct {
 	KV         *kv.Service
 	Cache      *readthrough.Server
@@ -171,8 +172,8 @@ func New(cfg Config) *Server {
 	}
 }
 
-// SetBackend makes the services that need the node's storage available, all at once. It must be called
-// once, before the node is hosting or ready.
+// SetBackend makes the services that need the node's storage available, all at once. It must be
+// called once, before the node accepts Raft messages or client requests.
 func (s *Server) SetBackend(b *Backend) { s.current.Store(b) }
 
 // backend returns the components that need storage, or nil until SetBackend has been called. The

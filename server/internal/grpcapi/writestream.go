@@ -45,7 +45,7 @@ type writeStream struct {
 		err     error                     // the stream's status, set when it ends
 
 		// timer runs writeStream.expire at the time in the expiry field, which is no later than the
-		// earliest proposal deadline.
+		// earliest deadline of a write that waits for Raft.
 		timer  *time.Timer
 		expiry time.Time // zero if the timer is not running
 	}
@@ -217,8 +217,9 @@ func (w *writeStream) start(
 		w.complete(sw, resp, err)
 		life.Requests.Leave()
 	}
-	// Deletes, and puts that may have to wait for a quota or an upload queue, run in their own
-	// goroutines so that they do not block the stream. All other puts join the Raft batch.
+	// Deletes, and puts that may have to wait for a storage quota or for uploads to the origin, run
+	// in their own goroutines so that they do not block the stream. All other puts join the Raft
+	// batch.
 	put := frame.GetPut()
 	ns := w.srv.backend().Meta.Namespaces.ByID(put.GetNamespaceId())
 	if ns == nil || ns.GetStorageQuotaBytes() != 0 || ns.GetWritable() {
@@ -313,8 +314,8 @@ func (w *writeStream) expireAtLocked(deadline time.Time) {
 	}
 }
 
-// expire stops waiting for the proposals that are past their deadline, or for all proposals if the
-// stream was canceled.
+// expire stops waiting for the Raft proposals that are past their deadline, or for all proposals if
+// the stream was canceled.
 func (w *writeStream) expire() {
 	var expired []*raft.Proposal
 	now, canceled := time.Now(), w.ctx.Err()

@@ -18,7 +18,7 @@ import (
 type Phase int32
 
 const (
-	// Starting means that only the bootstrap RPCs are served.
+	// Starting means that only the RPCs that form or join a cluster are served.
 	Starting Phase = iota
 	// Hosting means that the Raft groups are open and accept messages from peers.
 	Hosting

@@ -23,9 +23,10 @@ type Group interface {
 	Status() raft.Status
 }
 
-// Submit proposes cmd to g, the group of the given shard (0 for the meta group), and waits until it
-// is applied. It returns the state machine's result and the log index. The result is nil if the
-// entry was applied as part of a snapshot. Errors are gRPC status errors.
+// Submit proposes cmd to g, the group of the given shard (0 for the group that stores cluster
+// metadata), and waits until it is applied. It returns the state machine's result and the Raft log
+// index. The result is nil if the entry was applied as part of a Raft snapshot. Errors are gRPC
+// status errors.
 func Submit(
 	ctx context.Context, life *lifecycle.State, shard uint32, g Group, cmd *kvdv1.Command,
 ) (result any, index uint64, err error) {

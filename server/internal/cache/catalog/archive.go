@@ -9,28 +9,31 @@ import (
 )
 
 const (
-	// replicaTimeout is how long a read of an index waits for the replicas before it tries the
-	// archive.
+	// replicaTimeout is how long a read of a listing index waits for the cluster's replicas before
+	// it tries the archive, the copy in a bucket.
 	replicaTimeout = 2 * time.Second
-	// archiveTimeout is how long a read waits for the archive before it returns to the replicas.
+	// archiveTimeout is how long a read of a listing index waits for the copy in the bucket before
+	// it tries the cluster's replicas again.
 	archiveTimeout = 10 * time.Second
-	// preferArchiveFor is how long reads go to the archive first, after it has served a read that
-	// the replicas could not.
+	// preferArchiveFor is how long reads of listing indexes try the copy in the bucket first, after
+	// that copy has served a read that the replicas could not.
 	preferArchiveFor = 30 * time.Second
 )
 
-// An Archive stores indexes outside the cluster, with the cluster's saved state. state.Archive
+// An Archive stores listing indexes in a bucket, with the cluster's saved state. state.Archive
 // implements it.
 type Archive interface {
-	// OpenIndex returns the archived index with an ID, or nil if the cluster has no archive.
+	// OpenIndex returns the archived listing index with an ID, or nil if the cluster has no
+	// archive.
 	OpenIndex(id uint64) index.File
 }
 
-// An archivePreference records that the replicas of indexes have recently failed, so that reads go
-// to the archive first instead of each waiting for a timeout. All of a node's index files share it,
-// because the node opens a new file for each page that a client asks for.
+// An archivePreference records that the replicas of listing indexes have recently failed, so that
+// reads go to the archive first instead of each waiting for a timeout. All of a node's index files
+// share it, because the node opens a new file for each page that a client asks for.
 type archivePreference struct {
-	// began is when the replicas failed, or nil if the archive is not preferred.
+	// began is when reads switched to the bucket because the replicas failed, or nil if they use
+	// the replicas first.
 	began atomic.Pointer[time.Time]
 }
 
@@ -39,7 +42,8 @@ func (p *archivePreference) active() bool {
 	return began != nil && time.Since(*began) < preferArchiveFor
 }
 
-// archivedFile reads an index from its replicas, or from the archive if they fail.
+// archivedFile reads a listing index from its replicas in the cluster, or from its copy in a bucket
+// if they fail.
 type archivedFile struct {
 	replicas   index.File
 	archive    index.File

@@ -12,29 +12,33 @@ import (
 )
 
 const (
-	// MaxParts limits the parts of a revision, because every read of the head transfers them.
+	// MaxParts limits the parts of a revision, each of which pairs a prefix with its listing index.
+	// A client downloads the list of parts whenever it looks up the current revision.
 	MaxParts = 320
-	// MaxFirstListedParts limits the parts of a revision that a first listing publishes. It is
-	// below MaxParts because any reader can cause first listings, and must not be able to block
-	// refreshes.
+	// MaxFirstListedParts limits the parts (listed prefixes) of a revision that results from
+	// listing a prefix for the first time. It is below MaxParts because any reader can cause first
+	// listings, and must not be able to block refreshes.
 	MaxFirstListedParts = 256
 	maxTags             = 1000
 
-	// Retention is how long a revision is kept after it has stopped being the current one.
+	// Retention is how long a revision (a version of a dataset) is kept after it has stopped being
+	// the current one.
 	Retention = 30 * 24 * time.Hour
-	// Old revisions without a tag or lease may together keep maxRetainedIndexes indexes. The total
-	// size of those is limited to retainedFactor times the size of the current revision's indexes,
-	// or to minRetainedBytes if that is more.
+	// Old revisions without a tag or lease may together keep maxRetainedIndexes listing indexes.
+	// The total size of those is limited to retainedFactor times the size of the current revision's
+	// indexes, or to minRetainedBytes if that is more.
 	maxRetainedIndexes = 256
 	retainedFactor     = 4
 	minRetainedBytes   = 1 << 30
 
-	// LeaseDuration is how long a lease keeps a revision. A lease is extended only once half of it
-	// has passed, so that all the ranks of a training job together cause a single write.
+	// LeaseDuration is how long a reader's lease protects a revision from deletion. A lease is
+	// extended only once half of it has passed, so that all the ranks of a training job together
+	// cause a single write.
 	LeaseDuration = 24 * time.Hour
 )
 
-// Catalog is a decoded catalog. Its methods return status errors.
+// Catalog is the record of one cache namespace's revisions (dataset versions), tags and jobs. Its
+// methods return status errors.
 type Catalog struct {
 	*kvdv1.Catalog
 }
@@ -46,7 +50,8 @@ func (c Catalog) Next() uint64 {
 	return c.Sequence
 }
 
-// Invalidate makes nodes ask the origin again about each key that no listing covers.
+// Invalidate makes nodes forget the sizes and versions that they have cached for objects outside
+// any listed prefix, and ask the origin again.
 func (c Catalog) Invalidate() { c.Head.Invalidations++ }
 
 // Revision returns the revision with an ID, or nil.
@@ -58,10 +63,12 @@ func (c Catalog) Revision(id string) *kvdv1.Revision {
 	return c.Revisions[i]
 }
 
-// Current returns the current revision, which the head names, or nil if nothing is listed.
+// Current returns the current revision, the dataset version that reads use by default, or nil if
+// nothing is listed.
 func (c Catalog) Current() *kvdv1.Revision { return c.Revision(c.Head.Revision) }
 
-// PartsOf returns the parts of a revision. A nil revision has none.
+// PartsOf returns the parts of a revision, each of which pairs a prefix with its listing index. A
+// nil revision has none.
 func (c Catalog) PartsOf(r *kvdv1.Revision) []*kvdv1.IndexPart {
 	var parts []*kvdv1.IndexPart
 	for _, number := range r.GetParts() {
@@ -148,7 +155,7 @@ func (c Catalog) DeleteTag(name string) (string, error) {
 	return id, nil
 }
 
-// Lease keeps a revision for at least half of LeaseDuration.
+// Lease protects a revision from deletion for at least half of LeaseDuration.
 func (c Catalog) Lease(revision string, now time.Time) error {
 	r, err := c.Resolve(revision)
 	if err != nil {
@@ -160,9 +167,9 @@ func (c Catalog) Lease(revision string, now time.Time) error {
 	return nil
 }
 
-// Publish makes the revision with r's ID and totals the current one, with the given parts. If the
-// catalog already has a revision with that ID, the parts replace its old ones, and must have the
-// same entries. An empty ID means that nothing is listed.
+// Publish makes the revision with r's ID and totals the current one, with the given parts (prefixes
+// and their listing indexes). If the catalog already has a revision with that ID, the parts replace
+// its old ones, and must have the same entries. An empty ID means that nothing is listed.
 func (c Catalog) Publish(r *kvdv1.Revision, parts []*kvdv1.IndexPart, now time.Time) {
 	if previous := c.Current(); previous != nil {
 		previous.RetiredUnixMs = now.UnixMilli()
@@ -186,7 +193,7 @@ func (c Catalog) Publish(r *kvdv1.Revision, parts []*kvdv1.IndexPart, now time.T
 	c.Revisions = append(c.Revisions, published)
 }
 
-// partNumber returns the key of a part in c.Parts, adding it if necessary.
+// partNumber returns the number under which c.Parts holds p, and adds p if necessary.
 func (c Catalog) partNumber(p *kvdv1.IndexPart) uint64 {
 	for number, other := range c.Parts {
 		if other.Index == p.Index && bytes.Equal(other.Prefix, p.Prefix) {
@@ -240,7 +247,7 @@ func (c Catalog) Collect(now time.Time) {
 	maps.DeleteFunc(c.Parts, func(number uint64, _ *kvdv1.IndexPart) bool { return !used[number] })
 }
 
-// indexSizes returns the sizes in bytes of a revision's indexes, by ID.
+// indexSizes returns the sizes in bytes of a revision's listing indexes, by index ID.
 func (c Catalog) indexSizes(r *kvdv1.Revision) map[uint64]int64 {
 	sizes := map[uint64]int64{}
 	for _, p := range c.PartsOf(r) {
@@ -270,8 +277,9 @@ func (c Catalog) Running() []*kvdv1.Job {
 	return slices.DeleteFunc(slices.Clone(c.Jobs), func(j *kvdv1.Job) bool { return j.FinishedUnixMs != 0 })
 }
 
-// recordWatermarkCluster records which cluster's log the catalog's watermarks refer to. It checks
-// only the jobs, because listings get their watermarks from jobs.
+// recordWatermarkCluster records which cluster's Raft log the catalog's watermarks refer to. A
+// watermark is the log index up to which writes have reached the origin. This method checks only
+// the jobs, because listings get their watermarks from jobs.
 func (c Catalog) recordWatermarkCluster(cluster string) {
 	if slices.ContainsFunc(c.Jobs, func(j *kvdv1.Job) bool { return j.Watermark != 0 }) {
 		c.WatermarkClusterId = cluster
@@ -279,8 +287,9 @@ func (c Catalog) recordWatermarkCluster(cluster string) {
 }
 
 // dropForeignWatermarks resets the catalog's watermarks if another cluster recorded them, as is the
-// case after a restore or a recovery. Watermarks are log indexes, and the log has restarted since.
-// They would therefore claim that old listings include new writes.
+// case after a restore or a recovery. A watermark is the Raft log index up to which writes have
+// reached the origin, and the log has restarted since. Old watermarks would therefore claim that
+// old listings include new writes.
 func (c Catalog) dropForeignWatermarks(cluster string) {
 	if c.WatermarkClusterId == cluster {
 		return
@@ -293,7 +302,8 @@ func (c Catalog) dropForeignWatermarks(cluster string) {
 	}
 }
 
-// uses reports whether a revision, a restore in progress or a running job refers to an index.
+// uses reports whether a revision, a restore in progress or a running job refers to the listing
+// index with the given ID.
 func (c Catalog) uses(index uint64) bool {
 	for _, p := range c.Parts {
 		if p.Index == index {

@@ -22,14 +22,15 @@ import (
 )
 
 const (
-	// uploadWindow is the number of an index's chunks that are written at once.
+	// uploadWindow is the number of a listing index's chunks that are written to the cluster at
+	// once.
 	uploadWindow = 4
-	// recentChunks is the number of an index's chunks that an indexFile keeps.
+	// recentChunks is the number of a listing index's chunks that an indexFile caches in memory.
 	recentChunks = 4
 )
 
-// PutIndex stores an index as a chunked value. A running job or a restore in the catalog must
-// already refer to the ID, or [Store.Sweep] may delete the index.
+// PutIndex stores a listing index in the cluster, as a large value in chunks. A running job or a
+// restore in the catalog must already refer to the ID, or [Store.Sweep] may delete the index.
 func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data *io.SectionReader) error {
 	key := layout.IndexKey(namespace, id)
 	m := layout.Manifest{Size: data.Size(), ChunkSize: layout.ChunkSize}
@@ -78,9 +79,9 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 	if _, err := put(&kvdv1.PutOp{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true}); err != nil {
 		return err
 	}
-	// The outcome of writing the manifest is ambiguous. It reports a closed upload both if the
-	// upload had expired and if a retry followed a successful write. So check whether the index
-	// exists.
+	// The outcome of writing the manifest, the record that completes the chunked value, is
+	// ambiguous. It reports a closed upload both if the upload had expired and if a retry followed
+	// a successful write. So check whether the index exists.
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key})
 	if err == nil && !stored.GetFound() {
 		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil)
@@ -95,8 +96,9 @@ func applied(outcome kvdv1.WriteOutcome, err error) error {
 	return err
 }
 
-// OpenIndex returns a stored index, which it reads from the archive if the replicas fail. If the index
-// or one of its chunks is missing or corrupt, the file's errors wrap index.ErrDamaged.
+// OpenIndex returns a stored listing index, which it reads from the copy in a bucket if the
+// replicas fail. If the index or one of its chunks is missing or corrupt, the file's errors wrap
+// index.ErrDamaged.
 func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
 	recent, _ := lru.New[string, []byte](recentChunks) // the size is positive
 	replicas := &indexFile{chunks: s.Chunks, namespace: namespace, id: id, recent: recent}
@@ -106,8 +108,8 @@ func (s *Store) OpenIndex(namespace uint32, id uint64) index.File {
 	return replicas
 }
 
-// indexFile reads an index from its replicas. It fetches whole chunks and keeps the last few,
-// because a node mostly reads indexes sequentially.
+// indexFile reads a listing index from its replicas. It fetches whole chunks and keeps the last
+// few, because a node mostly reads indexes sequentially.
 type indexFile struct {
 	chunks    *chunks.Reader
 	namespace uint32
@@ -186,14 +188,14 @@ func (s *indexFile) get(ctx context.Context, key []byte) (*kvdv1.GetResponse, er
 	return resp, err
 }
 
-// Sweep deletes the unused indexes of a namespace from the shards that this node leads.
+// Sweep deletes the unused listing indexes of a namespace from the shards that this node leads.
 func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 	garbage, err := s.Local.LedIndexes(namespace)
 	if err != nil {
 		return err
 	}
-	// A stale read of the catalog usually shows that all indexes are in use, and does not wake the
-	// catalog's Raft group. Only a linearizable read can prove that an index is garbage.
+	// A stale read of the catalog usually shows that all listing indexes are in use, and does not
+	// wake the catalog's Raft group. Only a linearizable read can prove that an index is garbage.
 	for _, read := range []func(context.Context, uint32) (Catalog, error){s.Peek, s.Read} {
 		if len(garbage) == 0 {
 			return nil
@@ -202,8 +204,8 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return err
 		}
-		// No job has ever run, so the indexes come from a restore, which may not have written the
-		// catalog yet.
+		// No job has ever run, so the listing indexes come from a restore of saved cluster state,
+		// which may not have written the catalog yet.
 		if c.Sequence == 0 {
 			return nil
 		}

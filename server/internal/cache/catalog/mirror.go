@@ -71,8 +71,8 @@ const (
 	// exchangeTimeout limits an exchange of catalogs with another node. It is thus how long a node
 	// that hangs can delay a change of a catalog.
 	exchangeTimeout = time.Second
-	// maxExchangeBytes limits a response to another node: once it has this size, no further catalog
-	// is added.
+	// maxExchangeBytes limits the response to a node that asks for newer catalogs: once it has this
+	// size, no further catalog is added.
 	maxExchangeBytes = maxCatalogBytes
 )
 
@@ -99,9 +99,9 @@ type MirrorConfig struct {
 	Logger     *slog.Logger
 }
 
-// A Mirror is this node's read-only duplicate of all catalogs, which lets clients read without a
-// quorum. Each of its catalogs is a committed state without jobs or leases, and may be outdated. A
-// Mirror is safe for concurrent use.
+// A Mirror is this node's read-only duplicate of all catalogs (the records of each namespace's
+// dataset versions), which lets clients read without a quorum. Each of its catalogs is a committed
+// state without jobs or leases, and may be outdated. A Mirror is safe for concurrent use.
 type Mirror struct {
 	cfg MirrorConfig
 
@@ -112,14 +112,14 @@ type Mirror struct {
 
 // savedMirror is the content of mirrorFile.
 type savedMirror struct {
-	// ClusterID identifies the cluster that wrote the file. The editions of different clusters
-	// cannot be compared.
+	// ClusterID identifies the cluster that wrote the file. The catalog editions (version counters)
+	// of different clusters cannot be compared.
 	ClusterID string `json:"cluster_id"`
 	Catalogs  []byte `json:"copies"` // a kvdv1.CatalogExchange
 }
 
-// OpenMirror loads the mirror that the node has saved. If the file is damaged or belongs to another
-// cluster, the mirror starts empty.
+// OpenMirror loads this node's duplicate of all catalogs from its disk. If the file is damaged or
+// belongs to another cluster, the mirror starts empty.
 func OpenMirror(cfg MirrorConfig) *Mirror {
 	m := &Mirror{cfg: cfg, catalogs: map[uint32]*kvdv1.Catalog{}}
 	var saved savedMirror
@@ -139,7 +139,8 @@ func OpenMirror(cfg MirrorConfig) *Mirror {
 func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, mirrorFile) }
 
 // forReaders returns a deep clone of the part of the catalog that readers need, which excludes jobs
-// and leases. Mirrors hold this part, and the catalog's edition grows whenever it changes.
+// and leases. Mirrors hold this part, and the catalog's edition, a version counter, grows whenever
+// it changes.
 func (c Catalog) forReaders() *kvdv1.Catalog {
 	part := proto.CloneOf(&kvdv1.Catalog{
 		Head:      c.Head,
@@ -162,8 +163,8 @@ func (m *Mirror) Get(namespace uint32) (_ Catalog, ok bool) {
 	return Catalog{c}, ok
 }
 
-// adopt stores a committed catalog in the mirror, unless the mirror has the same or a later
-// edition.
+// adopt stores a committed catalog in the mirror, unless the mirror has the same or a later version
+// of that catalog.
 func (m *Mirror) adopt(namespace uint32, c Catalog) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -173,8 +174,8 @@ func (m *Mirror) adopt(namespace uint32, c Catalog) {
 	}
 }
 
-// wantedLocked returns the lowest edition of a namespace's catalog that would be newer than the
-// mirror's.
+// wantedLocked returns the lowest edition (version counter) of a namespace's catalog that would be
+// newer than the one on this node.
 func (m *Mirror) wantedLocked(namespace uint32) uint64 {
 	if c, ok := m.catalogs[namespace]; ok {
 		return c.GetHead().GetEdition() + 1
@@ -213,7 +214,7 @@ func (m *Mirror) Broadcast(ctx context.Context, namespace uint32, c Catalog) {
 	calls.Wait()
 }
 
-// pull asks a random peer for newer editions of the given namespaces' catalogs.
+// pull asks a random peer for newer versions of the given namespaces' catalogs.
 func (m *Mirror) pull(ctx context.Context, namespaces []uint32) {
 	peers := m.cfg.Members.ConnectedPeers()
 	if len(peers) == 0 || len(namespaces) == 0 {

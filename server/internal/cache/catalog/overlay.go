@@ -36,15 +36,17 @@ func Roots[T prefixed](sorted []T) []T {
 	return roots
 }
 
-// Overlay returns the listings and parts that result from adding a finished listing, whose entries
-// are in the given index, to the current revision. New parts have only their prefix and index set.
+// Overlay returns the listings and parts that result from adding a finished listing of a prefix to
+// the current revision. A part pairs a prefix with a listing index, and index is the ID of the new
+// one. New parts have only their prefix and index set.
 //
-// A refresh replaces what jobs with a lower order have listed, and leaves what later jobs have
-// listed. A first listing replaces nothing, so that it cannot change a dataset that is in use.
+// A refresh replaces what earlier jobs (those with a lower Order) have listed, and leaves what
+// later jobs have listed. A first listing replaces nothing, so that it cannot change a dataset that
+// is in use.
 func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	current := c.PartsOf(c.Current())
-	// Which listing and index apply to a key can change only at the prefix of a listing or a part,
-	// so it is enough to decide for each of those prefixes.
+	// In key order, the listing that covers a key can change only where a listed prefix begins, so
+	// it is enough to decide for each of those prefixes.
 	boundaries := [][]byte{finished.Prefix}
 	for _, l := range c.Listings {
 		boundaries = append(boundaries, l.Prefix)
@@ -85,9 +87,9 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 	return listings, parts
 }
 
-// Without returns the current listings and parts, except for those at or under a prefix. If a
-// shorter prefix is listed too, it removes none, because that listing's older entries would
-// reappear.
+// Without returns the current listings and their parts (prefixes with listing indexes), except for
+// those at or under a prefix. If a shorter prefix is listed too, it removes none, because that
+// listing's older entries would reappear.
 func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	listings := slices.Clone(c.Listings)
 	parts := c.PartsOf(c.Current())
@@ -113,7 +115,7 @@ func (c Catalog) RecordFailedRefresh(j *kvdv1.Job) {
 	}
 }
 
-// Age returns the age of the oldest listing.
+// Age returns how long ago the least recently listed prefix of the origin was listed.
 func (c Catalog) Age(now time.Time) (oldest time.Duration) {
 	for _, l := range c.Listings {
 		oldest = max(oldest, now.Sub(time.UnixMilli(l.StartedUnixMs)))

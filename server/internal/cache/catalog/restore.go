@@ -12,13 +12,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// restoredInvalidations is added to a namespace's count of invalidations by each restore. The
-// previous cluster may have raised the count after it last saved the catalog, and surviving nodes
-// may have cached descriptions under those higher counts. The jump invalidates them all.
+// restoredInvalidations is added to a namespace's count of invalidations by each restore of saved
+// cluster state. The previous cluster may have raised the count after it last saved the catalog,
+// and surviving nodes may have cached the sizes and versions of objects under those higher counts.
+// The jump invalidates them all.
 const restoredInvalidations = 1 << 20
 
 // Portable returns a clone of the catalog for another cluster to restore. It omits what has a
-// meaning only in this cluster, such as jobs and log indexes.
+// meaning only in this cluster, such as jobs and Raft log indexes.
 func (c Catalog) Portable() *kvdv1.Catalog {
 	portable := proto.CloneOf(c.Catalog)
 	portable.Jobs = nil
@@ -31,9 +32,9 @@ func (c Catalog) Portable() *kvdv1.Catalog {
 	return portable
 }
 
-// Restore gives a namespace the head and tags of a catalog that another cluster has saved, which
-// may be nil. It keeps the existing revisions, which readers may be using, and adds the saved ones.
-// It calls putIndex to store each index that is missing.
+// Restore gives a namespace the current revision and tags of a catalog that another cluster has
+// saved, which may be nil. It keeps the existing revisions, which readers may be using, and adds
+// the saved ones. It calls putIndex to store each listing index that is missing.
 //
 // order makes restores idempotent: Restore does nothing if one with the same or a higher order has
 // completed.

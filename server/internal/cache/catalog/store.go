@@ -17,9 +17,10 @@ import (
 )
 
 const (
-	// maxConflictDelay is the longest pause after an update has lost to a concurrent one.
+	// maxConflictDelay is the longest pause after a catalog update has lost a compare-and-swap to a
+	// concurrent update.
 	maxConflictDelay = 5 * time.Millisecond
-	// maxCatalogBytes keeps a catalog well within the size of a log entry and a gRPC message.
+	// maxCatalogBytes keeps a catalog well within the size of a Raft log entry and a gRPC message.
 	maxCatalogBytes = 1 << 20
 )
 
@@ -32,7 +33,7 @@ type Records interface {
 	LedIndexes(namespace uint32) ([]uint64, error)
 }
 
-// Store reads and writes catalogs and indexes, whichever nodes hold them. It performs no
+// Store reads and writes catalogs and listing indexes, whichever nodes hold them. It performs no
 // authorization, and returns status errors. All fields are required. It is safe for concurrent use.
 type Store struct {
 	ClusterID string
@@ -40,7 +41,8 @@ type Store struct {
 	Router    *router.Router
 	Chunks    *chunks.Reader
 	Archive   Archive
-	// UploadTTL is how long an upload stays open without being renewed.
+	// UploadTTL is how long a partial write of a listing index to the cluster is kept without being
+	// renewed.
 	UploadTTL time.Duration
 	Mirror    *Mirror
 
@@ -88,9 +90,9 @@ func decode(stored []byte) (Catalog, error) {
 	return c, nil
 }
 
-// Search returns a namespace's catalog from this node's mirror if has reports true for it.
-// Otherwise it reads the current catalog, which needs a quorum. The caller must not modify the
-// result, which may lack jobs and leases.
+// Search returns a namespace's catalog from this node's possibly outdated duplicate (its mirror),
+// if the function has accepts that catalog. Otherwise it reads the current catalog, which needs a
+// quorum. The caller must not modify the result, which may lack jobs and leases.
 func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) bool) (Catalog, error) {
 	if c, ok := s.Mirror.Get(namespace); ok && has(c) {
 		return c, nil
@@ -98,8 +100,8 @@ func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) 
 	return s.Read(ctx, namespace)
 }
 
-// SyncMirror updates this node's mirror of the given namespaces' catalogs from one random peer and
-// from the local replicas, and saves it to disk. A catalog that is still unknown is read from
+// SyncMirror updates this node's duplicate of the given namespaces' catalogs from one random peer
+// and from the local replicas, and saves it to disk. A catalog that is still unknown is read from
 // another node's replica. Calls must not overlap.
 func (s *Store) SyncMirror(ctx context.Context, namespaces []uint32) error {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
@@ -178,8 +180,8 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 }
 
 // CheckSize returns an error if the catalog has grown too large. It applies only to updates that
-// publish a listing. Other changes are small, and must remain possible so that a user can make
-// room.
+// add a listing of the origin. Other changes are small, and must remain possible so that a user can
+// make room.
 func (c Catalog) CheckSize() error {
 	if proto.Size(c.Catalog) > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,
@@ -188,8 +190,8 @@ func (c Catalog) CheckSize() error {
 	return nil
 }
 
-// Watermark returns the log index up to which the origin has a namespace's writes, or zero if the
-// namespace is not writable.
+// Watermark returns the Raft log index up to which a namespace's writes have been uploaded to its
+// origin, or zero if the namespace is not writable.
 func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64, error) {
 	if !ns.GetWritable() {
 		return 0, nil
@@ -198,7 +200,8 @@ func (s *Store) Watermark(ctx context.Context, ns *kvdv1.NamespaceInfo) (uint64,
 	return layout.DecodeWatermark(stored.GetValue()), err
 }
 
-// Deleted reports whether a key of a writable namespace has a tombstone. The answer may be outdated.
+// Deleted reports whether the cluster records that a client has deleted a key of a writable
+// namespace. The answer may be outdated.
 func (s *Store) Deleted(ctx context.Context, namespace uint32, name string) (bool, error) {
 	key := layout.WriteBackKey(namespace, []byte(name))
 	stored, err := s.get(ctx, &kvdv1.GetRequest{

@@ -36,8 +36,8 @@ const (
 
 var errHung = errors.New("it does not respond")
 
-// A callFunc makes a request to another node over conn. It must call progress whenever something
-// arrives.
+// A callFunc makes a request to another node over conn. It must call progress whenever a response
+// or data arrives, or the call is canceled as stalled.
 type callFunc func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) error
 
 // call runs f with a connection to another node, cancels it if the node hangs, and records the
@@ -115,8 +115,8 @@ func (r *Reader) hangs(node uint64) bool {
 	return silence >= hungAfter+hungFactor*slices.Min(others)
 }
 
-// A node is slow if its first response to lateCalls calls in a row takes longer than lateAfter. A full
-// link delays some responses that much, when packets are lost, but not all.
+// A node is slow if its first response to lateCalls calls in a row takes longer than lateAfter. A
+// full link delays some responses that much, when packets are lost, but not all.
 const (
 	lateAfter = 2 * time.Second
 	lateCalls = 3
@@ -170,8 +170,8 @@ func classify(err error) failover.Class {
 	case kvdv1.ErrorDetail_REASON_NOT_READY, kvdv1.ErrorDetail_REASON_DENIED:
 		return failover.NodeFailed
 	case kvdv1.ErrorDetail_REASON_UNSPECIFIED:
-		// A handler's plain error arrives with codes.Unknown. Any other error without a reason
-		// means that the node or the connection has failed.
+		// A handler's plain error arrives with codes.Unknown. Any other error without a kvd error
+		// reason means that the node or the connection has failed.
 		if s, isStatus := status.FromError(err); !isStatus || s.Code() != codes.Unknown {
 			return failover.NodeFailed
 		}

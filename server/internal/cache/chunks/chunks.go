@@ -54,7 +54,7 @@ import (
 type Members interface {
 	// Members returns the nodes that can own chunks, and the version of that list.
 	Members() ([]*kvdv1.Member, uint64)
-	// Node returns a node's entry in the registry, or nil.
+	// Node returns a node's entry in the cluster's list of nodes, or nil.
 	Node(id uint64) *kvdv1.NodeRecord
 	// SinceLastSeen returns the time since a node's last heartbeat, or false if there was none.
 	SinceLastSeen(id uint64) (time.Duration, bool)
@@ -70,20 +70,22 @@ type Config struct {
 	Dialer   peer.Dialer
 	Health   *health.Table
 
-	// Providers lists the transports for one-sided READs, in order of preference.
+	// Providers lists the transports for reading other nodes' memory directly (one-sided READs), in
+	// order of preference.
 	Providers []rdma.Provider
-	// ReadBytes limits the data of the READs in flight. The default is 64 MiB.
+	// ReadBytes limits the bytes being read from other nodes' memory at once. The default is 64
+	// MiB.
 	ReadBytes int64
 
 	Logger  *slog.Logger
 	Metrics prometheus.Registerer
 }
 
-// Reader reads the chunks of all namespaces. It is safe for concurrent use.
+// Reader reads the chunks of any namespace from other nodes. It is safe for concurrent use.
 type Reader struct {
 	cfg      Config
 	sessions *sessionPool
-	// readMemory limits the total bytes of the READs in flight.
+	// readMemory limits the total bytes being read from other nodes' memory at once.
 	readMemory *semaphore.Weighted
 	late       lateResponses
 	bytes      *prometheus.CounterVec

@@ -27,7 +27,8 @@ const inlineTransport = "grpc"
 type Read struct {
 	Namespace *kvdv1.NamespaceInfo
 	Chunks    []*Chunk
-	// ReadAhead and Revision set the fields of kvdv1.FetchRequest with the same names.
+	// ReadAhead means that no caller is waiting for the chunks yet. Revision is the ID of the
+	// dataset version that the client has opened, if any.
 	ReadAhead bool
 	Revision  string
 	// Use receives each chunk that arrives, after it has been verified, and takes over the buffer,
@@ -35,9 +36,10 @@ type Read struct {
 	Use func(c *Chunk, data *[]byte)
 }
 
-// FromOwners reads the chunks that are not yet Used from their owners, which load them from the
-// origin if necessary. Afterwards, a chunk that is neither Used nor has an Err is one that this
-// node must load itself, because it is the owner or all better nodes have failed.
+// FromOwners reads the chunks that are not yet Used from their owners, the nodes assigned to cache
+// them, which load them from the origin if necessary. Afterwards, a chunk that is neither Used nor
+// has an Err is one that this node must load itself, because it is the owner or all better nodes
+// have failed.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
 	// The error can be ignored, because it is also stored in each unfinished chunk.
@@ -49,7 +51,7 @@ func (r *Reader) FromOwners(ctx context.Context, read Read) {
 }
 
 // HasPreviousOwners reports whether this node joined the cluster after a namespace was created.
-// Only then can other nodes have cached the chunks that it now owns.
+// Only then can other nodes have cached the chunks that are now assigned to it.
 func (r *Reader) HasPreviousOwners(ns *kvdv1.NamespaceInfo) bool {
 	return r.joinedLater(r.cfg.NodeID, ns)
 }
@@ -85,8 +87,8 @@ func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 	}
 }
 
-// previousOwner returns the best healthy node for a chunk among those that joined before successor,
-// or the zero Node.
+// previousOwner returns the healthy node that would cache a chunk if only the nodes that joined
+// before successor existed, or the zero Node.
 func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Node {
 	return failover.Best(nodes, func(n Node) float64 {
 		if n.ID >= successor || n.Health() != nodehealth.Healthy {
@@ -97,8 +99,8 @@ func previousOwner(nodes []Node, successor uint64, placement layout.KeyHash) Nod
 }
 
 // fetch makes one attempt at reading some chunks from another node, and sets their outcomes. It
-// uses one-sided READs if it has a session. For the chunks that it cannot read or verify that way,
-// it sends a second request that asks for the data over gRPC.
+// reads that node's memory directly if it has a session for that. For the chunks that it cannot
+// read or verify that way, it sends a second request that asks for the data over gRPC.
 func (r *Reader) fetch(ctx context.Context, node uint64, mode kvdv1.FetchRequest_Mode, read Read, batch []*Chunk) {
 	t := &transfer{reader: r, node: node, mode: mode, read: read}
 	err := r.call(ctx, node, func(ctx context.Context, conn grpc.ClientConnInterface, progress func()) (err error) {
@@ -141,11 +143,12 @@ type transfer struct {
 }
 
 // request sends one Fetch request and reads the chunks in its responses. If s is not nil, the node
-// may answer with addresses. request returns the chunks that were offered but could not be read or
-// verified.
+// may answer with addresses in its memory instead of data. request returns the chunks that were
+// offered but could not be read or verified.
 func (t *transfer) request(ctx context.Context, batch []*Chunk, s *session) (unread []*Chunk, err error) {
 	ctx, cancel := context.WithCancel(ctx)
-	// Ending the stream makes the other node release its slots.
+	// Ending the stream makes the other node release the buffers that it holds for this node to
+	// read.
 	defer cancel()
 	req := NewRequest(t.read.Namespace.GetId(), t.mode, batch)
 	req.OneSided = s != nil
@@ -202,13 +205,14 @@ func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 	return hasData || result.GetError() != nil || mayLack
 }
 
-// collect applies the results of one response to their chunks, and returns those that it could not read.
+// collect applies the results of one response to their chunks, and returns those that it could not
+// read.
 func (t *transfer) collect(
 	ctx context.Context, s *session, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
 ) (unread []*Chunk) {
-	// Memory is reserved only once the response has arrived, so that an origin that hangs ties up
-	// none. It is reserved for the whole response at once, so that requests finish one after
-	// another instead of each holding a part of what it needs.
+	// Memory for the chunks is reserved only once the response has arrived, so that an origin that
+	// hangs ties up none. It is reserved for the whole response at once, so that requests finish
+	// one after another instead of each holding a part of what it needs.
 	var size int64
 	for i, c := range answered {
 		if results[i].GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT {
@@ -242,8 +246,9 @@ func (t *transfer) collect(
 	return unread
 }
 
-// reserve waits until size more bytes of READs may be in flight. It reports progress meanwhile,
-// because this wait is not the other node's fault and must not cancel the call as stalled.
+// reserve waits until size more bytes may be read from other nodes' memory. It reports progress
+// meanwhile, because this wait is not the other node's fault and must not cancel the call as
+// stalled.
 func (t *transfer) reserve(ctx context.Context, size int64) error {
 	if t.reader.readMemory.TryAcquire(size) {
 		return nil
@@ -263,7 +268,7 @@ func (t *transfer) malformed() error {
 	return fmt.Errorf("node %d has sent a malformed response", t.node)
 }
 
-// receiveInline returns the data that follows a response, if any.
+// receiveInline returns the chunk data that follows a response on the gRPC stream, if any.
 func receiveInline(stream kvdv1.Cache_FetchClient, resp *kvdv1.FetchResponse) ([]byte, error) {
 	isInline := func(result *kvdv1.FetchResponse_Result) bool {
 		return result.GetDelivery() == kvdv1.FetchResponse_DELIVERY_INLINE
@@ -281,8 +286,8 @@ func copyOf(data []byte) *[]byte {
 	return buf
 }
 
-// readSlot reads a chunk from the address in a result, and passes it on if it is intact. If s is
-// nil or the read fails, the chunk is not marked as Used.
+// readSlot reads a chunk from the other node's memory, at the address in a result, and passes it on
+// if it is intact. If s is nil or the read fails, the chunk is not marked as Used.
 func (t *transfer) readSlot(ctx context.Context, s *session, c *Chunk, result *kvdv1.FetchResponse_Result) {
 	if s == nil || ctx.Err() != nil {
 		return

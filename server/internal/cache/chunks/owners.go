@@ -22,7 +22,7 @@ const (
 	maxRetryDelay = time.Second
 )
 
-// A Node is a member that can own cached chunks.
+// A Node is a cluster member to which chunks can be assigned for caching.
 type Node struct {
 	ID      uint64
 	cacheID uint64
@@ -50,15 +50,16 @@ func (r *Reader) Nodes() []Node {
 	return nodes
 }
 
-// A Chunk is a request for one chunk of an origin object or of a piece. Its outcome is in Err, Tier
-// and Used.
+// A Chunk is a request for one chunk of an origin object or of a large value written to a writable
+// namespace. Its outcome is in Err, Tier and Used.
 type Chunk struct {
 	failover.State[Node]
 	Object origin.Object
-	// Upload is set for a chunk in a piece (see [WriteBackChunk]), and is zero for an origin object.
+	// Upload identifies the large value that a client wrote, if the chunk is part of one (see
+	// [WriteBackChunk]). It is zero for an origin object.
 	Upload layout.ValueID
 	Index  int64
-	// Tier is where the chunk was found.
+	// Tier is where the chunk was found, such as in memory, on disk or in the origin.
 	Tier kvdv1.Tier
 	// Used reports whether the chunk's data has been passed to Read.Use.
 	Used bool
@@ -84,7 +85,8 @@ func (r *Reader) placementOf(namespace uint32, c *Chunk) layout.KeyHash {
 	return r.placement(namespace, c.Object.Key, c.Index)
 }
 
-// Owner returns the ID of the node to ask for a chunk, or zero if there are no nodes.
+// Owner returns the ID of the node that is assigned to cache a chunk, or zero if there are no
+// nodes.
 func (r *Reader) Owner(nodes []Node, namespace uint32, key string, index int64) uint64 {
 	return ownerOf(nodes, r.placement(namespace, key, index))
 }
@@ -93,10 +95,10 @@ func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
 	return failover.Best(nodes, func(n Node) float64 { return n.score(placement) }).ID
 }
 
-// CallOwners groups chunks by their owners, and calls attempt for each group, concurrently. attempt
-// must set the Err of each chunk that fails. Such chunks are tried again, at the next best node if
-// necessary, but an outage of the origin is not waited out. CallOwners returns an error only if ctx
-// is done.
+// CallOwners groups chunks by their owners, the nodes assigned to cache them, and calls attempt for
+// each group, concurrently. attempt must set the Err of each chunk that fails. Such chunks are
+// tried again, at the next best node if necessary, but an outage of the origin is not waited out.
+// CallOwners returns an error only if ctx is done.
 func (r *Reader) CallOwners(
 	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
 ) error {
@@ -159,7 +161,7 @@ func NewRequest(namespace uint32, mode kvdv1.FetchRequest_Mode, chunks []*Chunk)
 	return req
 }
 
-// MaintainAt sends a request for Cache.Maintain to another node.
+// MaintainAt asks another node to locate, load or drop cached chunks.
 func (r *Reader) MaintainAt(
 	ctx context.Context, node uint64, req *kvdv1.FetchRequest,
 ) (resp *kvdv1.FetchResponse, err error) {
@@ -173,8 +175,9 @@ func (r *Reader) MaintainAt(
 	return resp, err
 }
 
-// Describe gets the size and version of an object that no listing covers, from the owner of its
-// first chunk. It returns false if this node is the owner, or if the owner fails.
+// Describe gets the size and version of an object that no listing covers, from the owner, the node
+// assigned to cache its first chunk. It returns false if this node is the owner, or if the owner
+// fails.
 func (r *Reader) Describe(
 	ctx context.Context, namespace uint32, key string, invalidations uint64,
 ) (layout.Description, bool) {

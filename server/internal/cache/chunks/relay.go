@@ -9,14 +9,15 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Hashing spreads the runs of a single file unevenly: of 24 runs on 8 nodes, one node typically
-// owns 5 or 6. When all hosts load that file, they would all wait for that node's link. So the
-// nodes take turns as the relay of an object's runs. A relay whose own host needs a run gets it
-// from the owner, and passes it on to the other hosts. Nothing depends on what a relay has cached,
-// so unlike the owners, all relays may change when a node joins.
+// Hashing spreads the runs (groups of neighboring chunks) of a single file unevenly: of 24 runs on
+// 8 nodes, one node typically owns 5 or 6. When all hosts load that file, they would all wait for
+// that node's link. So the nodes take turns as the relay of an object's runs. A relay whose own
+// host needs a run gets it from the owner, and passes it on to the other hosts. Nothing depends on
+// what a relay has cached, so unlike the owners, all relays may change when a node joins.
 
-// relay returns the node whose turn it is to relay a chunk's run, or the zero Node if that node is
-// not healthy.
+// relay returns the node whose turn it is to pass a chunk and its neighbors on to other hosts,
+// which spares the link of the node that caches them, or the zero Node if the chosen node is not
+// healthy.
 func (r *Reader) relay(nodes []Node, namespace uint32, c *Chunk) Node {
 	if len(nodes) == 0 {
 		return Node{}
@@ -29,14 +30,16 @@ func (r *Reader) relay(nodes []Node, namespace uint32, c *Chunk) Node {
 	return n
 }
 
-// Relays reports whether this node is the relay of a chunk.
+// Relays reports whether this node is a chunk's relay: the node that other hosts ask first, to
+// spare the network link of the node that caches the chunk.
 func (r *Reader) Relays(nodes []Node, namespace uint32, c *Chunk) bool {
 	return r.relay(nodes, namespace, c).ID == r.cfg.NodeID
 }
 
-// FromRelays reads chunks from their relays, which supply those that they have or that their own
-// hosts need too. It makes a single attempt. The caller should pass the remaining chunks to
-// [Reader.FromOwners], which reports any errors.
+// FromRelays reads chunks from their relays, the nodes that take turns passing a file on to other
+// hosts. Relays supply only the chunks that they have or that their own hosts need too. It makes a
+// single attempt. The caller should pass the remaining chunks to [Reader.FromOwners], which reports
+// any errors.
 func (r *Reader) FromRelays(ctx context.Context, read Read) {
 	nodes := r.Nodes()
 	namespace := read.Namespace.GetId()

@@ -13,9 +13,9 @@ type Replicas interface {
 	ReadRecord(context.Context, *kvdv1.GetRequest) (*kvdv1.GetResponse, error)
 }
 
-// ReadImmutable reads a replicated key whose value never changes, such as a chunk or the manifest
-// of an index. Any replica that has the value is right, so only a key that seems to be missing
-// needs a linearizable read.
+// ReadImmutable reads a replicated key whose value never changes, such as a chunk or the header
+// (manifest) of a listing index. Any replica that has the value is right, so only a key that seems
+// to be missing needs a linearizable read.
 func (r *Reader) ReadImmutable(ctx context.Context, namespace uint32, key []byte) (*kvdv1.GetResponse, error) {
 	route := router.Route{Shard: r.cfg.Replicas.ShardOf(key)}
 	read := func(consistency kvdv1.Consistency) (*kvdv1.GetResponse, error) {

@@ -16,17 +16,20 @@ import (
 )
 
 const (
-	// connectTimeout limits each step of opening a session.
+	// connectTimeout limits each step of opening a session for reading another node's memory.
 	connectTimeout = 10 * time.Second
-	// maxOpenWait is how long reads wait for a session to open before they use gRPC instead. They
-	// do not wait at all if the previous attempt to open it failed.
+	// maxOpenWait is how long reads wait for direct access to another node's memory (a session) to
+	// open before they use gRPC instead. They do not wait at all if the previous attempt to open it
+	// failed.
 	maxOpenWait = 2 * time.Second
-	// reopenDelay is how long reads use gRPC after a session has failed.
+	// reopenDelay is how long reads use gRPC after a session for reading another node's memory has
+	// failed.
 	reopenDelay = 5 * time.Second
-	// sessionIdleTime is how long an unused session stays open, at least.
+	// sessionIdleTime is how long an unused session for reading another node's memory stays open,
+	// at least.
 	sessionIdleTime = time.Minute
-	// maxReadSilence is how long a READ may deliver nothing before its connection is closed, even
-	// though the other node still sends heartbeats.
+	// maxReadSilence is how long a one-sided read of another node's memory may deliver nothing
+	// before its connection is closed, even though the other node still sends heartbeats.
 	maxReadSilence = 5 * time.Second
 )
 
@@ -62,8 +65,8 @@ type sessionKey struct {
 	namespace uint32
 }
 
-// A sessionPool opens sessions with other nodes on demand, and closes them when they fail or become
-// idle.
+// A sessionPool opens sessions for reading other nodes' memory on demand, and closes them when they
+// fail or become idle.
 type sessionPool struct {
 	cfg     *Config
 	ctx     context.Context
@@ -161,8 +164,8 @@ func (pool *sessionPool) run(key sessionKey, namespace string, s *session) {
 	pool.unreachable[key] = s.conn == nil
 }
 
-// open opens a session that lasts until ctx is done, and connects with the first transport that works.
-// It calls endSession if the node ends the session.
+// open opens a session that lasts until ctx is done, and connects with the first transport that
+// works. It calls endSession if the node ends the session.
 func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint64, namespace string, s *session) error {
 	conn, err := pool.cfg.Dialer.ConnTo(raft.NodeID(node))
 	if err != nil {
@@ -185,7 +188,7 @@ func (pool *sessionPool) open(ctx context.Context, endSession func(), node uint6
 	}
 	timeout.Stop()
 	pool.running.Go(func() {
-		// After the first event, the other node sends only the end of the session.
+		// After the first event, the other node sends another only to end the session.
 		_, _ = stream.Recv()
 		endSession()
 	})
@@ -265,7 +268,8 @@ func (pool *sessionPool) close() (err error) {
 	return err
 }
 
-// read executes READs of one region. It writes nothing to their destinations after it returns.
+// read executes one-sided READs of one region of the other node's memory. It writes nothing to
+// their destinations after it returns.
 func (s *session) read(ctx context.Context, reads ...rdma.Read) error {
 	if err := s.addRegion(ctx, uint32(reads[0].Region)); err != nil {
 		return err

@@ -15,20 +15,23 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// OwnCopyTimeout is how long a node waits for its own copy of a piece before it tries other holders.
+// OwnCopyTimeout is how long a node waits to read written data from its own drive before it asks
+// the other nodes that store the data.
 const OwnCopyTimeout = 2 * time.Second
 
-// WriteBackChunk returns a request for a chunk of the given size in bytes that is in a piece.
+// WriteBackChunk returns a request for a chunk of the given size in bytes that is part of a large
+// value written to a writable namespace.
 func WriteBackChunk(upload layout.ValueID, index int64, size int) *Chunk {
 	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
 }
 
-// RankHolders returns the holders of a write-back chunk's piece in the order in which to ask them,
-// omitting this node and nodes that are not members. synced has an entry for each holder, which is
-// true if its copy is known to be complete. Those holders come first.
+// RankHolders returns the holders of a chunk that a client wrote, which are the nodes that store
+// it, in the order in which to ask them, omitting this node and nodes that are not members. synced
+// has an entry for each holder, which is true if its copy is known to be complete. Those holders
+// come first.
 func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
-	// The order differs for each run of chunks, so that a reader of one piece uses the network
-	// links of all its holders.
+	// The order differs for each group of neighboring chunks, so that a sequential reader uses the
+	// network links of all nodes that store the data.
 	run := r.placement(namespace, string(c.Upload[:]), c.Index)
 	nodes := r.Nodes()
 	for {
@@ -49,8 +52,8 @@ func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool)
 	}
 }
 
-// FromHolder makes one attempt at reading some of the write-back chunks in read from another node's copies.
-// A chunk that the node does not have is left with neither data nor an error.
+// FromHolder makes one attempt at reading a batch of chunks that a client wrote, from another node
+// that stores them. A chunk that the node does not have is left with neither data nor an error.
 func (r *Reader) FromHolder(ctx context.Context, node uint64, read Read, batch []*Chunk) {
 	r.fetch(ctx, node, kvdv1.FetchRequest_MODE_READ_CACHED, read, batch)
 }
@@ -67,16 +70,17 @@ func (r *Reader) Call(
 	})
 }
 
-// Connect starts opening the session that [Reader.ReadMemory] needs, unless it is open. It does not
-// wait.
+// Connect starts opening the session through which [Reader.ReadMemory] reads a node's memory,
+// unless it is open. It does not wait.
 func (r *Reader) Connect(node uint64, ns *kvdv1.NamespaceInfo) {
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
 	r.sessions.get(canceled, node, ns)
 }
 
-// ReadMemory executes READs of one region of another node's memory, and returns the name of the transport.
-// The caller must verify the data. Nothing is written to the destinations after it returns.
+// ReadMemory executes READs of one region of another node's memory, and returns the name of the
+// transport. The caller must verify the data. Nothing is written to the destinations after it
+// returns.
 func (r *Reader) ReadMemory(
 	ctx context.Context, node uint64, ns *kvdv1.NamespaceInfo, reads []rdma.Read,
 ) (transport string, err error) {

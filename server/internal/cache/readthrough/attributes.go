@@ -11,20 +11,21 @@ import (
 )
 
 // An object's attributes are the metadata that the origin stores with it. Listings do not include
-// them, and most readers do not want them. The owner of the object's first chunk therefore stores
-// them in its tiers only once a client has asked. To answer that first request without going to the
-// origin, the owner also keeps on the heap the attributes that came with earlier responses.
+// them, and most readers do not want them. The owner, the node that caches the object's first
+// chunk, therefore caches them in memory and on disk only once a client has asked. To answer that
+// first request without going to the origin, the owner also keeps on the heap the attributes that
+// came with earlier responses.
 
 const (
-	// maxAttributeBytes limits a namespace's attributeCache. It is enough for 250,000 objects with
-	// the same attributes.
+	// maxAttributeBytes limits the object metadata that a namespace's attributeCache holds. It is
+	// enough for 250,000 objects with the same attributes.
 	maxAttributeBytes = 16 << 20
 	// bytesPerEntry is the estimated overhead of one map entry.
 	bytesPerEntry = 64
 )
 
-// An attributeCache holds the encoded attributes that came with the origin's responses, by
-// layout.CacheScope.AttributesID. It is cleared when it is full.
+// An attributeCache holds the encoded attributes (object metadata) that came with the origin's
+// responses, by layout.CacheScope.AttributesID. It is cleared when it is full.
 type attributeCache struct {
 	mu   sync.Mutex
 	byID map[layout.ValueID]string
@@ -59,7 +60,7 @@ func (n *attributeCache) get(id layout.ValueID) (attributes string, ok bool) {
 	return attributes, ok
 }
 
-// rememberAttributes keeps the attributes that came with a response of the origin, unless the
+// rememberAttributes keeps the object metadata that came with a response of the origin, unless the
 // response had only some of them.
 func (st *store) rememberAttributes(o origin.Object) {
 	if !o.Partial {
@@ -68,9 +69,9 @@ func (st *store) rememberAttributes(o origin.Object) {
 	}
 }
 
-// attributes returns the attributes of one version of an object. It looks in the tiers, then among
-// the attributes that came with earlier responses, and then asks the origin. If the query asks for
-// verification, it always asks the origin.
+// attributes returns the attributes (metadata) of one version of an object. It looks in the memory
+// and disk caches, then among the attributes that came with earlier responses, and then asks the
+// origin. If the query asks for verification, it always asks the origin.
 func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.AttributesQuery) *kvdv1.DescribeResponse_Result {
 	m := st.scope.Manifest(key, string(q.GetVersion()), q.GetSize())
 	record := attributesRecord{st, string(key), st.scope.AttributesID(m.ID, q.GetModifiedUnixMs())}
@@ -114,9 +115,9 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 	return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(attributes), Verified: verified}
 }
 
-// An attributesRecord stores an object's attributes in both tiers, as up to two chunks. Chunk 0 has
-// a fixed size, and holds the length and the beginning of the attributes. If they do not fit there,
-// chunk 1 holds all of them.
+// An attributesRecord stores an object's attributes (metadata) in the memory and disk caches, as up
+// to two chunks. Chunk 0 has a fixed size, and holds the length and the beginning of the
+// attributes. If they do not fit there, chunk 1 holds all of them.
 type attributesRecord struct {
 	tiers *store
 	key   string

@@ -9,20 +9,21 @@ import (
 )
 
 const (
-	// burstGap is the time without misses that ends a burst.
+	// burstGap is the time without a cache miss after which a burst of misses counts as over.
 	burstGap = 500 * time.Millisecond
-	// eagerBytes is how much of a burst of misses enters memory immediately. If the burst is known
-	// to be larger from the start, all of it is postponed.
+	// eagerBytes is how much of a burst of cache misses is put in memory immediately. The rest goes
+	// only to disk until the burst ends, as does all of a burst that is known to be larger from the
+	// start.
 	eagerBytes = 16 << 20
-	// maxBackfill limits the number of postponed chunks. Further chunks enter memory only when they
-	// are read again.
+	// maxBackfill limits the number of chunks that wait on disk to be copied to memory. Further
+	// chunks enter memory only when they are read again.
 	maxBackfill = 1 << 17
 )
 
-// A backfill postpones putting loaded chunks in memory, so that growing the arena does not slow
-// down cold reads. Faulting in memory can be slower than reading the origin, above all in a virtual
-// machine. So most chunks of a burst of misses go only to the disk tier, and the backfill loads
-// them from there once the burst has ended.
+// A backfill postpones putting loaded chunks in memory, so that growing the memory cache (the
+// arena) does not slow down cold reads. Faulting in memory can be slower than reading the origin,
+// above all in a virtual machine. So most chunks of a burst of misses go only to the disk tier, and
+// the backfill loads them from there once the burst has ended.
 type backfill struct {
 	// load copies a chunk from the disk tier to memory.
 	load    func(diskcache.Key)
@@ -32,16 +33,16 @@ type backfill struct {
 
 	mu       sync.Mutex
 	lastMiss time.Time
-	// burst is the size of the current burst in bytes. It is raised above eagerBytes as soon as the
-	// burst is known to get that large.
+	// burst is the size of the current burst of cache misses in bytes. It is raised above
+	// eagerBytes as soon as the burst is known to get that large.
 	burst   int
 	pending []diskcache.Key
 	timer   *time.Timer // set while chunks are pending or being loaded
 	closed  bool
 }
 
-// postpone records a miss that the disk tier has accepted, and reports whether the caller should leave
-// it to the backfill to put the chunk in memory.
+// postpone records a missed chunk that is being cached on disk. If it returns true, the backfill
+// will copy the chunk to memory later, and the caller should not.
 func (b *backfill) postpone(key diskcache.Key) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -64,7 +65,7 @@ func (b *backfill) postpone(key diskcache.Key) bool {
 	return true
 }
 
-// run loads the pending chunks until another burst begins.
+// run copies the pending chunks from disk to memory until another burst of cache misses begins.
 func (b *backfill) run() {
 	for b.loadNext() {
 	}
@@ -80,8 +81,8 @@ func (b *backfill) loadNext() bool {
 	return ok
 }
 
-// next removes and returns the oldest pending chunk. During a large burst, it instead returns false
-// and sets the timer to try again.
+// next removes and returns the oldest pending chunk. During a large burst of cache misses, it
+// instead returns false and sets the timer to try again.
 func (b *backfill) next() (diskcache.Key, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -90,7 +91,8 @@ func (b *backfill) next() (diskcache.Key, bool) {
 		b.timer = nil
 		return diskcache.Key{}, false
 	}
-	// A burst continues while data is expected from an origin, however slow that origin is.
+	// A burst of cache misses continues while data is expected from an origin, however slow that
+	// origin is.
 	if b.burst > eagerBytes && b.expected.Load() > 0 {
 		b.lastMiss = time.Now()
 	}
@@ -103,7 +105,8 @@ func (b *backfill) next() (diskcache.Key, bool) {
 	return key, true
 }
 
-// close discards the pending chunks, and waits for the one that is being loaded.
+// close discards the chunks that wait to be copied from disk to memory, and waits for the one that
+// is being loaded.
 func (b *backfill) close() {
 	b.loading.Lock()
 	defer b.loading.Unlock()

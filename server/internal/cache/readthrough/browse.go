@@ -20,7 +20,7 @@ type Scanner interface {
 	Scan(ctx context.Context, prefix string, shallow bool) iter.Seq2[origin.Object, error]
 }
 
-// An Origin is the part of origin.Origin that jobs use.
+// An Origin is the part of origin.Origin that listing jobs use.
 type Origin interface {
 	Scanner
 	origin.Snapshotter
@@ -36,7 +36,7 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 }
 
 // Browse implements kvdv1.CacheServer. It lists the origin directly, without using or creating a
-// revision.
+// stored listing.
 func (s *Service) Browse(req *kvdv1.ListRequest, stream kvdv1.Cache_BrowseServer) error {
 	ctx := stream.Context()
 	st, err := s.open(ctx, meta.RightRead, req.GetNamespaceId())
@@ -69,7 +69,8 @@ func (s *sharedStream) Send(resp *kvdv1.BrowseResponse) error {
 }
 
 // browse lists an origin and sends the results in batches. They are in byte order, on which clients
-// rely to resume a listing and to merge it with write-back keys.
+// rely to resume a listing and to merge it with the keys that clients have written through the
+// cluster.
 func browse(
 	ctx context.Context, store *meteredOrigin, req *kvdv1.ListRequest, send func(*kvdv1.BrowseResponse) error,
 ) error {

@@ -9,10 +9,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// StagingBytes returns how much of an arena of the given size to set aside for slots, the temporary
-// buffers from which clients read chunks that are not cached in memory. The memory is set aside
-// because it is needed most when the arena is full. A slot is in use for about 20 ms, so the
-// maximum of 1 GiB sustains 50 GB/s.
+// StagingBytes returns how much of an arena (the memory that clients read directly) of the given
+// size to set aside for slots, the temporary buffers from which clients read chunks that are not
+// cached in memory. The memory is set aside because it is needed most when the arena is full. A
+// slot is in use for about 20 ms, so the maximum of 1 GiB sustains 50 GB/s.
 func StagingBytes(arenaBytes uint64) uint64 {
 	const least, enough, most = 2 << 20, 64 << 20, 1 << 30
 	size := min(max(arenaBytes/64, min(arenaBytes/8, enough)), most)
@@ -23,7 +23,7 @@ func StagingBytes(arenaBytes uint64) uint64 {
 // reference until that I/O has ended.
 type buffer struct {
 	data   []byte
-	slot   *arena.Slot // holds data, if clients can read it
+	slot   *arena.Slot // backs data if clients can read it directly
 	pooled *[]byte     // holds data, if it came from protoalias.Buffers
 	refs   atomic.Int32
 }
@@ -34,7 +34,7 @@ func newBuffer(data []byte) *buffer {
 	return b
 }
 
-// newSlotBuffer returns nil if the namespace has no free slot.
+// newSlotBuffer returns a buffer that clients can read directly, or nil if none is free.
 func newSlotBuffer(memory *arena.Namespace, size int) *buffer {
 	slot := memory.NewSlot(size)
 	if slot == nil {

@@ -42,7 +42,8 @@ func WithHeartbeats[T any](stream grpc.ServerStreamingServer[T], heartbeat func(
 
 // parallel calls f for each item concurrently. The limit parameter is the maximum number of
 // goroutines, including the caller's. The goroutines start one after another while items remain, so
-// few are started if f is fast. If f panics, parallel does so on the caller's goroutine, at the end.
+// few are started if f is fast. If f panics, parallel does so on the caller's goroutine, at the
+// end.
 func parallel[T any](items []T, limit int, f func(T)) {
 	var next atomic.Int64
 	var wg sync.WaitGroup
@@ -72,10 +73,10 @@ func parallel[T any](items []T, limit int, f func(T)) {
 	}
 }
 
-// growStack grows a new goroutine's stack in one step to the size that a request to an origin needs.
-// Growing it on demand takes several steps, each of which has to adjust every frame. Callers always
-// pass false: the runtime then still makes room for the large frame, but does not spend time on
-// clearing it.
+// growStack grows a new goroutine's stack in one step to the size that a request to an origin
+// needs. Growing it on demand takes several steps, each of which has to adjust every frame. Callers
+// always pass false: the runtime then still makes room for the large frame, but does not spend time
+// on clearing it.
 //
 //go:noinline
 func growStack(use bool) {

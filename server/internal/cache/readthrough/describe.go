@@ -120,7 +120,8 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	return stream.Send(resp)
 }
 
-// syncInvalidations updates the node's count of a namespace's invalidations from the catalog, if a
+// syncInvalidations updates the node's count of a namespace's invalidations, each of which outdates
+// the cached sizes and versions of objects. It reads the count from the replicated catalog if a
 // client claims to have seen a higher count. It never adopts the client's count, because a false
 // one could make later invalidations ineffective.
 func (s *Service) syncInvalidations(ctx context.Context, st *store, claimed uint64) error {
@@ -146,7 +147,8 @@ type describeOptions struct {
 	revalidate bool // ask the origin even if the answer is cached
 }
 
-// describe returns the description of a key. Concurrent callers share one request to the origin.
+// describe returns the size, version and modification time of an object. Concurrent callers share
+// one request to the origin.
 func (s *Service) describe(
 	ctx context.Context, st *store, key *kvdv1.DescribeRequest_Key, opts describeOptions,
 ) (layout.Description, error) {
@@ -163,8 +165,8 @@ func (s *Service) describe(
 		}
 		_, err := f.wait(ctx)
 		f.leave()
-		// The shared lookup may have begun before the key was written, so a caller that revalidates
-		// cannot trust its "not found".
+		// The origin request that this caller joined may have begun before the key was written, so
+		// a caller that revalidates cannot trust its "not found".
 		askAgain := opts.revalidate && errors.Is(err, origin.ErrNotFound)
 		if err != nil && !askAgain {
 			return layout.Description{}, err
@@ -172,16 +174,17 @@ func (s *Service) describe(
 	}
 }
 
-// lookupID returns the key of the flight that describes an object. It includes the count of
-// invalidations, so that a lookup from before an invalidation does not answer a request from after
-// it.
+// lookupID returns the key under which concurrent callers share one origin request for an object's
+// size and version. It includes the count of invalidations, so that a lookup from before an
+// invalidation does not answer a request from after it.
 func (st *store) lookupID(key []byte, invalidations uint64) layout.CacheKey {
 	return layout.MakeCacheKey(st.scope.DescriptionID(key), int64(invalidations))
 }
 
-// describeExclusively returns the description of a key from the cache if that is still valid, and
-// otherwise from the origin. The caller must have started the key's flight. A cached description is
-// replaced only once the origin has answered, so it survives an outage.
+// describeExclusively returns the description (size and version) of an object from the cache if
+// that is still valid, and otherwise from the origin. The caller must be the one that looks the key
+// up for all concurrent callers. A cached description is replaced only once the origin has
+// answered, so it survives an outage.
 func (s *Service) describeExclusively(
 	ctx context.Context, st *store, key *kvdv1.DescribeRequest_Key, invalidations uint64, opts describeOptions,
 ) (layout.Description, error) {
@@ -205,7 +208,7 @@ func (s *Service) describeExclusively(
 		return layout.Description{}, origin.ErrNotFound
 	}
 
-	// If the object was described before, it is probably unchanged and cached, so its first chunk
+	// If the object was looked up before, it is probably unchanged and cached, so its first chunk
 	// is not read.
 	o, err := st.lookUp(ctx, c.object.Key, opts.read && !c.answered())
 	if errors.Is(err, origin.ErrNotFound) {
@@ -228,9 +231,9 @@ func (s *Service) describeExclusively(
 	return d, nil
 }
 
-// isUnreadable reports whether a client has found the described version gone from the origin, and
-// the cluster cannot serve it from its caches either. The client's report is not enough, because a
-// token that may only read could otherwise change the version that all clients see.
+// isUnreadable reports whether a client has found an object's cached version gone from the origin,
+// and the cluster cannot serve it from its caches either. The client's report is not enough,
+// because a token that may only read could otherwise change the version that all clients see.
 func (s *Service) isUnreadable(
 	ctx context.Context, namespace uint32, key *kvdv1.DescribeRequest_Key, d layout.Description,
 ) bool {

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
-// diskKey returns the key of a chunk in the disk tier. Descriptions and attributes are stored as
-// chunks of an object that has a key but no version.
+// diskKey returns the key of a chunk in the disk tier. An object's size, version and metadata are
+// stored as chunks of an object that has a key but no version.
 func (st *store) diskKey(c *chunk) diskcache.Key {
 	k := diskcache.Key{
 		Namespace: st.namespace, ID: c.key, Size: c.size,

@@ -18,8 +18,8 @@ import (
 const (
 	// maxDiskReads limits the concurrent disk reads of one request.
 	maxDiskReads = 32
-	// gatherTime is how long a request's hits are held back in the hope that its misses can be sent
-	// in the same response.
+	// gatherTime is how long a request's cache hits are held back in the hope that its misses can
+	// be sent in the same response.
 	gatherTime = 5 * time.Millisecond
 )
 
@@ -27,9 +27,9 @@ const (
 type chunk struct {
 	key    layout.CacheKey
 	object origin.Object
-	// upload is set instead of object if the chunk is in a piece.
+	// upload is set instead of object if the chunk is part of a large value that a client wrote.
 	upload layout.ValueID
-	// revision is the ID of the revision that the client has opened, if any.
+	// revision is the ID of the dataset version that the client has opened, if any.
 	revision string
 	index    int64
 	size     int
@@ -37,17 +37,19 @@ type chunk struct {
 	skip, length int
 	// readAhead means that no caller is waiting for the chunk yet.
 	readAhead bool
-	// copyTried means that the node has already tried to read its own copy of the chunk's piece.
+	// copyTried means that the node has already tried to read this written chunk from its own
+	// drives.
 	copyTried bool
 
 	result kvdv1.FetchResponse_Result
 	// inline holds the requested range if it is sent over gRPC. It is from protoalias.Buffers.
 	inline *[]byte
-	// release, if set, returns the reservation for inline to admission control.
+	// release, if set, returns the memory reserved for the inline field to admission control.
 	release func()
 }
 
-// A valueKey identifies what a chunk is a part of: a version of an origin object, or an upload.
+// A valueKey identifies what a chunk is a part of: a version of an origin object, or a large value
+// that a client wrote to the cluster.
 type valueKey struct {
 	object origin.Object
 	upload layout.ValueID
@@ -62,21 +64,23 @@ func (c *chunk) answered() bool {
 	return c.result.GetTier() != kvdv1.Tier_TIER_UNSPECIFIED || c.result.GetError() != nil
 }
 
-// Server implements kvdv1.CacheServer. Besides the cached chunks of its Service, it serves the chunks
-// of replicated values and of pieces, because they reach clients through the same registered memory.
+// Server implements kvdv1.CacheServer. Besides the cached chunks of its Service, it serves the
+// chunks of replicated values and of large values written to writable namespaces, because they
+// reach clients through the same registered memory.
 type Server struct {
 	*Service
 	replicas Replicas
 	pieces   Pieces
 }
 
-// NewServer returns a Server.
+// NewServer returns a Server that serves the chunks of all three sources.
 func NewServer(s *Service, replicas Replicas, pieces Pieces) *Server {
 	return &Server{Service: s, replicas: replicas, pieces: pieces}
 }
 
 // Fetch implements kvdv1.CacheServer. A stream carries one request at a time and is reused, like an
-// HTTP/1.1 connection. Each request releases the slots of the previous one.
+// HTTP/1.1 connection. Each request releases the buffers from which the client read the previous
+// response's chunks.
 func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
 	held := &heldSlots{quotas: s.slotQuotas, token: auth.FromContext(stream.Context()).Account().TokenID}
 	held.peer = auth.ClaimsPeer(stream.Context()) && held.token == ""
@@ -90,7 +94,8 @@ func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
 			return err
 		}
 		if !first && req.GetMode() == kvdv1.FetchRequest_MODE_UNSPECIFIED && len(req.GetChunks()) == 0 {
-			// An empty request means that the client is still reading the previous request's slots.
+			// An empty request means that the client is still reading the buffers that hold the
+			// previous request's chunks.
 			held.renew()
 			continue
 		}
@@ -101,7 +106,8 @@ func (s *Server) Fetch(stream kvdv1.Cache_FetchServer) error {
 	}
 }
 
-// fetch serves one request of a Fetch stream, in the role that its mode selects.
+// fetch serves one request of a Fetch stream. The request's mode decides where the node gets the
+// chunks that it lacks.
 func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, held *heldSlots) error {
 	ctx := stream.Context()
 	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Namespaces, meta.RightRead, req.GetNamespaceId())
@@ -165,7 +171,8 @@ func (s *Server) fetch(stream kvdv1.Cache_FetchServer, req *kvdv1.FetchRequest, 
 	return serve(f)
 }
 
-// backingOf returns the backing store of a request's chunks, which are all of one kind.
+// backingOf returns where a request's chunks come from on a miss: the origin, or the nodes that
+// store a written value. A request never mixes the two.
 func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	if wanted := req.GetChunks(); len(wanted) > 0 && len(wanted[0].GetUploadId()) > 0 {
 		return writeBackChunks{store: st, pieces: s.pieces}
@@ -173,9 +180,10 @@ func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	return st
 }
 
-// expectSlots faults in enough staging memory for misses of the given total size, plus those of
-// other waiting requests. Doing so while the origin is being read hides the page faults, and doing
-// it at startup would cost idle nodes the memory. Call done when the misses have been answered.
+// expectSlots faults in enough slots, the temporary buffers that clients read directly, for cache
+// misses of the given total size, plus those of other waiting requests. Doing so while the origin
+// is being read hides the page faults, and doing it at startup would cost idle nodes the memory.
+// Call done when the misses have been answered.
 func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
 	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
 	return func() { st.awaitedBytes.Add(-int64(size)) }

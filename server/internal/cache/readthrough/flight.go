@@ -8,8 +8,9 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// flights lets concurrent requests for a chunk or a description share one read. Unlike with package
-// singleflight, canceling the caller that reads does not fail the callers that wait.
+// flights lets concurrent requests for a chunk or an object's size and version share one read.
+// Unlike with package singleflight, canceling the caller that reads does not fail the callers that
+// wait.
 type flights struct {
 	mu     sync.Mutex
 	active map[layout.CacheKey]*flight
@@ -27,8 +28,9 @@ type flight struct {
 	published, ended bool
 }
 
-// join returns the flight for a key, and starts one if there is none. A caller that has started the
-// flight must perform the read and call end. Every caller must finally call leave.
+// join returns the flight (read in progress) for a key, and starts one if there is none. A caller
+// that has started the flight must perform the read and call end. Every caller must finally call
+// leave.
 func (g *flights) join(key layout.CacheKey) (f *flight, started bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -59,9 +61,9 @@ func (f *flight) publish(ctx context.Context, chunk blocks, err error) {
 	close(f.done)
 }
 
-// end removes a flight, so that later callers start a new one. If no outcome was published, the
-// waiting callers try again. Calling end again does nothing, so it can also be deferred in case of
-// a panic.
+// end removes a flight (read in progress), so that later callers start a new one. If no outcome was
+// published, the waiting callers try again. Calling end again does nothing, so it can also be
+// deferred in case of a panic.
 func (g *flights) end(key layout.CacheKey, f *flight) {
 	if f.ended {
 		return
@@ -75,8 +77,8 @@ func (g *flights) end(key layout.CacheKey, f *flight) {
 	}
 }
 
-// wait returns the flight's outcome once there is one. The blocks are valid until the caller calls
-// leave.
+// wait returns the shared read's outcome once there is one. The blocks are valid until the caller
+// calls leave.
 func (f *flight) wait(ctx context.Context) (blocks, error) {
 	select {
 	case <-f.done:

@@ -64,14 +64,14 @@ const (
 	maxVersionIDs     = 1 << 14
 	versioningTimeout = 5 * time.Second
 	// maxTaggedViews limits the tagged revisions that a node keeps open for a namespace. It is
-	// small because each open index keeps a few of its chunks in memory.
+	// small because each open listing index keeps a few of its chunks in memory.
 	maxTaggedViews   = 16
 	taggedBlockBytes = 2 << 20
 )
 
 // readVersion calls read with obj. If the origin reports that obj has changed, and the given
-// revision has a tag and lists obj, readVersion finds the noncurrent version and calls read again
-// with that. The revision may be empty.
+// revision has a tag and lists obj, readVersion finds the old version that the bucket has kept and
+// calls read again with that. The revision may be empty.
 func (st *store) readVersion(
 	ctx context.Context, obj origin.Object, revision string, read func(origin.Object) error,
 ) error {
@@ -107,9 +107,9 @@ func (st *store) readVersion(
 	return err
 }
 
-// requireTagged returns nil if a revision has a tag and lists obj. Otherwise it returns changed,
-// the origin's error, with a remedy added. Clients supply the version, so without the second check
-// a single tag would expose the bucket's whole history.
+// requireTagged returns nil if a revision (dataset version) has a tag and lists obj. Otherwise it
+// returns changed, the origin's error, with a remedy added. Clients supply the version, so without
+// the second check a single tag would expose the bucket's whole history.
 func (st *store) requireTagged(ctx context.Context, revision string, obj origin.Object, changed error) error {
 	entry, tagged, err := st.findTagged(ctx, revision, obj.Key)
 	switch {
@@ -127,8 +127,8 @@ func (st *store) requireTagged(ctx context.Context, revision string, obj origin.
 	return nil
 }
 
-// findTagged reports whether a revision has a tag. If so, it also returns the revision's entry for
-// a key, or the zero Entry if the key is not listed.
+// findTagged reports whether a revision (dataset version) has a tag. If so, it also returns the
+// revision's entry for a key, or the zero Entry if the key is not listed.
 func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.Entry, tagged bool, _ error) {
 	find := func(view index.View) (index.Entry, bool, error) {
 		entries, err := view.Find(ctx, []string{key})
@@ -140,8 +140,8 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
 		}
-		// A refresh may have replaced the damaged index, so bypass the mirror and read the current
-		// catalog.
+		// A refresh may have replaced the damaged listing index, so bypass this node's possibly
+		// outdated duplicate and read the current catalog.
 		suffices = func(catalog.Catalog) bool { return false }
 	}
 	c, err := st.tagged.catalogs.Search(ctx, st.namespace, suffices)
@@ -155,8 +155,8 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 	return find(st.tagged.open(st.namespace, c, revision))
 }
 
-// noncurrentAttributes returns the attributes of a version that has been replaced or deleted. They are
-// empty if the node cannot get that version.
+// noncurrentAttributes returns the metadata of an object version that has been overwritten or
+// deleted in the origin. It is empty if the node cannot get that version.
 func (st *store) noncurrentAttributes(ctx context.Context, obj origin.Object) (string, error) {
 	obj, err := st.origin.findVersion(ctx, obj)
 	if err == nil {
@@ -180,8 +180,8 @@ func (s *meteredOrigin) statVersion(ctx context.Context, obj origin.Object) (ori
 	return obj, s.recordFailure(ctx, err)
 }
 
-// taggedRevisions keeps open the indexes of the revisions that the node has found to have a tag, so
-// that it need not read the catalog for each object. It is cleared when it is full.
+// taggedRevisions keeps open the listing indexes of the revisions that the node has found to have a
+// tag, so that it need not read the catalog for each object. It is cleared when it is full.
 type taggedRevisions struct {
 	catalogs *catalog.Store
 
@@ -197,7 +197,7 @@ func (t *taggedRevisions) get(revision string) (index.View, bool) {
 	return view, ok
 }
 
-// open returns and remembers the entries of a revision in c. It performs no I/O.
+// open returns and remembers a view of the objects that a revision in c lists. It performs no I/O.
 func (t *taggedRevisions) open(namespace uint32, c catalog.Catalog, revision string) index.View {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -214,15 +214,15 @@ func (t *taggedRevisions) open(namespace uint32, c catalog.Catalog, revision str
 	return t.views[revision]
 }
 
-// A listedVersion is a version of an object in a revision.
+// A listedVersion is a version of an object as one revision of the dataset lists it.
 type listedVersion struct {
 	revision string
 	value    layout.ValueID
 }
 
-// versionIDs remembers the origin's IDs of the noncurrent versions that the node has read for
-// tagged revisions. An object's later chunks then need neither the check of the tag nor the search
-// for the version. It is cleared when it is full.
+// versionIDs remembers the origin's IDs of the overwritten or deleted object versions that the node
+// has read for tagged revisions. An object's later chunks then need neither the check of the tag
+// nor the search for the version. It is cleared when it is full.
 type versionIDs struct {
 	mu  sync.Mutex
 	ids map[listedVersion]string

@@ -48,7 +48,8 @@ func (d readDestination) newBuffer(size int) *buffer {
 
 func (d readDestination) keep(_ context.Context, c *chunk, data []byte) { d.store.keep(c, data) }
 
-// A warmDestination stores loaded chunks for a warm-up job, and sends them nowhere.
+// A warmDestination caches the chunks that a warm-up job loads ahead of their use, and sends them
+// nowhere.
 type warmDestination struct{ store *store }
 
 func (d warmDestination) cached(_ context.Context, c *chunk) bool {
@@ -67,9 +68,9 @@ func (d warmDestination) keep(ctx context.Context, c *chunk, data []byte) {
 
 func (warmDestination) deliver(_ *chunk, b blocks) { b.buf.release() }
 
-// warm makes sure that chunks are in the disk tier. Their results must already say in which tier
-// they are. A chunk that is in memory may be missing from the disk, because reads drop their disk
-// writes if the drive cannot keep up.
+// warm makes sure that chunks are in the disk tier. Their results must already say whether they are
+// in memory, on disk or not cached. A chunk that is in memory may be missing from the disk, because
+// reads drop their disk writes if the drive cannot keep up.
 func (st *store) warm(ctx context.Context, chunks []*chunk) {
 	var misses, resident []*chunk
 	for _, c := range chunks {
@@ -95,9 +96,10 @@ func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestina
 	st.load(ctx, misses, d, done)
 }
 
-// load gets chunks that this node owns but does not have, from their previous owners or else from
-// the origin. It sets each chunk's result and calls done for it, possibly concurrently. Neighboring
-// chunks share one request to the origin, and so do concurrent callers.
+// load gets chunks that this node is assigned to cache but does not have, from the nodes that
+// cached them before it joined or else from the origin. It sets each chunk's result and calls done
+// for it, possibly concurrently. Neighboring chunks share one request to the origin, and so do
+// concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		missing := st.askPreviousOwners(ctx, chunks, finish)
@@ -141,7 +143,7 @@ func (l loader) load(ctx context.Context, st *store, chunks []*chunk, d destinat
 	})
 }
 
-// splitRuns divides chunks into sequences of consecutive chunks of one object or upload.
+// splitRuns divides chunks into sequences of consecutive chunks of one object or written value.
 func splitRuns(chunks []*chunk) (runs [][]*chunk) {
 	first := 0
 	for i, c := range chunks {
@@ -158,8 +160,8 @@ func (c *chunk) follows(previous *chunk) bool {
 }
 
 // loadRun reads those of some consecutive chunks that no other caller is reading, and then waits
-// for the flights of the rest. It returns the chunks that must be tried again, because the caller
-// that was reading them produced no usable outcome.
+// for the other callers' reads of the rest. It returns the chunks that must be tried again, because
+// the caller that was reading them produced no usable outcome.
 func (l loader) loadRun(
 	ctx context.Context, st *store, run []*chunk, d destination, done func(*chunk),
 ) (again []*chunk) {
@@ -174,7 +176,7 @@ func (l loader) loadRun(
 			continue
 		}
 		defer l.flights.end(c.key, f)
-		// Another flight may have cached the chunk and ended since this request missed it.
+		// Another caller may have loaded and cached the chunk since this request missed it.
 		if d.cached(ctx, c) {
 			l.flights.end(c.key, f)
 			done(c)
@@ -200,15 +202,15 @@ func (l loader) loadRun(
 		l.flights.end(c.key, flights[c])
 		answer(c, b, err)
 	})
-	// End all of this caller's flights before waiting for those of others. Otherwise two callers
-	// could wait for each other.
+	// End all of this caller's flights (shared reads) before waiting for those of others. Otherwise
+	// two callers could wait for each other.
 	for _, c := range own {
 		l.flights.end(c.key, flights[c])
 	}
 	for _, c := range shared {
 		b, err := flights[c].wait(ctx)
 		// A request that names a revision may be allowed to read an old version of a changed
-		// object. The caller that started the flight may not have looked for one.
+		// object. The caller that performed the shared read may not have looked for one.
 		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
 		abandoned := b.buf == nil && err == nil
 		if abandoned || (changed && c.revision != "") {
@@ -222,17 +224,17 @@ func (l loader) loadRun(
 }
 
 const (
-	// prefetchTTL is how long a chunk that was read along with its object's description waits for a
-	// client to fetch it, at least.
+	// prefetchTTL is how long a chunk that was read along with its object's size and version waits
+	// for a client to fetch it, at least.
 	prefetchTTL = time.Second
 	// maxPrefetchedBytes limits the total size of the prefetched chunks that wait in a namespace.
 	maxPrefetchedBytes = 64 << 20
 )
 
 // prefetchedChunks holds the first chunks of objects, which the origin returned along with their
-// descriptions. Each chunk's flight stays open until a client fetches it. The client thus gets the
-// chunk without a second request to the origin even if both tiers are full, and the read is counted
-// as a miss.
+// sizes and versions. Each chunk's flight (shared read) stays open until a client fetches it. The
+// client thus gets the chunk without a second request to the origin even if the memory and disk
+// caches are full, and the read is counted as a miss.
 type prefetchedChunks struct {
 	mu     sync.Mutex
 	chunks map[layout.CacheKey]prefetchedChunk
@@ -299,8 +301,8 @@ func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer
 	}
 }
 
-// cachePrefetched moves a prefetched chunk to the tiers and ends its flight. It does nothing if the
-// key is not that of a prefetched chunk.
+// cachePrefetched moves a prefetched chunk to the memory and disk caches, and ends its shared read.
+// It does nothing if the key is not that of a prefetched chunk.
 func (st *store) cachePrefetched(ctx context.Context, key layout.CacheKey, d destination) {
 	if p, ok := st.prefetched.take(key); ok {
 		defer p.flight.leave()
@@ -310,7 +312,7 @@ func (st *store) cachePrefetched(ctx context.Context, key layout.CacheKey, d des
 }
 
 // cacheExpiredPrefetches moves the prefetched chunks that no client has fetched in time to the
-// tiers.
+// memory and disk caches.
 func (st *store) cacheExpiredPrefetches() {
 	for _, key := range st.prefetched.expired() {
 		st.cachePrefetched(context.Background(), key, readDestination{store: st})

@@ -26,7 +26,8 @@ func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainS
 	return stream.Send(resp)
 }
 
-// maintainHere serves a request for Cache.Maintain on this node. It performs no authorization.
+// maintainHere serves a request to locate, warm or drop cached chunks on this node. It performs no
+// authorization.
 func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
@@ -67,7 +68,8 @@ func (s *Service) maintain(
 	return resp, nil
 }
 
-// maintainAt sends a request for Cache.Maintain to a node, which may be this one.
+// maintainAt sends a request to locate, warm or drop cached chunks to a node, which may be this
+// one.
 func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	if node == s.cfg.NodeID {
 		return s.maintainHere(ctx, req)
@@ -75,9 +77,10 @@ func (s *Service) maintainAt(ctx context.Context, node uint64, req *kvdv1.FetchR
 	return s.cfg.Chunks.MaintainAt(ctx, node, req)
 }
 
-// MaintainAtOwners makes the owners of a batch of chunks warm or locate them, and sets each chunk's
-// Tier and Err. It returns an error only if ctx is done. If revision is the ID of a tagged
-// revision, the owners may load versions that are no longer current. It may be empty.
+// MaintainAtOwners makes the nodes assigned to cache a batch of chunks (their owners) load or
+// locate them, and sets each chunk's Tier and Err. It returns an error only if ctx is done. If
+// revision is the ID of a tagged revision, the owners may load versions that are no longer current.
+// It may be empty.
 func (s *Service) MaintainAtOwners(
 	ctx context.Context, namespace uint32, revision string, mode kvdv1.FetchRequest_Mode, batch []*chunks.Chunk,
 ) error {
@@ -88,8 +91,8 @@ func (s *Service) MaintainAtOwners(
 	})
 }
 
-// askOwner sends a maintenance request about some chunks to their owner, and sets each chunk's Tier
-// and Err.
+// askOwner sends a request to load or locate some chunks to the node assigned to cache them, and
+// sets each chunk's Tier and Err.
 func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchRequest, owned []*chunks.Chunk) {
 	resp, err := s.maintainAt(ctx, node, req)
 	results := resp.GetResults()
@@ -105,7 +108,8 @@ func (s *Service) askOwner(ctx context.Context, node uint64, req *kvdv1.FetchReq
 	}
 }
 
-// isCachedAtOwners reports whether every chunk of an object is cached by its owner.
+// isCachedAtOwners reports whether every chunk of an object is cached by the node that it is
+// assigned to.
 func (s *Service) isCachedAtOwners(ctx context.Context, namespace uint32, o origin.Object) bool {
 	isMissing := func(c *chunks.Chunk) bool { return c.Err != nil || c.Tier == kvdv1.Tier_TIER_ORIGIN }
 	count := (o.Size + layout.ChunkSize - 1) / layout.ChunkSize

@@ -50,7 +50,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	}
 }
 
-// namespaceMetrics holds the series of one namespace.
+// namespaceMetrics holds the Prometheus series of one namespace.
 type namespaceMetrics struct {
 	name                      string
 	pending                   *pendingRequests

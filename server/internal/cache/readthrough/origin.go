@@ -132,7 +132,8 @@ func (s *Service) CheckOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) erro
 	})
 }
 
-// check calls f with the origin of a new namespace, limits its time, and converts its error to a status error.
+// check calls f with the origin of a new namespace, limits its time, and converts its error to a
+// status error.
 func (s *Service) check(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, f func(context.Context, *origin.Origin) error,
 ) error {
@@ -168,15 +169,17 @@ func (s *Service) check(
 }
 
 // MarkOrigin writes the mark, a hidden object, to the origin of a writable namespace that has just
-// been created. Uploads later check for the mark, so that a node that sees another directory under
-// the same path does not write there. Only one node may call MarkOrigin. It returns a status error.
+// been created. Uploads to the origin later check for the mark, so that a node that sees another
+// directory under the same path does not write there. Only one node may call MarkOrigin. It returns
+// a status error.
 func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	o, err := s.OpenOrigin(ns)
 	if err != nil {
 		return err
 	}
 	defer o.Close()
-	// The namespace already exists and needs its mark, even if the caller has given up.
+	// The namespace already exists and needs the hidden object that marks its origin, even if the
+	// caller has given up.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
 	defer cancel()
 	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {

@@ -56,9 +56,9 @@ func (s *Service) FindAlias(
 }
 
 // overlaps reports whether the origin o, which contains the given probe object, overlaps the origin
-// of the writable namespace ns. If the origin of ns fails, and its mark is not visible in o, the
-// two count as separate. Otherwise an outage of one store would prevent the creation of namespaces
-// in all others.
+// of the writable namespace ns. If the origin of ns fails, and the hidden object that marks it is
+// not visible in o, the two count as separate. Otherwise an outage of one store would prevent the
+// creation of namespaces in all others.
 func (s *Service) overlaps(
 	ctx context.Context, o *origin.Origin, probe origin.ProbeObject, ns *kvdv1.NamespaceInfo,
 ) (bool, error) {
@@ -78,9 +78,9 @@ func (s *Service) overlaps(
 		}
 		return inside, nil
 	}
-	// The other origin's mark is visible in o. That is no proof of an overlap, because a backup of
-	// that origin has the mark too, so confirm it with a new probe object. Looking for the mark
-	// first spares most origins this write.
+	// The other origin's mark, a hidden object, is visible in o. That is no proof of an overlap,
+	// because a backup of that origin has the mark too, so confirm it with a new probe object.
+	// Looking for the mark first spares most origins this write.
 	containsOther := false
 	err = other.WithProbeObject(ctx, func(l origin.ProbeObject) (err error) {
 		containsOther, err = o.Contains(ctx, l)

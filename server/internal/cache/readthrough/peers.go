@@ -103,8 +103,8 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 	return r
 }
 
-// askPreviousOwners tries to read chunks from the nodes that owned them before this node joined. It
-// calls finish for the chunks that it gets, and returns the others.
+// askPreviousOwners tries to read chunks from the nodes that cached them before this node joined.
+// It calls finish for the chunks that it gets, and returns the others.
 func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish finishFunc) (missing []*chunk) {
 	if !st.hasPreviousOwners || len(wanted) == 0 || !st.previousOwners.allow() {
 		return wanted
@@ -121,15 +121,16 @@ func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish 
 }
 
 const (
-	// Once the previous owners have had nothing for maxConsecutiveMisses loads in a row, only one
-	// load in probeEvery asks them. Those probes soon notice when jobs turn to data that was cached
-	// before this node joined.
+	// Once the nodes that cached this node's chunks before it joined have had nothing for
+	// maxConsecutiveMisses loads in a row, only one load in probeEvery asks them. Those probes soon
+	// notice when jobs turn to data that was cached before this node joined.
 	maxConsecutiveMisses = 64
 	probeEvery           = 16
 )
 
-// A circuitBreaker suppresses most requests to previous owners while such requests find nothing.
-// misses counts the requests since one last found a chunk.
+// A circuitBreaker suppresses most requests to the nodes that cached this node's chunks before it
+// joined, while such requests find nothing. misses counts the requests since one last found a
+// chunk.
 type circuitBreaker struct{ misses, skipped atomic.Int64 }
 
 func (b *circuitBreaker) allow() bool {
@@ -144,9 +145,9 @@ func (b *circuitBreaker) record(found bool) {
 	}
 }
 
-// loadAsHostCache is the loadFunc for clients on this node's host. It gets chunks from their relays
-// or owners, and keeps local copies. While it runs, the chunks count as needed by this host, so the
-// node also relays them to other hosts.
+// loadAsHostCache is the loadFunc for clients on this node's host. It gets chunks from other nodes,
+// and keeps copies for this host. While it runs, the chunks count as needed by this host, so the
+// node also passes them on to other hosts.
 func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	remove := st.hostReads.add(wanted)
 	defer remove()
@@ -161,13 +162,15 @@ func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDes
 	})
 }
 
-// loadAsRelay is the loadFunc for chunks whose relay is this node. It asks only their owners.
+// loadAsRelay is the loadFunc for chunks that it is this node's turn to pass on to other hosts. It
+// asks only the nodes assigned to cache them.
 func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st.loadLocalCopies(ctx, &st.relayFlights, st.cluster.FromOwners, wanted, d, done)
 }
 
-// loadThroughRelays is the loadFunc for chunks whose relay is another node. It asks the relay, and
-// then the owner for whatever the relay has declined.
+// loadThroughRelays is the loadFunc for chunks that it is another node's turn to pass on. It asks
+// that node, the relay, and then gets whatever the relay has declined from the node assigned to
+// cache it.
 func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	fromPeers := func(ctx context.Context, read chunks.Read) {
 		st.cluster.FromRelays(ctx, read)
@@ -176,9 +179,9 @@ func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readD
 	st.loadLocalCopies(ctx, &st.hostFlights, fromPeers, wanted, d, done)
 }
 
-// loadLocalCopies gets chunks from the overflow cache or else by calling fromPeers, and keeps local
-// copies of them. Concurrent callers with the same group of flights share a transfer. If this node
-// turns out to be a chunk's owner, it loads the chunk from the backing store.
+// loadLocalCopies gets chunks from recent transfers or else by calling fromPeers, and keeps copies
+// for this host's clients. Concurrent callers that pass the same group share a transfer. If a chunk
+// turns out to be assigned to this node, the node loads it from its source.
 func (st *store) loadLocalCopies(
 	ctx context.Context, group *flights, fromPeers func(context.Context, chunks.Read),
 	wanted []*chunk, d readDestination, done func(*chunk),
@@ -189,7 +192,8 @@ func (st *store) loadLocalCopies(
 			return
 		}
 		r := st.newPeerRead(wanted, func(c *chunk, b blocks, err error) {
-			// Store the local copy first, so that all waiting clients can be given its address.
+			// Cache the chunk on this node first, so that all waiting clients can be given its
+			// address.
 			st.keepLocalCopy(c, b)
 			finish(c, b, err)
 		})
@@ -210,8 +214,9 @@ func (st *store) loadLocalCopies(
 	l.load(ctx, st, wanted, localCopyDestination{d}, done)
 }
 
-// keepLocalCopy offers a local copy to the arena. If the arena has no memory to spare, it rejects
-// the chunk or soon replaces it, so the overflow cache gets the chunk too.
+// keepLocalCopy offers a chunk that was fetched for this host's clients to the arena, the memory
+// cache. If the arena has no memory to spare, it rejects the chunk or soon replaces it, so the
+// overflow cache on the heap gets the chunk too.
 func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	resident := st.admitLocalCopy(c, b)
 	if !resident || !st.memory.HasSpareMemory() {
@@ -219,16 +224,18 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	}
 }
 
-// admitLocalCopy offers a local copy to the arena, and reports whether the chunk is now there.
+// admitLocalCopy offers a chunk that is kept only for this host's clients to the memory cache, and
+// reports whether the chunk is now there.
 func (st *store) admitLocalCopy(c *chunk, b blocks) (resident bool) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
 	return st.memory.AdmitCopy(arena.Item{Key: c.key[:], Value: b.bytes(), Flags: layout.FlagLocal})
 }
 
-// A localCopyDestination answers with the address of a chunk's local copy in the arena, which saves
-// a slot for each client on the host. It does so only while the arena has spare memory, because in
-// a full arena the next local copy might replace this one before the client has read it.
+// A localCopyDestination answers with the address of the copy of a chunk that this node keeps in
+// its memory cache (the arena), which saves a temporary buffer for each client on the host. It does
+// so only while the arena has spare memory, because in a full arena the next local copy might
+// replace this one before the client has read it.
 type localCopyDestination struct{ readDestination }
 
 func (d localCopyDestination) deliver(c *chunk, b blocks) {
@@ -243,9 +250,9 @@ func (d localCopyDestination) deliver(c *chunk, b blocks) {
 // one of its clients is reading ahead.
 const relayLookahead = 16 * layout.RunChunks
 
-// hostReads records the chunks that the clients on this node's host are waiting for. As a relay,
-// the node fetches only those chunks and the ones that follow a read-ahead, so that no chunk
-// crosses its link just for other hosts.
+// hostReads records the chunks that the clients on this node's host are waiting for. When other
+// hosts ask it to pass chunks on, the node fetches only those chunks and the ones that follow a
+// read-ahead, so that no chunk crosses its link just for other hosts.
 type hostReads struct {
 	mu     sync.Mutex
 	values map[valueKey][]*chunk
@@ -283,12 +290,14 @@ func (r *hostReads) expects(c *chunk) bool {
 	})
 }
 
-// overflowTTL is how long the overflow cache keeps a local copy, at most.
+// overflowTTL is how long the overflow cache keeps a chunk that was fetched for this host's
+// clients, at most.
 const overflowTTL = 30 * time.Second
 
-// An overflowCache keeps a node's latest local copies on the heap, and evicts the oldest first. It
-// lets the clients on a host share transfers even if the arena is full of chunks that the node
-// owns, as long as they read each chunk at about the same time.
+// An overflowCache keeps on the heap the latest chunks that a node has fetched for its own host,
+// and evicts the oldest first. It lets the clients on a host share transfers even if the memory
+// cache is full of chunks that are assigned to the node, as long as they read each chunk at about
+// the same time.
 type overflowCache struct {
 	limit int // in bytes
 
@@ -345,7 +354,7 @@ func (r *overflowCache) has(key layout.CacheKey) bool {
 	return ok
 }
 
-// expire drops the local copies that are older than overflowTTL.
+// expire drops the cached chunks that are older than overflowTTL.
 func (r *overflowCache) expire() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -354,7 +363,7 @@ func (r *overflowCache) expire() {
 	}
 }
 
-// drop removes the local copy of a chunk, if there is one.
+// drop removes a chunk from the cache, if it is there.
 func (r *overflowCache) drop(key layout.CacheKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -363,7 +372,7 @@ func (r *overflowCache) drop(key layout.CacheKey) {
 	}
 }
 
-// dropLocked removes the local copy at position i of r.order.
+// dropLocked removes the cached chunk at position i of r.order.
 func (r *overflowCache) dropLocked(i int) {
 	key := r.order[i].key
 	r.order = slices.Delete(r.order, i, i+1)

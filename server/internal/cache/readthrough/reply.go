@@ -16,17 +16,18 @@ import (
 const (
 	// fetchDataField is the field number of FetchResponse.data.
 	fetchDataField = 5
-	// holdTime is how long a request's slots are kept after the last one was filled, unless the
-	// client releases or renews them. A client that reads a slot too late finds a wrong checksum
-	// and asks again.
+	// holdTime is how long a request's slots, the buffers from which the client reads its chunks,
+	// are kept after the last one was filled, unless the client releases or renews them. A client
+	// that reads a slot too late finds a wrong checksum and asks again.
 	holdTime = time.Second
-	// peerHoldTime is how long slots are kept for another node. It can be long, because a node
-	// closes its stream when it gives up.
+	// peerHoldTime is how long buffers of chunks are kept for another node to read. It can be long,
+	// because a node closes its stream when it gives up.
 	peerHoldTime = 30 * time.Second
 )
 
-// slotQuotas limits the total size of the slots that are kept for each access token, so that one
-// tenant cannot take all staging memory. Callers without a token have no limit.
+// slotQuotas limits the total size of the slots (buffers that clients read directly) that are kept
+// for each access token, so that one tenant cannot take them all. Callers without a token have no
+// limit.
 type slotQuotas struct {
 	limit int // in bytes
 
@@ -55,8 +56,8 @@ func (s *slotQuotas) add(token string, bytes int) {
 	}
 }
 
-// heldSlots keeps the slots whose addresses were sent on one Fetch stream from being reused, until
-// the client has read them or a timer expires.
+// heldSlots keeps the slots (temporary buffers of chunks) whose addresses were sent on one Fetch
+// stream from being reused, until the client has read them or a timer expires.
 type heldSlots struct {
 	quotas *slotQuotas
 	token  string
@@ -68,8 +69,8 @@ type heldSlots struct {
 	expiry  *time.Timer
 }
 
-// add keeps the slot that holds b, and restarts the timer. It takes over the caller's reference to
-// b's buffer.
+// add keeps the buffer that holds b from being reused, and restarts the timer. It takes over the
+// caller's reference to b's buffer.
 func (h *heldSlots) add(b blocks) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -87,7 +88,7 @@ func (h *heldSlots) add(b blocks) {
 	h.quotas.add(h.token, b.length)
 }
 
-// renew keeps the slots for another holdTime.
+// renew keeps the buffers that the client is reading for another holdTime.
 func (h *heldSlots) renew() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -123,7 +124,8 @@ type reply struct {
 	held       *heldSlots
 }
 
-// newSlot returns a buffer that the client can read, or nil if the data has to go inline.
+// newSlot returns a buffer that the client can read directly, or nil if the data has to go over
+// gRPC.
 func (r *reply) newSlot(size int) *buffer {
 	if !r.mayStage() {
 		return nil
@@ -131,11 +133,12 @@ func (r *reply) newSlot(size int) *buffer {
 	return newSlotBuffer(r.memory, size)
 }
 
-// mayStage reports whether chunks may reach the client through slots.
+// mayStage reports whether the client may read chunks directly from temporary buffers, instead of
+// receiving them over gRPC.
 func (r *reply) mayStage() bool { return r.oneSided && !r.held.quotas.exceeded(r.held.token) }
 
-// deliverObject answers with the address of the arena object that holds the chunk. Such an object
-// has a header with which the client verifies it.
+// deliverObject answers with the address of the chunk's entry in the memory cache (an arena
+// object). Such an entry has a header with which the client verifies it.
 func (*reply) deliverObject(c *chunk, at layout.Place) {
 	c.result.Delivery = kvdv1.FetchResponse_DELIVERY_OBJECT
 	c.result.Region = at.Region
@@ -149,10 +152,11 @@ func (*reply) deliverAddress(c *chunk, at layout.Place) {
 	c.result.Offset = at.Offset
 }
 
-// deliverSlot answers with the address of blocks that are in a slot. The client verifies them, so
-// the caller need not. deliverSlot takes over the caller's reference to the slot.
+// deliverSlot answers with the address of blocks that are in a slot, a temporary buffer that the
+// client reads directly. The client verifies them, so the caller need not. deliverSlot takes over
+// the caller's reference to the slot.
 func (r *reply) deliverSlot(c *chunk, b blocks) {
-	// The whole slot counts toward the token's quota, including blocks that the client has not
+	// The whole buffer counts toward the token's quota, including blocks that the client has not
 	// asked for.
 	held := b
 	b = b.narrow(c)
@@ -182,8 +186,8 @@ func (r *reply) deliverInline(c *chunk, fill func(dst []byte) bool) bool {
 	return true
 }
 
-// deliver answers with verified blocks, through a slot if possible and otherwise inline. It takes
-// over the caller's reference to their buffer.
+// deliver answers with verified blocks, by their address if the client can read them directly, and
+// otherwise over gRPC. It takes over the caller's reference to their buffer.
 func (r *reply) deliver(c *chunk, b blocks) {
 	if b.buf.slot != nil && r.mayStage() {
 		r.deliverSlot(c, b)
@@ -205,7 +209,7 @@ func (r *reply) deliver(c *chunk, b blocks) {
 	})
 }
 
-// send sends the results of some chunks, followed by their inline data.
+// send sends the results of some chunks, followed by the data of those that travel over gRPC.
 func send(stream kvdv1.Cache_FetchServer, resp *kvdv1.FetchResponse, chunks []*chunk) error {
 	var data mem.BufferSlice
 	resp.Results = make([]*kvdv1.FetchResponse_Result, len(chunks))
@@ -223,9 +227,9 @@ func send(stream kvdv1.Cache_FetchServer, resp *kvdv1.FetchResponse, chunks []*c
 	return stream.SendMsg(protoalias.AppendField(nil, fetchDataField, data))
 }
 
-// admitInline reserves memory from admission control for a loaded chunk that will be sent inline.
-// The request gave up its own reservation while it waited for the load. If the node is overloaded,
-// the chunk fails with an error that makes the client ask again.
+// admitInline reserves memory from admission control for a loaded chunk that will be sent over
+// gRPC. The request gave up its own reservation while it waited for the load. If the node is
+// overloaded, the chunk fails with an error that makes the client ask again.
 func admitInline(limiter *admission.Limiter, account admission.Account, c *chunk) {
 	if c.inline == nil {
 		return

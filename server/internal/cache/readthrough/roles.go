@@ -26,40 +26,40 @@ import (
 // The overview in peers.go explains how the roles work together.
 
 // A backingStore is where one kind of chunk comes from when no node has it cached. [store]
-// implements it for the objects of an origin, and [writeBackChunks] for the values that are stored in
-// pieces.
+// implements it for the objects of an origin, and [writeBackChunks] for large values written to
+// writable namespaces.
 type backingStore interface {
 	// identify sets a chunk's size and cache key from a request. It returns false if the request is
 	// invalid.
 	identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool
-	// locate returns the tier of this node that would serve a chunk.
+	// locate returns where this node would get a chunk, such as from its memory or its disk.
 	locate(c *chunk) kvdv1.Tier
 	// readLocal sets the results of the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
-	// loadAsOwner gets chunks from the backing store itself. It is a [loadFunc].
+	// loadAsOwner gets chunks from their source, not from another node's cache. It is a [loadFunc].
 	loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 }
 
-// A loadFunc gets chunks that this node does not have, and sets their results. It calls done for each
-// chunk, possibly concurrently, and returns after the last call.
+// A loadFunc gets chunks that this node does not have, and sets their results. It calls done for
+// each chunk, possibly concurrently, and returns after the last call.
 type loadFunc func(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 
-// A fetch is a request for cached chunks that is being served. When a role receives it, the hits
-// have their results, but nothing has been sent.
+// A fetch is a request for cached chunks that is being served. When a serve function receives it,
+// the cache hits have their results, but nothing has been sent.
 type fetch struct {
 	stream    kvdv1.Cache_FetchServer
 	dest      readDestination
 	chunks    []*chunk
 	readAhead bool
 	limiter   *admission.Limiter
-	// release returns the request's reservation to admission control, and may be called repeatedly.
-	// The reservation lasts only until the hits have been sent, so that an origin that hangs cannot
-	// tie up the node's resources.
+	// release returns the memory reserved for the request to admission control, and may be called
+	// repeatedly. The reservation lasts only until the hits have been sent, so that an origin that
+	// hangs cannot tie up the node's resources.
 	release func()
 }
 
-// serveAsOwner completes a fetch by loading its misses from the origin or, for write-back chunks, from
-// the holders of their pieces.
+// serveAsOwner completes a fetch by loading its misses from the origin or, for data that a client
+// wrote, from the nodes that store it.
 func serveAsOwner(f *fetch) error {
 	d := f.dest
 	misses := f.misses()
@@ -109,8 +109,8 @@ func serveAsRelay(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveStored completes a fetch by declining all its misses. It is how a previous owner answers the
-// node that has taken over its chunks, and how a holder answers a read of a piece.
+// serveStored completes a fetch with only what this node has, and declines the rest. It is how a
+// node answers one that has taken over its chunks, or one that reads written data from its drives.
 func serveStored(f *fetch) error {
 	for _, c := range f.misses() {
 		c.decline()
@@ -150,7 +150,7 @@ func (f *fetch) respond(chunks []*chunk, done bool) error {
 	return send(f.stream, &kvdv1.FetchResponse{Done: done, Table: st.table()}, chunks)
 }
 
-// A backgroundLoad answers the misses of a fetch on another goroutine, so that the hits and
+// A backgroundLoad answers the cache misses of a request on another goroutine, so that the hits and
 // heartbeats can be sent meanwhile.
 type backgroundLoad struct {
 	hits     []*chunk    // the chunks that had their answers before the load began
@@ -188,7 +188,8 @@ func (f *fetch) startLoad(misses []*chunk, load loadFunc) *backgroundLoad {
 	return l
 }
 
-// finishLoad sends the hits, and then the misses as they arrive. It returns when the load has ended.
+// finishLoad sends the chunks that were cached, and then the others as they are loaded. It returns
+// when the load has ended.
 func (f *fetch) finishLoad(l *backgroundLoad) error {
 	defer l.cancel()
 	return gather(l.hits, l.arrivals, l.finished, func(chunks []*chunk, done bool) error {

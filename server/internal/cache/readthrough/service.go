@@ -47,17 +47,17 @@ type Config struct {
 	Namespaces auth.Namespaces
 	Catalogs   *catalog.Store
 	Arena      *arena.Arena
-	Disk       *diskcache.Cache // may be nil if the node has no stores
+	Disk       *diskcache.Cache // may be nil if the node has no object stores to cache
 	Chunks     *chunks.Reader
 	Members    Members
 	Limiter    *admission.Limiter
 	// OriginBytes limits the data in flight from all origins.
 	OriginBytes uint64
-	// OverflowBytes limits the local copies of chunks that are kept on the heap when the arena is
-	// full.
+	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
+	// memory cache is full.
 	OverflowBytes uint64
-	// FollowsOrigins lets a client make the node ask the origin about a key even though its
-	// description is cached.
+	// FollowsOrigins lets a client make the node ask the origin about a key even though the
+	// object's size and version are cached.
 	FollowsOrigins bool
 	Logger         *slog.Logger
 	Metrics        prometheus.Registerer
@@ -79,7 +79,7 @@ type Service struct {
 	}
 }
 
-// New returns a Service.
+// New returns a Service, which the caller must close.
 func New(cfg Config) *Service {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	cfg.OriginBytes = cmp.Or(cfg.OriginBytes, defaultOriginBytes)
@@ -145,12 +145,13 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	return st, nil
 }
 
-// Open opens a cache namespace's chunk store ahead of the first request, so that the arena counts
-// the namespace as in use until it is dropped. It ignores errors, which requests will report.
+// Open opens a cache namespace's chunk store ahead of the first request, so that the node's memory
+// manager (the arena) counts the namespace as in use until it is dropped. It ignores errors, which
+// requests will report.
 func (s *Service) Open(ns *kvdv1.NamespaceInfo) { _, _ = s.store(ns) }
 
 // Table returns the location of the hash index in which clients look up a namespace's chunks in
-// this node's arena, or nil if there is none yet.
+// this node's memory, or nil if there is none yet.
 func (s *Service) Table(namespace uint32) *kvdv1.IndexTable {
 	st := s.openStore(namespace)
 	if st == nil {
@@ -166,8 +167,8 @@ func (s *Service) openStore(namespace uint32) *store {
 	return s.mu.stores[namespace]
 }
 
-// OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a status
-// error. It performs no I/O.
+// OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a
+// status error. It performs no I/O.
 func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	return s.OpenOriginWith(ns, s.originMemory)
 }
@@ -209,13 +210,13 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 		}
 	}
 	for _, st := range s.closeDropped(namespaces) {
-		// This call may have to grow the arena, which is slow. It therefore runs without s.mu,
-		// which every request needs.
+		// This call may have to grow the memory cache, which is slow. It therefore runs without
+		// s.mu, which every request needs.
 		st.cacheExpiredPrefetches()
 	}
 }
 
-// closeDropped closes the stores of dropped namespaces and returns the others.
+// closeDropped closes the chunk stores of dropped namespaces and returns the others.
 func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -231,7 +232,7 @@ func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 	return open
 }
 
-// applyQuota limits a namespace's disk tier to this node's share of its storage quota.
+// applyQuota limits a namespace's cache on disk to this node's share of its storage quota.
 func (s *Service) applyQuota(ns *kvdv1.NamespaceInfo) {
 	members, _ := s.cfg.Members.Members()
 	var own, total float64

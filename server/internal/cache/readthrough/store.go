@@ -24,30 +24,33 @@ type store struct {
 	disk      *diskcache.Cache
 	memory    *arena.Shard
 	memoryMu  sync.Mutex // serializes writes to the arena
-	backfill  *backfill  // shared by the node's stores
+	backfill  *backfill  // shared by all namespaces
 	counts    *namespaceMetrics
 	log       *slog.Logger
 
 	// info is the namespace's record from when the store was opened. Only its immutable fields are
 	// still reliable.
 	info *kvdv1.NamespaceInfo
-	// hasPreviousOwners means that this node joined the cluster after the namespace was created.
+	// hasPreviousOwners means that this node joined the cluster after the namespace was created, so
+	// other nodes may have cached the chunks that are now assigned to it.
 	hasPreviousOwners bool
 	previousOwners    circuitBreaker
-	overflow          *overflowCache // shared by the node's stores
+	overflow          *overflowCache // shared by all namespaces
 
-	// Each role has its own flights, so that nodes that disagree about their roles cannot wait for
-	// each other. Lookups of descriptions use ownerFlights.
+	// The reads in progress are tracked separately for each role in which a node loads chunks (see
+	// roles.go), so that nodes that disagree about their roles cannot wait for each other. Lookups
+	// of an object's size and version use ownerFlights.
 	ownerFlights flights
 	relayFlights flights
 	hostFlights  flights
 	hostReads    hostReads
 	prefetched   prefetchedChunks
 	firstChunks  sizeEstimator
-	// awaitedBytes is the total size of the misses that are being loaded and will need slots.
+	// awaitedBytes is the total size of the chunks that are being loaded and will need buffers for
+	// clients to read.
 	awaitedBytes atomic.Int64
 
-	invalidations  atomic.Uint64 // the highest count that this node has seen in the catalog
+	invalidations  atomic.Uint64 // the highest count seen; a rise outdates cached object versions
 	absent         negativeCache
 	seenAttributes attributeCache
 	tagged         taggedRevisions
@@ -58,7 +61,7 @@ type store struct {
 // object's bytes under another object's key. It returns false if the request is invalid.
 func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) > 0 {
-		return false // The chunk belongs to a piece, not to an origin object.
+		return false // The chunk belongs to a value that a client wrote, not to an origin object.
 	}
 	c.object = origin.Object{Key: string(wanted.GetKey()), Size: wanted.GetSize(), Version: string(wanted.GetVersion())}
 	c.index = wanted.GetIndex()
@@ -71,7 +74,7 @@ func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	return true
 }
 
-// locate returns the tier that would serve a chunk.
+// locate returns where a chunk would be read from: memory, disk or the origin.
 func (st *store) locate(c *chunk) kvdv1.Tier {
 	if _, ok := st.memory.Lookup(c.key[:]); ok {
 		return kvdv1.Tier_TIER_MEMORY
@@ -110,16 +113,16 @@ func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
 	parallel(reads, maxDiskReads, func(read func()) { read() })
 }
 
-// readMemory delivers a chunk from the arena, and reports whether the chunk was there.
+// readMemory delivers a chunk from the memory cache, and reports whether the chunk was there.
 func (st *store) readMemory(c *chunk, r *reply) bool {
 	switch {
 	case !r.oneSided:
 		_, ok := st.memory.Lookup(c.key[:])
 		return ok && r.deliverInline(c, func(dst []byte) bool { return st.copyFromMemory(c, dst, c.skip) })
 	case r.peer:
-		// Another node gets the address of the bare bytes, so that it need not parse arena objects.
-		// The checksum dates from when the chunk was stored, so that node also detects later
-		// damage.
+		// Another node gets the address of the chunk's data, past the cache entry's header, so that
+		// it need not parse that header. The checksum dates from when the chunk was stored, so that
+		// node also detects later damage.
 		at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
 		if ok {
 			r.deliverAddress(c, at)
@@ -129,8 +132,8 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 	default:
 		at, ok := st.memory.Lookup(c.key[:])
 		if ok {
-			// The arena is not told about this read here, because the client reports its one-sided
-			// reads itself.
+			// The memory cache's eviction policy is not told about this read here, because the
+			// client reports its one-sided reads itself.
 			r.deliverObject(c, at.Place)
 		}
 		return ok
@@ -138,7 +141,7 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 }
 
 // copyFromMemory fills dst with a chunk's bytes at offset off. It returns false if the chunk is not
-// in the arena or is damaged.
+// in the memory cache or is damaged.
 func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	found, err := st.memory.ReadAt(c.key[:], c.size, dst, off)
 	if err != nil {
@@ -147,19 +150,21 @@ func (st *store) copyFromMemory(c *chunk, dst []byte, off int) bool {
 	return found
 }
 
-// A stagedRead is a chunk that is to be read from the disk tier into a slot.
+// A stagedRead is a chunk that is to be read from the disk tier into a slot, a temporary buffer
+// that the client reads directly.
 type stagedRead struct {
 	chunk *chunk
 	key   diskcache.Key
 	slot  *buffer
 }
 
-// stage reads chunks from the disk tier into their slots, and answers with the slots' addresses. It
-// leaves verification to the client. It takes over the references to the slots.
+// stage reads chunks from the disk tier into their slots, the temporary buffers that the client
+// reads directly, and answers with the slots' addresses. It leaves verification to the client. It
+// takes over the references to the slots.
 func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 	reads := make([]diskcache.Read, len(staged))
 	for i, s := range staged {
-		// The drive gets its own reference, because it may still write to the slot after ReadMany
+		// The drive gets its own reference, because it may still write to the buffer after ReadMany
 		// has given up.
 		s.slot.retain()
 		reads[i] = diskcache.Read{
@@ -183,15 +188,15 @@ func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 	}
 }
 
-// readInline answers with verified bytes from the disk tier.
+// readInline reads a chunk from disk, verifies it, and answers with its bytes over gRPC.
 func (st *store) readInline(ctx context.Context, c *chunk, r *reply) {
 	if r.deliverInline(c, func(dst []byte) bool { return st.disk.ReadAt(ctx, st.diskKey(c), dst, c.skip) }) {
 		c.result.Tier = kvdv1.Tier_TIER_DISK
 	}
 }
 
-// promote reads a whole chunk from the disk tier and offers it to the arena. It must verify the chunk
-// first, or the arena would give damaged bytes a valid checksum.
+// promote reads a whole chunk from the disk tier and offers it to the memory cache. It must verify
+// the chunk first, or that cache would give damaged bytes a valid checksum.
 func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 	buf := newHeapBuffer(c.size)
 	if !st.disk.ReadAt(ctx, st.diskKey(c), buf.data, 0) {
@@ -207,9 +212,9 @@ func (st *store) promote(ctx context.Context, c *chunk, r *reply) {
 	}
 }
 
-// readOrigin reads neighboring chunks from the origin with one request, into a slot if possible,
-// and passes each chunk to use. The buffer counts against the origin's memory limit until the last
-// call of use has returned.
+// readOrigin reads neighboring chunks from the origin with one request, into a buffer that the
+// client can read directly if possible, and passes each chunk to use. The buffer counts against the
+// origin's memory limit until the last call of use has returned.
 func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destination, use func(*chunk, blocks)) error {
 	first := neighbors[0]
 	size := (len(neighbors)-1)*layout.ChunkSize + neighbors[len(neighbors)-1].size
@@ -218,8 +223,8 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 		return err
 	}
 	defer release()
-	// The buffer is allocated only once the origin has begun to answer. Slots are scarce, so a slow
-	// origin must not tie them up.
+	// The buffer is allocated only once the origin has begun to answer. Buffers that clients can
+	// read directly are scarce, so a slow origin must not tie them up.
 	var buf *buffer
 	st.backfill.expected.Add(int64(size))
 	alloc := func(o origin.Object) []byte {
@@ -249,8 +254,8 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	return nil
 }
 
-// keep offers a whole chunk to both tiers, without waiting for the disk. During a burst of misses,
-// it skips the arena, and the backfill later loads the chunk from disk.
+// keep offers a whole chunk to the memory and disk caches, without waiting for the disk. During a
+// burst of misses, the chunk goes only to disk, and is copied to memory later.
 func (st *store) keep(c *chunk, data []byte) {
 	key := st.diskKey(c)
 	queued := st.disk.Put(key, data)
@@ -259,8 +264,8 @@ func (st *store) keep(c *chunk, data []byte) {
 	}
 }
 
-// fillSpareMemory copies a chunk from the disk tier to the arena, unless the arena has it already
-// or has become full.
+// fillSpareMemory copies a chunk from the disk tier to the memory cache, unless that cache has it
+// already or has become full.
 func (st *store) fillSpareMemory(key diskcache.Key) {
 	if _, ok := st.memory.Lookup(key.ID[:]); ok || !st.memory.HasSpareMemory() {
 		return
@@ -272,7 +277,7 @@ func (st *store) fillSpareMemory(key diskcache.Key) {
 	}
 }
 
-// admit tries to cache a verified chunk in memory. The arena's admission policy may reject it.
+// admit tries to cache a verified chunk in memory. The cache's admission policy may reject it.
 func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	st.memoryMu.Lock()
 	defer st.memoryMu.Unlock()
@@ -283,7 +288,7 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	return at.Place, ok
 }
 
-// drop removes a chunk from both tiers and from the overflow cache.
+// drop removes a chunk from this node's caches in memory, on disk and on the heap.
 func (st *store) drop(c *chunk) {
 	st.overflow.drop(c.key)
 	st.disk.Delete(st.diskKey(c))
@@ -296,8 +301,8 @@ func (st *store) dropFromMemory(c *chunk) {
 	st.memory.Delete(c.key[:], layout.StateDeleted)
 }
 
-// table returns the location in the arena of the hash table that indexes the namespace's chunks, or
-// nil if there is no table yet.
+// table returns the location in client-readable memory of the hash table that indexes the
+// namespace's chunks, or nil if there is no table yet.
 func (st *store) table() *kvdv1.IndexTable {
 	t, _, ok := st.memory.Table()
 	if !ok {

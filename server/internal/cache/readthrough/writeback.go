@@ -12,23 +12,25 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Pieces reads the large values of writable namespaces. holder.Reader implements it.
+// Pieces reads the large values of writable namespaces, which nodes store on their drives in groups
+// of chunks called pieces. holder.Reader implements it.
 type Pieces interface {
-	// Copy gives access to a write-back chunk in this node's own copy of its piece, which may not exist.
+	// Copy gives access to a written chunk on this node's own drives. The node may not have the
+	// chunk; see Copy.Exists.
 	Copy(namespace uint32, c *chunks.Chunk) Copy
-	// FromHolders reads write-back chunks from the holders of their pieces. Afterwards, each chunk has
-	// been used or has a status error.
+	// FromHolders reads chunks that clients wrote from the nodes that store them. Afterwards, each
+	// chunk has been passed to Read.Use or has a status error.
 	FromHolders(context.Context, chunks.Read)
 }
 
-// A Copy gives access to one chunk in this node's copy of a piece.
+// A Copy gives access to one chunk of a written value, as stored on this node's drives.
 type Copy interface {
 	// Exists reports whether this node has the chunk. It does no I/O.
 	Exists() bool
 	// BufferSize returns the size of the buffer that Read needs for n bytes at offset off.
 	BufferSize(off, n int) int
-	// Read reads and verifies the blocks that cover n bytes at offset off. found is false if this node
-	// has no intact copy. An error means that the node may have one, but cannot read it now.
+	// Read reads and verifies the blocks that cover n bytes at offset off. found is false if this
+	// node has no intact copy. An error means that the node may have one, but cannot read it now.
 	Read(ctx context.Context, off, n int, buf Buffer) (e diskcache.Extent, found bool, err error)
 	// MarkRead records that a client has read the chunk, and WasRead reports whether one has.
 	MarkRead()
@@ -50,9 +52,9 @@ func (b sharedBuffer) Bytes() []byte { return b.buf.data }
 func (b sharedBuffer) Retain()       { b.buf.retain() }
 func (b sharedBuffer) Release()      { b.buf.release() }
 
-// writeBackChunks implements backingStore for write-back chunks, which are the chunks of values that are
-// stored in pieces. They are cached only as local copies in spare memory, so a checkpoint never
-// displaces a dataset.
+// writeBackChunks implements backingStore for write-back chunks, which are the chunks of large
+// values written to writable namespaces. They are cached only in spare memory, so a checkpoint
+// never displaces a dataset.
 type writeBackChunks struct {
 	store  *store
 	pieces Pieces
@@ -61,7 +63,7 @@ type writeBackChunks struct {
 func (c *chunk) written() bool { return c.upload.InPieces() }
 
 // identify implements backingStore. It can trust the size and index in the request, because wrong
-// ones match no chunk of any piece.
+// ones match no stored chunk.
 func (w writeBackChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
@@ -97,21 +99,22 @@ func (w writeBackChunks) readLocal(ctx context.Context, wanted []*chunk, r *repl
 	parallel(onDisk, maxDiskReads, func(c *chunk) { w.readCopy(ctx, c, r) })
 }
 
-// readCopy sets the result of a write-back chunk if this node has a copy of the chunk's piece.
+// readCopy sets the result of a chunk that a client wrote, if this node stores it on its drives.
 func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	if c.copyTried {
 		return
 	}
 	c.copyTried = true
-	// If this node's drive is slow, another holder can answer instead, so the read gets a timeout.
-	// The exception is a request from a node that is itself trying one holder after another.
+	// If this node's drive is slow, another node that stores the chunk can answer instead, so the
+	// read gets a timeout. The exception is a request from a node that is itself trying one such
+	// node after another.
 	if !r.cachedOnly || !r.peer {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, chunks.OwnCopyTimeout)
 		defer cancel()
 	}
-	// Most checkpoints are read once or never, and filling memory costs more than reading the drive,
-	// so a chunk enters memory only on its second read.
+	// Most checkpoints are read once or never, and filling memory costs more than reading the
+	// drive, so a chunk enters memory only on its second read.
 	own := w.copyOf(c)
 	keep := !r.peer && own.WasRead() && w.store.memory.HasSpareMemory()
 	off, n := c.skip, c.length
@@ -128,8 +131,9 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	e, found, err := own.Read(ctx, off, n, sharedBuffer{buf})
 	if !found {
 		buf.release()
-		// The copy may exist but be unreadable for now. The caller must get an error, because if
-		// all holders merely declined the chunk, it would conclude that the value is lost.
+		// This node may store the chunk but be unable to read it for now. The caller must get an
+		// error, because if all nodes that store it merely declined the chunk, it would conclude
+		// that the value is lost.
 		if err != nil && r.cachedOnly {
 			c.fail(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "%v", err))
 		}
@@ -147,8 +151,8 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	r.deliver(c, b)
 }
 
-// loadAsOwner implements backingStore. It reads the chunks from the holders of their pieces, and
-// keeps local copies.
+// loadAsOwner implements backingStore. It reads the chunks from the nodes that store them, and
+// caches them in spare memory.
 func (w writeBackChunks) loadAsOwner(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st := w.store
 	fill := func(ctx context.Context, wanted []*chunk, finish finishFunc) {

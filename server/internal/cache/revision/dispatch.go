@@ -52,14 +52,15 @@ type dispatcher struct {
 	fetches atomic.Int64 // chunks read from the origin
 }
 
-// newDispatcher returns a dispatcher for a run. The run's progress must already name its revision.
+// newDispatcher returns a dispatcher for an attempt at a job, whose progress must already name the
+// revision that the job works on.
 func (s *Service) newDispatcher(r *run) *dispatcher {
 	return &dispatcher{reader: s.cfg.Chunks, cache: s.cfg.Cache, namespace: r.ns.GetId(), revision: r.snapshot().Revision}
 }
 
 func (d *dispatcher) parallelism() int { return requestsPerNode * max(len(d.reader.Nodes()), 1) }
 
-// chunksOf yields every chunk of every object in a view, in key order.
+// chunksOf yields every chunk of every object in a view of a listing, in key order.
 func chunksOf(ctx context.Context, view index.View) iter.Seq2[*chunk, error] {
 	return func(yield func(*chunk, error) bool) {
 		for e, err := range view.All(ctx) {
@@ -94,7 +95,8 @@ type batch struct {
 	keyBytes int
 }
 
-// maxKeyBytes keeps a request within the size limit of a gRPC message.
+// maxKeyBytes limits the total length of a batch's keys, to keep its request within the size limit
+// of a gRPC message.
 const maxKeyBytes = 256 << 10
 
 func (b *batch) fits(c *chunk, maxBytes int64) bool {
@@ -108,8 +110,9 @@ func (b *batch) add(c *chunk) {
 	b.keyBytes += len(c.object.Key) + len(c.object.Version)
 }
 
-// sendToOwners sends every chunk of the view to its owner, in key order and in batches of at most
-// maxBytes. It passes the finished batches to done, concurrently, and stops if that fails.
+// sendToOwners sends a request for every chunk of the listed objects to the node assigned to cache
+// it, in key order and in batches of at most maxBytes. It passes the finished batches to done,
+// concurrently, and stops if that fails.
 func (d *dispatcher) sendToOwners(
 	ctx context.Context, view index.View, mode kvdv1.FetchRequest_Mode, maxBytes int64,
 	done func(context.Context, []*chunk) error,
@@ -148,7 +151,7 @@ func (d *dispatcher) sendToOwners(
 	return group.Wait()
 }
 
-// dropEverywhere removes the view's chunks from all nodes.
+// dropEverywhere removes the cached chunks of the listed objects from all nodes.
 func (d *dispatcher) dropEverywhere(ctx context.Context, view index.View) error {
 	var b batch
 	flush := func() {

@@ -24,15 +24,18 @@ import (
 const (
 	syncInterval = time.Second
 	// mirrorReadsWindow is how long a namespace counts as being read without a quorum after a
-	// client has asked for its catalog. Such a client asks some node every few seconds.
+	// client has asked for this node's possibly outdated duplicate of its catalog. Such a client
+	// asks some node every few seconds.
 	mirrorReadsWindow = 15 * time.Second
-	// maxPages keeps 16 MiB on each node. Clients spread the pages over the nodes, and cache them too.
+	// maxPages limits each node's cache of listing index pages to 16 MiB. Clients spread the pages
+	// over the nodes, and cache them too.
 	maxPages = 64
-	// pageTimeout limits the read of a page, which several clients may be waiting for.
+	// pageTimeout limits the read of a page of a listing index, which several clients may be
+	// waiting for.
 	pageTimeout = 30 * time.Second
 )
 
-// syncMirror keeps this node's mirror of the catalogs current until ctx is done.
+// syncMirror keeps this node's duplicate of all namespaces' catalogs current until ctx is done.
 func (s *Service) syncMirror(ctx context.Context) {
 	for running := true; running; {
 		var ids []uint32
@@ -53,8 +56,8 @@ func (s *Service) ExchangeCatalogs(_ context.Context, req *kvdv1.CatalogExchange
 	return s.cfg.Catalogs.Mirror.Exchange(req), nil
 }
 
-// GetCatalog implements kvdv1.RevisionsServer. It answers from this node's mirror, for clients that
-// find no quorum.
+// GetCatalog implements kvdv1.RevisionsServer. It answers from this node's possibly outdated
+// duplicate of the catalog, for clients that find no quorum.
 func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) (*kvdv1.GetCatalogResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
@@ -72,8 +75,8 @@ func (s *Service) GetCatalog(ctx context.Context, req *kvdv1.GetCatalogRequest) 
 	return &kvdv1.GetCatalogResponse{Catalog: c.Catalog}, nil
 }
 
-// ReadWithoutQuorum returns the names of the namespaces whose clients have recently read the
-// catalog from this node's mirror.
+// ReadWithoutQuorum returns the names of the namespaces whose clients have recently found no
+// quorum, and read this node's duplicate of the catalog instead.
 func (s *Service) ReadWithoutQuorum() []string { return s.mirrorReads.recent() }
 
 // mirrorReads records when a client last asked for each namespace's catalog.
@@ -119,7 +122,8 @@ func (s *Service) ReadIndex(req *kvdv1.ReadIndexRequest, stream kvdv1.Revisions_
 	case errors.Is(err, index.ErrDamaged):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX, "%v", err)
 	case err != nil:
-		// The error lets the client try another node, which may reach a replica or the archive.
+		// The error lets the client try another node, which may reach a replica of the listing
+		// index or its copy in a bucket.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"read an index: %s; start a server that has a replica, or see kvctl cluster health", rpcerr.Item(err).GetMessage())
 	}
@@ -147,13 +151,13 @@ type pageID struct {
 	offset    int64
 }
 
-// A page is an immutable part of an index.
+// A page is an immutable part of a listing index.
 type page struct {
 	indexSize int64
 	data      []byte
 }
 
-// indexPages caches the pages that were used last.
+// indexPages caches the pages of listing indexes that were used last.
 type indexPages struct {
 	loading singleflight.Group
 	recent  *lru.Cache[pageID, *page]

@@ -14,7 +14,7 @@ import (
 
 const blockCacheBytes = 2 << 20
 
-// indexes holds the indexes that a job has opened. It is not safe for concurrent use.
+// indexes holds the listing indexes that a job has opened. It is not safe for concurrent use.
 type indexes struct {
 	store     *catalog.Store
 	namespace uint32
@@ -51,8 +51,8 @@ func (x *indexes) summarize(ctx context.Context, parts ...*kvdv1.IndexPart) (ind
 	return array.Summary, err
 }
 
-// complete fills in the sizes, totals and hashes of the parts that have only a prefix and an index
-// so far.
+// complete fills in the sizes, totals and hashes of the parts that have only a prefix and the ID of
+// a listing index so far.
 func (x *indexes) complete(ctx context.Context, parts []*kvdv1.IndexPart) error {
 	for _, p := range parts {
 		if p.IndexBytes > 0 {
@@ -73,9 +73,9 @@ func (x *indexes) complete(ctx context.Context, parts []*kvdv1.IndexPart) error 
 	return nil
 }
 
-// identify returns the ID and totals of the revision that consists of the parts. The ID hashes the
-// outermost prefixes and the entries under each. It depends neither on how the entries are divided
-// among indexes nor on the cluster.
+// identify returns the ID and totals of the revision that consists of the parts, each a prefix with
+// its listing index. The ID hashes the outermost prefixes and the entries under each. It depends
+// neither on how the entries are divided among indexes nor on the cluster.
 func (x *indexes) identify(ctx context.Context, parts []*kvdv1.IndexPart) (*kvdv1.Revision, error) {
 	revision := &kvdv1.Revision{}
 	if len(parts) == 0 {

@@ -26,7 +26,8 @@ import (
 // file.
 const sortMemory = 8 << 20
 
-// list lists the origin into a local index, and then publishes it.
+// list lists the origin into a local listing index, and then makes the result the namespace's
+// current revision.
 func (s *Service) list(ctx context.Context, r *run) error {
 	slots := s.listingSlots(listingQueue{r.ns.GetId(), r.job.Kind})
 	if err := slots.Acquire(ctx, 1); err != nil {
@@ -56,9 +57,9 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	p.indexes.add(r.job.Attempt, index.Section(built))
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		revision, parts, err := p.prepare(ctx, c)
-		// A refresh must invalidate the descriptions that nodes have cached if clients will keep
-		// using them. That is so if it publishes no revision, or if reads ignore the current
-		// revision.
+		// A refresh must invalidate the object sizes and versions that nodes have cached, if
+		// clients will keep using them. That is so if it publishes no revision, or if reads ignore
+		// the current revision.
 		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (revision == nil || s.cfg.FollowsOrigins) {
 			c.Invalidate()
 		}
@@ -72,8 +73,8 @@ func (s *Service) list(ctx context.Context, r *run) error {
 }
 
 // A listingQueue identifies the listing jobs that share a limit on their concurrency. Each
-// namespace has its own, because an origin may hang. Refreshes are separate from first listings,
-// which any reader can start.
+// namespace has its own, because an origin may hang. Refreshes are separate from the first listings
+// of prefixes, which any reader can start.
 type listingQueue struct {
 	namespace uint32
 	kind      kvdv1.Job_Kind
@@ -93,8 +94,8 @@ func scratchError(err error) error {
 		"sort the listing: %v; check the volume of the node's disk cache", err)
 }
 
-// build lists the job's prefix in the origin, and returns the sorted index, which it writes to
-// scratch.
+// build lists the job's prefix in the origin, and returns the sorted listing index, which it writes
+// to scratch.
 func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io.SectionReader, error) {
 	store, err := s.cfg.Cache.Origin(r.ns)
 	if err != nil {
@@ -138,8 +139,8 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		})
 		return nil
 	}
-	// If the walk starts again, only the counts must be reset, because the sorter drops repeated
-	// keys.
+	// If the listing of the origin starts again, only the counts must be reset, because the sorter
+	// drops repeated keys.
 	restart := func() { r.updateProgress((*kvdv1.JobProgress).Reset) }
 	if err := walk(ctx, store, string(r.job.Prefix), visit, restart); err != nil {
 		return nil, err
@@ -151,9 +152,9 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 	return built, nil
 }
 
-// A publication adds a finished listing to a catalog. The update is retried whenever another job
-// changes the catalog first, so the publication remembers the results of the steps whose cost grows
-// with the size of the listing.
+// A publication adds a finished listing of the origin to a namespace's catalog, as a new revision.
+// The update is retried whenever another job changes the catalog first, so the publication
+// remembers the results of the steps whose cost grows with the size of the listing.
 type publication struct {
 	run     *run
 	store   *catalog.Store
@@ -162,11 +163,11 @@ type publication struct {
 
 	compared bool
 	uploaded bool
-	readable map[uint64]bool // by index
+	readable map[uint64]bool // whether each listing index is intact, by ID
 }
 
-// prepare updates the listings in c, stores the new index if it is needed, and returns the revision
-// to publish and its parts. The revision is nil if there is nothing to publish.
+// prepare updates the listings in c, stores the new listing index if it is needed, and returns the
+// revision to publish and its parts. The revision is nil if there is nothing to publish.
 func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Revision, []*kvdv1.IndexPart, error) {
 	job := p.run.job
 	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
@@ -235,8 +236,8 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 	after := p.indexes.view(to).Prefix(string(prefix))
 	n, err := countChanges(ctx, before, after)
 	if errors.Is(err, index.ErrDamaged) {
-		// The old index is damaged. A refresh is the remedy for that and must succeed, so estimate
-		// the changes from the totals in the catalog.
+		// The old listing index is damaged. A refresh is the remedy for that and must succeed, so
+		// estimate the changes from the totals in the catalog.
 		n, err = countChanges(ctx, index.View{}, after)
 		for _, root := range catalog.Roots(from) {
 			if bytes.HasPrefix(root.Prefix, prefix) {
@@ -321,10 +322,10 @@ func countChanges(ctx context.Context, before, after index.View) (changes, error
 	return n, nil
 }
 
-// reuseOrUpload returns the parts under which to publish a revision. existing holds the revision's
-// parts if the catalog already has it. Those are reused, unless they are damaged or so many that
-// they would soon prevent further listings. Otherwise reuseOrUpload stores the job's index and
-// returns fresh.
+// reuseOrUpload returns the parts (prefixes with listing indexes) under which to publish a
+// revision. existing holds the revision's parts if the catalog already has it. Those are reused,
+// unless they are damaged or so many that they would soon prevent further listings. Otherwise
+// reuseOrUpload stores the job's index and returns fresh.
 func (p *publication) reuseOrUpload(
 	ctx context.Context, existing, fresh []*kvdv1.IndexPart,
 ) ([]*kvdv1.IndexPart, error) {
@@ -353,8 +354,8 @@ func readAll(ctx context.Context, view index.View) error {
 	return nil
 }
 
-// verify reports whether the given parts are intact, by reading all their entries under the job's
-// prefix.
+// verify reports whether the listing indexes of the given parts are intact, by reading all their
+// entries under the job's prefix.
 func (p *publication) verify(ctx context.Context, parts []*kvdv1.IndexPart) (bool, error) {
 	for _, part := range parts {
 		if _, known := p.readable[part.Index]; !known {

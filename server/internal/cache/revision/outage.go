@@ -23,9 +23,9 @@ func originUnavailable(c *chunk) bool {
 	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
 }
 
-// send makes the owners of some chunks warm or locate them, and sets each chunk's outcome. It
-// retries the chunks for which the origin is unavailable. If the origin serves other chunks
-// meanwhile, send gives up on these after maxRounds. If it serves none, send waits for up to
+// send makes the nodes assigned to cache some chunks load or locate them, and sets each chunk's
+// outcome. It retries the chunks for which the origin is unavailable. If the origin serves other
+// chunks meanwhile, send gives up on these after maxRounds. If it serves none, send waits for up to
 // maxOutage and then returns an error.
 func (d *dispatcher) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()

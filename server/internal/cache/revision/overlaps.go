@@ -44,7 +44,8 @@ func (s *Service) FindOverlaps(
 	return resp, nil
 }
 
-// hasRevision reports whether the caller can read a revision with the given ID or tag in a namespace.
+// hasRevision reports whether the caller can read a revision with the given ID or tag in a
+// namespace.
 func (s *Service) hasRevision(ctx context.Context, ns *kvdv1.NamespaceInfo, name string) bool {
 	if name == "" || !auth.FromContext(ctx).Allows(meta.RightRead, ns.GetName()) {
 		return false

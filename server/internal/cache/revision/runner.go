@@ -62,8 +62,8 @@ func (s *Service) await(
 	return j, err
 }
 
-// finished returns a channel that is closed when an attempt on this node ends, or nil if this node
-// is not running it.
+// finished returns a channel that is closed when an attempt at a job on this node ends, or nil if
+// this node is not running it.
 func (s *Service) finished(attempt uint64) <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -73,7 +73,7 @@ func (s *Service) finished(attempt uint64) <-chan struct{} {
 	return nil
 }
 
-// start records a job and runs it on this node, unless an existing one serves the request.
+// start records a job and runs it on this node, unless an existing job serves the request.
 func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv1.Job) (*kvdv1.Job, error) {
 	store, err := s.cfg.Cache.Origin(ns)
 	if err != nil {
@@ -82,8 +82,8 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	lists := want.Kind == kvdv1.Job_KIND_LIST || want.Kind == kvdv1.Job_KIND_REFRESH
 	if lists && store.HasSnapshots() {
 		want = proto.CloneOf(want)
-		// An origin with snapshots is listed as a whole, so that a revision never mixes two
-		// snapshots.
+		// An origin with snapshots, such as a repository with commits, is listed as a whole, so
+		// that a revision never mixes two snapshots.
 		want.Prefix = nil
 	}
 	watermark, err := s.cfg.Catalogs.Watermark(ctx, ns)
@@ -116,9 +116,9 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 }
 
 // existing returns a job that makes the wanted one unnecessary, or nil. That is the same job if the
-// request is a retry, an equivalent running job, or a made-up finished job if a first listing's
-// prefix is already listed. A refresh or eviction never joins another job, because it must take
-// effect after it was requested.
+// request is a retry, an equivalent running job, or a made-up finished job if the request is to
+// list a prefix that is already listed. A refresh or eviction never joins another job, because it
+// must take effect after it was requested.
 func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 	if j := c.Job(want.Id); j != nil {
 		return j
@@ -213,8 +213,8 @@ type run struct {
 	progress *kvdv1.JobProgress
 }
 
-// updateProgress calls change with the run's progress, under its lock. The next heartbeat writes
-// the result to the catalog.
+// updateProgress calls change with the progress of this attempt at a job, under r.mu. The next
+// heartbeat writes the result to the catalog.
 func (r *run) updateProgress(change func(*kvdv1.JobProgress)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -227,8 +227,8 @@ func (r *run) snapshot() *kvdv1.JobProgress {
 	return proto.CloneOf(r.progress)
 }
 
-// currentJob returns the run's job in c. It returns errReplaced if the job has ended or now belongs
-// to another attempt.
+// currentJob returns the job that r is an attempt at, as c records it. It returns errReplaced if
+// the job has ended or now belongs to another attempt.
 func (r *run) currentJob(c catalog.Catalog) (*kvdv1.Job, error) {
 	j := c.Job(r.job.Id)
 	if j.GetAttempt() != r.job.Attempt || j.FinishedUnixMs != 0 {
@@ -259,8 +259,9 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
 	})
 }
 
-// execute performs a run, and records its failure in the catalog. If the failure may be temporary,
-// it leaves the job running without heartbeats, so that a takeover restarts it.
+// execute performs one attempt at a job, and records its failure in the catalog. If the failure may
+// be temporary, it leaves the job running without heartbeats, so that the catalog's leader takes it
+// over and restarts it.
 func (s *Service) execute(ctx context.Context, r *run) {
 	err := syncutil.Catch(func() error { return s.perform(ctx, r) })
 	if err == nil || errors.Is(err, errReplaced) || ctx.Err() != nil {
@@ -275,7 +276,8 @@ func (s *Service) execute(ctx context.Context, r *run) {
 		log = log.With("stack", stack)
 	}
 	log.Warn("job failed", "err", err)
-	// If the failure cannot be recorded, the job's heartbeats stop, and a takeover restarts it.
+	// If the failure cannot be recorded, the job's heartbeats stop, and the catalog's leader takes
+	// the job over and restarts it.
 	_ = s.finish(ctx, r, err, nil)
 }
 
@@ -292,9 +294,9 @@ func (s *Service) perform(ctx context.Context, r *run) error {
 	}
 }
 
-// sendHeartbeats regularly records in the catalogs that this node's runs are alive, until ctx is
-// done. All runs of a namespace share one update. With an update each, many jobs would conflict so
-// often that none could finish.
+// sendHeartbeats regularly records in the catalogs that this node's runs (attempts at jobs) are
+// alive, until ctx is done. All runs of a namespace share one update. With an update each, many
+// jobs would conflict so often that none could finish.
 func (s *Service) sendHeartbeats(ctx context.Context) {
 	for syncutil.Sleep(ctx, heartbeatInterval) {
 		var wg sync.WaitGroup
@@ -319,8 +321,9 @@ func (s *Service) runsByNamespace() map[uint32][]*run {
 	return runs
 }
 
-// recordHeartbeats writes a heartbeat and the progress of each run to a namespace's catalog. It
-// returns the runs that must stop, because their jobs have ended or been taken over.
+// recordHeartbeats writes a heartbeat and the progress of each run (attempt at a job) to a
+// namespace's catalog. It returns the runs that must stop, because their jobs have ended or been
+// taken over.
 func (s *Service) recordHeartbeats(ctx context.Context, namespace uint32, runs []*run) (obsolete []*run) {
 	if s.cfg.Namespaces.Dropped(namespace) {
 		return runs
@@ -342,9 +345,9 @@ func (s *Service) recordHeartbeats(ctx context.Context, namespace uint32, runs [
 	return obsolete
 }
 
-// finish ends the run's job with the given outcome, and applies effect, if it is not nil, in the
-// same update of the catalog. It returns errReplaced, and changes nothing, if the job no longer
-// belongs to the run.
+// finish ends the job that r is an attempt at with the given outcome, and applies effect, if it is
+// not nil, in the same update of the catalog. It returns errReplaced, and changes nothing, if the
+// job no longer belongs to the run.
 func (s *Service) finish(ctx context.Context, r *run, outcome error, effect func(catalog.Catalog) error) error {
 	_, err := s.cfg.Catalogs.Update(ctx, r.ns.GetId(), func(c catalog.Catalog) error {
 		j, err := r.currentJob(c)

@@ -30,12 +30,13 @@ const (
 	maxListings = 4
 	// reportInterval is how often a job's state is read from the catalog for a waiting client.
 	reportInterval = 250 * time.Millisecond
-	// tagTimeout limits the wait for a changed tag to be saved. The node sends no heartbeats
-	// meanwhile, so it must answer before the client gives up on it.
+	// tagTimeout limits the wait for a changed tag to be saved in the bucket. The node sends no
+	// heartbeats meanwhile, so it must answer before the client gives up on it.
 	tagTimeout = 4 * time.Second
 )
 
-// Cache gives access to origins and to the chunks that the nodes cache. readthrough.Service implements it.
+// Cache gives access to origins and to the chunks that the nodes cache. readthrough.Service
+// implements it.
 type Cache interface {
 	Origin(ns *kvdv1.NamespaceInfo) (readthrough.Origin, error)
 	MaintainAtOwners(
@@ -47,9 +48,10 @@ type Cache interface {
 // State saves the cluster's catalogs outside the cluster, if that is configured. state.Service
 // implements it.
 type State interface {
-	// CheckChange returns an error if a change of a catalog could not be saved at present.
+	// CheckChange returns an error if a change of a catalog could not be saved to the bucket at
+	// present.
 	CheckChange() error
-	// AwaitSaved waits until a namespace's current catalog has been saved.
+	// AwaitSaved waits until a namespace's current catalog has been saved to the bucket.
 	AwaitSaved(ctx context.Context, namespace uint32) error
 }
 
@@ -64,7 +66,8 @@ type Config struct {
 	NodeID uint64
 	// ScratchDir holds the unnamed files in which listings are sorted.
 	ScratchDir string
-	// FollowsOrigins means that reads ignore the current revision.
+	// FollowsOrigins means that reads see what the origin has now instead of a stored listing of
+	// it.
 	FollowsOrigins bool
 
 	Namespaces *meta.Namespaces
@@ -90,7 +93,7 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		runs     map[uint64]*run // by attempt
+		runs     map[uint64]*run // the jobs running on this node, by attempt ID
 		listings map[listingQueue]*semaphore.Weighted
 		stopped  bool
 	}
@@ -170,8 +173,9 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
-		// A cluster that does not hold the lease on its saved state could not save the new
-		// revision, and might later replace it by loading that state.
+		// A cluster may write its saved state in the bucket only while it holds a lease on it.
+		// Without the lease it could not save the new revision, and might later lose the revision
+		// by loading that state.
 		if err := s.cfg.State.CheckChange(); err != nil {
 			return err
 		}
@@ -192,9 +196,9 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 			latest = j
 		})
 		// A refresh waits until its revision has been saved outside the cluster, so that a tag that
-		// follows need not wait for the index. A failure is only a warning, because a training job
-		// that begins with a refresh must not depend on the saved state. Other kinds of jobs are
-		// part of reading, which never waits for a save.
+		// follows need not wait for the listing index to be saved. A failure is only a warning,
+		// because a training job that begins with a refresh must not depend on the saved state.
+		// Other kinds of jobs are part of reading, which never waits for a save.
 		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
 			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
 		}

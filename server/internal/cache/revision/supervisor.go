@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// probeTimeout is how long an origin that hangs delays the supervision of other namespaces.
+	// probeTimeout is how long an origin that hangs can delay the takeovers and periodic refreshes
+	// of other namespaces.
 	probeTimeout      = 3 * time.Second
 	superviseInterval = time.Second
 	// takeoverAfter is how long a job may go without a heartbeat before the leader of the catalog's
@@ -25,8 +26,8 @@ const (
 	sweepInterval = time.Minute
 )
 
-// Run supervises jobs and deletes unused indexes until ctx is done. It then waits for the jobs on
-// this node to stop.
+// Run supervises jobs and deletes unused listing indexes until ctx is done. It then waits for the
+// jobs on this node to stop.
 func (s *Service) Run(ctx context.Context) {
 	s.running.Go(func() { s.sendHeartbeats(ctx) })
 	s.running.Go(func() { s.syncMirror(ctx) })
@@ -61,8 +62,8 @@ type heartbeat struct{ attempt, number uint64 }
 
 func heartbeatOf(j *kvdv1.Job) heartbeat { return heartbeat{j.Attempt, j.Heartbeats} }
 
-// superviseAll maintains the catalogs whose shards this node leads. It takes the heartbeat times
-// from the previous call, and returns those for the next.
+// superviseAll supervises the jobs of the namespaces whose catalogs are in shards that this node
+// leads. It takes the heartbeat times from the previous call, and returns those for the next.
 func (s *Service) superviseAll(
 	ctx context.Context, namespaces []*kvdv1.NamespaceInfo, previous heartbeatTimes,
 ) heartbeatTimes {
@@ -118,8 +119,8 @@ func (s *Service) supervise(
 			for _, want := range s.beginPeriodicRefresh(c) {
 				s.add(c, want, newAttempt(), watermark)
 			}
-			// Invalidating makes nodes ask the origin about unlisted keys again. If the origin is
-			// down, that would only make cached objects unreadable.
+			// Invalidating makes nodes ask the origin about objects outside any listed prefix
+			// again. If the origin is down, that would only make cached objects unreadable.
 			if originAnswers {
 				c.Invalidate()
 			}
@@ -172,8 +173,8 @@ func (s *Service) probe(ctx context.Context, ns *kvdv1.NamespaceInfo) bool {
 	return true
 }
 
-// beginPeriodicRefresh records the start of a periodic refresh, and returns the jobs that it needs. A
-// prefix whose previous refresh is still running is left to finish.
+// beginPeriodicRefresh records the start of a periodic refresh, and returns the jobs that it needs.
+// A prefix whose previous refresh is still running is left to finish.
 func (s *Service) beginPeriodicRefresh(c catalog.Catalog) []*kvdv1.Job {
 	c.PeriodicRefreshUnixMs = s.cfg.Clock.Now().UnixMilli()
 	var jobs []*kvdv1.Job

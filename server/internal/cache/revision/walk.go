@@ -21,7 +21,7 @@ const (
 	// and at most maxSampledDirs of them. If there are more, they are so small that listing each
 	// one separately would be slower.
 	maxSampledDirs = 16
-	// The first page can underestimate the number of subdirectories. A walk therefore gives up
+	// The first page can underestimate the number of subdirectories. A listing therefore gives up
 	// splitting once it has listed more than spareDirs of them, plus maxSampledDirs for each page
 	// of objects that it has found.
 	spareDirs = 1024
@@ -79,7 +79,7 @@ func (w *walker) deliver(objects []origin.Object) error {
 }
 
 // admitDir counts another subdirectory, and reports whether the walker may list it. If there are
-// too many for the number of objects found, it stops the whole walk.
+// too many for the number of objects found, it stops the whole parallel listing.
 func (w *walker) admitDir() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -130,7 +130,8 @@ func worthSplitting(prefix string, page []origin.Object) bool {
 	return len(dirs) > 0 && len(dirs) <= maxSampledDirs
 }
 
-// split lists each subdirectory on its own goroutine, or on this one if all walkers are busy.
+// split lists each subdirectory on its own goroutine, or on this one if the limit on goroutines has
+// been reached.
 func (w *walker) split(ctx context.Context, prefix string) error {
 	for o, err := range w.origin.Scan(ctx, prefix, true) {
 		if err != nil {

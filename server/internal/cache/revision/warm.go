@@ -15,13 +15,15 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// maxConsecutiveFailures is the number of chunks in a row that may fail before a warm-up gives up.
-// Objects that have changed or are archived do not count.
+// maxConsecutiveFailures is the number of chunks in a row that may fail before a warm-up, a job
+// that loads a prefix into the cache, gives up. Objects that have changed or are archived do not
+// count.
 const maxConsecutiveFailures = 2048
 
-// warmedRevision returns the ID of the revision that a warm-up or measurement works on: the one
-// that its client chose, or else the one with which an earlier attempt began. It returns "" if the
-// job will use the current revision, as all other kinds of jobs do.
+// warmedRevision returns the ID of the revision that a job loads into the cache (a warm-up) or
+// counts the cached bytes of (a measurement): the one that its client chose, or else the one with
+// which an earlier attempt began. It returns "" if the job will use the current revision, as all
+// other kinds of jobs do.
 func warmedRevision(j *kvdv1.Job) string {
 	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
 		return ""
@@ -29,7 +31,7 @@ func warmedRevision(j *kvdv1.Job) string {
 	return j.GetProgress().GetRevision()
 }
 
-// warm runs a warm-up or a measurement. A warm-up first has the owners load all objects with the
+// warm runs a warm-up or a measurement. A warm-up first has the nodes cache all objects with the
 // job's prefix. Both kinds then count how many of those objects' bytes are cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
 	if warmedRevision(r.job) == "" {
@@ -61,7 +63,7 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, w.firstFailure, nil)
 }
 
-// awaitListing lists the job's prefix, unless the current revision covers it.
+// awaitListing lists the job's prefix, unless the namespace's current listings cover it.
 func (s *Service) awaitListing(ctx context.Context, r *run) error {
 	want := &kvdv1.Job{Id: newID(), Kind: kvdv1.Job_KIND_LIST, Prefix: r.job.Prefix}
 	listing, err := s.await(ctx, r.ns, want, func(j *kvdv1.Job) {
@@ -73,8 +75,8 @@ func (s *Service) awaitListing(ctx context.Context, r *run) error {
 	return rpcerr.FromItem(listing.Error)
 }
 
-// openPrefix returns the entries with the job's prefix in the job's revision, and records their
-// totals in the run's progress.
+// openPrefix returns the listed objects with the job's prefix, in the revision that the job works
+// on, and records their totals in the run's progress.
 func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
@@ -187,8 +189,8 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 
 // evict removes the chunks of the listed objects with the job's prefix, and then their listings.
 //
-// A damaged index cannot name all its chunks, but its listing can still be removed. Newer data
-// eventually replaces the chunks that remain.
+// A damaged listing index cannot name all its chunks, but its listing can still be removed. Newer
+// data eventually replaces the chunks that remain.
 func (s *Service) evict(ctx context.Context, r *run) error {
 	view, dropErr := s.openPrefix(ctx, r)
 	if dropErr == nil {
@@ -201,7 +203,8 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
 		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
-			// The damaged index belongs to a shorter prefix, whose listing this job cannot remove.
+			// The damaged listing index belongs to a shorter prefix, whose listing this job cannot
+			// remove.
 			return dropErr
 		}
 		revision, err := opened.identify(ctx, parts)
@@ -212,8 +215,8 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
-		// The prefix is now unlisted, so nodes would otherwise use descriptions that they cached
-		// before it was listed.
+		// The prefix is now unlisted, so nodes would otherwise use the object sizes and versions
+		// that they cached before it was listed.
 		c.Invalidate()
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())
