@@ -36,8 +36,9 @@ type Config struct {
 
 	// Source names the mount in the mount table.
 	Source string
-	// Snapshot adds the ID of the Client's revision to the mount's entry in the mount table, so
-	// that a later mount on the same directory can keep that revision. See [Point.Snapshot].
+	// Snapshot adds the ID of the Client's revision (its fixed dataset version) to the mount's
+	// entry in the mount table, so that a later mount on the same directory can keep that revision.
+	// See [Point.Snapshot].
 	Snapshot bool
 	// Name is the job name under which the status page shows the programs that read from the mount.
 	Name string
@@ -73,8 +74,8 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 		return nil, err
 	}
 	cfg.ReadOnly = readOnly
-	// A write-through mount must not cache listings, because other hosts write directly to the
-	// origin and expect their files to be seen at once.
+	// A mount that uploads each change at once (write-through) must not cache listings, because
+	// other hosts write directly to the origin and expect their files to be seen at once.
 	if !cfg.WriteThrough {
 		cfg.Client = cfg.Client.CacheListings(min(cfg.TTL, listingTTL))
 	}

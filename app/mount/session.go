@@ -100,8 +100,8 @@ func (s *Session) send(r message, rights []byte) {
 // Resumed reports whether an earlier process has served the mount.
 func (s *Session) Resumed() bool { return s.resumed }
 
-// Revision returns the ID of the revision that the mount has shown since it was created, or "" if
-// the mount is new or does not show a fixed revision.
+// Revision returns the ID of the revision (fixed dataset version) that the mount has shown since it
+// was created, or "" if the mount is new or does not show a fixed revision.
 func (s *Session) Revision() string { return unix.ByteSliceToString(s.state.revision[:]) }
 
 // Point returns the mount point. If nothing is mounted yet, it checks path as [Prepare] does.

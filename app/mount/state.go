@@ -12,9 +12,9 @@ import (
 )
 
 // The state file is shared memory that passes from one serving process to the next. It holds a
-// stateHeader, then the slots for the kernel's requests, and then the records of inodes. A process
-// can be killed between any two instructions, so it keeps the file valid at all times instead of
-// saving it on exit.
+// stateHeader, then the buffers for the kernel's requests, and then the records of inodes. A
+// process can be killed between any two instructions, so it keeps the file valid at all times
+// instead of saving it on exit.
 const (
 	// stateFormat is the version of the state file. Raise it after changing the file's layout, the
 	// meaning of its contents, or the capabilities that are negotiated with the kernel.
@@ -24,14 +24,14 @@ const (
 	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
 
 	// idBits is the number of low bits in a node or handle ID that a serving process assigns. The
-	// higher bits hold the process's generation, so no ID is used by two processes.
+	// higher bits hold the number of serving processes so far, so no ID is used by two processes.
 	idBits = 40
 )
 
 type stateHeader struct {
 	format     uint64
 	generation uint64 // the number of serving processes so far
-	slots      uint64 // the number of request slots that have ever been used
+	slots      uint64 // the number of request buffers that have ever been used
 	// rootNumber is the random inode number of the root directory, from which all other inode
 	// numbers are derived. The same file thus has different numbers on two mounts, which lets a
 	// mount recognize its own files among a process's descriptors.
@@ -46,15 +46,16 @@ type stateHeader struct {
 	lockedHandles [filesystem.MaxLockedHandles]uint64
 }
 
-// A state is a memory mapping of the state file's header and request slots. Package filesystem maps
-// the inode records separately, because they grow.
+// A state is a memory mapping of the state file's header and buffers for the kernel's requests.
+// Package filesystem maps the inode records separately, because they grow.
 type state struct {
 	*stateHeader
 	file *os.File
 	mem  []byte
 }
 
-// NewState returns an empty state file for a [Supervisor].
+// NewState returns an empty state file, the shared memory that a [Supervisor] passes from one
+// serving process to the next.
 func NewState() (*os.File, error) {
 	fd, err := unix.MemfdCreate("kvd-mount", unix.MFD_CLOEXEC)
 	if err != nil {
@@ -69,8 +70,8 @@ func NewState() (*os.File, error) {
 	return file, nil
 }
 
-// openState maps the state file and increments its generation. No earlier serving process may still
-// be using the file.
+// openState maps the state file and increments its count of serving processes. No earlier serving
+// process may still be using the file.
 func openState(file *os.File) (*state, error) {
 	mem, err := unix.Mmap(int(file.Fd()), 0, recordsOffset, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {

@@ -141,7 +141,7 @@ type Supervisor struct {
 	Device *os.File
 	// State is the state file, which [NewState] creates.
 	State *os.File
-	// Resumed is set if another Supervisor has served the mount.
+	// Resumed is set if another Supervisor has served the mount before this one.
 	Resumed bool
 
 	// Signals delivers the signals to forward to the serving process. SIGHUP asks for a planned

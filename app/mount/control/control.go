@@ -46,8 +46,8 @@ func (a Address) Encode() []byte {
 	return data
 }
 
-// Dial connects to the mount's embedded node. It can serve as a client.Config.Dialer, and ignores
-// the address that the client passes.
+// Dial connects to the mount's embedded node, the kvd node inside the mount's own process. It can
+// serve as a client.Config.Dialer, and ignores the address that the client passes.
 func (a Address) Dial(ctx context.Context, _ string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "unix", a.Socket)
 }

@@ -12,8 +12,8 @@ import (
 
 // Config configures an [FS]. All fields are required unless they say otherwise.
 type Config struct {
-	// Client selects the namespace. If Client is a view of a revision, the files never change, and
-	// the kernel may cache them indefinitely.
+	// Client selects the namespace. If Client is a view of a revision (a fixed version of the
+	// dataset), the files never change, and the kernel may cache them indefinitely.
 	Client *client.Client
 	// Prefix selects the keys to show. It is empty or ends in a slash.
 	Prefix string
@@ -23,8 +23,8 @@ type Config struct {
 	// refuses it. No other mount or program may write to the namespace, because the mount discards
 	// the namespace's refused uploads.
 	WriteThrough bool
-	// Control is set if the mount runs an embedded node instead of using a cluster. It is the
-	// address at which kvctl can reach that node.
+	// Control is set if the mount runs an embedded node, a kvd node in its own process, instead of
+	// using a cluster. It is the address at which kvctl can reach that node.
 	Control *control.Address
 
 	// TTL is how long the kernel may answer stat from its cache. Opening a file always checks for a

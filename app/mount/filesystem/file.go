@@ -76,20 +76,20 @@ type file struct {
 	// also guards followedAt and divergedTag.
 	versionMu   sync.Mutex
 	followedAt  time.Time // when the cluster was last asked whether the file has grown
-	divergedTag uint64    // the tag of the latest version found not to start with base's bytes
+	divergedTag uint64    // the ETag hash of the latest version found not to start with base's bytes
 
 	mu sync.RWMutex
 	// base reads the committed contents of the file. It is nil for a new file, and until the
 	// contents are needed.
 	base *client.Reader
-	// The uncommitted changes are in appendBuf if they are only appends to a log, and otherwise in
-	// writeBuf. At most one of the two is set.
+	// The uncommitted changes are in appendBuf if they are only appends to a log (a file opened
+	// with O_APPEND), and otherwise in writeBuf. At most one of the two is set.
 	writeBuf  *writeBuffer
 	appendBuf *appendBuffer
 
 	writers       int           // the number of handles that are open for writing
 	appenders     int           // the number of writers that append to the file as a log
-	logTimer      *time.Timer   // set while a periodic commit of the log is scheduled
+	logTimer      *time.Timer   // set while a periodic commit of appended bytes is scheduled
 	logCommitTime time.Duration // how long the last periodic commit took
 	// sharedAppend is set if the file was created with O_APPEND but without O_EXCL. Other hosts may
 	// be creating and appending to the same file.
@@ -166,8 +166,8 @@ func (f *file) loadLocked() error {
 }
 
 // reopenRenamedLocked reopens f.base under the file's new key after a rename. In a write-back
-// namespace, the old Reader may be reading the origin's object under the old name, which is about
-// to be deleted. The file must have no uncommitted changes.
+// namespace, whose writes are uploaded later, the old Reader may be reading the origin's object
+// under the old name, which is about to be deleted. The file must have no uncommitted changes.
 func (f *file) reopenRenamedLocked() {
 	old := f.base
 	if old == nil || !f.tree.client.WritesBack() {
@@ -379,7 +379,8 @@ func (f *file) postponeCommit(p fuseconn.Process) error {
 	return f.err
 }
 
-// isPendingCloser reports whether an earlier close by p has postponed the commit to a later one.
+// isPendingCloser reports whether an earlier close by p has postponed the commit of the file until
+// p's next close.
 func (f *file) isPendingCloser(p fuseconn.Process) bool {
 	_, ok := f.pendingClosers.Load(p)
 	return ok
@@ -451,7 +452,8 @@ type fileTable struct {
 	mu   sync.Mutex
 	open map[*inode]*countedFile
 	// recent is a ring of references that keep recently read files open. It serves reads that have
-	// no handle, as on a mount of a revision, where the kernel does not report open and close.
+	// no handle, as on a mount of a fixed dataset version, where the kernel does not report open
+	// and close.
 	recent [1024]*file
 	oldest int // the index of the element of recent that is replaced next
 }

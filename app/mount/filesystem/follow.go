@@ -52,7 +52,8 @@ func (f *file) openAndGrowLocked(key string) error {
 func (f *file) grow(r *client.Reader) bool {
 	f.versionMu.Lock()
 	defer f.versionMu.Unlock()
-	// The error can be ignored, because the caller then gives the new version an inode of its own.
+	// The error can be ignored, because the caller then gives the file's new version an inode of
+	// its own.
 	grown, _ := f.growLocked(r)
 	return grown
 }
@@ -122,7 +123,8 @@ func (fs *FS) followAt(l dentry, found *attr) {
 }
 
 // follow lets the readers of n see what other hosts have appended, if the file is open or may have
-// been opened through an earlier serving process. See file.follow for the meaning of since.
+// been opened through an earlier serving process. It does nothing if the cluster was already asked
+// after the time since.
 func (fs *FS) follow(n *inode, since time.Time) error {
 	f := fs.files.acquireIfOpen(n)
 	switch {

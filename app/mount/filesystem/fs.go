@@ -22,8 +22,9 @@ const (
 	preferredIO = 256 << 10
 	// forever is the cache timeout for names and attributes that cannot change.
 	forever = 365 * 24 * time.Hour
-	// revisionUseInterval is how often a mount of a revision tells the cluster that the revision is
-	// in use. It is well below the hours after which the cluster may delete an unused revision.
+	// revisionUseInterval is how often a mount of a revision (a fixed version of the dataset) tells
+	// the cluster that the revision is in use. It is well below the hours after which the cluster
+	// may delete an unused revision.
 	revisionUseInterval = 10 * time.Minute
 )
 
@@ -37,7 +38,7 @@ type FS struct {
 	*fileEnv
 
 	cfg            Config
-	immutable      bool          // the mount shows a revision
+	immutable      bool          // the mount shows a fixed version of the dataset
 	followsAppends bool          // open files grow with what other hosts append
 	absentTTL      time.Duration // how long the kernel may remember that a name does not exist
 	baseID         uint64        // inodes with lower IDs come from earlier serving processes
@@ -134,8 +135,8 @@ func (fs *FS) status(op string, n *inode, err error) fuse.Status {
 	return fuse.Status(errno)
 }
 
-// locate returns the dentry for a name in the directory with the given node ID, and the key that a
-// regular file of that name has.
+// locate returns the dentry (parent and name) for a name in the directory with the given node ID,
+// and the key that a regular file of that name has.
 func (fs *FS) locate(dirID uint64, name string) (dentry, string) {
 	l := dentry{fs.inodes.get(dirID), name}
 	return l, fs.inodes.key(l.parent) + name
@@ -169,9 +170,10 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 	return fuse.OK
 }
 
-// prefetchDirAttr fetches the attributes of a directory in a write-back namespace. The listings
-// that this takes stay in the client's cache. If the origin later becomes unavailable, a job can
-// then still stat the directory, as os.makedirs does, and save its checkpoint.
+// prefetchDirAttr fetches the attributes of a directory in a namespace whose writes are uploaded
+// later. The listings that this takes stay in the client's cache. If the origin later becomes
+// unavailable, a job can then still stat the directory, as os.makedirs does, and save its
+// checkpoint.
 func (fs *FS) prefetchDirAttr(n *inode) {
 	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
 		// The error is ignored, because a later stat fetches the attributes again.
@@ -352,8 +354,8 @@ func (fs *FS) StatFs(_ <-chan struct{}, _ *fuse.InHeader, out *fuse.StatfsOut) f
 	return fuse.OK
 }
 
-// Ioctl returns the address of the mount's embedded node, which kvctl asks for. It rejects all
-// other commands.
+// Ioctl returns the address of the mount's embedded node (the kvd node in this process) to kvctl.
+// It rejects all other commands.
 func (fs *FS) Ioctl(
 	_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, result []byte,
 ) fuse.Status {

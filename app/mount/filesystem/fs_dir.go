@@ -16,7 +16,8 @@ import (
 )
 
 // errIntoItself rejects moving a directory below itself. The kernel checks that too, but misses the
-// case in which one of the two paths reaches the directory through an alias.
+// case in which one of the two paths reaches the directory through an alias, the name that a
+// directory gets if a file has its real name.
 var errIntoItself = errors.New("a directory cannot be moved into itself")
 
 // A dirHandle is an open directory. It holds only one page of entries, however large the directory
@@ -29,8 +30,9 @@ type dirHandle struct {
 	local  map[string]bool // the names of files that were being written when the listing began
 	page   []entry
 	first  uint64 // the position of page[0] in the listing
-	// listed and listedAt are the inode table's sequence number and the time at which page was
-	// requested. listedAt is zero for the first page, which does not come from the cluster.
+	// listed and listedAt say when page was requested, by the inode table's counter of local
+	// changes and by the clock. listedAt is zero for the first page, which does not come from the
+	// cluster.
 	listed   seqNum
 	listedAt time.Time
 }

@@ -25,8 +25,8 @@ var errLookUpAgain = fmt.Errorf("%w: the name refers to another file now", sysca
 
 func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	if fs.immutable {
-		// The files of a revision never change. After ENOSYS, the kernel opens all files without
-		// asking the mount, and sends reads without a handle.
+		// The files of a fixed dataset version never change. After ENOSYS, the kernel opens all
+		// files without asking the mount, and sends reads without a handle.
 		return fuse.ENOSYS
 	}
 	if wantsWrite(in.Flags) {
@@ -55,8 +55,8 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	return fuse.OK
 }
 
-// revalidate returns errLookUpAgain unless f is the current version of its key in source, or can
-// grow into that version. It keeps the version that it found instead for the open that the kernel
+// revalidate returns errLookUpAgain unless f is the current version of its key in source, or that
+// version only adds bytes to f. Otherwise it keeps the newer version for the open that the kernel
 // will repeat.
 func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 	key := fs.inodes.key(f.node)

@@ -40,8 +40,8 @@ func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 
 // sharesLocks reports whether the mount's locks exclude other hosts, which is so for a writable
 // mount of a cluster. Only such a mount commits files before unlocking and fetches other hosts'
-// changes after locking. With an embedded node, those steps would wait for the origin to no
-// purpose.
+// changes after locking. With an embedded node, which serves only this mount, those steps would
+// wait for the origin to no purpose.
 func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 
 // lockOf returns the lock that a request describes.
@@ -237,7 +237,8 @@ func (fs *FS) unlockAtRelease(n *inode, handle uint64) error {
 
 // commitBeforeUnlock is called before a lock of mode held on n is released or downgraded. For an
 // exclusive lock, it commits what the lock's next owner expects to see: the locked file and all
-// logs. It does not commit other open files, because they may be half written.
+// files that are open for appending. It does not commit other open files, because they may be half
+// written.
 func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
 	if held != client.Exclusive || !sharesLocks(fs.cfg) {
 		return nil
@@ -314,7 +315,7 @@ func (f *file) refresh() error {
 // They must be compared again once another host has held an exclusive lock.
 type nameCheck struct {
 	mu        sync.Mutex
-	handovers uint64 // the value of client.LockState.Handovers at the last comparison
+	handovers uint64 // the client's count of other hosts' exclusive locks at the last comparison
 }
 
 // refreshNames is called after a lock on the inode locked was acquired. If another host has held an

@@ -18,7 +18,7 @@ import (
 // commit earlier, or after the program was killed, because a truncated checkpoint would replace a
 // good one.
 //
-// FUSE does not say when a program has finished. The kernel sends FLUSH forevery close of every
+// FUSE does not say when a program has finished. The kernel sends FLUSH for every close of every
 // descriptor: for a duplicate, in a forked child that exits, and in a process that is being killed.
 // It sends RELEASE after the last descriptor is gone, but close does not wait for that request and
 // cannot return its error. The mount therefore inspects the closing process in /proc.
@@ -76,7 +76,7 @@ type handle struct {
 	file      *file
 	writable  bool
 	appending bool
-	log       bool // the handle appends to a log, whose changes are committed periodically
+	log       bool // the handle appends to the file, and the appends are committed periodically
 
 	mu       sync.Mutex
 	modified bool             // the file was changed through this handle
@@ -218,8 +218,8 @@ func (r *registry[T]) add(v *T) uint64 {
 	return r.last
 }
 
-// addMissing adds the result of create under id, which an earlier serving process has assigned. It
-// returns false without calling create if id already has a value.
+// addMissing adds the value that create returns under id, an ID that an earlier serving process has
+// assigned. It returns false without calling create if id already has a value.
 func (r *registry[T]) addMissing(id uint64, create func() *T) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

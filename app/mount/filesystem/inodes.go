@@ -45,7 +45,7 @@ type inode struct {
 	// serving process can tell whether a longer version of the file starts with the same bytes.
 	digest digest
 
-	saved cellRef // the inode's record in the state file
+	saved cellRef // the inode's copy in the state file, which survives restarts
 }
 
 // A digest holds sum, the hash of all bytes of the file version that tag identifies.
@@ -73,8 +73,8 @@ type inodeTable struct {
 	// changedAt is the time of the latest local change, or zero if there has been none.
 	changedAt time.Time
 	created   time.Time
-	// expiredBelow is the sequence number of the latest call to expireLookups. The kernel must not
-	// cache the result of a lookup that started earlier.
+	// expiredBelow is the value of the table's change counter when lookups in progress were last
+	// declared out of date. The kernel must not cache the result of a lookup that started earlier.
 	expiredBelow seqNum
 	// records keeps a copy of each inode in the state file, for the next serving process. It is nil
 	// until restore is called.
@@ -303,7 +303,7 @@ func (t *inodeTable) markDirty(n *inode, size int64) {
 }
 
 // markCommitted records that the cluster has stored a file's contents as the version with the given
-// tag.
+// tag (a hash of its ETag).
 func (t *inodeTable) markCommitted(n *inode, tag uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -402,8 +402,8 @@ func (t *inodeTable) setDigest(n *inode, d digest) {
 }
 
 // observeDirTime sets a directory's modification time to unixMS, which a request that began at
-// started has derived from its keys. It keeps the old time if that is more recent information, or
-// if unixMS is zero.
+// started has derived from its keys. It keeps the old time if that was learned after the request
+// began, or if unixMS is zero.
 func (t *inodeTable) observeDirTime(dir *inode, unixMS int64, started time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -421,8 +421,8 @@ func (t *inodeTable) isDirty(n *inode) bool {
 	return t.dirty[n]
 }
 
-// setHasMarker records whether this mount has written a marker key for dir, and returns the
-// previous setting.
+// setHasMarker records whether this mount has written the marker key that represents dir while it
+// is empty, and returns the previous setting.
 func (t *inodeTable) setHasMarker(dir *inode, marked bool) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

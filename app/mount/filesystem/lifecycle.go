@@ -13,7 +13,8 @@ import (
 	"github.com/kvd-io/kvd/internal/syncutil"
 )
 
-// commitTimeout bounds the wait for committing the open logs when the mount stops or restarts.
+// commitTimeout bounds the wait for committing the files that are open for appending when the mount
+// stops or restarts.
 const commitTimeout = 10 * time.Second
 
 // digestTimeout bounds the time that a planned restart spends on hashing open files, during which
@@ -116,7 +117,8 @@ func (fs *FS) SaveDigests() {
 }
 
 // BusyKeys returns the sorted keys of the files that a restart would disturb: those that are
-// locked, and those that are open for writing, except for logs that still have a name.
+// locked, and those that are open for writing, except for files that are only appended to and still
+// have a name.
 func (fs *FS) BusyKeys() (keys []string) {
 	for _, h := range fs.handles.all() {
 		if h.writable && (!h.log || fs.inodes.copyOf(h.file.node).unlinked) {
@@ -139,9 +141,9 @@ func (fs *FS) DirtyKeys() (keys []string) {
 	return keys
 }
 
-// keepRevision lists the mounted revision periodically until ctx is done. The cluster deletes a
-// revision that has no tag and appears unused, and it cannot see the reads that the kernel answers
-// from its cache.
+// keepRevision lists the mounted revision (a fixed version of the dataset) periodically until ctx
+// is done. The cluster deletes a revision that has no tag and appears unused, and it cannot see the
+// reads that the kernel answers from its cache.
 func (fs *FS) keepRevision(ctx context.Context) {
 	for syncutil.Sleep(ctx, revisionUseInterval) {
 		// The error is ignored, because the next iteration tries again long before the revision

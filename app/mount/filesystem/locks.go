@@ -135,7 +135,7 @@ type lockService interface {
 }
 
 // noopLockService grants every lock. A mount uses it when its locks do not exclude other hosts, as
-// with an embedded node.
+// when it runs its own kvd node instead of using a cluster.
 type noopLockService struct{}
 
 func (noopLockService) Lock(context.Context, []byte, client.LockMode) error { return nil }
@@ -155,8 +155,8 @@ type lockTable struct {
 	service lockService
 	inodes  *inodeTable
 	handles *lockedHandleTable
-	// changed is notified after each change to the locks, which wakes the requests that wait for
-	// one.
+	// changed is notified after each change to the file locks, which wakes the requests that wait
+	// for a lock.
 	changed syncutil.Notifier
 
 	// updateSem is a semaphore of capacity one that is held during a change to the locks, including
@@ -177,8 +177,8 @@ func (t *lockTable) all() []lock {
 	return t.locks
 }
 
-// replace makes locks the table's contents, and wakes the waiting requests. The caller must hold
-// t.updateSem.
+// replace makes locks the file locks that this host holds, and wakes the waiting requests. The
+// caller must hold t.updateSem.
 func (t *lockTable) replace(locks []lock) {
 	t.handles.record(locks)
 	t.mu.Lock()
@@ -376,8 +376,9 @@ func (t *lockedHandleTable) full() bool {
 	return len(t.free) == 0
 }
 
-// record updates the state file to list the handles of locks, which are all the locks that this
-// process holds. At most one of the handles may be new to the table, and none if the table is full.
+// record updates the state file to list the handles that have locks. The argument must be all the
+// locks that this process holds. At most one of the handles may be new to the table, and none if
+// the table is full.
 func (t *lockedHandleTable) record(locks []lock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -71,26 +71,28 @@ import (
 // the ID lie.
 
 const (
-	// logInterval is how long appended bytes normally stay in memory before they are committed.
+	// logInterval is how long the bytes appended to a file normally stay in memory before they are
+	// committed.
 	logInterval = 2 * time.Second
-	// maxLogInterval bounds the interval between the commits of a log, which grows if commits are
-	// slow. Appends block during a commit, and a write-through mount uploads the whole log each
-	// time, so frequent commits of a large log would stall its writer.
+	// maxLogInterval bounds the interval between the commits of a log (a file opened with
+	// O_APPEND), which grows if commits are slow. Appends block during a commit, and a
+	// write-through mount uploads the whole log each time, so frequent commits of a large log would
+	// stall its writer.
 	maxLogInterval = 30 * time.Second
-	// maxAppendBuffer is the number of uncommitted appended bytes at which a log is committed
-	// immediately.
+	// maxAppendBuffer is the number of uncommitted appended bytes at which an open file is
+	// committed immediately.
 	maxAppendBuffer = 32 << 20
 	// maxAppendDelay bounds the mean pause before an append is retried because another host has
-	// appended to the same log first.
+	// appended to the same file first.
 	maxAppendDelay = 100 * time.Millisecond
 )
 
-// An appendBuffer holds the bytes that were appended to a log since its last commit. Their offset
-// in the file is unknown until they are committed, because another host may append first. A read
-// therefore commits the buffer instead of reading from it.
+// An appendBuffer holds the bytes that were appended to a log (a file opened with O_APPEND) since
+// its last commit. Their offset in the file is unknown until they are committed, because another
+// host may append first. A read therefore commits the buffer instead of reading from it.
 type appendBuffer struct {
 	data       []byte
-	lockLosses uint64 // the value of client.LockState.Losses when the buffer was created
+	lockLosses uint64 // how often the mount had lost its file locks when the buffer was created
 }
 
 // isLog reports whether an open with the given flags treats the file as a log, whose appends are
@@ -167,7 +169,8 @@ func (f *file) scheduleCommitLocked() {
 	})
 }
 
-// commitAppends commits the file's append buffer, if there is one. The caller must not hold f.mu.
+// commitAppends commits the bytes appended to the file since its last commit, if any. The caller
+// must not hold f.mu.
 func (f *file) commitAppends() error {
 	f.mu.Lock()
 	if f.appendBuf == nil {
@@ -181,8 +184,9 @@ func (f *file) commitAppends() error {
 	return err
 }
 
-// commitLog commits the changes to a log. It does nothing if the file has a write buffer and is
-// also open for writing without O_APPEND, because that writer's changes may be incomplete.
+// commitLog commits the changes to a log, a file that is open for appending. It does nothing if the
+// file has a write buffer and is also open for writing without O_APPEND, because that writer's
+// changes may be incomplete.
 func (f *file) commitLog() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -228,8 +232,8 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		// On a write-through mount, another host's write shows up as a conflict in the origin. The
-		// refused append has been discarded, so it is safe to retry.
+		// If the mount waits for each upload (write-through), another host's write shows up as a
+		// conflict in the origin. The refused append has been discarded, so it is safe to retry.
 		refused := errors.Is(err, client.ErrOriginConflict)
 		// If the origin refuses to create the file twice, and still no other host's object is
 		// there, then the origin rejects the name itself and retrying cannot help.
@@ -292,8 +296,8 @@ func (f *file) tryAppendLocked(key string, unixMS int64) (client.Info, error) {
 	return w.Info(), err
 }
 
-// rebaseLocked replaces f.base with r, and takes ownership of r. It returns errWriteConflict and
-// keeps f.base if r does not start with the bytes of f.base.
+// rebaseLocked makes r the Reader of the file's committed contents (f.base), and takes ownership of
+// r. It returns errWriteConflict and keeps f.base if r does not start with the bytes of f.base.
 func (f *file) rebaseLocked(r *client.Reader) error {
 	if f.base != nil {
 		ok, err := f.tree.extends(r, f.base)

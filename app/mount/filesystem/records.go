@@ -13,15 +13,16 @@ import (
 )
 
 const (
-	// MinRecordBytes is the initial size in bytes of the space for inode records.
+	// MinRecordBytes is the initial size in bytes of the space in which the state file keeps copies
+	// of the inodes across a restart.
 	MinRecordBytes = 1 << 20
-	// cellUnit is the number of bytes to a multiple of which each cell's size is rounded up, so
-	// that a free cell fits other records of similar size.
+	// cellUnit is the granularity in bytes of cells, the spaces for inode records in the state
+	// file. Rounding sizes up lets a free cell fit other records of similar size.
 	cellUnit = 32
 )
 
-// A record is the copy of an inode in the state file. The nameLen bytes of the inode's name follow
-// the record in memory.
+// A record is the copy of an inode in the state file, which outlives the serving process. The
+// nameLen bytes of the inode's name follow the record in memory.
 type record struct {
 	parent, number, lookups, tag uint64
 	size, modTime                int64
@@ -65,8 +66,8 @@ type cell struct {
 
 const cellHeaderSize = int(unsafe.Sizeof(cell{}))
 
-// A cellRef refers to a cell by its offset in recordStore.mem plus one. The zero value refers to no
-// cell.
+// A cellRef refers to a cell, the space for one inode record, by its offset in recordStore.mem plus
+// one. The zero value refers to no cell.
 type cellRef int
 
 // A recordStore keeps inode records in the state file. A record is never changed in place: the new
@@ -111,7 +112,7 @@ func (s *recordStore) name(ref cellRef) []byte {
 	return s.mem[int(ref)-1+cellHeaderSize:][:s.cell(ref).nameLen]
 }
 
-// all yields the cells that are in use.
+// all yields the cells of the state file that hold an inode's record.
 func (s *recordStore) all() iter.Seq2[cellRef, *cell] {
 	return func(yield func(cellRef, *cell) bool) {
 		for offset := 0; offset < s.end; {

@@ -221,7 +221,7 @@ func (f *file) saveDigest() {
 }
 
 // checkVersion returns errReplaced unless r reads the version that n represents, or a longer one
-// whose first n.size bytes match n's digest.
+// whose first n.size bytes match the hash saved in n.digest.
 func (t tree) checkVersion(r *client.Reader, n inode) error {
 	if tagOf(r.Info().ETag) == n.tag {
 		return nil

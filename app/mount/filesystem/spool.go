@@ -9,8 +9,8 @@ import (
 	"syscall"
 )
 
-// spanOverhead is the number of bytes that each spooled range counts toward the spool's limit in
-// addition to its length. It accounts for partly used disk blocks.
+// spanOverhead is the number of bytes that each range of writes buffered on the local disk counts
+// toward the disk space limit in addition to its length. It accounts for partly used disk blocks.
 const spanOverhead = 4096
 
 // A spoolArea bounds the local disk space for writes that cannot be streamed. It is safe for
@@ -21,8 +21,8 @@ type spoolArea struct {
 	used  atomic.Int64
 }
 
-// charge counts n more bytes toward the limit, or returns ENOSPC if they do not fit. A negative n
-// releases space and always succeeds.
+// charge counts n more bytes toward the limit on local disk space for writes, or returns ENOSPC if
+// they do not fit. A negative n releases space and always succeeds.
 func (a *spoolArea) charge(n int64) error {
 	if a.used.Add(n) > a.limit && n > 0 {
 		a.used.Add(-n)
@@ -61,7 +61,7 @@ type spoolFile struct {
 
 func (s *spoolFile) empty() bool { return len(s.spans) == 0 }
 
-// from returns the spans that end after off.
+// from returns the written byte ranges that end after off.
 func (s *spoolFile) from(off int64) []span {
 	first := sort.Search(len(s.spans), func(i int) bool { return s.spans[i].end > off })
 	return s.spans[first:]

@@ -132,21 +132,22 @@ type entry struct {
 type tree struct {
 	client  *client.Client
 	timeout time.Duration        // bounds each request to the cluster
-	uploads *writethrough.Waiter // waits for uploads to the origin; nil unless the mount writes through
-	// revalidates makes stat, open and readSymlink on an embedded node ask the origin, even if the
-	// node's cached answer has not expired.
+	uploads *writethrough.Waiter // waits for uploads to the origin; nil unless changes must wait for them
+	// revalidates makes stat, open and readSymlink on a mount with its own kvd node ask the origin,
+	// even if the node's cached answer has not expired.
 	revalidates bool
 }
 
-// revalidating returns a copy of t that makes an embedded node check its cached answers with the
-// origin. Use it to read the version on which a change is based, because changing an outdated
-// version would undo another host's write.
+// revalidating returns a copy of t that makes the mount's own kvd node, if any, check its cached
+// answers with the origin. Use it to read the version on which a change is based, because changing
+// an outdated version would undo another host's write.
 func (t tree) revalidating() tree {
 	t.revalidates = true
 	return t
 }
 
-// lookupClient returns the client with which to look up single keys, according to t.revalidates.
+// lookupClient returns the client with which to look up single keys. If t.revalidates is set, its
+// lookups bypass the node's cache of the origin.
 func (t tree) lookupClient() *client.Client {
 	if t.revalidates {
 		return t.client.Revalidating()
@@ -378,10 +379,11 @@ func (t tree) renameDir(from, to string) error {
 	return g.Wait()
 }
 
-// renameDirInOrder renames a directory in a write-back namespace. It copies the files in the order
-// in which they were written, and deletes them in reverse. A program that reads the origin may take
-// the last file, such as a checkpoint's completion file, to mean that the others exist, and this
-// order keeps that true in both directories.
+// renameDirInOrder renames a directory in a write-back namespace, whose writes are uploaded to the
+// origin later. It copies the files in the order in which they were written, and deletes them in
+// reverse. A program that reads the origin may take the last file, such as a checkpoint's
+// completion file, to mean that the others exist, and this order keeps that true in both
+// directories.
 func (t tree) renameDirInOrder(from, to string) error {
 	items, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
 	if err != nil {
@@ -461,7 +463,7 @@ func (c *cursor) next() (entries []entry, hidden []string, err error) {
 		key := string(item.Key)
 		advanced.after = key
 		if key == c.dir {
-			continue // This key is the directory's own marker, not an entry.
+			continue // This key is the directory's own marker, which keeps it in existence, not an entry.
 		}
 		e, err := advanced.entryOf(item, items[i:])
 		switch {

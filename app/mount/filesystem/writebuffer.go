@@ -24,8 +24,8 @@ const (
 var errWriteConflict = fmt.Errorf("%w: another client changed the file while it was open; open it again",
 	syscall.ESTALE)
 
-// A condition is the requirement on a key's current value under which a write buffer may be
-// committed.
+// A condition is the requirement on a key's current value under which a file's buffered writes may
+// be committed.
 type condition uint8
 
 const (
@@ -51,14 +51,14 @@ type writeBuffer struct {
 	condition  condition
 	log        bool        // the file was written with O_APPEND
 	original   client.Info // describes the opened version; zero for a new file or after truncation to zero
-	lockLosses uint64      // the value of client.LockState.Losses when the buffer was created
+	lockLosses uint64      // how often the mount had lost its file locks when the buffer was created
 
 	size    int64
 	spooled spoolFile
-	writer  *writer // writes the stream; nil until the first sequential write or the commit
+	writer  *writer // streams to the cluster; nil until the first sequential write or the commit
 	base    *client.Reader
 	baseLen int64 // the number of leading bytes of base that are part of the file
-	rewound bool  // base reads the rewound stream, and the buffer must close it
+	rewound bool  // base reads back the bytes already streamed; the buffer must close it
 }
 
 // newWriteBuffer returns a buffer that starts with the contents of base, which is nil for a new
@@ -148,7 +148,7 @@ func (b *writeBuffer) translateError(err error) error {
 }
 
 // rewindIfStreamed makes the byte at off readable and changeable if it has been streamed to the
-// cluster. It does so by rewinding the writer and making the streamed bytes the buffer's base.
+// cluster. It does so by rewinding the writer and reading the streamed bytes back through b.base.
 func (b *writeBuffer) rewindIfStreamed(off int64) error {
 	if off >= b.streamed() {
 		return nil
@@ -179,7 +179,8 @@ func (b *writeBuffer) truncate(size int64) error {
 	return b.spooled.truncate(size)
 }
 
-// A layer names the source of a range of a write buffer that has not been streamed to the cluster.
+// A layer names the source of a range of a file being written, for the bytes that have not been
+// streamed to the cluster.
 type layer uint8
 
 const (
@@ -189,7 +190,8 @@ const (
 )
 
 // layers divides whole into consecutive ranges, and yields each with the source of its bytes. whole
-// must not overlap the part of the file that is held only by the stream.
+// must not overlap the part of the file that is held only by the writer that streams to the
+// cluster.
 func (b *writeBuffer) layers(whole span) iter.Seq2[layer, span] {
 	return func(yield func(layer, span) bool) {
 		spooled := b.spooled.from(whole.start)
@@ -248,8 +250,8 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	if err := b.checkHoles(); err != nil {
 		return client.Info{}, err
 	}
-	// If nothing has been streamed, all bytes are still in the spool file or the base, so a failed
-	// commit can be repeated with a new writer.
+	// If nothing has been streamed, all bytes are still in the local spool file or the file's
+	// previous version, so a failed commit can be repeated with a new writer.
 	repeatable := b.writer == nil
 	err := b.finish(unixMS, minShared)
 	if repeatable && errors.Is(err, client.ErrTooManyExtents) {
@@ -262,8 +264,8 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	return b.writer.Info(), nil
 }
 
-// checkHoles returns EFBIG if the file's holes exceed the spool's limit. Holes are stored as zeros,
-// so a huge sparse file would otherwise fill the cluster.
+// checkHoles returns EFBIG if the file's holes exceed the limit on local disk space for writes.
+// Holes are stored as zeros, so a huge sparse file would otherwise fill the cluster.
 func (b *writeBuffer) checkHoles() error {
 	var holes int64
 	for from, s := range b.layers(span{b.streamed(), b.size}) {
@@ -280,8 +282,8 @@ func (b *writeBuffer) checkHoles() error {
 }
 
 // finish writes the part of the file that has not been streamed, and closes the writer, which
-// commits the file. An unchanged range of at least shareFrom bytes is shared with the base instead
-// of being copied.
+// commits the file. An unchanged range of at least shareFrom bytes is shared with the file's
+// previous version instead of being copied.
 func (b *writeBuffer) finish(unixMS, shareFrom int64) error {
 	if b.writer == nil {
 		if err := b.begin(false); err != nil {

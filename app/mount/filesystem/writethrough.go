@@ -9,7 +9,7 @@ import (
 )
 
 // awaitUpload waits until the origin has the changes to key that began at the time since or later.
-// It returns at once unless the mount writes through. The mount's timeout starts over whenever an
+// It returns at once unless Config.WriteThrough is set. The mount's timeout starts over whenever an
 // upload makes progress.
 func (t tree) awaitUpload(key string, since time.Time) error {
 	if t.uploads == nil {
@@ -39,8 +39,8 @@ func (t tree) change(key string, write func() error) error {
 }
 
 // ifUnchanged returns the write option that requires a key to still have the given version. On a
-// write-through mount, the origin must check the condition too, because each host has its own
-// embedded node and only the origin sees the writes of all.
+// write-through mount, the origin must check the condition too, because each host has its own kvd
+// node and only the origin sees the writes of all.
 func (t tree) ifUnchanged(version uint64) client.WriteOption {
 	if t.uploads != nil {
 		return client.IfVersion(version)

@@ -36,8 +36,8 @@ type handler interface {
 	undo(opcode uint32, reply []byte)
 }
 
-// A call tracks one request of the kernel within this process. The request itself is in slot, which
-// is shared memory. Conn.mu guards the fields.
+// A call tracks one request of the kernel within this process. The request itself is in slot,
+// shared memory that outlives the process. Conn.mu guards the fields.
 type call struct {
 	slot        *slot
 	header      fuse.InHeader
@@ -62,7 +62,7 @@ type Conn struct {
 	buffers    sync.Pool     // holds buffers for replies
 	done       chan struct{} // closed when the kernel has ended the mount
 	closeDone  func()
-	left       atomic.Bool // set by Leave; no more replies are sent
+	left       atomic.Bool // set once unanswered requests are left to the next serving process
 
 	mu      sync.Mutex
 	changed sync.Cond // signaled when a slot is free, handler is set or a call has failed early
@@ -169,9 +169,9 @@ func (c *Conn) joinReaders() bool {
 func (c *Conn) read() *call {
 	r := c.takeFree()
 	for {
-		// Besides clearing the previous request, this write makes the slot's first page resident.
-		// If the process were killed during a page fault inside read, the kernel would fail the
-		// request instead of leaving it to the next serving process.
+		// Besides clearing the previous request, this write makes the first page of the request
+		// buffer resident. If the process were killed during a page fault inside read, the kernel
+		// would fail the request instead of leaving it to the next serving process.
 		*r.slot = slot{}
 		_, err := unix.Read(c.device, r.slot.buffer())
 		switch {
@@ -233,8 +233,8 @@ func (c *Conn) addLocked(r *call) {
 	}
 }
 
-// start waits until the Conn has a handler, marks the call as running, and returns the handler. It
-// returns nil if the call has been failed in the meantime.
+// start waits until the Conn has a handler for requests, marks the call as running, and returns the
+// handler. It returns nil if the call has been failed in the meantime.
 func (c *Conn) start(r *call) handler {
 	c.mu.Lock()
 	defer c.mu.Unlock()

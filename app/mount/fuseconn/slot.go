@@ -21,7 +21,7 @@ const (
 type Memory struct {
 	// Slots holds the unanswered requests. Its length is MaxSlots*SlotSize.
 	Slots []byte
-	// SlotsUsed counts the slots at the start of Slots that have ever been used.
+	// SlotsUsed counts the request buffers at the start of Slots that have ever been used.
 	SlotsUsed *uint64
 	// Init holds the kernel's INIT request, which is sent only once for each mount.
 	Init []byte
@@ -41,7 +41,7 @@ func (s *slot) buffer() []byte {
 	return unsafe.Slice((*byte)(unsafe.Pointer(&s.header)), SlotSize-unsafe.Offsetof(s.header))
 }
 
-// occupied reports whether the slot has a request.
+// occupied reports whether the slot holds an unanswered request of the kernel.
 func (s *slot) occupied() bool { return s.header.Length != 0 }
 
 // View interprets the start of b as a T without copying. T must not contain pointers. View panics

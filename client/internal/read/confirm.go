@@ -225,7 +225,7 @@ func (rd *Reader) bestVoter(
 	return bit, best, slot
 }
 
-// markLate marks pending requests as late so that getState.confirm tries other voters. A late voter
+// markLate marks pending requests as late so that readCall.confirm tries other voters. A late voter
 // is deprioritized until it responds.
 func (g *getState) markLate() {
 	for i := range g.n {

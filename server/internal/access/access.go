@@ -83,7 +83,8 @@ func New(cfg Config) *Access {
 
 // SessionsConfig describes what the node offers in its sessions. All fields are required.
 type SessionsConfig struct {
-	// HostID, MaxInlineBytes, ChunkGrace and OriginTTL are reported to each client.
+	// HostID, MaxInlineBytes, ChunkGrace and OriginTTL are settings of this node that each client
+	// is told when it opens a session.
 	HostID         string
 	MaxInlineBytes int
 	ChunkGrace     time.Duration
@@ -138,9 +139,9 @@ func (a *Access) Start() {
 // RevokeDropped ends the sessions of dropped namespaces, and revokes access to their memory.
 func (a *Access) RevokeDropped() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespaces.Dropped) }
 
-// Tick records the time if the node's tokens are known to be current. If the node has been unable
-// to confirm that for too long, Tick ends the sessions of those tokens. Call it every second. It
-// never waits for another node.
+// Tick records the time if the node's list of access tokens is known to be current. If the node has
+// been unable to confirm that for too long, Tick ends the sessions of those tokens. Call it every
+// second. It never waits for another node.
 func (a *Access) Tick() {
 	if a.cfg.Auth.Mode != auth.ModeTokens {
 		return

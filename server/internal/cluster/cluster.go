@@ -73,7 +73,8 @@ type Cluster struct {
 	ShardMap   *meta.ShardMap
 	Router     *router.Router
 	Mirror     *meta.Mirror // nil unless this node is a cache node
-	// PlacementChanged is notified whenever ShardMap changes.
+	// PlacementChanged is notified whenever ShardMap, the record of which nodes hold each shard,
+	// changes.
 	PlacementChanged syncutil.Signal
 
 	// Attach sets these fields.
@@ -104,9 +105,9 @@ func New(cfg Config) *Cluster {
 // IsCacheNode reports whether this node is a cache node, which takes part in no Raft group.
 func (c *Cluster) IsCacheNode() bool { return c.cfg.Membership.Role == kvdv1.Role_ROLE_CACHE }
 
-// OpenMetadata creates this node's in-memory view of the meta group. On a cache node, a mirror
-// fills it. On a server, the caller must apply the meta group's log to MetaState. The node must
-// have an identity.
+// OpenMetadata creates this node's in-memory view of the meta group, the Raft group that stores the
+// cluster's metadata. A cache node fills the view by polling the servers. On a server, the caller
+// must apply the meta group's log to MetaState. The node must have an identity.
 func (c *Cluster) OpenMetadata(memory *arena.Arena) {
 	c.PlacementChanged = syncutil.NewSignal()
 	c.Namespaces = meta.NewNamespaces(memory)
@@ -127,7 +128,8 @@ func (c *Cluster) OpenMetadata(memory *arena.Arena) {
 	c.Mirror.Load()
 }
 
-// MetaState returns this node's in-memory view of the meta group.
+// MetaState returns this node's in-memory view of the cluster's metadata: its namespaces, tokens,
+// nodes and shard placement.
 func (c *Cluster) MetaState() meta.State {
 	return meta.State{
 		Namespaces: c.Namespaces,
@@ -141,7 +143,8 @@ func (c *Cluster) MetaState() meta.State {
 // AttachConfig describes the node's Raft groups to Attach.
 type AttachConfig struct {
 	Host *raft.Host
-	// MetaMachine and MetaStore belong to this node's replica of the meta group. A cache node has neither.
+	// MetaMachine and MetaStore are the state machine and storage of this node's replica of the
+	// meta group, which holds the cluster's metadata. A cache node has neither.
 	MetaMachine meta.Machine
 	MetaStore   *engine.Group
 	Replicas    controller.Replicas
@@ -156,7 +159,7 @@ type AttachConfig struct {
 	DisableBalancing bool
 }
 
-// Attach creates the components that change the meta group's state. Call it before Raft starts.
+// Attach creates the components that change the cluster's metadata. Call it before Raft starts.
 func (c *Cluster) Attach(cfg AttachConfig) {
 	c.host = cfg.Host
 	c.Meta = &meta.Client{
@@ -197,8 +200,8 @@ func (c *Cluster) Attach(cfg AttachConfig) {
 	c.Members.Subscribe(c.Controller.Wake)
 }
 
-// Register connects to the other members, and returns once the meta group has this node's current
-// record. Raft must be running.
+// Register connects to the other members, and returns once the cluster's node registry has this
+// node's current record. Raft must be running.
 func (c *Cluster) Register(ctx context.Context) error {
 	c.Members.ConnectPeers()
 	c.cfg.Life.Go(c.Members.RunProgressSaver)
@@ -216,7 +219,8 @@ func (c *Cluster) Start() {
 	}
 }
 
-// MetaLeader returns the leader of the meta group as far as this node knows, or 0.
+// MetaLeader returns the leader of the Raft group that stores the cluster's metadata, as far as
+// this node knows, or 0.
 func (c *Cluster) MetaLeader() raft.NodeID { return c.Meta.Group.Status().Leader }
 
 // TransferMetaLeader transfers the leadership of the meta group from this node to another voter.

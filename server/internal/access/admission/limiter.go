@@ -23,8 +23,8 @@ const (
 	requestOverhead = 1 << 10
 	retryDelay      = 50 * time.Millisecond
 
-	// After a call to Shed, large requests (above shedMinBytes) may use only 1/shedDivisor of the
-	// byte limit. This lasts for shedPeriod.
+	// Under memory pressure (see Limiter.Shed), large requests (above shedMinBytes) may use only
+	// 1/shedDivisor of the byte limit. This lasts for shedPeriod.
 	shedMinBytes = 4 << 10
 	shedDivisor  = 16
 	shedPeriod   = 250 * time.Millisecond
@@ -33,7 +33,7 @@ const (
 // DefaultLimits are a node's limits for all clients together.
 var DefaultLimits = Cost{Requests: 1 << 14, Bytes: 512 << 20, Streams: 1 << 15}
 
-// Cost is an amount of resources.
+// Cost is an amount of the resources that clients hold on a node.
 type Cost struct {
 	Requests, Bytes, Streams int64
 }
@@ -81,14 +81,15 @@ type Account struct {
 	Exempt bool
 }
 
-// Limiter tracks the resources in use. It is safe for concurrent use.
+// Limiter tracks the requests, bytes and streams that clients hold on a node. It is safe for
+// concurrent use.
 type Limiter struct {
 	mu      sync.Mutex
 	limits  Cost
 	used    Cost
 	byToken map[string]Cost // usage per token ID; an entry is deleted when it drops to zero
 
-	shedAt   time.Time // time of the last call to Limiter.Shed
+	shedAt   time.Time // when Limiter.Shed last reported memory pressure
 	overload context.Context
 	shed     context.CancelFunc // cancels the context that Overload returns
 }

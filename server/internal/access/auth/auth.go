@@ -106,7 +106,7 @@ type Authenticator struct {
 	Tokens      *meta.Tokens
 	Issuer      *Issuer
 	Members     Members
-	// Freshness and Trust are used only once Life is ready.
+	// Freshness and Trust are used only once Life reports that the node is ready to serve.
 	Freshness Freshness
 	Trust     *Trust
 	Life      *lifecycle.State
@@ -166,7 +166,8 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	return token, err
 }
 
-// verifyAccount returns the grants of the service account that a JSON Web Token identifies.
+// verifyAccount returns the access rights of the Kubernetes service account that a JSON Web Token
+// identifies.
 func (a *Authenticator) verifyAccount(jwt string) (*meta.Token, error) {
 	account, err := a.Issuer.Verify(jwt, a.Clock.Now())
 	if err != nil {
@@ -196,7 +197,7 @@ func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token,
 		if !a.Freshness.WouldKnowToken(id) {
 			return nil, errTokenUnverified
 		}
-		// The token may have arrived between the first attempt and the check above.
+		// The token may have arrived at this node between the first lookup and the freshness check.
 		token = find()
 	}
 	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {

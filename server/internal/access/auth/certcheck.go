@@ -46,7 +46,8 @@ func (m *tlsMaterial) checkHost(host string) error {
 		errUnusableCert, strings.Join(names, ", "), host)
 }
 
-// checkChain returns an error if the node's certificate does not chain to the peer CA.
+// checkChain returns an error if the node's certificate does not chain to the CA that signs node
+// certificates.
 func (m *tlsMaterial) checkChain() error {
 	intermediates := x509.NewCertPool()
 	for _, der := range m.cert.Certificate[1:] {

@@ -67,7 +67,7 @@ type IssuerConfig struct {
 
 // issuerKeys holds the name and the public keys that an issuer publishes. It is immutable.
 type issuerKeys struct {
-	URL  string             `json:"url"`  // where they came from
+	URL  string             `json:"url"`  // where the keys were fetched from
 	Name string             `json:"name"` // the "iss" claim
 	Set  jose.JSONWebKeySet `json:"set"`
 }
@@ -80,13 +80,13 @@ type Issuer struct {
 	fs     vfs.FS
 	path   string
 	log    *slog.Logger
-	wanted syncutil.Signal // a caller has named an unknown key
+	wanted syncutil.Signal // requests a fetch, because a token names an unknown key
 
 	mu struct {
 		sync.Mutex
 		keys      *issuerKeys
 		fetchedAt time.Time // when the latest successful fetch began
-		fault     error     // of the latest fetch
+		fault     error     // the error of the latest fetch of the keys
 		// unknownSince holds when each unknown key ID was first presented.
 		unknownSince *lru.Cache[string, time.Time]
 		// verified saves checking a signature on each request. It is indexed by the token's hash.
@@ -94,7 +94,8 @@ type Issuer struct {
 	}
 }
 
-// NewIssuer returns an Issuer that saves its keys in dir. It knows none until Run is called.
+// NewIssuer returns an Issuer that saves the API server's public keys in dir. It knows no keys
+// until Run is called.
 func NewIssuer(cfg IssuerConfig, fs vfs.FS, dir string, log *slog.Logger) *Issuer {
 	i := &Issuer{cfg: cfg, fs: fs, path: fs.PathJoin(dir, issuerFile), log: log, wanted: syncutil.NewSignal()}
 	i.mu.keys = &issuerKeys{}
@@ -103,7 +104,7 @@ func NewIssuer(cfg IssuerConfig, fs vfs.FS, dir string, log *slog.Logger) *Issue
 	return i
 }
 
-// Run keeps the keys current until ctx is done.
+// Run keeps the API server's public keys current until ctx is done.
 func (i *Issuer) Run(ctx context.Context) {
 	if i.cfg.URL == "" {
 		return
@@ -240,7 +241,7 @@ func (i *Issuer) credential(name string) (string, error) {
 	return strings.TrimSpace(string(text)), err
 }
 
-// Fault returns why the latest attempt to fetch the keys has failed, or "".
+// Fault returns why the latest attempt to fetch the API server's public keys has failed, or "".
 func (i *Issuer) Fault() string {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -316,9 +317,10 @@ func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 
 var errForeignToken = unauthenticated("token was not issued by the Kubernetes cluster in --auth-kubernetes")
 
-// unknownKey returns the error for a token whose key ID is not in searched, and triggers a fetch.
-// The key may be new, and clients do not retry a denial. The error is therefore retryable until a
-// fetch that began after the key was first presented has failed to return it.
+// unknownKey returns the error for a token whose key ID is not among the searched keys, and
+// triggers a fetch of the issuer's keys. The key may be new, and clients do not retry a denial. The
+// error is therefore retryable until a fetch that began after the key was first presented has
+// failed to return it.
 func (i *Issuer) unknownKey(id string, searched *issuerKeys) error {
 	defer i.wanted.Notify()
 	i.mu.Lock()

@@ -16,8 +16,8 @@ const (
 	// trustPeriod is how long a node keeps accepting tokens while it cannot learn of revocations.
 	// It gives an operator a day to bring servers back before jobs stop.
 	trustPeriod = 24 * time.Hour
-	// trustSaveInterval is how often the time of the last confirmation is saved. A restart can
-	// shorten the trust period by this much.
+	// trustSaveInterval is how often the time at which the tokens were last known to be current is
+	// saved. A restart can shorten trustPeriod by this much.
 	trustSaveInterval = time.Minute
 	trustFile         = "trust.json"
 )
@@ -42,12 +42,13 @@ type Trust struct {
 	saved int64
 }
 
-// NewTrust returns a Trust that saves the time of its last confirmation in dir.
+// NewTrust returns a Trust that records in dir when the node's tokens were last known to be
+// current.
 func NewTrust(fs vfs.FS, dir string, freshness Freshness, c clock.Clock) *Trust {
 	return &Trust{fs: fs, path: fs.PathJoin(dir, trustFile), freshness: freshness, clock: c}
 }
 
-// Load reads the time of the last confirmation that an earlier process has saved.
+// Load reads when the node's tokens were last known to be current, as saved by an earlier process.
 func (t *Trust) Load() error {
 	err := datadir.ReadRecord(t.fs, t.path, &t.saved)
 	t.confirmed.Store(min(t.saved, t.now()))
@@ -56,8 +57,8 @@ func (t *Trust) Load() error {
 
 func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
 
-// Valid reports whether the node may accept its tokens, because they are current or the trust
-// period has not ended.
+// Valid reports whether the node may accept its tokens, because they are current or were current
+// less than trustPeriod ago.
 func (t *Trust) Valid() bool { return t.now() < t.deadline() || t.confirm() }
 
 // Deadline returns when the node stops accepting its tokens, in Unix milliseconds. It returns zero if
@@ -80,8 +81,8 @@ func (t *Trust) confirm() bool {
 	return current
 }
 
-// Renew restarts the trust period if the tokens are current, and saves its start once per
-// trustSaveInterval.
+// Renew restarts the period for which the node accepts tokens, if they are current, and saves the
+// period's start once per trustSaveInterval.
 func (t *Trust) Renew() error {
 	t.confirm()
 	confirmed := t.confirmed.Load()

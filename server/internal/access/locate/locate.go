@@ -55,8 +55,8 @@ type Finder struct {
 	Namespaces Namespaces
 	Creator    Creator
 
-	creating  singleflight.Group // by name
-	resolving singleflight.Group // by URL
+	creating  singleflight.Group // merges concurrent creations of a namespace, by name
+	resolving singleflight.Group // merges concurrent resolutions of symbolic links, by URL
 }
 
 // Find returns the location of a URL in the writable namespace that covers it, or else in the

@@ -33,7 +33,7 @@ type domain struct {
 		sync.Mutex
 		regions map[rdma.RegionID]*registration
 		closed  bool
-		// warned suppresses further warnings until a registration succeeds.
+		// warned suppresses further warnings until a memory registration succeeds.
 		warned   bool
 		retrying bool
 	}
@@ -81,8 +81,8 @@ func (d *domain) open() error {
 		return err
 	}
 	d.Domain = domain
-	// Every one-sided read needs the region that holds the control records, so register that region
-	// synchronously.
+	// Every direct read of this node's memory checks the shards' control records, which say who
+	// leads each shard, so register their region synchronously.
 	if err := d.register(rdma.ControlRegion, initial[rdma.ControlRegion]); err != nil {
 		d.openErr = err
 	}

@@ -36,14 +36,15 @@ type ExporterConfig struct {
 	Logger *slog.Logger
 }
 
-// Exporter exposes the arena to one-sided reads. It keeps a protection domain for each namespace
-// and transport, containing the control table as region 0 and the namespace's own regions.
+// Exporter lets clients read the arena, the node's memory for values, directly. It keeps an RDMA
+// protection domain for each namespace and transport, containing the control table (the state of
+// the local replicas) as region 0 and the namespace's own memory regions.
 type Exporter struct {
 	cfg             ExporterConfig
 	targets         []*target    // in order of preference; immutable after Open
-	control         *rdma.Memory // the arena's control table
+	control         *rdma.Memory // the control table, which shows clients the state of each replica
 	closing         chan struct{}
-	work            sync.WaitGroup // background registrations
+	work            sync.WaitGroup // memory registrations running in the background
 	hugePageWarning sync.Once
 	mu              struct {
 		sync.Mutex
@@ -63,7 +64,7 @@ type target struct {
 	// pins is set if the transport pins memory when it registers a region. Pinning is slow and can
 	// fail, so it runs in the background while clients read the region by other means.
 	pins rdma.Pinning
-	// slots is a semaphore for concurrent registrations.
+	// slots is a semaphore that limits concurrent memory registrations.
 	slots chan struct{}
 }
 
@@ -117,8 +118,9 @@ func (e *Exporter) Open(nodeID uint64) error {
 	return e.checkRDMA(unsupported)
 }
 
-// checkRDMA checks that the arena can be pinned and, if RDMA is required, that an RDMA transport is
-// open. Its argument holds the errors of the transports that this host does not support.
+// checkRDMA checks that the memory that clients read can be pinned and, if RDMA is required, that
+// an RDMA transport is open. Its argument holds the errors of the transports that this host does
+// not support.
 func (e *Exporter) checkRDMA(unsupported []error) error {
 	cfg, hasRDMA := &e.cfg, false
 	for _, t := range e.targets {
@@ -158,7 +160,8 @@ func (e *Exporter) Preflight() error {
 	return errors.Join(trial.Open(cfg.BootID>>52), trial.Close())
 }
 
-// SetControl sets the memory of the control table. It must be called before any session connects.
+// SetControl sets the memory of the control table, in which clients read the state of each replica.
+// It must be called before any session connects.
 func (e *Exporter) SetControl(m *rdma.Memory) { e.control = m }
 
 // Run periodically retries failed memory registrations until ctx is done.
@@ -184,8 +187,8 @@ func (e *Exporter) Transports() []string {
 	return names
 }
 
-// AddRegion registers a new arena region in all protection domains of its namespace. It does not
-// wait for transports that pin memory. If it fails, the caller must call RemoveRegion.
+// AddRegion registers a new memory region in all RDMA protection domains of its namespace. It does
+// not wait for transports that pin memory. If it fails, the caller must call RemoveRegion.
 func (e *Exporter) AddRegion(namespace uint32, id rdma.RegionID, m *rdma.Memory) error {
 	if err := m.HugeErr(); err != nil {
 		e.hugePageWarning.Do(func() {
@@ -295,7 +298,7 @@ func (e *Exporter) forget(d *domain) {
 	delete(e.mu.retired, d)
 }
 
-// RotateKeys closes the namespace's protection domains and their connections. Clients that
+// RotateKeys closes the namespace's RDMA protection domains and their connections. Clients that
 // reconnect get new domains with new keys. Once it returns, no read with an old key or connection
 // succeeds, except through an existing shared memory mapping.
 func (e *Exporter) RotateKeys(namespace uint32) error {
@@ -346,7 +349,8 @@ func (e *Exporter) Stats() map[string]rdma.TargetStats {
 	return out
 }
 
-// regionCounts returns the region counts of each transport by name.
+// regionCounts returns how many memory regions are registered, pending and failed, by transport
+// name.
 func (e *Exporter) regionCounts() map[string]regionCounts {
 	out := map[string]regionCounts{}
 	for _, t := range e.targets {
@@ -363,7 +367,7 @@ func (e *Exporter) regionCounts() map[string]regionCounts {
 	return out
 }
 
-// Close revokes all remote access to the arena. It abandons queued registrations.
+// Close revokes all remote access to the node's memory. It abandons queued memory registrations.
 func (e *Exporter) Close() error {
 	e.mu.Lock()
 	if !e.mu.closed {

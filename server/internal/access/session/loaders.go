@@ -16,7 +16,7 @@ import (
 const (
 	maxLoaders      = 1024 // ranks per namespace; further ones are ignored
 	maxJobNameBytes = 64
-	loaderLifetime  = time.Minute // after a rank's last report
+	loaderLifetime  = time.Minute // how long a rank's metrics outlive its last report
 	// blockedLifetime is how long the metrics show a rank as blocked after its last report.
 	blockedLifetime = 5 * time.Second
 )
@@ -42,7 +42,7 @@ type loaderID struct {
 // loader holds what one rank of a training job has reported. Times are in seconds.
 type loader struct {
 	reported time.Time
-	blocked  float64 // as of the last report
+	blocked  float64 // how long the rank had been waiting for data at its last report
 
 	samples, wait, transform, other float64
 }
@@ -77,7 +77,7 @@ func (t *loaderTable) record(namespace string, reports []*kvdv1.LoaderUsage) {
 func seconds(ns uint64) float64 { return float64(ns) / float64(time.Second) }
 
 // findLocked returns a rank's entry, and creates it if necessary. It returns nil if the namespace
-// has too many.
+// has too many ranks.
 func (t *loaderTable) findLocked(namespace string, id loaderID) *loader {
 	loaders := t.byNamespace[namespace]
 	if l := loaders[id]; l != nil || len(loaders) >= maxLoaders {

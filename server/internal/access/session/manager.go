@@ -22,9 +22,11 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// Cache describes the chunks that this node caches. readthrough.Service implements it.
+// Cache describes the chunks (parts of the origin's objects) that this node caches.
+// readthrough.Service implements it.
 type Cache interface {
-	// Table returns the location of the hash index of a namespace's chunks in the arena, or nil.
+	// Table returns where in this node's memory clients find the hash index of a namespace's cached
+	// chunks, or nil.
 	Table(namespace uint32) *kvdv1.IndexTable
 }
 
@@ -44,7 +46,8 @@ type Config struct {
 	ChunkGrace     time.Duration
 	OriginTTL      time.Duration
 
-	// Stores are the configured stores, which limit the length of names in writable namespaces.
+	// Stores are the configured object stores, which limit the length of names in writable
+	// namespaces.
 	Stores []origin.Store
 
 	Arena      *arena.Arena
@@ -84,7 +87,7 @@ func (m *Manager) EvictAll(reason string) {
 	m.sessions.evict(reason, func(*session) bool { return true })
 }
 
-// CloseDropped ends the sessions and closes the protection domains of dropped namespaces.
+// CloseDropped ends the sessions and revokes the remote memory access of dropped namespaces.
 func (m *Manager) CloseDropped(dropped func(namespace uint32) bool) {
 	m.sessions.evict("the namespace was dropped", func(s *session) bool { return dropped(s.namespace.GetId()) })
 	for _, key := range m.cfg.Exporter.domainKeys() {
@@ -280,7 +283,8 @@ func (m *Manager) ReadLent(ctx context.Context, session, dst []byte, offset uint
 	return s.readLent(dst, offset)
 }
 
-// sessionDomain checks that a session may use a transport and returns its protection domain.
+// sessionDomain checks that a session may use a transport and returns the RDMA protection domain of
+// its namespace.
 func (m *Manager) sessionDomain(ctx context.Context, id []byte, transport string) (*session, *domain, error) {
 	s, err := m.sessions.get(id, auth.FromContext(ctx))
 	if err != nil {
@@ -359,7 +363,7 @@ func (m *Manager) Routes(ctx context.Context, req *kvdv1.RoutesRequest) (*kvdv1.
 	return r, nil
 }
 
-// ReportReads accepts a client's report of its one-sided reads.
+// ReportReads accepts a client's report of the reads that it made directly from this node's memory.
 func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest) (*kvdv1.ReportReadsResponse, error) {
 	s, err := m.sessions.get(req.GetSessionId(), auth.FromContext(ctx))
 	if err != nil {
@@ -382,9 +386,9 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 }
 
 // warnOfBypass warns a client that opened a read-only namespace by URL if a writable namespace has
-// since been created there. It does not end the session, because the revision that the job reads is
-// still valid. If a warning may become necessary later, it returns a channel that is closed when
-// the check should be repeated.
+// since been created there. It does not end the session, because the dataset version that the job
+// reads is still valid. If a warning may become necessary later, it returns a channel that is
+// closed when the check should be repeated.
 func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
 	if s.urlPrefix == nil || s.namespace.GetWritable() {
 		return nil

@@ -29,8 +29,8 @@ func memoryPrefix(self *kvdv1.Identity) string {
 }
 
 // WatchStaleMappings logs warnings while other processes map memory from a previous boot of the
-// node. Such memory stays allocated but does not count toward the arena limit. No new mappings of
-// it can appear, so the function returns once there are none, or when ctx is done.
+// node. Such memory stays allocated but does not count toward the node's memory limit. No new
+// mappings of it can appear, so the function returns once there are none, or when ctx is done.
 func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clock, log *slog.Logger) {
 	if self.GetBoots().GetCount() == 1 {
 		return // The scan reads the mappings of every process, and a first boot cannot have left any.

@@ -58,7 +58,8 @@ const (
 	maxRoutesPerRequest  = 1 << 12
 )
 
-// reserve claims a connection slot. The caller must then call add or unreserve.
+// reserve claims room for one more connection under the session's limit. The caller must then call
+// add or unreserve.
 func (s *session) reserve() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

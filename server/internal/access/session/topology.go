@@ -18,7 +18,7 @@ type Membership interface {
 	NodeID() uint64
 	Spec() *kvdv1.ClusterSpec
 	// Members returns the cluster's members and the version of that list, which is zero until the
-	// node has heard from the meta group.
+	// node has heard from the meta group, the Raft group that stores the list.
 	Members() (members []*kvdv1.Member, version uint64)
 }
 
@@ -26,17 +26,18 @@ type Membership interface {
 type Replicas interface {
 	// ReplicaStates returns the state of each replica, by shard.
 	ReplicaStates() map[uint32]ReplicaState
-	// LocalRoute returns a shard's route as this node's replica sees it, with the location of a
-	// namespace's index table. It returns nil if the node has no replica of the shard.
+	// LocalRoute returns a shard's leader and members as this node's replica sees them, with the
+	// location in memory of a namespace's hash index. It returns nil if the node has no replica of
+	// the shard.
 	LocalRoute(shard, namespace uint32) *kvdv1.Route
 }
 
 // A ReplicaState holds the properties of a replica whose changes are pushed to clients.
 type ReplicaState struct {
 	Leader     uint64 // zero if the replica knows of none
-	ServedTerm uint64 // zero unless the replica serves as leader
+	ServedTerm uint64 // the Raft term in which the replica serves as leader, or zero
 	ConfigID   uint64
-	Slot       uint32 // the position of the replica's control record in the arena
+	Slot       uint32 // where clients find the replica's state in the control table
 }
 
 // Topology tracks changes to leaders, replicas and members, so that sessions can push them to
@@ -53,7 +54,7 @@ type Topology struct {
 	wake syncutil.Signal
 	mu   struct {
 		sync.Mutex
-		seq        uint64 // sequence number of the latest change
+		seq        uint64 // sequence number of the latest change to a leader, replica or member
 		changed    chan struct{}
 		routes     map[uint32]routeState
 		removed    map[uint32]uint64 // sequence number of each local replica's removal, by shard
@@ -70,9 +71,9 @@ type routeState struct {
 }
 
 const (
-	// settleInterval is the polling interval after a notification. One poll is not enough, because
-	// Raft calls its hooks just before a change becomes visible. The interval also limits the rate
-	// of events.
+	// settleInterval is the interval at which leaders and members are polled after a notification
+	// of a change. One poll is not enough, because Raft calls its hooks just before a change
+	// becomes visible. The interval also limits the rate of events.
 	settleInterval = 20 * time.Millisecond
 	// settlePolls is how many more times the topology is polled at settleInterval after the last
 	// change.
@@ -194,7 +195,7 @@ func (t *Topology) eventSince(
 }
 
 // Route returns this node's view of a shard, or nil if the shard does not exist. If the node has a
-// replica, the route includes the location of the namespace's index table.
+// replica, the route includes the location of the namespace's hash index in this node's memory.
 func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 	if number == 0 || number > t.members.Spec().GetShards() {
 		return nil
@@ -202,7 +203,8 @@ func (t *Topology) Route(number, namespace uint32) *kvdv1.Route {
 	if r := t.replicas.LocalRoute(number, namespace); r != nil {
 		return r
 	}
-	// Without a local replica, use the configuration recorded by the meta group.
+	// Without a local replica, use the shard's Raft membership as recorded in the cluster's
+	// metadata.
 	conf := t.shardMap.Observed(number)
 	r := &kvdv1.Route{Shard: number, Voters: conf.GetVoters(), VotersOutgoing: conf.GetVotersOutgoing()}
 	return r

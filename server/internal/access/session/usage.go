@@ -40,7 +40,7 @@ func knownOrOther(label string, known []string) string {
 	return "other"
 }
 
-// usage is what a client has reported about its session.
+// usage is what a client has reported about the transport and the reads of its session.
 type usage struct {
 	transport, fallback, detail string // transport is empty until the first report
 

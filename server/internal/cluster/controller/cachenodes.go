@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// forgetAfter is how long a cache node that stores no pieces may be silent before its record is
-	// deleted. It can be short, because clients have already failed over to other nodes, and a node
-	// that returns owns the same chunks as before.
+	// forgetAfter is how long a cache node that stores no data that awaits upload may be silent
+	// before its record is deleted. It can be short, because clients have already failed over to
+	// other nodes, and a node that returns caches the same chunks of objects as before.
 	forgetAfter     = time.Minute
 	cleanupInterval = time.Second
 )
@@ -64,8 +64,9 @@ func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint
 
 // removeIfDue marks a decommissioning cache node as removed, or deletes the record of a cache node
 // that has been silent for too long. In both cases it first waits until the node's copies of pieces
-// have been recreated elsewhere, unless the node has been silent for so long that it is presumed
-// dead. The shards function polls the servers, so it is called only when necessary.
+// (parts of large write-back values) have been recreated elsewhere, unless the node has been silent
+// for so long that it is presumed dead. The shards function polls the servers, so it is called only
+// when necessary.
 func (c *Controller) removeIfDue(
 	ctx context.Context, node *kvdv1.NodeRecord, silence time.Duration, shards func() *view,
 ) {
@@ -83,7 +84,8 @@ func (c *Controller) removeIfDue(
 	}
 	ctx, cancel := context.WithTimeout(ctx, meta.Timeout)
 	defer cancel()
-	// An error needs no handling, because the next round proposes the change again.
+	// An error needs no handling, because the next round of cleanup proposes the node's removal
+	// again.
 	if _, err := c.cfg.Meta.ProposeNode(ctx, op); err == nil {
 		c.cfg.Logger.Info(message, "member", node.GetNodeId(), "address", node.GetAddress())
 	}

@@ -60,17 +60,17 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Controller runs the scheduler, the reconciler and the cleanup of cache nodes. It is safe for
-// concurrent use.
+// Controller runs the scheduler, which places the shards' replicas, the reconciler, which chooses
+// the meta group's voters, and the cleanup of cache nodes. It is safe for concurrent use.
 type Controller struct {
 	cfg Config
 
-	lastPoll    atomic.Pointer[poll] // nil unless this node leads the meta group
+	lastPoll    atomic.Pointer[poll] // latest replica statistics; nil unless this node leads the meta group
 	rebalances  atomic.Int64         // Rebalance requests that the scheduler has not completed
 	caughtUp    atomic.Bool          // set once CheckCaughtUp has succeeded
 	problems    []string             // placement problems last logged; used only by the scheduler
-	wake        syncutil.Signal      // wakes the reconciler
-	reschedule  syncutil.Signal      // wakes the scheduler
+	wake        syncutil.Signal      // wakes the loop that chooses the meta group's voters
+	reschedule  syncutil.Signal      // wakes the loop that places the shards' replicas
 	stateChange chan struct{}        // semaphore that serializes Drain and Decommission
 }
 
@@ -84,7 +84,7 @@ func New(cfg Config) *Controller {
 	}
 }
 
-// Start runs the loops until the node stops.
+// Start runs the scheduler, the reconciler and the cleanup of cache nodes until the node stops.
 func (c *Controller) Start() {
 	c.cfg.Life.Go(c.runScheduler)
 	c.cfg.Life.Go(c.runReconciler)

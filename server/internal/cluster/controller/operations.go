@@ -15,7 +15,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
 
-// Members lists the nodes with their liveness and load, as seen by the meta leader.
+// Members lists the nodes with their liveness and load, as seen by the leader of the meta group,
+// which polls them.
 func (c *Controller) Members(ctx context.Context, req *kvdv1.MembersRequest) (*kvdv1.MembersResponse, error) {
 	return meta.Serve(ctx, c.cfg.Meta, kvdv1.Cluster_Members_FullMethodName, req, c.members)
 }
@@ -94,9 +95,9 @@ func (c *Controller) Decommission(
 }
 
 func (c *Controller) changeState(ctx context.Context, change *kvdv1.NodeStateChange) error {
-	// Validation must see all earlier state changes, or concurrent drains could leave too few
-	// nodes. The semaphore waits for changes in flight on this leader. The read barrier below waits
-	// for those that previous leaders committed.
+	// Validation must see all earlier changes of node states, or concurrent drains could leave too
+	// few nodes. The semaphore waits for changes in flight on this leader. The read barrier below
+	// waits for those that previous leaders committed.
 	select {
 	case c.stateChange <- struct{}{}:
 		defer func() { <-c.stateChange }()

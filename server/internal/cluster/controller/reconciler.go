@@ -172,7 +172,7 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	voters := conf.GetVoters()
 	learners := conf.GetLearners()
 	if len(conf.GetVotersOutgoing()) > 0 {
-		return metaChange{} // the previous change is still in flight
+		return metaChange{} // the previous membership change is still in flight
 	}
 	member := func(id uint64) bool { return slices.Contains(voters, id) || slices.Contains(learners, id) }
 	for _, r := range nodes {

@@ -19,7 +19,7 @@ var limits = placement.Limits{Moves: MaxMoves, MovesPerNode: 3, Transfers: 4}
 
 // decision holds the actions that one run of the scheduler has chosen.
 type decision struct {
-	reports   []*kvdv1.ShardReport // observed Raft configurations to record in the shard map
+	reports   []*kvdv1.ShardReport // observed Raft memberships to record in the shard map
 	moves     []move
 	transfers []placement.Transfer
 	problems  []string
@@ -175,7 +175,7 @@ func (v *view) cancelStalledMoves() (moves []move) {
 }
 
 // stalled reports whether the move of a replica of s to the target node should be given up, because
-// the target is full, unreachable or replaced.
+// the target is full, unreachable or replaced by a newer node.
 func (v *view) stalled(s *shard, target uint64) bool {
 	if slices.Contains(s.config().GetVoters(), target) {
 		return false
@@ -205,16 +205,16 @@ func (v *view) urgentTransfers() (transfers []placement.Transfer) {
 	return transfers
 }
 
-// removable returns the decommissioning servers that hold no replica and no copy of a piece, and do
-// not vote in metaConf. Removal is final, so every shard's leader must have responded to the latest
-// poll. A follower's report is not enough, because it may not know that a replica was moved back to
-// the node.
+// removable returns the decommissioning servers that hold no replica and no part of a write-back
+// value, and are not voters of the meta group (metaConf). Removal is final, so every shard's leader
+// must have responded to the latest poll. A follower's report is not enough, because it may not
+// know that a replica was moved back to the node.
 func (v *view) removable(metaConf *raftpb.ConfState) (ids []uint64) {
 	for _, r := range v.nodes {
 		id := r.GetNodeId()
 		mayHaveReplica := func(s *shard) bool { return s.leader == 0 || s.involves(id) }
-		// Ignore the copies of pieces on a dead node. They can no longer be read, and waiting for them
-		// to move would block the node's removal forever.
+		// Ignore the copies of pieces (parts of large write-back values) on a dead node. They can
+		// no longer be read, and waiting for them to move would block the node's removal forever.
 		hasCopies := v.copiesOn(id) > 0 && v.downFor(id) < health.DeadAfter
 		empty := !hasCopies && !slices.ContainsFunc(v.shards, mayHaveReplica)
 		if r.GetState() == meta.Decommissioning && !isVoter(metaConf, id) && empty {

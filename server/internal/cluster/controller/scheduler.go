@@ -74,8 +74,8 @@ func (c *Controller) scheduleOnce(ctx context.Context) (busy bool, err error) {
 			c.cfg.Logger.Warn("cannot satisfy replica placement", "problem", problem)
 		}
 	}
-	// If there is nothing to do, return before the read barrier, which would otherwise wake the
-	// idle (quiesced) meta group each time the scheduler runs.
+	// If there is nothing to do, return before confirming leadership with a quorum, which would
+	// wake the idle (quiesced) meta group each time the scheduler runs.
 	if d.empty() && len(v.removable(c.metaStatus().Conf)) == 0 {
 		busy = len(v.movingShards()) > 0
 		if !busy {

@@ -72,17 +72,17 @@ func (p *poll) shortOfSpace(node uint64) bool {
 type shard struct {
 	number       uint32
 	desired      []uint64           // nodes that should hold the replicas; nil if no move was ever scheduled
-	recorded     *kvdv1.ShardReport // configuration in the shard map
-	reported     *kvdv1.ShardReport // newest configuration in the poll; nil if no replica responded
+	recorded     *kvdv1.ShardReport // Raft membership as stored by the meta group
+	reported     *kvdv1.ShardReport // newest Raft membership in the poll; nil if no replica responded
 	leader       uint64             // 0 if unknown
 	bytes        uint64             // size of the largest replica
 	replicaBytes map[uint64]uint64  // size of each replica, by node ID
-	copies       map[uint64]uint64  // number of copies of the shard's pieces, by node ID; nil if leader is 0
+	copies       map[uint64]uint64  // stored parts of write-back values, by node ID; nil if leader is 0
 }
 
-// config returns the shard's newest known Raft configuration. That is usually the one reported by
-// its replicas. If all replicas that responded are new or lagging, it is the one recorded in the
-// meta group's shard map.
+// config returns the shard's newest known Raft membership. That is usually the one reported by its
+// replicas. If all replicas that responded are new or lagging, it is the one recorded in the meta
+// group's shard map.
 func (s *shard) config() *kvdv1.ShardReport {
 	if s.reported.GetConfigId() > s.recorded.GetConfigId() {
 		return s.reported
@@ -184,8 +184,8 @@ func (v *view) copiesOn(node uint64) (copies uint64) {
 	return copies
 }
 
-// hasNoCopies reports whether a node is certain to store no copy of any piece. That requires a
-// response from every shard's leader.
+// hasNoCopies reports whether a node is certain to store no copy of any piece (part of a large
+// write-back value). That requires a response from every shard's leader.
 func (v *view) hasNoCopies(node uint64) bool {
 	return !slices.ContainsFunc(v.shards, func(s *shard) bool { return s.leader == 0 || s.copies[node] > 0 })
 }

@@ -33,7 +33,7 @@ const lockFile = "LOCK"
 type Dir struct {
 	path    string
 	lock    *os.File
-	claimed bool // this process wrote ownerFile
+	claimed bool // this process has recorded itself as the directory's user in ownerFile
 }
 
 // Open creates the directory if necessary and locks it. It returns ErrLocked if another process

@@ -61,8 +61,8 @@ func (d *Dir) Fence(ctx context.Context, delay time.Duration, log *slog.Logger) 
 	return nil
 }
 
-// MarkClean records that this process no longer exposes any memory, so the next Fence need not
-// wait. It does nothing unless Fence succeeded.
+// MarkClean records that this process no longer lets clients read its memory, so the next process
+// need not wait in Fence for it to exit. It does nothing unless Fence succeeded.
 func (d *Dir) MarkClean() error {
 	if !d.claimed {
 		return nil

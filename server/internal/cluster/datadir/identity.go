@@ -17,7 +17,8 @@ const (
 	IdentityFile   = "cluster.json"
 	identityFormat = 6
 
-	// SpecFormat is the cluster spec format that this version supports.
+	// SpecFormat is the supported format of the cluster spec, the settings fixed when a cluster is
+	// created.
 	SpecFormat = 1
 	// MaxShards is the maximum number of shards in a cluster.
 	MaxShards = 4095
@@ -35,12 +36,13 @@ type Identity struct {
 	Joined uint64     `json:"joined,omitempty,string"`
 	Role   kvdv1.Role `json:"role,omitempty"`
 	// Opened is set once every initial replica has a durable Raft hard state. From then on, a
-	// missing hard state means that the log was lost.
+	// missing hard state means that the Raft log was lost.
 	Opened bool `json:"opened"`
 }
 
 // Incarnation returns the random number that distinguishes this data directory from any other
-// created for the same node ID. It returns zero if the node neither joined nor is in the spec.
+// created for the same node ID. It returns zero if the node neither joined nor is a founding
+// member.
 func (id *Identity) Incarnation() uint64 {
 	for _, n := range id.Spec.GetNodes() {
 		if n.GetNodeId() == id.NodeID {
@@ -83,7 +85,7 @@ func (id *Identity) Validate() error {
 	return nil
 }
 
-// identityJSON is the encoding of IdentityFile.
+// identityJSON is the encoding of an Identity on disk.
 type identityJSON struct {
 	Format int `json:"format"`
 	Identity

@@ -37,7 +37,7 @@ var NodeFiles = []string{
 // Quarantine describes damaged data that a node has moved into a subdirectory (see
 // MoveToQuarantine). The identity fields are zero if the identity file was lost.
 type Quarantine struct {
-	Path        string   `json:"-"` // the subdirectory, which is laid out like a data directory
+	Path        string   `json:"-"` // where the damaged data is; laid out like a data directory
 	Reason      string   `json:"reason"`
 	ClusterID   string   `json:"cluster_id"`
 	NodeID      uint64   `json:"node_id"`

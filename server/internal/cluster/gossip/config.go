@@ -28,7 +28,7 @@ var (
 type Config struct {
 	ClusterID   string // sent in every packet as the memberlist label
 	NodeID      uint64
-	Incarnation uint64 // distinguishes nodes with the same NodeID; constant across restarts
+	Incarnation uint64 // tells apart data directories with the same NodeID; survives restarts
 	// BootSeq must increase with every restart. Peers use it to tell this node's new address
 	// from an old one that is still being gossiped.
 	BootSeq uint64

@@ -28,7 +28,7 @@ type Gossip struct {
 	stop      chan struct{}
 	wg        sync.WaitGroup
 	leave     sync.Once
-	publishMu sync.Mutex // serializes metadata updates
+	publishMu sync.Mutex // serializes updates of the metadata that this node gossips
 	close     sync.Once
 	closed    error
 	// joining is a semaphore that serializes calls to Join.
@@ -107,7 +107,7 @@ func (g *Gossip) Members() []Member { return g.table.list() }
 // Forget removes a node from the known peers.
 func (g *Gossip) Forget(nodeID uint64) { g.table.forget(nodeID) }
 
-// Stats holds member counts and counts of what was rejected.
+// Stats holds member counts and counts of rejected gossip traffic.
 type Stats struct {
 	Alive, Suspect, Dead, Left              int // peers in each state
 	StreamsRefused                          uint64

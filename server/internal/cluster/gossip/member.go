@@ -102,7 +102,7 @@ func newTable(cfg Config) *table {
 	return t
 }
 
-// changedLocked queues an event for the named member.
+// changedLocked queues an event for the named peer, to be delivered to Config.OnEvent.
 func (t *table) changedLocked(name string) {
 	if !slices.Contains(t.mu.dirty, name) {
 		t.mu.dirty = append(t.mu.dirty, name)
@@ -350,7 +350,7 @@ func (t *table) forget(id uint64) {
 	}
 }
 
-// deliver calls OnEvent until stop is closed.
+// deliver passes changes of peers to Config.OnEvent until stop is closed.
 func (t *table) deliver(stop <-chan struct{}) {
 	sent := map[string]Member{}
 	for {

@@ -26,21 +26,23 @@ import (
 )
 
 const (
-	// DeadAfter is how long a holder may be unreachable before its copies are replaced. It is
-	// longer than a restart takes, so that a restart moves no data.
+	// DeadAfter is how long a node may be unreachable before the write-back data that it stores is
+	// copied to other nodes. It is longer than a restart takes, so that a restart moves no data.
 	DeadAfter = 30 * time.Second
-	// penalty is how long a node stays Penalized after it has failed to create or confirm a copy.
+	// penalty is how long a node is avoided after it has failed to store or confirm a copy of
+	// write-back data.
 	penalty = 10 * time.Second
 )
 
-// HolderState says how fit a node is to hold copies of pieces. A higher value is worse.
+// HolderState says how fit a node is to hold copies of pieces, the parts of large write-back
+// values. A higher value is worse.
 type HolderState int
 
 const (
 	// Healthy means that the node has had no recent failure.
 	Healthy HolderState = iota
-	// Penalized means that the node has recently failed to create or confirm a copy. It gets new
-	// copies only if no healthy node can take them.
+	// Penalized means that the node has recently failed to store or confirm a copy of write-back
+	// data. It gets new copies only if no healthy node can take them.
 	Penalized
 	// Departing means that the node answers, but is about to stop.
 	Departing
@@ -62,11 +64,11 @@ type Table struct {
 
 type holder struct {
 	departing bool
-	failedAt  time.Time // when the node last failed to create or confirm a copy
+	failedAt  time.Time // when the node last failed to store or confirm a copy of write-back data
 	downSince time.Time // zero if the node answered the latest poll
 }
 
-// Of returns the circuit breaker of a node.
+// Of returns the circuit breaker for this node's requests to another node.
 func (t *Table) Of(node uint64) *nodehealth.Record { return t.requests.Of(node) }
 
 // Uploader returns the circuit breaker for a node's uploads to the origin of a namespace.
@@ -82,14 +84,16 @@ func (t *Table) Uploader(namespace uint32, node uint64) *nodehealth.Record {
 	return t.uploaders[namespace].Of(node)
 }
 
-// ForgetUploaders discards what is known about the uploads to the origin of a namespace.
+// ForgetUploaders discards the recorded failures of all nodes' uploads to the origin of a
+// namespace.
 func (t *Table) ForgetUploaders(namespace uint32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.uploaders, namespace)
 }
 
-// HolderStates returns the state of each node that is not Healthy as a holder.
+// HolderStates returns the state of each node that is not fully fit to store copies of write-back
+// data.
 func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 	states := map[uint64]HolderState{}
 	t.mu.Lock()
@@ -129,7 +133,8 @@ func (t *Table) PollFailed(node uint64, now time.Time) {
 	})
 }
 
-// Penalize records that a node has failed to create or confirm a copy.
+// Penalize records that a node has failed to store or confirm a copy of write-back data, so that
+// other nodes are preferred for a while.
 func (t *Table) Penalize(node uint64, now time.Time) {
 	t.update(node, func(h *holder) { h.failedAt = now })
 }
@@ -145,7 +150,8 @@ func (t *Table) update(node uint64, change func(*holder)) {
 	t.holders[node] = h
 }
 
-// RetainHolders forgets the holder state of each node for which isMember returns false.
+// RetainHolders forgets the failed polls and penalties of each node for which isMember returns
+// false.
 func (t *Table) RetainHolders(isMember func(node uint64) bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -18,10 +18,10 @@ import (
 
 const (
 	bootsFile = "boots.json"
-	// maxBoots is the number of its own boot IDs that a node remembers.
+	// maxBoots is the number of its own boot IDs, one for each start, that a node remembers.
 	maxBoots = 32
-	// progressSaveInterval is the minimum time between two saves of how far the other nodes' logs
-	// have advanced. A crash loses what this node has learned since the last save.
+	// progressSaveInterval is the minimum time between two saves of how far the other nodes' Raft
+	// logs have advanced. A crash loses what this node has learned since the last save.
 	progressSaveInterval = 100 * time.Millisecond
 )
 
@@ -43,21 +43,23 @@ type Log interface {
 // lacks a boot or progress that a peer has seen was therefore rolled back. Counting boots would not
 // be enough without the IDs, because an old directory could reach the same count by starting again.
 type bootLog struct {
-	// own is this node's boot history. It is never modified, only replaced while mu is held.
+	// own is this node's boot history, the list of its recent starts. It is never modified, only
+	// replaced while mu is held.
 	own        atomic.Pointer[kvdv1.BootHistory]
 	log        Log             // set by RecordBoot, before any Raft stream opens
-	progressed syncutil.Signal // notified when a peer reports more progress
+	progressed syncutil.Signal // notified when a peer reports that its Raft log has advanced
 
 	mu    sync.Mutex
-	peers map[uint64]*peerProgress // latest known boot of each peer, by node ID
+	peers map[uint64]*peerProgress // latest known start and log progress of each peer, by node ID
 	// startupResponses holds the Hello responses that Verify received before the log was open.
 	// RecordBoot compares them with the log's progress, which is unknown until then.
 	startupResponses []*kvdv1.HelloResponse
 	save             func() error // writes bootsFile; nil until LoadBoots
 }
 
-// peerProgress is the latest known boot of a peer, and how far the peer's log has advanced during
-// that boot. The progress is atomic because every batch of Raft messages may raise it.
+// peerProgress is the latest known boot (process start) of a peer, and how far the peer's Raft log
+// has advanced during that boot. The progress is atomic because every batch of Raft messages may
+// raise it.
 type peerProgress struct {
 	count, id uint64
 	progress  atomic.Uint64
@@ -70,7 +72,7 @@ func (s *peerProgress) proto() *kvdv1.PeerProgress {
 	return &kvdv1.PeerProgress{BootCount: s.count, BootId: s.id, Progress: s.progress.Load()}
 }
 
-// advance raises the progress and reports whether it changed.
+// advance raises the recorded progress of the peer's Raft log and reports whether it changed.
 func (s *peerProgress) advance(progress uint64) bool {
 	for old := s.progress.Load(); old < progress; old = s.progress.Load() {
 		if s.progress.CompareAndSwap(old, progress) {
@@ -124,8 +126,8 @@ func (b *bootLog) peerProgressLocked() map[uint64]*kvdv1.PeerProgress {
 	return all
 }
 
-// mergeLocked adds the boots and progress of peers that were read from disk, where they are newer
-// than the ones in memory.
+// mergeLocked adds the boot IDs and Raft log progress of peers, as read from disk, where they are
+// newer than those in memory.
 func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.PeerProgress) {
 	for node, s := range stored {
 		if known := b.peers[node]; known == nil || known.count < s.GetBootCount() {
@@ -137,8 +139,8 @@ func (b *bootLog) mergeLocked(stored map[uint64]*kvdv1.PeerProgress) {
 	}
 }
 
-// LoadBoots reads the boot histories of this node and its peers from the data directory dir. It
-// writes nothing.
+// LoadBoots reads the recorded starts (boot IDs) of this node and its peers from the data directory
+// dir. It writes nothing.
 func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	b := &m.boots
 	path := fs.PathJoin(dir, bootsFile)
@@ -174,8 +176,8 @@ func (m *Manager) RecordBoot(log Log) error {
 	old := b.own.Load()
 	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
 	ids = ids[:min(len(ids), maxBoots)]
-	// The history lists the progress with which each boot ended, newest first. That is still unknown
-	// for this boot, and for the previous boot it is what the log holds now.
+	// The history lists how far the Raft log had advanced when each boot ended, newest first. That
+	// is still unknown for this boot, and for the previous boot it is what the log holds now.
 	earlierBoots := old.GetProgress()[min(len(old.GetProgress()), 1):]
 	progress := append([]uint64{0, log.LogProgress()}, earlierBoots...)
 	b.own.Store(&kvdv1.BootHistory{
@@ -232,8 +234,8 @@ func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress ui
 	}, nil
 }
 
-// SaveProgress durably stores the latest boot and log progress that this node has seen of each
-// peer.
+// SaveProgress durably stores the latest boot ID and Raft log progress that this node has seen of
+// each peer.
 func (m *Manager) SaveProgress() error {
 	b := &m.boots
 	b.mu.Lock()
@@ -246,8 +248,8 @@ func (m *Manager) SaveProgress() error {
 	return b.log.SetNote(note)
 }
 
-// RunProgressSaver calls SaveProgress whenever a peer has made progress, and once more when ctx is
-// done.
+// RunProgressSaver calls SaveProgress whenever a peer reports that its Raft log has advanced, and
+// once more when ctx is done.
 func (m *Manager) RunProgressSaver(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {

@@ -47,7 +47,7 @@ type Gossip struct {
 	agent atomic.Pointer[gossip.Gossip] // nil until Start, and if gossip is disabled
 }
 
-// gossipState is the content of gossipFile.
+// gossipState is what a node keeps on disk about gossip between restarts.
 type gossipState struct {
 	// BootSeq must increase every time the node starts. If the gossip state file is lost,
 	// BootSeq is derived from the current time.

@@ -85,11 +85,11 @@ type Manager struct {
 
 	identityMu        sync.Mutex // serializes changes to identity and its file
 	identity          atomic.Pointer[datadir.Identity]
-	candidate         atomic.Pointer[kvdv1.Candidate] // nil unless the node may bootstrap a cluster
-	lastServerRequest atomic.Pointer[serverRequest]   // the latest one that arrived before this node had an identity
+	candidate         atomic.Pointer[kvdv1.Candidate] // this node's offer to found a cluster, or nil
+	lastServerRequest atomic.Pointer[serverRequest]   // latest contact by a server before this node joined
 	started           time.Time
 
-	viewMu      sync.Mutex // serializes changes to view and its file, and guards the callbacks
+	viewMu      sync.Mutex // serializes changes to the cached node registry, and guards the callbacks
 	view        atomic.Pointer[view]
 	subscribers []func()
 	onConflict  []func()
@@ -171,7 +171,7 @@ func (m *Manager) NodeID() uint64 {
 	return 0
 }
 
-// Spec returns the cluster's spec, or nil if the node has no identity yet.
+// Spec returns the cluster's founding members and settings, or nil if the node has no identity yet.
 func (m *Manager) Spec() *kvdv1.ClusterSpec {
 	if id := m.Identity(); id != nil {
 		return id.Spec
@@ -233,8 +233,8 @@ func sameFailureDomains(a, b *kvdv1.NodeRecord) bool {
 	return a.GetZone() == b.GetZone() && a.GetRack() == b.GetRack() && a.GetHost() == b.GetHost()
 }
 
-// MarkOpened durably records that every initial replica has a Raft hard state. See
-// datadir.Identity.Opened.
+// MarkOpened durably records that every initial replica has a Raft hard state. From then on, a
+// missing hard state means that the Raft log was lost.
 func (m *Manager) MarkOpened() error {
 	m.identityMu.Lock()
 	defer m.identityMu.Unlock()

@@ -94,8 +94,8 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case founder != 0:
 		return m.joinResponse(founder), nil
 	case node.GetNodeId() != 0 && previous != spec.GetClusterId() && !m.isCache():
-		// A cache node of another cluster is trying to rejoin. Return only this cluster's spec, from
-		// which Registrar.Rejoin decides whether to switch clusters.
+		// A cache node of another cluster is trying to rejoin. Return only this cluster's spec (its
+		// ID and founding members), from which Registrar.Rejoin decides whether to switch clusters.
 		return &kvdv1.JoinResponse{Spec: spec}, nil
 	case previous != "" && previous != spec.GetClusterId() && !rebuildsInRecovered:
 		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)
@@ -229,8 +229,8 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 	if sameAddress && !sameIncarnation && !removed(existing) {
 		switch {
 		case meta.IsCache(existing):
-			// The cache node is gone, because the joining process has responded at its address in
-			// checkReachable.
+			// The cache node that had this address is gone, because the joining process has
+			// responded at its address in checkReachable.
 		case meta.IsCache(req.GetNode()) && existing.GetState() != meta.Decommissioning:
 			return rpcerr.Invalid("%s is the address of node %d, a server; start it without --role cache, "+
 				"or run kvctl decommission %[2]d first", addr, id)
@@ -360,8 +360,8 @@ func (r *Registrar) announceSelf(ctx context.Context) error {
 }
 
 // AwaitRegistered waits until the local replica of the registry lists this node. After a join, that
-// requires receiving a snapshot from the meta group's leader. Registrar.Run must already have been
-// started, in case the node's address has changed since it was assigned its ID.
+// requires receiving a Raft snapshot from the meta group's leader. Registrar.Run must already have
+// been started, in case the node's address has changed since it was assigned its ID.
 func (r *Registrar) AwaitRegistered(ctx context.Context, local *meta.Registry) error {
 	m := r.members
 	ctx, cancel := m.withStartupTimeout(ctx)

@@ -33,7 +33,7 @@ func SplitJoinAddress(s string) (host, port string, err error) {
 	return host, port, nil
 }
 
-// seed is a resolved entry of Config.Join.
+// seed is an address of a node to join, resolved from a name in Config.Join.
 type seed struct {
 	address   string
 	authority string // the name given in --join, which the seed's TLS certificate must match

@@ -211,7 +211,7 @@ type inboundStream struct {
 	bootID   uint64
 	evicted  chan struct{} // closed when another process takes over the sender's node ID
 	lastSeen atomic.Pointer[time.Time]
-	advance  func(progress uint64) // records the log progress that the sender reports
+	advance  func(progress uint64) // records the Raft log progress that the sender reports
 }
 
 func (s *inboundStream) touch(now time.Time) { s.lastSeen.Store(&now) }
@@ -259,7 +259,8 @@ func (in *inboundStreams) forget(node uint64) {
 	}
 }
 
-// otherBoots returns the boot IDs other than bootID under which the node is connected.
+// otherBoots returns the boot IDs (one per process) other than bootID under which the node is
+// connected.
 func (in *inboundStreams) otherBoots(node, bootID uint64) []uint64 {
 	in.mu.Lock()
 	defer in.mu.Unlock()

@@ -18,7 +18,7 @@ import (
 
 const (
 	viewFile = "nodes.json"
-	// bootstrapIndex is the log index of the meta group's initial state.
+	// bootstrapIndex is the Raft log index of the meta group's initial state.
 	bootstrapIndex = 1
 )
 
@@ -94,7 +94,8 @@ func (m *Manager) Update(index uint64, nodes []*kvdv1.NodeRecord) {
 }
 
 // CheckNotRemoved returns ErrRefused if an operator is known to have removed this node from the
-// cluster, and datadir.ErrDamaged if the directory belongs to a node that has since been replaced.
+// cluster, and datadir.ErrDamaged if the directory belongs to a node that has since been replaced
+// by a new member.
 func (m *Manager) CheckNotRemoved() error {
 	switch r := m.Node(m.NodeID()); {
 	case removed(r) && r.GetReplacedBy() != 0, m.replacementHasAddress(r, m.address):
@@ -210,7 +211,7 @@ func (m *Manager) noteAddress(from *kvdv1.Identity, r *kvdv1.NodeRecord) {
 	m.transport.ReportUp(raft.NodeID(id))
 }
 
-// viewJSON is the encoding of viewFile.
+// viewJSON is the encoding of the node registry as cached on disk.
 type viewJSON struct {
 	Index uint64            `json:"index"`
 	Nodes []json.RawMessage `json:"nodes"`

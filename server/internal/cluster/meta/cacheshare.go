@@ -16,8 +16,8 @@ type CacheShare struct {
 	Weight uint64
 }
 
-// CacheShares returns the shares by node ID. The records must be sorted by node ID and include
-// removed nodes.
+// CacheShares returns the inputs that determine which cached chunks each node owns, by node ID. The
+// records must be sorted by node ID and include removed nodes.
 func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
 	// Until a node has reported its capacity, assume that it is like the others.
 	var total, known uint64
@@ -41,8 +41,8 @@ func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
 		}
 		if by := n.GetReplacedBy(); by != 0 && inherited[by] == 0 {
 			inherited[by] = share.ID
-			// A replaced node has the same share ID as its replacement. The lower weight makes the
-			// replacement the owner of all their chunks.
+			// A node and the node that replaced it hash to the same cached chunks. The lower weight
+			// assigns all of those chunks to the replacement.
 			share.Weight = minCacheWeight
 		}
 		shares[id] = share

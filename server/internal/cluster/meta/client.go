@@ -20,7 +20,8 @@ import (
 )
 
 const (
-	// Timeout bounds an operation that waits for the meta group.
+	// Timeout bounds an operation that waits for the meta group, the Raft group that stores the
+	// cluster's metadata.
 	Timeout = 5 * time.Second
 	// ForwardedKey is the metadata key that marks a forwarded request. Such a request is never
 	// forwarded again, which could loop between two nodes that each consider the other the leader.
@@ -56,7 +57,8 @@ type Overlaps interface {
 // All fields must be set before the first method call and must not change afterward.
 type Client struct {
 	// Group, Machine, Store, Namespaces and Tokens belong to this node's replica of the meta group.
-	// A cache node has no replica, so Group and Machine are its Mirror, and Store is nil.
+	// A cache node has no replica, so Group and Machine are its Mirror, a polled copy of the
+	// metadata, and Store is nil.
 	Group      Group
 	Machine    Machine
 	Store      *engine.Group
@@ -73,7 +75,8 @@ type Client struct {
 	Clock  clock.Clock
 	Logger *slog.Logger
 
-	// lastRead is the latest state that was read from Store for the cache nodes.
+	// lastRead is the cluster's metadata as last read from Store to answer the polls of cache
+	// nodes.
 	lastRead atomic.Pointer[kvdv1.Metadata]
 	// creating serializes the creation of writable namespaces. Concurrent creations would
 	// invalidate each other's overlap checks, and have to start over.
@@ -91,8 +94,8 @@ func (c *Client) Barrier(ctx context.Context) error {
 }
 
 // Propose commits cmd and returns its result. This node must be the leader. If this node installed
-// a snapshot that covers the entry instead of applying it, the result is unavailable. Propose then
-// fails with REASON_OUTCOME_UNKNOWN, using unknownMsg as the error message.
+// a Raft snapshot that covers the entry instead of applying it, the result is unavailable. Propose
+// then fails with REASON_OUTCOME_UNKNOWN, using unknownMsg as the error message.
 func Propose[R any](ctx context.Context, c *Client, cmd *kvdv1.Command, unknownMsg string) (R, error) {
 	cmd.LeaderUnixMs = c.Clock.Now().UnixMilli()
 	result, _, err := proposal.Submit(ctx, c.Life, 0, c.Group, cmd)
@@ -165,7 +168,7 @@ func (c *Client) Await(ctx context.Context, done func() bool) error {
 	}
 }
 
-// ProposeNode proposes a change to the registry. This node must lead the meta group.
+// ProposeNode proposes a change to the registry of nodes. This node must lead the meta group.
 func (c *Client) ProposeNode(ctx context.Context, op *kvdv1.NodeOp) (NodeResult, error) {
 	return Propose[NodeResult](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_Node{Node: op}},
 		"the membership change may or may not have been applied; check kvctl members")

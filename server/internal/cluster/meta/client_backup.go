@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// Export returns the namespaces and tokens at a single log index that covers every acknowledged
-// change. This node must be the leader.
+// Export returns the namespaces and tokens at a single Raft log index that covers every
+// acknowledged change. This node must be the leader.
 func (c *Client) Export(ctx context.Context) (_ *kvdv1.BackupCluster, err error) {
 	if err := c.Barrier(ctx); err != nil {
 		return nil, err

@@ -14,14 +14,14 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// StateLease holds what the meta group has recorded about the lease on the cluster's state in a
-// bucket: whether this cluster waits for it, holds it or was replaced. Package state describes the
-// protocol. The zero value has no record.
+// StateLease records whether this cluster waits for, holds or has lost the lease that lets one
+// cluster at a time save its state in a bucket. Package state describes the protocol. The zero
+// value has no record.
 type StateLease struct {
 	known atomic.Pointer[kvdv1.StateLease]
 }
 
-// Get returns the recorded status, or nil if there is none.
+// Get returns the recorded status of the lease on the state in the bucket, or nil if there is none.
 func (l *StateLease) Get() *kvdv1.StateLease { return l.known.Load() }
 
 func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
@@ -32,9 +32,10 @@ func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
 	return lease, nil
 }
 
-// applyState applies op unless the lease status has changed since op was proposed, and reports
-// whether it did. It publishes the new status last, because nodes start to serve clients as soon as
-// they see one, and the namespaces and tokens must be there by then.
+// applyState applies op, which loads the cluster state saved in a bucket, unless the status of the
+// lease on that state has changed since op was proposed, and reports whether it did. It publishes
+// the new status last, because nodes start to serve clients as soon as they see one, and the
+// namespaces and tokens must be there by then.
 func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err error) {
 	if !proto.Equal(op.GetPrevious(), s.StateLease.Get()) {
 		return false, nil
@@ -95,14 +96,16 @@ func (t *Tokens) replace(b *engine.Batch, recs []*kvdv1.TokenRecord) error {
 	return nil
 }
 
-// ProposeState commits op, and reports whether it had any effect. This node must be the leader.
+// ProposeState commits op, which loads the cluster state saved in a bucket or updates the lease on
+// it, and reports whether op had any effect. This node must be the leader.
 func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied bool, err error) {
 	return Propose[bool](ctx, c, &kvdv1.Command{Op: &kvdv1.Command_State{State: op}},
 		"the state may or may not have been loaded")
 }
 
-// Restored reports whether the cluster has loaded the states that its spec names. Until then, it
-// must not tell a client that a token, namespace or revision does not exist.
+// Restored reports whether the cluster has loaded the saved cluster state from the buckets that its
+// spec names, if any. Until then, it must not tell a client that a token, namespace or revision
+// does not exist.
 func (l *StateLease) Restored(spec *kvdv1.ClusterSpec) bool {
 	return l.Get() != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
 }

@@ -18,7 +18,7 @@ const metadataWait = time.Second
 // A scanFunc calls f for each stored record of a kind, in key order, until f returns false.
 type scanFunc func(kind byte, f func(key, value []byte) (bool, error)) error
 
-// readMetadata decodes the whole state of the meta group, which is at the given log index.
+// readMetadata decodes the whole state of the meta group, which is at the given Raft log index.
 func readMetadata(index uint64, scan scanFunc) (md *kvdv1.Metadata, err error) {
 	md = &kvdv1.Metadata{Index: index, Shards: map[uint32]*kvdv1.ShardRecord{}}
 	if md.Namespaces, err = readRecords(scan, auxNamespace, decodeNamespace); err != nil {

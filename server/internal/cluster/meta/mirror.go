@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	// pollTimeout bounds one request for metadata.
+	// pollTimeout bounds one request of a cache node for the cluster's metadata.
 	pollTimeout = metadataWait + 2*time.Second
-	// pollDelay is the time between two requests, so that a burst of changes causes only a few
-	// transfers of the whole state.
+	// pollDelay is the time between a cache node's requests for the cluster's metadata, so that a
+	// burst of changes causes only a few transfers of all of it.
 	pollDelay = 50 * time.Millisecond
 	// noLeaderDelay is the time to wait after every server has failed to respond or has reported
 	// that the meta group has no leader.
@@ -54,8 +54,8 @@ type MirrorConfig struct {
 	State   State
 	Members Members
 	Dialer  peer.Dialer
-	// FS and Dir say where the Mirror saves the state, so that the node can serve after a restart
-	// even if no server is reachable.
+	// FS and Dir say where the Mirror saves the cluster's metadata, so that the node can serve
+	// after a restart even if no server is reachable.
 	FS     vfs.FS
 	Dir    string
 	Logger *slog.Logger
@@ -68,14 +68,15 @@ type Mirror struct {
 	cfg MirrorConfig
 
 	installMu sync.Mutex      // serializes Install
-	unsaved   *kvdv1.Metadata // the latest state, until it is on disk; used only by Run
+	unsaved   *kvdv1.Metadata // the latest metadata, until it is on disk; used only by Run
 
 	mu struct {
 		sync.Mutex
 		index   uint64
-		changed chan struct{} // closed and replaced when index changes
+		changed chan struct{} // closed and replaced when newer metadata is installed
 		leader  raft.NodeID
-		// confirmedAt is when the latest successful poll of a server that knew a leader was sent.
+		// confirmedAt is when the metadata was last known to be current: the start of the latest
+		// successful poll of a server that knew the meta group's leader.
 		confirmedAt time.Time
 		// unknownSince maps the ID of each token that a client has presented, but that the mirror
 		// lacked, to the time of the first such request.
@@ -83,7 +84,7 @@ type Mirror struct {
 	}
 }
 
-// NewMirror returns an empty Mirror.
+// NewMirror returns a Mirror that holds none of the cluster's metadata yet.
 func NewMirror(cfg MirrorConfig) *Mirror {
 	cfg.Logger = logutil.RateLimited(cfg.Logger)
 	m := &Mirror{cfg: cfg}
@@ -92,7 +93,8 @@ func NewMirror(cfg MirrorConfig) *Mirror {
 	return m
 }
 
-// Run polls the servers to keep the mirror current, until ctx is done.
+// Run polls the servers to keep this node's copy of the cluster's metadata current, until ctx is
+// done.
 func (m *Mirror) Run(ctx context.Context, registrar Registrar) {
 	for ctx.Err() == nil {
 		answered := false
@@ -117,8 +119,9 @@ func (m *Mirror) servers() []*kvdv1.NodeRecord {
 	return slices.Concat(servers[first:], servers[:first])
 }
 
-// pollWhileLeaderKnown polls one server and installs each new state, until a poll fails or the
-// server knows no leader of the meta group. It reports whether the server responded at all.
+// pollWhileLeaderKnown polls one server and installs each new version of the cluster's metadata,
+// until a poll fails or the server knows no leader of the meta group. It reports whether the server
+// responded at all.
 func (m *Mirror) pollWhileLeaderKnown(ctx context.Context, server *kvdv1.NodeRecord) (answered bool) {
 	for {
 		sent := time.Now()
@@ -162,8 +165,8 @@ func (m *Mirror) noteLeader(leader raft.NodeID, sent time.Time) {
 	}
 }
 
-// Install replaces the mirrored state with md if md has a higher log index. The caller must not
-// modify md afterward.
+// Install replaces this node's copy of the cluster's metadata with md if md has a higher Raft log
+// index. The caller must not modify md afterward.
 func (m *Mirror) Install(md *kvdv1.Metadata) {
 	m.installMu.Lock()
 	defer m.installMu.Unlock()
@@ -178,8 +181,8 @@ func (m *Mirror) Install(md *kvdv1.Metadata) {
 	m.mu.changed = make(chan struct{})
 }
 
-// Load installs the state that an earlier process has saved to disk, if that file exists and is
-// intact.
+// Load installs the cluster's metadata that an earlier process has saved to disk, if that file
+// exists and is intact.
 func (m *Mirror) Load() {
 	var encoded []byte
 	md := &kvdv1.Metadata{}
@@ -194,7 +197,8 @@ func (m *Mirror) Load() {
 	m.Install(md)
 }
 
-// save writes the mirrored state to disk if it has changed since the last successful save.
+// save writes this node's copy of the cluster's metadata to disk if it has changed since the last
+// successful save.
 func (m *Mirror) save() {
 	if m.unsaved == nil {
 		return
@@ -215,8 +219,8 @@ func (m *Mirror) save() {
 
 func (m *Mirror) path() string { return m.cfg.FS.PathJoin(m.cfg.Dir, metadataFile) }
 
-// IsCurrent reports whether the mirror has recently been compared with a server that knows the meta
-// group's leader.
+// IsCurrent reports whether this node's copy of the cluster's metadata has recently been compared
+// with a server that knows the meta group's leader.
 func (m *Mirror) IsCurrent() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

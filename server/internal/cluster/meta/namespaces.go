@@ -29,14 +29,14 @@ const (
 )
 
 const (
-	// defaultDirtyLimit is the default of DirtyLimit. It is enough for a few checkpoints of a
-	// mid-sized model.
+	// defaultDirtyLimit is the default limit on the bytes of a namespace that await upload to the
+	// origin. It is enough for a few checkpoints of a mid-sized model.
 	defaultDirtyLimit = 64 << 30
 	// maxLimitBytes keeps sums and small multiples of limits from overflowing.
 	maxLimitBytes = 1 << 56
 
-	// HardLimit returns hardLimitFactor times a namespace's dirty limit, but at least minHardLimit
-	// bytes.
+	// HardLimit returns hardLimitFactor times a namespace's limit on bytes that await upload, but
+	// at least minHardLimit bytes.
 	hardLimitFactor = 4
 	minHardLimit    = 1 << 30
 )
@@ -54,7 +54,7 @@ func HardLimit(ns *kvdv1.NamespaceInfo) int64 {
 
 // RaiseCommand returns the kvctl command that an error message should suggest when a write has
 // reached the given limit in bytes. The command raises the storage quota if the limit equals that
-// quota, and otherwise the dirty limit.
+// quota, and otherwise the limit on bytes that await upload.
 func RaiseCommand(ns *kvdv1.NamespaceInfo, limit int64) string {
 	flag := "dirty-limit"
 	if uint64(limit) == ns.GetStorageQuotaBytes() {
@@ -78,7 +78,7 @@ const MaxNamespaceName = 63
 var namespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$`)
 
 // Namespaces is the set of the cluster's namespaces. It also registers each namespace with this
-// node's arena.
+// node's arena, the memory that clients read directly.
 type Namespaces struct {
 	arena *arena.Arena
 	known atomic.Pointer[namespaceSet]
@@ -87,7 +87,7 @@ type Namespaces struct {
 type namespaceSet struct {
 	byID   map[uint32]*kvdv1.NamespaceInfo
 	byName map[string]*kvdv1.NamespaceInfo
-	lastID uint32        // the highest ID ever issued
+	lastID uint32        // the highest namespace ID ever issued
 	grown  chan struct{} // closed when a namespace is created
 }
 

@@ -27,8 +27,8 @@ const (
 // nodes. The record of a cache node is deleted when the node stays unreachable. A node ID is never
 // given to another data directory.
 type Registry struct {
-	// onChange is called when the registry changes, with the log index of the change and all node
-	// records. It must not block.
+	// onChange is called when the registry changes, with the Raft log index of the change and all
+	// node records. It must not block.
 	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
 	nodes    atomic.Pointer[[]*kvdv1.NodeRecord]
 }
@@ -42,7 +42,7 @@ func NewRegistry(onChange func(index uint64, nodes []*kvdv1.NodeRecord)) *Regist
 }
 
 // Nodes returns all records, sorted by node ID. The caller must not modify the result. It is empty
-// on a joining node until the first snapshot arrives.
+// on a joining node until the first Raft snapshot arrives.
 func (r *Registry) Nodes() []*kvdv1.NodeRecord {
 	if nodes := r.nodes.Load(); nodes != nil {
 		return *nodes
@@ -50,10 +50,10 @@ func (r *Registry) Nodes() []*kvdv1.NodeRecord {
 	return nil
 }
 
-// IsCache reports whether r describes a cache node.
+// IsCache reports whether r describes a cache node, which takes part in no Raft group.
 func IsCache(r *kvdv1.NodeRecord) bool { return r.GetRole() == kvdv1.Role_ROLE_CACHE }
 
-// Servers returns a new slice with the records that describe servers.
+// Servers returns a new slice with the records that describe servers, as opposed to cache nodes.
 func Servers(nodes []*kvdv1.NodeRecord) []*kvdv1.NodeRecord {
 	return slices.DeleteFunc(slices.Clone(nodes), IsCache)
 }

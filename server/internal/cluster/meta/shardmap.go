@@ -14,12 +14,12 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// ShardMap records the desired placement and the last observed configuration of each shard. The
+// ShardMap records the desired placement and the last observed Raft membership of each shard. The
 // shard's own Raft configuration is authoritative. The desired placement lets a move survive leader
 // changes, and the observed configuration lets a node discover that its replica was removed.
 type ShardMap struct {
 	spec     *kvdv1.ClusterSpec
-	onChange func() // called after every change; must not block
+	onChange func() // called after every change to the map; must not block
 	known    atomic.Pointer[map[uint32]*kvdv1.ShardRecord]
 }
 
@@ -75,8 +75,8 @@ func decodeShardRecord(key, value []byte) (*kvdv1.ShardRecord, error) {
 	return r, nil
 }
 
-// apply updates the shard map with op's placements and configuration reports. It ignores unknown
-// shards, empty placements and reports older than the recorded one.
+// apply updates the shard map with op's placements and reports of Raft membership. It ignores
+// unknown shards, empty placements and reports older than the recorded one.
 func (s *ShardMap) apply(b *engine.Batch, op *kvdv1.ShardOp) error {
 	next := maps.Clone(*s.known.Load())
 	changed := map[uint32]bool{}
@@ -143,8 +143,8 @@ func OddAtMost(n uint32) uint32 {
 	return n
 }
 
-// Settled reports whether a shard's Raft configuration has no change in flight and matches the
-// desired placement, if there is one.
+// Settled reports whether a shard's Raft membership has no change in flight and matches the desired
+// placement, if there is one.
 func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 	if len(at.GetVotersOutgoing()) > 0 || len(at.GetLearners()) > 0 {
 		return false
@@ -160,5 +160,5 @@ func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 // learner's node may have lost the replica, which must then be created again.
 const LearnerTimeout = time.Minute
 
-// Voters returns the voters in the last configuration that was observed for a shard.
+// Voters returns the voters in the last Raft membership that was observed for a shard.
 func (s *ShardMap) Voters(shard uint32) []uint64 { return s.Observed(shard).GetVoters() }

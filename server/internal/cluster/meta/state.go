@@ -22,7 +22,8 @@ const (
 	auxLease     = 'k' // empty key -> StateLease
 )
 
-// State is the state of the meta group. It implements fsm.Applier.
+// State is the state of the meta group, the Raft group that stores the cluster's namespaces,
+// tokens, nodes and shard placement. It implements fsm.Applier.
 type State struct {
 	Namespaces *Namespaces
 	Tokens     *Tokens
@@ -57,7 +58,8 @@ func ResetMembers(b *engine.Batch, m *kvdv1.ClusterSpec) (err error) {
 	return err
 }
 
-// Load rebuilds the in-memory state from the store, at startup and after a snapshot is installed.
+// Load rebuilds the in-memory metadata from the storage engine, at startup and after a Raft
+// snapshot is installed.
 func (s State) Load(m engine.Meta) error {
 	md, err := readMetadata(m.Applied, func(kind byte, f func(key, value []byte) (bool, error)) error {
 		return s.Store.ScanAux(kind, nil, nil, f)
@@ -68,7 +70,7 @@ func (s State) Load(m engine.Meta) error {
 	return err
 }
 
-// Validate returns engine.ErrCorrupt for a snapshot item that Load would reject.
+// Validate returns engine.ErrCorrupt for an item of a Raft snapshot that Load would reject.
 func (State) Validate(it engine.Item) (err error) {
 	switch it.Aux {
 	case auxNamespace, auxLastID:
@@ -89,7 +91,7 @@ func (State) Validate(it engine.Item) (err error) {
 
 // ApplyCommand applies cmd to the in-memory state and adds the same changes to b. The result is a
 // NamespaceResult, TokenResult or NodeResult, a bool for a StateOp, or nil for a ShardOp. It
-// depends only on the log, never on the local clock.
+// depends only on the Raft log, never on the local clock.
 func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	switch op := cmd.GetOp().(type) {
 	case *kvdv1.Command_Namespace:

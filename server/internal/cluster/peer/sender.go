@@ -21,7 +21,7 @@ const (
 	// minQueueBytes is the minimum size of one peer's send queue, however many peers share
 	// Config.QueueBytes.
 	minQueueBytes = 2 << 20
-	// maxBatchBytes is the size at which a batch takes no further messages.
+	// maxBatchBytes is the size at which a batch of Raft messages takes no further messages.
 	maxBatchBytes = 128 << 10
 )
 

@@ -77,7 +77,8 @@ func (t *Transport) probe(ctx context.Context, snd *sender, conn *grpc.ClientCon
 	}
 }
 
-// dialShared opens the socket of a shared connection, and remembers it for socketInfo.
+// dialShared opens the socket of the connection that all RPCs to addr share, and remembers the
+// socket so that probes can tell whether data moves on it.
 func (t *Transport) dialShared(ctx context.Context, addr string) (net.Conn, error) {
 	c, err := t.DialTCP(ctx, addr)
 	if err == nil {

@@ -34,11 +34,12 @@ func (s *Stamp) decode(b []byte) error {
 type stamper struct {
 	cfg      *Config
 	clockDue bool
-	progress uint64 // the progress that was last sent; it is sent only when it changes
+	progress uint64 // the log store's sequence number as last sent; sent only when it changes
 }
 
-// add appends a Stamp to an encoded batch if the clock is due or the progress has changed. The
-// batch may be nil, in which case add returns nil unless the clock is due.
+// add appends a Stamp to an encoded batch of Raft messages if it is time to send this node's clock,
+// or if its log store has advanced. The batch may be nil, in which case add returns nil unless it
+// is time to send the clock.
 func (s *stamper) add(batch mem.BufferSlice) mem.BufferSlice {
 	fields := make([]byte, 0, 32)
 	if s.clockDue && s.cfg.Clock != nil {

@@ -86,10 +86,10 @@ func (t *Transport) stream(ctx context.Context, snd *sender) error {
 }
 
 // streamControl sends the queued heartbeats and votes until the stream fails. It opens a connection
-// of its own, to the same address as the shared one.
+// of its own, to the same address as the connection that carries log entries.
 func (t *Transport) streamControl(ctx context.Context, snd *sender, shared grpc.ClientConnInterface) error {
-	// The simulator's connections are not gRPC connections and have no buffers, so there the shared
-	// one is used.
+	// The simulator's connections are not gRPC connections and have no buffers, so heartbeats and
+	// votes can use the same connection as log entries.
 	conn := shared
 	if c, ok := shared.(*grpc.ClientConn); ok {
 		own, err := t.NewConn(strings.TrimPrefix(c.Target(), targetScheme), grpc.WithWriteBufferSize(controlBufferBytes))

@@ -22,7 +22,8 @@ import (
 type Members interface {
 	// Self returns the identity of this node.
 	Self() *kvdv1.Identity
-	// Progress returns the sequence number of this node's log store; see Stamp.
+	// Progress returns the sequence number of this node's Raft log store, with which peers detect a
+	// rolled-back data directory.
 	Progress() uint64
 	// Node returns the registry record of a node, or nil if the node is unknown.
 	Node(id uint64) *kvdv1.NodeRecord

@@ -20,7 +20,7 @@ func (s *state) healthy(sh *shard) bool {
 type swap struct {
 	shard    *shard
 	from, to int
-	cost     float64 // change in the cluster's total cost
+	cost     float64 // change in the cluster's total cost, a measure of uneven load
 }
 
 // better reports whether swap a costs less than swap b. Ties favor moving a follower.
@@ -69,7 +69,7 @@ func (s *state) improveSpread() {
 			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s",
 				s.name(choice.to), s.name(choice.from), best.since(now))
 		case best != now:
-			sh.taken = true // a better spread exists, but the move must wait for a later plan
+			sh.taken = true // a move would improve fault tolerance, but must wait for a later plan
 		}
 	}
 }
@@ -103,8 +103,8 @@ func byteImbalance(a, b *node, fraction float64) (more float64, far bool) {
 	return n - m, n-m > max(fraction*(n+m)/2, ToleranceBytes)
 }
 
-// balance greedily moves replicas to less loaded nodes until no move lowers the cost. When no
-// single move helps, it tries exchanging two replicas.
+// balance greedily moves replicas to less loaded nodes until no move lowers the cost, which
+// measures how uneven the load is. When no single move helps, it tries exchanging two replicas.
 func (s *state) balance() {
 	for s.mayMove() {
 		if best := s.bestMove(); best.shard != nil {

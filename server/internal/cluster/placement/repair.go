@@ -6,11 +6,12 @@ import (
 	"slices"
 )
 
-// epsilon is the smallest significant cost difference. It is larger than rounding errors and
-// smaller than the cost of a replica.
+// epsilon is the smallest significant difference in balancing cost. It is larger than rounding
+// errors and smaller than the cost of a replica.
 const epsilon = 1e-9
 
-// finish promotes or removes learners. Limits do not apply, as these moves are already in progress.
+// finish completes the moves whose new replica is still a Raft learner, by promoting or removing
+// it. Limits do not apply, as these moves are already in progress.
 func (s *state) finish() {
 	for i := range s.shards {
 		sh := &s.shards[i]

@@ -30,8 +30,9 @@ func (a spread) compareDomains(b spread) int {
 	return 0
 }
 
-// spreadOf returns the spread that a set of node indexes would have after one change. The "without"
-// argument is the node to remove, and "with" is the node to add. Either may be -1 for none.
+// spreadOf returns the spread over failure domains that a set of node indexes would have after one
+// change. The "without" argument is the node to remove, and "with" is the node to add. Either may
+// be -1 for none.
 func (s *state) spreadOf(set []int, without, with int) spread {
 	var out spread
 	// member returns set[i], or -1 if that node is being removed. Index len(set) is the added node.

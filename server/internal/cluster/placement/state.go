@@ -184,7 +184,8 @@ func (s *state) cost(n *node, replicas int, bytes float64) float64 {
 	return n.weight * (float64(r*r) + float64(b*b))
 }
 
-// costOf returns the cost change of adding (by = 1) or removing (by = -1) a replica on node n.
+// costOf returns the change in balancing cost from adding (by = 1) or removing (by = -1) a replica
+// on node n.
 func (s *state) costOf(n int, sh *shard, by int) float64 {
 	nd := &s.nodes[n]
 	return s.cost(nd, by, float64(by)*sh.size) - s.cost(nd, 0, 0)
@@ -197,7 +198,7 @@ func (sh *shard) quorum() bool {
 
 func (sh *shard) liveVoters() int { return len(sh.active) + len(sh.draining) + len(sh.leadersOnly) }
 
-// kept returns the voters that do not need to move.
+// kept returns the shard's voters that do not need to move.
 func (sh *shard) kept() []int {
 	if len(sh.leadersOnly) == 0 {
 		return sh.active

@@ -66,8 +66,8 @@ type Cleaner struct {
 	Logger     *slog.Logger
 }
 
-// Run deletes each of the quarantined directories as soon as that is safe. It returns when none is
-// left to wait for, or when ctx is done.
+// Run deletes each of the directories of damaged data as soon as that is safe. It returns when none
+// is left to wait for, or when ctx is done.
 func (c Cleaner) Run(ctx context.Context, all []datadir.Quarantine) {
 	ticker := c.Clock.NewTicker(cleanInterval)
 	defer ticker.Stop()
@@ -105,8 +105,8 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 	case owner.GetState() == meta.Removed:
 		// The damaged node is removed only after all its replicas have been rebuilt on other nodes.
 	case leaders == c.Shards && c.Disk.Available() < q.Size():
-	// Delete the data early, because the rebuild needs its space. That is safe: every shard has a
-	// leader, and a leader has all acknowledged writes.
+	// Delete the damaged data early, because rebuilding the replicas needs its disk space. That is
+	// safe: every shard has a leader, and a leader has all acknowledged writes.
 	default:
 		return false
 	}
@@ -118,7 +118,7 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 	return true
 }
 
-// owns reports whether q holds the data of node r.
+// owns reports whether q holds the damaged data of node r.
 func (c Cleaner) owns(r *kvdv1.NodeRecord, q datadir.Quarantine) bool {
 	if q.ClusterID == "" {
 		// The damaged directory had lost its identity file. Assume that it belonged to the node that

@@ -33,7 +33,8 @@ const (
 
 // A Route says where a request goes, and how it may be retried.
 type Route struct {
-	// Shard is the number of a shard, or zero for the meta group.
+	// Shard is the number of a shard, or zero for the meta group, which stores the cluster's
+	// metadata.
 	Shard uint32
 	// Timeout limits all attempts together. The default is 30 seconds.
 	Timeout time.Duration
@@ -136,8 +137,8 @@ func (r *Router) retries(route Route, err error) bool {
 	return true
 }
 
-// candidate returns a node that may know the leader of a shard. Consecutive values of turn cycle
-// through all such nodes.
+// candidate returns a node that may know the leader of a shard. Consecutive values of the counter
+// turn cycle through all such nodes.
 func (r *Router) candidate(shard uint32, turn uint64) uint64 {
 	if shard == 0 {
 		return r.NodeID // every node knows the meta group's leader, if there is one
