@@ -83,8 +83,10 @@ type Config struct {
 	// BootstrapTimeout bounds each wait while bootstrapping or joining. By default there is no
 	// limit.
 	BootstrapTimeout time.Duration
-	// BootstrapDelay is how long the nodes in Join wait before they create a cluster, in case the
-	// servers of an existing cluster contact them. A server's attempts can be three seconds apart.
+	// BootstrapDelay is how long the nodes in Join wait before they create a cluster. If they have
+	// all lost their data while other servers of their cluster still run, the wait lets those
+	// servers contact them and prevent a second cluster. A server's attempts to make contact can be
+	// three seconds apart.
 	BootstrapDelay time.Duration
 	// DuplicateTimeout is how long another process may claim this node's identity before this node
 	// fails. It must exceed the time that gRPC keepalives take to detect a dead host. The default
@@ -143,17 +145,19 @@ type Config struct {
 	// PieceChunks limits the number of chunks in a piece, the unit in which nodes store the large
 	// values of writable cache namespaces. The default is the maximum, 64.
 	PieceChunks int
-	// OriginRequestLifetime is how long an origin may still apply a write after the node's request
-	// has timed out. The next change of the same key waits that long. The default is one minute.
+	// OriginRequestLifetime is how long an origin may still apply an upload or deletion after the
+	// node's request has timed out. The node waits that long before it sends the key's next write,
+	// which the delayed request could otherwise overwrite. The default is one minute.
 	OriginRequestLifetime time.Duration
-	// OriginTTL, if set, makes clients follow the origins instead of stored listings of them: a
-	// read sees every change in the origin that is older than this, unless the key has a write that
-	// is not yet uploaded. It is meant for the private node of a mount. All nodes of a cluster must
-	// agree on it.
+	// OriginTTL, if set, makes clients read an origin's current objects instead of those in a
+	// stored listing. A read sees every change to the origin that is older than OriginTTL, unless
+	// the key has a write that is not yet uploaded. It is meant for the node that a mount runs for
+	// itself when there is no cluster. All nodes of a cluster must agree on it.
 	OriginTTL time.Duration
-	// WriteThroughNamespace, if set, names a namespace whose client waits for each upload to the
-	// origin. That client discards and reports the changes that the origin refuses, so the node
-	// does not report them as needing an operator. See [Node.BeginWriteThrough].
+	// WriteThroughNamespace, if set, names a namespace whose client waits until each of its writes
+	// is uploaded to the origin. If the origin refuses a write, that client discards the write and
+	// reports the error itself, so the node does not alert an operator. See
+	// [Node.BeginWriteThrough].
 	WriteThroughNamespace string
 
 	// Stores are the object stores and directory trees in which the origins of cache namespaces can
@@ -166,8 +170,9 @@ type Config struct {
 	// StateFrom, if set, names another cluster's saved state, which is only read. A new cluster
 	// that finds nothing in State copies the read-only namespaces from there.
 	StateFrom string
-	// StateLease is how long a new cluster with the same State waits after this one has failed,
-	// before it takes over the uploads to origins. The default is 15 seconds.
+	// StateLease is the duration of the lease, stored under State, that lets only one cluster
+	// upload to the origins. A cluster that replaces a failed one waits this long before it starts
+	// to upload. The default is 15 seconds.
 	StateLease time.Duration
 	// DiskCacheDirs hold the cached chunks of cache namespaces, one directory per drive. By default
 	// it is inside DataDir.
@@ -399,6 +404,7 @@ func (c Config) cacheID() uint64 {
 // it.
 func (c Config) followsOrigins() bool { return c.OriginTTL > 0 }
 
-// allowsOverlaps reports whether writable namespaces may have overlapping origins. That is safe on
-// the private node of a mount, which uses only one namespace at a time.
+// allowsOverlaps reports whether writable namespaces may have overlapping origins. Such namespaces
+// would not see each other's pending writes. That is harmless on the node that a mount runs for
+// itself, which uses only one namespace at a time.
 func (c Config) allowsOverlaps() bool { return c.WriteThroughNamespace != "" }

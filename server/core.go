@@ -44,8 +44,8 @@ type CoreConfig struct {
 	SendHeartbeat func(to raft.NodeID, hb raft.NodeHeartbeat)
 	// Dial connects to another node's services, for snapshots and replica moves.
 	Dial func(to raft.NodeID) (grpc.ClientConnInterface, error)
-	// OnStore lets the simulator run between the writes to memory that clients read; see
-	// arena.Config.
+	// OnStore is called between the node's individual writes to the memory that clients read
+	// directly, so that the simulator can run a read in the middle of an update; see arena.Config.
 	OnStore func(inRecord bool)
 	// BeforeProposal is called before each Raft proposal and may delay it; see lifecycle.State.
 	BeforeProposal func(ctx context.Context, cmd proto.Message)
@@ -200,8 +200,8 @@ func (c *Core) Pieces(shard uint32) (pieces []*kvdv1.Piece, err error) {
 	return pieces, err
 }
 
-// Upload starts background uploads to origins for the upload queues whose shards this node now
-// leads, and stops those of earlier Raft terms.
+// Upload starts uploading queued writes to their origins in the background, for the shards that
+// this node now leads. It stops the uploads that the node started in earlier Raft terms.
 func (c *Core) Upload(context.Context) error {
 	c.n.checkpoint.WriteBack.UpdateLeaders(c.n.life.Context())
 	return nil

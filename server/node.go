@@ -230,8 +230,9 @@ func (n *Node) serve(ctx context.Context) error {
 	return nil
 }
 
-// runQuotas periodically enforces quotas and frees the data of dropped namespaces. Clients lose
-// access to a dropped namespace's memory first.
+// runQuotas periodically enforces quotas and frees the data of dropped namespaces. It first revokes
+// clients' direct access to a dropped namespace's memory, so that they cannot read that memory
+// after it has been reused.
 func (n *Node) runQuotas(ctx context.Context) {
 	clock.Every(ctx, n.cfg.Clock, quota.Interval, func() {
 		n.access.RevokeDropped()

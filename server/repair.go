@@ -44,8 +44,8 @@ func ReportFullDisk(cfg Config, needed uint64) (stop func(), err error) {
 		return nil, fmt.Errorf("listen on %s: %w", cfg.ListenAddr, err)
 	}
 	dir := cfg.DataDir
-	// Callers cannot be authenticated while storage is closed, so do not reveal the directory's
-	// path.
+	// Access tokens cannot be verified while storage is closed, so any caller can read the error
+	// message. If the cluster requires tokens, leave the data directory's path out of it.
 	if cfg.Auth.Mode == AuthTokens {
 		dir = "its data directory"
 	}

@@ -19,7 +19,8 @@ func (c Config) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if err := c.stateSettings().Inherit(ctx, spec); err != nil {
 		return refuseInvalidState(err)
 	}
-	// A mistyped --state location looks the same as a first start, so warn in both cases.
+	// Generation 1 means that no earlier cluster's state was found in the bucket. That is normal on
+	// a first start, but a mistyped --state location looks the same, so always warn.
 	if spec.GetGeneration() == 1 {
 		c.Logger.Warn("no cluster has used this state before; if this one should be a successor, "+
 			"correct --state and start the servers again with empty data directories", "state", c.State)

@@ -26,8 +26,9 @@ const NoTimeout = 10 * 365 * 24 * time.Hour
 // program is waiting yet, so an error is more useful than waiting through an outage.
 const checkTimeout = time.Minute
 
-// listingTTL is the longest time for which the client reuses a listing of the origin. Reuse lets
-// the lookup of a directory, its modification time and its entries share one request.
+// listingTTL is the longest time for which the client reuses a listing of the origin, such as a
+// bucket. Looking up a directory, finding its modification time and reading its entries all need
+// the same listing, and would otherwise each send a request.
 const listingTTL = time.Second
 
 // Config configures a mount. All fields are required unless they say otherwise.
@@ -107,10 +108,10 @@ func Start(session *Session, point Point, cfg Config) (*Mount, error) {
 	return m, nil
 }
 
-// isReadOnly reports whether a mount must refuse writes. That includes a mount whose token lacks
-// write permission: its writes would otherwise fail only at close, whose result many programs
-// ignore. The kernel learns the answer only when mounting, so a resumed session keeps the original
-// answer even if the token has changed.
+// isReadOnly reports whether a mount must refuse writes. A mount whose access token lacks write
+// permission is read-only, because writes would otherwise fail only at close, whose result many
+// programs ignore. The kernel is told whether a mount is read-only only when mounting, so a process
+// that takes over an existing mount keeps the original answer even if the token has changed.
 func isReadOnly(session *Session, cfg Config) (bool, error) {
 	switch {
 	case cfg.ReadOnly, !cfg.Client.Writable(), cfg.Client.Revision() != "":
@@ -133,8 +134,9 @@ func isReadOnly(session *Session, cfg Config) (bool, error) {
 	return false, nil
 }
 
-// check reports the problems of a new mount that programs would otherwise see only as error
-// numbers.
+// check verifies that a new mount can read its source and, if it is writable, use its spool
+// directory. Failing at startup gives the user an error message, whereas programs that hit the same
+// problem later would get only an errno.
 func check(fs *filesystem.FS, point Point, cfg Config) error {
 	if err := fs.CheckRead(checkTimeout); err != nil {
 		return fmt.Errorf("read %s: %w", cfg.Source, err)
@@ -198,9 +200,10 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 		m.log.Info("postponing the restart until programs close files", "keys", keys)
 	}
 	for {
-		// Commit once before pausing requests, so that the second commit has little to do and the
-		// pause is short. During an outage the first commit times out, so requests are not paused
-		// at all.
+		// Files that are open for appending must be committed while requests are paused, so that no
+		// later write is left uncommitted. Commit them once before the pause too, which leaves
+		// little to do during the pause. If the cluster is unreachable, this first commit fails and
+		// programs are not paused in vain.
 		if m.commitForRestart() {
 			m.conn.Pause()
 			if m.drain(ctx) && m.commitForRestart() {
@@ -218,9 +221,10 @@ func (m *Mount) Quiesce(ctx context.Context) bool {
 // commitForRestart commits the files that are open for appending, and reports whether a restart
 // would now lose nothing.
 func (m *Mount) commitForRestart() bool {
-	// A restart would fail open writers and lose locks. A request that waits for a lock also rules
-	// a restart out: it may run forever, and each attempt to drain it would pause all other
-	// requests.
+	// Files that are open for writing (other than appending) and file locks do not survive a
+	// restart of this process, so the restart must wait for them. It must also wait while a program
+	// is blocked on a lock. That request may never finish, and Quiesce would repeatedly pause all
+	// other requests to wait for it.
 	if len(m.fs.BusyKeys()) > 0 || m.conn.AwaitsLock() {
 		return false
 	}
@@ -229,8 +233,8 @@ func (m *Mount) commitForRestart() bool {
 	return len(m.fs.DirtyKeys()) == 0
 }
 
-// drain waits briefly for the running requests that may change something, and reports whether they
-// have all finished.
+// drain waits briefly for the running FUSE requests that may modify the file system, and reports
+// whether they have all finished.
 func (m *Mount) drain(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, idleTime/4)
 	defer cancel()

@@ -209,8 +209,9 @@ func checkDevice() error {
 // String returns the absolute path.
 func (p Point) String() string { return p.path }
 
-// Covers reports whether a mount on p would hide the existing file or directory at path. A serving
-// process that used such a path would wait for its own answer, and could not even be killed.
+// Covers reports whether a mount on p would hide the existing file or directory at path. The
+// process that serves the mount must not use such a path: it would send FUSE requests to itself,
+// and could deadlock in a wait that not even SIGKILL ends.
 func (p Point) Covers(path string) bool {
 	resolved, err := resolve(path)
 	return err == nil && strings.HasPrefix(resolved.path+"/", strings.TrimSuffix(p.path, "/")+"/")

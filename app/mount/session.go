@@ -66,9 +66,10 @@ func InheritSession(timeout time.Duration, log *slog.Logger) (*Session, error) {
 // StandInCommand is the hidden command of kvd that calls [StandIn].
 const StandInCommand = "stand-in"
 
-// StandIn is the main function of a process that holds a mount while no serving process can run.
-// Requests stay queued for the next serving process, except that those of killed callers fail so
-// that the callers can exit. StandIn returns when the mount has ended.
+// StandIn is the main function of a process that keeps a mount open while no process is available
+// to serve its files. It queues FUSE requests for the next process that serves the mount, but fails
+// the requests of killed programs, which cannot exit without a reply. StandIn returns when the
+// mount has ended.
 func StandIn(log *slog.Logger) error {
 	if !IsServing() {
 		return errors.New("only kvd-csi can start a stand-in")
@@ -93,7 +94,8 @@ func (s *Session) watch(timeout time.Duration) {
 
 func (s *Session) send(r message, rights []byte) {
 	text, _ := json.Marshal(r) // A message can always be encoded.
-	// A write fails only if the supervisor is gone, and then the kernel kills this process too.
+	// The error can be ignored. The write fails only if the supervisor process has died, and in
+	// that case the kernel kills this process too (Pdeathsig).
 	_, _, _ = s.control.WriteMsgUnix(text, rights, nil)
 }
 
@@ -119,11 +121,11 @@ func (s *Session) Point(path string) (Point, error) {
 // umount.
 func (s *Session) Done() <-chan struct{} { return s.conn.Done() }
 
-// Unblock helps the previous serving process to exit after it was killed, so that it releases the
-// lock of its cache directory. A thread of that process that was invalidating the kernel's cache
-// cannot die while a queued request holds a kernel lock that the invalidation needs. Unblock
-// therefore fails the queued requests with ESTALE, on which the kernel releases its locks and
-// repeats most of them. Only the first call has an effect.
+// Unblock helps the killed process that previously served the mount to exit, and thus to release
+// the lock on its cache directory. If that process was invalidating the kernel's cache, it may be
+// stuck waiting for a kernel lock that an unanswered FUSE request holds. Unblock fails the queued
+// requests with ESTALE, which makes the kernel release their locks and retry most of them. Only the
+// first call has an effect.
 func (s *Session) Unblock() { s.unblock.Do(s.conn.FailWaiting) }
 
 // attach mounts the file system unless it is mounted already, and records the settings of a new

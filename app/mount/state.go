@@ -23,8 +23,9 @@ const (
 	slotsOffset   = 64 << 10
 	recordsOffset = slotsOffset + fuseconn.MaxSlots*fuseconn.SlotSize
 
-	// idBits is the number of low bits in a node or handle ID that a serving process assigns. The
-	// higher bits hold the number of serving processes so far, so no ID is used by two processes.
+	// idBits is the number of low bits of a FUSE node ID or file handle that a process serving the
+	// mount may choose. The higher bits hold the count of processes that have served the mount, so
+	// a new process never reissues an ID that the kernel still has from an earlier one.
 	idBits = 40
 )
 

@@ -137,9 +137,11 @@ type Supervisor struct {
 	// if Executable fails to take over, as after an incompatible upgrade. The default is the
 	// running program.
 	Fallback string
-	// Device is a mounted descriptor of /dev/fuse. If it is nil, the first serving process mounts.
+	// Device is the open /dev/fuse file of an existing mount. If it is nil, the first child process
+	// that the Supervisor starts mounts the file system.
 	Device *os.File
-	// State is the state file, which [NewState] creates.
+	// State is the shared memory file in which each process that serves the mount leaves the open
+	// requests and inodes for its successor. [NewState] creates it.
 	State *os.File
 	// Resumed is set if another Supervisor has served the mount before this one.
 	Resumed bool
@@ -248,7 +250,7 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			missed++
 		case <-canceled:
 			canceled = nil
-			// Send SIGINT, because the serving process may be ignoring SIGTERM.
+			// Stop the child process with SIGINT, because --ignore-sigterm makes it ignore SIGTERM.
 			s.forward(cmd.Process, os.Interrupt)
 		case <-leave:
 			leave = nil
@@ -259,8 +261,8 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 				_ = cmd.Process.Kill()
 			}
 		case sig := <-s.Signals:
-			// Drop SIGHUP while the process is still starting, because there is no point in
-			// restarting it.
+			// SIGHUP asks the child process to restart. Do not forward it to a child that is still
+			// starting, because restarting that child would achieve nothing.
 			if sig != syscall.SIGHUP || o.ready {
 				s.forward(cmd.Process, sig)
 			}

@@ -18,9 +18,9 @@ func reportUsage(ctx context.Context, c *fuseconn.Conn, cluster *client.Client, 
 	for syncutil.Sleep(ctx, reportInterval) {
 		usage := c.TakeUsage(time.Since(last))
 		last = time.Now()
-		// Do not report an interval in which programs started no file and hardly waited. A program
-		// that only writes, or lists a directory now and then, should not appear as a job that
-		// loads data.
+		// The cluster shows the sender of each report as a job that loads data. Skip the report if
+		// no program began to read a file and waiting took at most a tenth of the time. Otherwise a
+		// program that only writes, or occasionally lists a directory, would appear as such a job.
 		if usage.Files == 0 && usage.Wait <= usage.Elapsed/10 {
 			continue
 		}

@@ -19,9 +19,10 @@ type Config struct {
 	Prefix string
 	// ReadOnly forbids writes. It is implied if the namespace or the token does not allow them.
 	ReadOnly bool
-	// WriteThrough makes each change return only once the origin has it, and fail if the origin
-	// refuses it. No other mount or program may write to the namespace, because the mount discards
-	// the namespace's refused uploads.
+	// WriteThrough makes each system call that commits a change wait until the change is uploaded
+	// to the bucket, and fail if the bucket refuses it. The mount must be the only writer of its
+	// kvd namespace, because it discards the uploads that the bucket has refused, and could discard
+	// those of another writer.
 	WriteThrough bool
 	// Control is set if the mount runs an embedded node, a kvd node in its own process, instead of
 	// using a cluster. It is the address at which kvctl can reach that node.
@@ -44,7 +45,7 @@ type Config struct {
 	// UID and GID own all files.
 	UID, GID uint32
 	// AnyOwner gives every user with access the rights of the owner. Unless the mount is read-only,
-	// all files appear to belong to the user who made the latest request.
+	// all files appear to belong to the user other than root who made the latest request.
 	AnyOwner bool
 
 	Logger *slog.Logger

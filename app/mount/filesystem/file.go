@@ -36,12 +36,13 @@ type fileEnv struct {
 // its pages.
 const attributesOnly = -1
 
-// removeMarker is called after an entry was added to dir. If this mount wrote a marker key to
-// represent dir while it was empty, removeMarker deletes that key, so that other clients list only
-// files.
+// removeMarker is called after an entry was added to dir. An empty directory is stored as a marker,
+// an empty value whose key is the directory's prefix. If this mount wrote such a marker for dir,
+// removeMarker deletes it, so that other clients do not see it among the files.
 func (e *fileEnv) removeMarker(dir *inode) {
 	if e.inodes.setHasMarker(dir, false) {
-		// The error is ignored, because a leftover directory marker is harmless.
+		// The error is ignored. If the key that represented the empty directory stays behind, the
+		// mount still omits it from listings.
 		_, _ = e.tree.remove(e.inodes.key(dir))
 	}
 }
@@ -53,8 +54,9 @@ func (e *fileEnv) preserveDir(dir *inode, key string) {
 	if dir.id == rootID {
 		return
 	}
-	// Errors are ignored, so that files can still be removed when the namespace is too full to
-	// accept a directory marker.
+	// Writing the key that keeps an empty directory in existence can fail, for example if the
+	// namespace is full. Errors are ignored, because users must still be able to remove files to
+	// free space. The directory then disappears with its last entry.
 	prefix := e.inodes.key(dir)
 	last, err := e.tree.holdsOnly(prefix, key)
 	if err == nil && last && e.tree.writeMarker(prefix) == nil {
@@ -74,9 +76,11 @@ type file struct {
 
 	// versionMu is held while the inode switches to a version that another host has written. It
 	// also guards followedAt and divergedTag.
-	versionMu   sync.Mutex
-	followedAt  time.Time // when the cluster was last asked whether the file has grown
-	divergedTag uint64    // the ETag hash of the latest version found not to start with base's bytes
+	versionMu  sync.Mutex
+	followedAt time.Time // when the cluster was last asked whether the file has grown
+	// divergedTag is the ETag hash of the last version of the file that turned out to be a rewrite
+	// by another host rather than an append. It saves comparing that version's contents again.
+	divergedTag uint64
 
 	mu sync.RWMutex
 	// base reads the committed contents of the file. It is nil for a new file, and until the
@@ -88,7 +92,7 @@ type file struct {
 	appendBuf *appendBuffer
 
 	writers       int           // the number of handles that are open for writing
-	appenders     int           // the number of writers that append to the file as a log
+	appenders     int           // the number of writable handles whose appends are committed periodically
 	logTimer      *time.Timer   // set while a periodic commit of appended bytes is scheduled
 	logCommitTime time.Duration // how long the last periodic commit took
 	// sharedAppend is set if the file was created with O_APPEND but without O_EXCL. Other hosts may
@@ -97,8 +101,8 @@ type file struct {
 	// contended is set once a program has asked for a lock on the file. Other hosts may be creating
 	// the same file in order to lock it too.
 	contended bool
-	// removedRemotely is set if another host had removed or renamed the file by the time that a
-	// program got its lock.
+	// removedRemotely is set if the mount, after acquiring a file lock for a program, found that
+	// another host had removed or renamed the file.
 	removedRemotely bool
 	// err is the reason why the file's uncommitted changes were discarded. All later reads, writes
 	// and commits return it, so that a program that overlooks a failed write cannot commit an
@@ -114,11 +118,13 @@ func (f *file) isNewAndEmptyLocked() bool {
 	return f.writeBuf != nil && f.base == nil && f.writeBuf.size == 0
 }
 
-// useIfCurrent reports whether an open may use this file, or must look the name up again to get a
-// newer version. r reads what the cluster has under the file's key, and is nil if the key is
-// absent. opened is the inode table's sequence number from before r was opened. Local changes that
-// are uncommitted or later than opened take precedence over r. If the result is true, useIfCurrent
-// takes ownership of r.
+// useIfCurrent reports whether an open(2) can be served from f. If not, the kernel must look the
+// name up again to get a newer version.
+//
+// r reads what the cluster has under the file's key, and is nil if the key is absent. opened is the
+// value of inodeTable.currentSeq from before r was opened. Even if r reads another version, f is
+// usable if this mount has changed the file since then or has uncommitted changes to it.
+// useIfCurrent takes ownership of r only if it returns true.
 func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -132,7 +138,8 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 			return true
 		}
 	case !f.dirtyLocked() && f.base == nil:
-		// The cluster no longer has this version and no Reader holds it open, so reads would fail.
+		// The file was replaced or removed in the cluster, and f has no Reader that could still
+		// read the old contents. Every read after the open would fail.
 		return false
 	case !f.dirtyLocked() && !n.unlinked && n.changed <= opened:
 		return false
@@ -143,9 +150,10 @@ func (f *file) useIfCurrent(r *client.Reader, opened seqNum) bool {
 	return true
 }
 
-// loadLocked opens f.base unless it is open or the file has uncommitted changes. It returns
-// errReplaced if the cluster no longer has the inode's version. After a restart, it also accepts a
-// version to which other hosts have only appended, and file.follow later updates the inode's size.
+// loadLocked opens f.base, the Reader of the committed contents, unless it is already open or the
+// file has uncommitted changes. It returns errReplaced if the file was replaced or removed in the
+// cluster. As an exception, it accepts a longer version that starts with the contents that were
+// hashed before a restart of the mount. It leaves updating the inode's size to file.follow.
 func (f *file) loadLocked() error {
 	if f.err != nil || f.base != nil || f.dirtyLocked() {
 		return f.err
@@ -251,8 +259,10 @@ func (f *file) resize(newSize func(current int64) int64) error {
 	return f.resizeLocked(newSize)
 }
 
-// truncate implements truncate(2), which names a path, so that no close will follow. It therefore
-// commits the new size at once, unless that would also publish another writer's unfinished changes.
+// truncate implements truncate(2). That call takes a path instead of a descriptor, so no close will
+// follow to commit the file, and truncate commits the new size itself. If another writer has
+// unfinished changes, truncate leaves the commit to that writer, to avoid publishing a half-written
+// file.
 func (f *file) truncate(size int64) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -281,8 +291,9 @@ func (f *file) modifyLocked(appending bool, modify func(*writeBuffer) error) err
 		return f.err
 	}
 	if f.removedRemotely {
-		// Fail instead of accepting a write that will never be committed. The other host may only
-		// have renamed the file, in which case the program expects the write to last.
+		// Another host has removed or renamed the file, so this mount has no key under which to
+		// commit a write. Fail the write instead of dropping it silently, because a program expects
+		// writes to a file that was merely renamed to last.
 		return errReplaced
 	}
 	if err := f.resolveAppendsLocked(); err != nil {
@@ -337,9 +348,9 @@ func (f *file) commitLocked() error {
 	if !f.dirtyLocked() || n.unlinked {
 		return f.err
 	}
-	// Several hosts may create the same log or lock file at once. Commit the empty file as an
-	// append of no bytes, which neither fails if the key exists nor erases what another host has
-	// written.
+	// Several hosts may create the same file at once in order to append to it or lock it. An
+	// ordinary commit of this host's empty file would either fail because the key exists, or erase
+	// what another host has written. Commit it as an append of zero bytes, which does neither.
 	if f.isNewAndEmptyLocked() && (f.sharedAppend || f.contended) {
 		f.beginAppendsLocked()
 	}
@@ -367,9 +378,9 @@ func (f *file) commitWritesLocked(unixMS int64) error {
 	return nil
 }
 
-// postponeCommit records that p has closed one writable descriptor but has another, so a later
-// close by p should commit the file. That close may belong to another handle. postponeCommit
-// returns the file's earlier error, if any.
+// postponeCommit records that process p has closed a writable descriptor of the file but still has
+// another. A later close by p then commits the file, even if that descriptor comes from a different
+// open. postponeCommit returns f.err, which is set if the changes were already discarded.
 func (f *file) postponeCommit(p fuseconn.Process) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -392,8 +403,8 @@ func (f *file) discard(reason error) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.writeBuf == nil {
-		// An append buffer is not discarded, because committing it cannot damage the existing
-		// contents.
+		// The file's only uncommitted changes, if any, are appended bytes. Keep them, because even
+		// an incomplete append cannot damage the existing contents.
 		return f.err
 	}
 	return f.discardLocked(reason)
@@ -523,7 +534,9 @@ func (t *fileTable) release(f *file) {
 // to releaseLater.
 func (t *fileTable) releaseLater(f *file) {
 	t.mu.Lock()
-	unneeded := f // If f is in the ring already, the ring needs no second reference.
+	// unneeded is the reference to release now. If t.recent already holds f, that is the caller's
+	// reference. Otherwise f joins t.recent and displaces the oldest file.
+	unneeded := f
 	if c := t.open[f.node]; !c.isRecent {
 		c.isRecent = true
 		unneeded = t.recent[t.oldest]

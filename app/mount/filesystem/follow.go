@@ -52,8 +52,8 @@ func (f *file) openAndGrowLocked(key string) error {
 func (f *file) grow(r *client.Reader) bool {
 	f.versionMu.Lock()
 	defer f.versionMu.Unlock()
-	// The error can be ignored, because the caller then gives the file's new version an inode of
-	// its own.
+	// If the two versions cannot be compared, report that the file has not grown. The caller then
+	// treats the file as replaced and gives the new version its own inode, which is always safe.
 	grown, _ := f.growLocked(r)
 	return grown
 }
@@ -63,7 +63,9 @@ func (f *file) grow(r *client.Reader) bool {
 func (f *file) growLocked(r *client.Reader) (bool, error) {
 	f.mu.RLock()
 	base := f.base
-	// Use the size that the kernel knows. After a restart, f.base may already be a longer version.
+	// Measure growth from the inode's size, which is what the kernel was told. After a restart of
+	// the mount, f.base may have been reopened on a version that already includes other hosts'
+	// appends, and comparing with its size would hide them.
 	size := f.inodes.copyOf(f.node).size
 	var ok bool
 	var err error
@@ -80,10 +82,12 @@ func (f *file) growLocked(r *client.Reader) (bool, error) {
 	return f.switchVersion(r, size, func() bool { return f.base == base && !f.dirtyLocked() }), nil
 }
 
-// switchVersion makes the inode represent the version that r reads, whose bytes before the offset
-// from equal those of the previous version. It first calls allowed with f.mu held, and gives up if
-// that returns false. Otherwise it takes ownership of r and returns true. The caller must hold
-// f.versionMu.
+// switchVersion makes the inode represent the version of the file that r reads. The old and new
+// versions must have the same bytes before the offset from, because the kernel keeps its cached
+// pages up to there.
+//
+// switchVersion first calls allowed with f.mu held, and returns false if allowed does. Otherwise it
+// takes ownership of r and returns true. The caller must hold f.versionMu.
 func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) bool {
 	f.mu.Lock()
 	if !allowed() {
@@ -107,24 +111,26 @@ func (f *file) switchVersion(r *client.Reader, from int64, allowed func() bool) 
 	return true
 }
 
-// followAt is called when a lookup or a listing has found the attributes found at l. If a file is
-// open there and other hosts have only appended to it, followAt switches its inode to the longer
-// version. The name then keeps its inode, so programs such as tail do not think that the file was
-// replaced.
+// followAt is called with found, the attributes that a lookup or a listing has returned for the
+// name l. If the file of that name is open and other hosts have only appended to it, followAt
+// switches its inode to the longer version. The name would otherwise get a new inode, and programs
+// such as tail would conclude that the file was replaced.
 func (fs *FS) followAt(l dentry, found *attr) {
 	node := fs.inodes.at(l)
 	if node == nil || found == nil || !fs.followsAppends {
 		return
 	}
 	if n := fs.inodes.copyOf(node); n.tag != found.tag && n.size < found.size {
-		// After an error, the caller gives the longer version a new inode, which is also correct.
+		// The error is ignored. If the existing inode cannot be extended, the lookup or listing
+		// treats the file as replaced and creates a new inode for the longer version.
 		_ = fs.follow(node, time.Now())
 	}
 }
 
-// follow lets the readers of n see what other hosts have appended, if the file is open or may have
-// been opened through an earlier serving process. It does nothing if the cluster was already asked
-// after the time since.
+// follow lets the readers of n see what other hosts have appended. It applies to open files, and to
+// inodes from before a restart of the mount, which programs may have open without this process
+// knowing. For an open file, follow does nothing if it has checked for appends after the time
+// since.
 func (fs *FS) follow(n *inode, since time.Time) error {
 	f := fs.files.acquireIfOpen(n)
 	switch {

@@ -41,7 +41,7 @@ type FS struct {
 	immutable      bool          // the mount shows a fixed version of the dataset
 	followsAppends bool          // open files grow with what other hosts append
 	absentTTL      time.Duration // how long the kernel may remember that a name does not exist
-	baseID         uint64        // inodes with lower IDs come from earlier serving processes
+	baseID         uint64        // inodes with lower IDs predate the mount's latest restart
 	kernel         Kernel
 	logLimiter     *rate.Limiter
 	owner          atomic.Pointer[fuse.Owner] // the user and group that own all files
@@ -89,8 +89,9 @@ func New(cfg Config, kernel Kernel) *FS {
 	}
 	if cfg.WriteThrough {
 		fs.tree.uploads = writethrough.New(cfg.Client)
-		// Bypass the node's cache of the origin, so that an open sees a file that another host has
-		// just closed.
+		// A write-through mount runs its own kvd node, which caches the bucket and does not learn
+		// of other hosts' writes. Make every lookup check the bucket, or an open could miss a file
+		// that another host has just closed.
 		fs.tree = fs.tree.revalidating()
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
@@ -109,8 +110,9 @@ func (fs *FS) Admit(in *fuse.InHeader, changesFiles bool) fuse.Status {
 	case in.NodeId != 0 && fs.inodes.get(in.NodeId) == nil:
 		return fuse.Status(syscall.ESTALE)
 	case changesFiles && fs.cfg.ReadOnly:
-		// The kernel does not know that a mount is read-only if another program, such as the CSI
-		// driver, has mounted it.
+		// The kernel normally rejects changes to a read-only mount itself. If another program, such
+		// as the CSI driver, made the mount system call, the kernel may lack the read-only flag and
+		// pass changes on.
 		return fuse.EROFS
 	case changesFiles && fs.locks.handles.anyLost():
 		return fs.status("change a file", fs.inodes.get(in.NodeId), errLockLostInRestart)
@@ -170,10 +172,10 @@ func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fus
 	return fuse.OK
 }
 
-// prefetchDirAttr fetches the attributes of a directory in a namespace whose writes are uploaded
-// later. The listings that this takes stay in the client's cache. If the origin later becomes
-// unavailable, a job can then still stat the directory, as os.makedirs does, and save its
-// checkpoint.
+// prefetchDirAttr fetches a directory's attributes ahead of need if the cluster accepts writes
+// before it uploads them to the bucket. Jobs should be able to save checkpoints there while the
+// bucket is unavailable, but they first stat the directory, as os.makedirs does, and that requires
+// listing it. Prefetching puts the listings in the client's cache while the bucket is reachable.
 func (fs *FS) prefetchDirAttr(n *inode) {
 	if fs.cfg.Client.WritesBack() && !fs.cfg.ReadOnly && !fs.cfg.WriteThrough {
 		// The error is ignored, because a later stat fetches the attributes again.
@@ -186,9 +188,10 @@ func (fs *FS) prefetchDirAttr(n *inode) {
 // that the repeated open will get.
 func (fs *FS) find(caller fuseconn.Thread, key string) (*attr, error) {
 	if fs.retries.takeAbsent(caller, key) {
-		// The caller's open found no file, and the kernel repeats that open only once. Open the
-		// file now and keep it for the retry, because a lock file can be removed again at any
-		// moment.
+		// The caller's open failed with ESTALE because the file was gone, and this lookup is part
+		// of the kernel's only retry. If the file exists again, open it now and keep the Reader for
+		// the retried open. Otherwise another host could remove the file once more in between, as
+		// is common with lock files, and the program would get ESTALE.
 		if r, err := fs.tree.open(key); err == nil {
 			fs.retries.put(caller, key, r)
 		}
@@ -220,7 +223,8 @@ func (fs *FS) attrTTL(node *inode) time.Duration {
 	n := fs.inodes.copyOf(node)
 	switch {
 	case n.unlinked, !n.isDir && !fs.followsAppends:
-		// Other hosts cannot change these attributes. A new version of the file gets a new inode.
+		// The inode's attributes cannot become stale. Either the file was removed, or the mount
+		// gives every version that another host writes a new inode.
 		return forever
 	case !n.isDir:
 		// Other hosts may append to the file. Once the attributes have expired, the kernel asks for
@@ -256,8 +260,8 @@ func (fs *FS) fillAttr(out *fuse.Attr, node *inode) {
 		Mode:    modeOf(n.attr),
 		Owner:   *fs.owner.Load(),
 	}
-	// Directories also report a link count of one, which tells programs such as find that the
-	// number of subdirectories is unknown.
+	// Every inode that has not been removed has a link count of one. For a directory, that value
+	// tells programs such as find that the number of subdirectories is unknown.
 	if !n.unlinked {
 		out.Nlink = 1
 	}

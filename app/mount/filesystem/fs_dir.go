@@ -30,9 +30,9 @@ type dirHandle struct {
 	local  map[string]bool // the names of files that were being written when the listing began
 	page   []entry
 	first  uint64 // the position of page[0] in the listing
-	// listed and listedAt say when page was requested, by the inode table's counter of local
-	// changes and by the clock. listedAt is zero for the first page, which does not come from the
-	// cluster.
+	// listed is the value of inodeTable.currentSeq, and listedAt is the time, at which page was
+	// requested from the cluster. They show whether the attributes in page may be out of date.
+	// listedAt is zero for the first page, which the mount builds locally.
 	listed   seqNum
 	listedAt time.Time
 }
@@ -75,9 +75,12 @@ const positionMask = 1<<32 - 1
 func nameHash(name string) uint64 { return xxh3.HashString(name) >> 1 &^ positionMask }
 
 // findPosition converts a directory offset from the kernel to the position at which the listing
-// continues. If d has no page for the offset, findPosition searches for the name that the offset
-// says was listed last. If that name is gone, the listing starts over. That omits no entry, and
-// repeats none for a program that removes what it lists.
+// continues. An offset holds a position and a hash of the last name that was returned.
+//
+// After a backward seek or a restart of the mount, the directory is listed anew and positions may
+// have shifted, so findPosition searches for the name with that hash. If the name is gone, the
+// listing starts over, which may repeat entries but omits none. A program that removes each entry
+// that it lists, such as rm -r, sees no repeats.
 func (fs *FS) findPosition(d *dirHandle, offset uint64) (uint64, error) {
 	position := offset & positionMask
 	if position == 0 || (d.cursor != nil && position >= d.first) {
@@ -139,8 +142,9 @@ func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntry
 		return fs.status("list", d.node, err)
 	}
 	entries, err := fs.seek(d, position)
-	// Pass the entries' attributes to the kernel only if the page is within the TTL and newer than
-	// the last local change to the directory. Older attributes could bring back a removed file.
+	// The kernel treats the attributes in this reply like the results of lookups, and caches them.
+	// If the page of entries was fetched more than a TTL ago, or before this mount last changed the
+	// directory, send only the names. Stale attributes could make a removed file reappear.
 	ttl := fs.cfg.TTL - time.Since(d.listedAt)
 	current := ttl > 0 && fs.inodes.copyOf(d.node).changed <= d.listed
 	for _, e := range entries {
@@ -199,8 +203,8 @@ func (fs *FS) keyOf(l dentry, kind attr) string {
 	return string(kind.appendKey([]byte(fs.inodes.key(l.parent)), l.name))
 }
 
-// keyAt returns the key or prefix of the inode at l. If the kernel knows no inode there, keyAt
-// returns the one that an entry with the attributes kind would have.
+// keyAt returns the key of the file or symbolic link at l, or the key prefix of the directory at l.
+// It takes the type of the entry from the inode at l, or from kind if there is no such inode.
 func (fs *FS) keyAt(l dentry, kind attr) string {
 	if n := fs.inodes.at(l); n != nil {
 		return fs.inodes.key(n)
@@ -284,8 +288,9 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 	return fs.status("rename", n, fs.renameFile(n, from, to, opts))
 }
 
-// renameFile renames a file or a symbolic link. It first commits any changes, because a write
-// buffer streams to the key for which it was created.
+// renameFile renames a file or a symbolic link. It first commits any uncommitted changes, because
+// they are bound to the old key, and committing them later would recreate the file under its old
+// name.
 func (fs *FS) renameFile(n *inode, from, to dentry, opts []client.WriteOption) error {
 	fs.renameMu.RLock()
 	defer fs.renameMu.RUnlock()
@@ -335,9 +340,10 @@ func (fs *FS) move(n *inode, from, to dentry, rename func(oldKey, newKey string)
 	if err := fs.locks.move(oldKey, newKey, func() error { return rename(oldKey, newKey) }); err != nil {
 		return err
 	}
-	// If a file replaces a symbolic link or the reverse, the replaced entry has another key, which
-	// must be removed too. While both keys exist, lookups find the file, so the name changes its
-	// meaning in one step in either direction.
+	// A file and a symbolic link of the same name have different keys, so renaming one over the
+	// other leaves the replaced key behind, and it must be removed. The rename still appears
+	// atomic, because lookups prefer the file while both keys exist. A new file takes over the name
+	// when its key is written, and a new link when the file's key is removed.
 	if replacedKey != newKey {
 		if _, err := fs.tree.remove(replacedKey); err != nil {
 			return err

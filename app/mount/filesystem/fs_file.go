@@ -55,9 +55,10 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	return fuse.OK
 }
 
-// revalidate returns errLookUpAgain unless f is the current version of its key in source, or that
-// version only adds bytes to f. Otherwise it keeps the newer version for the open that the kernel
-// will repeat.
+// revalidate checks that f is still the current version of its file in source. If other hosts have
+// only appended to the file, revalidate extends f. If the file was replaced or removed, revalidate
+// returns errLookUpAgain, on which the kernel repeats the lookup and the open, and saves what it
+// found in fs.retries for those requests.
 func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 	key := fs.inodes.key(f.node)
 	started := fs.inodes.currentSeq()
@@ -70,8 +71,9 @@ func (fs *FS) revalidate(source tree, f *file, caller fuseconn.Thread) error {
 		}
 	}
 	if r != nil && tagOf(r.Info().ETag) != fs.inodes.copyOf(f.node).tag {
-		// Another host has changed the file. Commit any bytes that were appended here, which also
-		// switches the inode to a version with the other host's appends.
+		// Another host has changed the file. If this mount has buffered appends, commit them now.
+		// The commit also brings the other host's appends into the inode, so that this open sees
+		// them.
 		fs.logError("commit a log", f.node, f.commitAppends())
 	}
 	if f.useIfCurrent(r, started) {
@@ -89,8 +91,10 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	// Keep the page cache across opens. The mount invalidates it explicitly when an inode changes.
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE
 	if h.log {
-		// Appends bypass the page cache. The cache would split a write at page boundaries, and
-		// would store the bytes at an offset that another host's append may take.
+		// Use direct I/O for a file that is open for appending. The page cache would split a write
+		// at page boundaries, letting another host's append land in the middle. It would also cache
+		// the bytes at this host's end of file, which is the wrong offset if another host appends
+		// first.
 		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
 	}
 	if !h.writable {
@@ -139,8 +143,9 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 		// read-ahead.
 		fs.files.releaseLater(f)
 	case err == nil && current.hasDigest():
-		// After a restart no handle keeps this file open, and opening it again may mean hashing all
-		// of its contents.
+		// The file was opened before the mount restarted, so this process may have no handle that
+		// keeps its Reader open between reads. Keep the Reader for a while. If the file has grown,
+		// each reopening would hash the old contents to verify that they are unchanged.
 		fs.files.releaseLater(f)
 	default:
 		fs.files.release(f)
@@ -237,10 +242,12 @@ func (fs *FS) release(h *handle) {
 const retryTimeout = time.Second
 
 // A retryTable makes the kernel's retry of an open succeed. An open that finds a newer version of a
-// file fails with ESTALE, and the kernel then repeats the lookup and the open, but only once. The
-// table keeps a Reader of the newer version, so that both repeated requests see that version even
-// if the key is overwritten continuously. If the first open found no file, the repeated lookup
-// chooses the version. A retryTable is safe for concurrent use.
+// file fails with ESTALE, and the kernel then repeats the lookup and the open, but only once. If
+// the file changed again in between, the program would get the error. The table therefore keeps a
+// Reader of the newer version, from which both repeated requests are answered.
+//
+// If the first open found that the file was gone, the table records that instead, and the repeated
+// lookup stores a Reader if the file exists again. A retryTable is safe for concurrent use.
 type retryTable struct {
 	mu      sync.Mutex
 	readers map[retry]*client.Reader
@@ -251,8 +258,9 @@ type retry struct {
 	key    string
 }
 
-// put keeps r for the open of key that the kernel will repeat for caller. It takes ownership of r,
-// which is nil if the key was absent.
+// put is called when caller's open of key has failed with ESTALE, which makes the kernel retry it.
+// put keeps r for up to retryTimeout, so that the retry gets the version that r reads. It takes
+// ownership of r, which is nil if the key was absent.
 func (t *retryTable) put(caller fuseconn.Thread, key string, r *client.Reader) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -310,8 +318,9 @@ func (t *retryTable) take(caller fuseconn.Thread, key string) *client.Reader {
 	return r
 }
 
-// AbortOpen implements [fuseconn.FileSystem]. If the open created or truncated the file, that
-// change is discarded, so that an open that failed for its caller does not commit an empty file.
+// AbortOpen releases the handle of an open whose reply the kernel has rejected, as when the caller
+// was killed. If the open created or truncated the file, AbortOpen discards that change, because
+// releasing the handle would otherwise commit an empty file.
 func (fs *FS) AbortOpen(id uint64) {
 	h := fs.handles.remove(id)
 	if h.modified {

@@ -19,9 +19,9 @@ import (
 )
 
 const (
-	// releaseGrace is how long a non-blocking lock request waits before it fails. The kernel tells
-	// the mount of the close that ends an flock only after that close has returned. Without the
-	// wait, a request could fail on a lock that its owner has already given up.
+	// releaseGrace is how long a non-blocking lock request waits before it fails. Closing a file
+	// releases its flock, but the kernel informs the mount only after close has returned. Without
+	// the wait, a request could fail on a lock that its owner has already given up.
 	releaseGrace = 250 * time.Millisecond
 	// maxLockPoll bounds the mean time between two requests for a lock that another host holds.
 	maxLockPoll = 150 * time.Millisecond
@@ -38,10 +38,10 @@ const (
 // not postpone a restart of the mount, and survive a crash of the serving process.
 func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 
-// sharesLocks reports whether the mount's locks exclude other hosts, which is so for a writable
-// mount of a cluster. Only such a mount commits files before unlocking and fetches other hosts'
-// changes after locking. With an embedded node, which serves only this mount, those steps would
-// wait for the origin to no purpose.
+// sharesLocks reports whether the mount's file locks exclude programs on other hosts, which is so
+// for a writable mount of a cluster. Only such a mount commits files before unlocking and fetches
+// other hosts' changes after locking. A mount that runs its own kvd node has no other hosts to pass
+// a lock to, so those steps would only add waits for the bucket.
 func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && cfg.Control == nil }
 
 // lockOf returns the lock that a request describes.
@@ -104,9 +104,9 @@ func (fs *FS) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	return fs.setLock(ctx, in, nil)
 }
 
-// A lockCall represents a running call to setLock. If the calling program is killed, the kernel
-// releases its handle while the call still runs. released then tells the call to give up the lock
-// that it acquires.
+// A lockCall represents a running call to setLock. If the program is killed while it waits for a
+// lock, the kernel releases its file handle, but setLock keeps running and may still get the lock.
+// released tells setLock to drop that lock, which nothing else would ever release.
 type lockCall struct {
 	handle   uint64
 	released atomic.Bool
@@ -207,8 +207,9 @@ func (fs *FS) unlockAtClose(n *inode, in *fuse.FlushIn) error {
 	if sharesLocks(fs.cfg) && fs.locks.superseded(whole) == client.Exclusive && fuseconn.Thread(in.Pid).Killed() {
 		f := fs.files.acquire(n)
 		defer fs.files.release(f)
-		// The killed process may have been writing through another descriptor. Discard its changes,
-		// because unlocking would commit them half done.
+		// A killed process is giving up an exclusive lock, and unlocking commits the file. The
+		// process may have been in the middle of writing it through another descriptor, so discard
+		// the changes first to avoid publishing a half-written file.
 		_ = f.discard(errKilled)
 	}
 	return fs.unlock(whole)
@@ -254,8 +255,9 @@ func (fs *FS) commitBeforeUnlock(n *inode, held client.LockMode) error {
 	return errors.Join(errs...)
 }
 
-// markContended records that a program wants to lock the file, so other hosts may be creating the
-// same file in order to lock it too.
+// markContended records that a program has asked for a lock on the file. Other hosts may be
+// creating the same file in order to lock it too, so committing it while it is new and empty must
+// not overwrite theirs.
 func (f *file) markContended() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -275,8 +277,9 @@ func (f *file) refresh() error {
 	if n.unlinked {
 		return nil
 	}
-	// unchanged detects a local change during the request below, whose result would then be out of
-	// date.
+	// This mount may change the file while the current version is being opened, which would make
+	// that version out of date. unchanged reports whether the file has had no such change and no
+	// error.
 	unchanged := func() bool { return f.err == nil && f.inodes.copyOf(f.node).changed == n.changed }
 	r, err := f.tree.open(f.inodes.key(f.node))
 	if errors.Is(err, client.ErrNotFound) {
@@ -295,9 +298,11 @@ func (f *file) refresh() error {
 		return err
 	}
 	allowed := func() bool {
-		// A new, empty file can give way to the version that another host has created. The
-		// exception is a file that was created with O_EXCL while the other version has contents:
-		// its commit must fail instead of changing those contents.
+		// Switching to another host's version drops this host's uncommitted changes, so it is
+		// normally allowed only if there are none. A file that was just created and is still empty
+		// has nothing to lose, and may switch too. The exception is a file created with O_EXCL when
+		// the other version has data. Its program believes that the file is new and would overwrite
+		// that data, so the file stays as it is and its commit fails.
 		replaceable := false
 		if f.isNewAndEmptyLocked() {
 			exclusive := f.writeBuf.condition == ifAbsent && !f.sharedAppend
@@ -314,17 +319,24 @@ func (f *file) refresh() error {
 // A nameCheck records when the names in the kernel's cache were last compared with the cluster.
 // They must be compared again once another host has held an exclusive lock.
 type nameCheck struct {
-	mu        sync.Mutex
-	handovers uint64 // the client's count of other hosts' exclusive locks at the last comparison
+	mu sync.Mutex
+	// handovers is the value of client.LockState.Handovers when the kernel's cached names were last
+	// compared with the cluster. It changes once another host has held an exclusive lock, and so
+	// may have changed files.
+	handovers uint64
 }
 
-// refreshNames is called after a lock on the inode locked was acquired. If another host has held an
-// exclusive lock since the last call, refreshNames invalidates the cached names whose files have
-// changed, and lets open files catch up with appends. New files need no invalidation, because the
-// kernel does not cache missing names in a writable namespace.
+// refreshNames lets a program that has just locked a file see the changes that other hosts made to
+// other files, which the lock may guard. locked is the inode of the locked file.
+//
+// If another host has held an exclusive lock since the last call, refreshNames invalidates the
+// kernel's cached names of the files that have changed, and extends open files by what was appended
+// to them. New files need no invalidation, because the kernel does not cache missing names in a
+// writable namespace.
 func (fs *FS) refreshNames(locked *inode) error {
-	// The locked file's name may refer to a newer inode by now, which would not show changes made
-	// through the locked one. Make the kernel look the name up again.
+	// If another host rewrote the file while the program waited for the lock, a lookup may have
+	// given the name a second inode. Opening the name would then miss what the program writes
+	// through the locked inode, so make the kernel look the name up again.
 	if l := fs.inodes.copyOf(locked).dentry; fs.inodes.at(l) != locked {
 		fs.kernel.EntryNotify(l.parent.id, l.name)
 	}
@@ -344,8 +356,8 @@ func (fs *FS) refreshNames(locked *inode) error {
 	for _, f := range fs.files.acquireBelow(fs.inodes.get(rootID)) {
 		g.Go(func() error {
 			defer fs.files.release(f)
-			// The error need not fail the lock, because a reader of this file repeats the request
-			// and gets the error itself.
+			// Failing to check one open file for appends need not fail the lock request. A program
+			// that reads that file triggers the same check, and gets the error if it persists.
 			_ = f.follow(time.Now())
 			return nil
 		})

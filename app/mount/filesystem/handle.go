@@ -70,8 +70,9 @@ import (
 
 var errKilled = errors.New("the writing process was killed")
 
-// A handle is the result of one call to open. It decides which close commits the file, as the
-// overview at the top of this file describes. It is safe for concurrent use.
+// A handle is the result of one call to open. Several descriptors and processes can share it
+// through dup and fork, so it tracks which processes have written, to decide which close commits
+// the file. The overview at the top of this file has the rules. It is safe for concurrent use.
 type handle struct {
 	file      *file
 	writable  bool
@@ -83,9 +84,10 @@ type handle struct {
 	opener   fuseconn.Process // the process that called open; set only if the handle is writable
 	// users maps each thread that opened the handle or changed the file through it to its process.
 	users map[fuseconn.Thread]fuseconn.Process
-	// writerKilled is set if a process that wrote through the handle was killed while another user
-	// still has the file open. The next write clears it. If it is still set at the last close, the
-	// changes are discarded.
+	// writerKilled is set if a process that wrote through the handle was killed while another
+	// process that shares the handle still had the file open. The file may be incomplete, so its
+	// changes are discarded at the last close. A further write clears the flag, because it suggests
+	// that the surviving process is finishing the file.
 	writerKilled bool
 }
 
@@ -127,8 +129,9 @@ func (h *handle) flush(by fuseconn.Thread) error {
 	if !h.writable {
 		return nil
 	}
-	// Inspect the closing thread before waiting for h.mu. A killed thread may stop waiting for the
-	// reply, and then disappears from /proc.
+	// Read from /proc which process is closing and whether it was killed before waiting for h.mu. A
+	// killed thread may exit without waiting for the reply to its close, and its entry in /proc
+	// could be gone by the time that the mutex is free.
 	closer := by.Process()
 	killed := by.Killed()
 	h.mu.Lock()

@@ -20,8 +20,10 @@ type dentry struct {
 }
 
 // An inode is a directory, or one version of a file, that the kernel knows. A change made through
-// this mount modifies the inode, as in a local file system. A change made by another host results
-// in a new inode, unless it only appends to an open file or a program here takes the file's lock.
+// this mount modifies the inode, as in a local file system. A change made by another host normally
+// results in a new inode. The existing inode takes on the new contents only if the other host
+// merely appended to a file that is open on this mount, or if a program on this mount locks the
+// file.
 //
 // inodeTable.mu guards all fields other than id and number.
 type inode struct {
@@ -61,8 +63,10 @@ type seqNum uint64
 
 // An inodeTable holds the inodes that the kernel knows. It is safe for concurrent use.
 type inodeTable struct {
-	prefix         string // the key prefix of the root directory
-	defaultDirTime int64  // a directory's time until its keys provide one, in Unix milliseconds
+	prefix string // the key prefix of the root directory
+	// defaultDirTime is the modification time, in Unix milliseconds, that a directory reports until
+	// one has been derived from the files in it.
+	defaultDirTime int64
 
 	mu       sync.Mutex
 	byID     map[uint64]*inode
@@ -73,8 +77,9 @@ type inodeTable struct {
 	// changedAt is the time of the latest local change, or zero if there has been none.
 	changedAt time.Time
 	created   time.Time
-	// expiredBelow is the value of the table's change counter when lookups in progress were last
-	// declared out of date. The kernel must not cache the result of a lookup that started earlier.
+	// expiredBelow is the value of seq at the latest call to expireLookups. A lookup that started
+	// at a lower value may have missed another host's changes, so the kernel must not cache its
+	// result.
 	expiredBelow seqNum
 	// records keeps a copy of each inode in the state file, for the next serving process. It is nil
 	// until restore is called.
@@ -152,8 +157,8 @@ func (t *inodeTable) observe(l dentry, found *attr, started seqNum) *inode {
 	n := t.byDentry[l]
 	switch {
 	case n != nil && (n.changed > started || t.dirty[n]):
-		// The inode has changes that are uncommitted or later than the request, so keep it as it
-		// is.
+		// This mount has uncommitted changes to the inode, or changed it after the lookup or
+		// listing began. The cluster's answer may lack those changes, so ignore it.
 	case found == nil && (n == nil || len(t.dirtyBelowLocked(n)) == 0):
 		t.removeNameLocked(l)
 		return nil
@@ -195,8 +200,9 @@ func (t *inodeTable) createSymlink(l dentry, a attr) *inode {
 	return n
 }
 
-// numberOf derives an inode number from the parent's number, the name and salt. With a file's tag
-// as the salt, a version keeps its number when the kernel forgets it and looks it up again.
+// numberOf derives an inode number from the parent's number, the name and salt. For an existing
+// file, callers pass the hash of its ETag as the salt. Each version of the file then has its own
+// number, which stays the same if the kernel forgets the inode and looks it up again.
 func numberOf(l dentry, salt uint64) uint64 {
 	identity := make([]byte, 0, 16+maxName)
 	identity = binary.LittleEndian.AppendUint64(identity, l.parent.number)
@@ -349,9 +355,10 @@ func (t *inodeTable) markCached(n *inode) {
 	n.cachedAt = time.Since(t.created)
 }
 
-// expireLookups prevents the kernel from caching the results of the lookups that are in progress.
-// It returns the inodes whose names were given to the kernel during the last period of length
-// within, which the caller must check for changes.
+// expireLookups is called when other hosts may have changed files whose names the kernel has
+// cached. It returns the inodes whose names the kernel was given no longer ago than within, which
+// the caller must compare with the cluster. It also makes isLookupExpired report true for the
+// lookups in progress, so that the kernel does not cache their possibly stale results.
 func (t *inodeTable) expireLookups(within time.Duration) (nodes []*inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -366,17 +373,20 @@ func (t *inodeTable) expireLookups(within time.Duration) (nodes []*inode) {
 	return nodes
 }
 
-// isLookupExpired reports whether expireLookups was called after a lookup started at the given
-// sequence number. Call it after markCached: a concurrent expireLookups then either returns the
-// inode or is detected here.
+// isLookupExpired reports whether expireLookups was called after a lookup began, in which case the
+// kernel must not cache the lookup's result. started is the value of currentSeq at that beginning.
+//
+// A lookup must call markCached first. Otherwise expireLookups could run between the two calls and
+// omit the inode from its result, and the kernel would keep a stale name that nothing checks.
 func (t *inodeTable) isLookupExpired(started seqNum) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return started < t.expiredBelow
 }
 
-// markDiscarded records that a file's uncommitted changes were dropped. The kernel's page cache
-// still has them, so the inode loses its name, and the next lookup creates a new one.
+// markDiscarded records that a file's uncommitted changes were dropped. The kernel's page cache for
+// the inode still holds those changes, so markDiscarded detaches the inode from its name. The next
+// lookup then creates a new inode, which shows the committed contents.
 func (t *inodeTable) markDiscarded(n *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -401,9 +411,9 @@ func (t *inodeTable) setDigest(n *inode, d digest) {
 	t.saveLocked(n)
 }
 
-// observeDirTime sets a directory's modification time to unixMS, which a request that began at
-// started has derived from its keys. It keeps the old time if that was learned after the request
-// began, or if unixMS is zero.
+// observeDirTime sets a directory's modification time to unixMS, which the caller has derived from
+// a listing that began at the time started. It keeps the existing modification time if unixMS is
+// zero, or if the existing one was set after the listing began and so is more recent.
 func (t *inodeTable) observeDirTime(dir *inode, unixMS int64, started time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

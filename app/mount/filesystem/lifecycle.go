@@ -17,12 +17,12 @@ import (
 // stops or restarts.
 const commitTimeout = 10 * time.Second
 
-// digestTimeout bounds the time that a planned restart spends on hashing open files, during which
-// all calls wait.
+// digestTimeout bounds the time that FS.SaveDigests spends hashing open files before a planned
+// restart of the mount. Programs' system calls on the mount block during that time.
 const digestTimeout = 5 * time.Second
 
-// maxDigested is the size in bytes of the largest file that a planned restart hashes if the file is
-// open only for reading.
+// maxDigested is the size in bytes of the largest open file that FS.SaveDigests hashes before a
+// planned restart of the mount. Files that are open for appending are exempt from the limit.
 const maxDigested = 64 << 20
 
 // CheckRead lists the root directory once, and waits no longer than timeout. A new mount calls it
@@ -87,10 +87,13 @@ func (fs *FS) CommitLogs() error {
 	}
 }
 
-// SaveDigests prepares a planned restart by storing hashes of open files in the state file. If
-// another host appends to such a file during the restart, the hash lets the next serving process
-// keep the file open. The logs that are written here are hashed first, and then the small files,
-// until digestTimeout has passed. A file without a hash fails with ESTALE if it does grow.
+// SaveDigests prepares for a planned restart of the mount by saving hashes of the open files'
+// contents for the next serving process. If another host appends to a file during the restart, the
+// hash lets that process verify that the old bytes are unchanged and keep serving the open file.
+// Without a hash, programs that have such a file open get ESTALE.
+//
+// SaveDigests first hashes the files that this mount has open for appending, and then the other
+// open files of up to maxDigested bytes. It returns after digestTimeout at the latest.
 func (fs *FS) SaveDigests() {
 	if !fs.followsAppends {
 		return
@@ -116,9 +119,9 @@ func (fs *FS) SaveDigests() {
 	}
 }
 
-// BusyKeys returns the sorted keys of the files that a restart would disturb: those that are
-// locked, and those that are open for writing, except for files that are only appended to and still
-// have a name.
+// BusyKeys returns the sorted keys of the files whose users would get errors if the mount restarted
+// now: files that are locked or open for writing. A file that is open only for appending survives a
+// restart, and is omitted unless it has been removed.
 func (fs *FS) BusyKeys() (keys []string) {
 	for _, h := range fs.handles.all() {
 		if h.writable && (!h.log || fs.inodes.copyOf(h.file.node).unlinked) {
@@ -146,8 +149,9 @@ func (fs *FS) DirtyKeys() (keys []string) {
 // reads that the kernel answers from its cache.
 func (fs *FS) keepRevision(ctx context.Context) {
 	for syncutil.Sleep(ctx, revisionUseInterval) {
-		// The error is ignored, because the next iteration tries again long before the revision
-		// expires.
+		// The listing only tells the cluster that the mounted dataset version is still in use. An
+		// error is ignored, because the next attempt comes hours before the cluster could delete
+		// that version.
 		_, _ = fs.tree.list(fs.cfg.Prefix, "", 1)
 	}
 }

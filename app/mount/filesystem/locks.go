@@ -177,8 +177,8 @@ func (t *lockTable) all() []lock {
 	return t.locks
 }
 
-// replace makes locks the file locks that this host holds, and wakes the waiting requests. The
-// caller must hold t.updateSem.
+// replace sets the table's list of held file locks to locks, and wakes the requests that are
+// waiting for a lock. The caller must hold t.updateSem.
 func (t *lockTable) replace(locks []lock) {
 	t.handles.record(locks)
 	t.mu.Lock()
@@ -276,9 +276,10 @@ func (t *lockTable) drop(handle uint64) error {
 	return t.releaseUnneeded(old, next)
 }
 
-// releaseUnneeded makes next the table's contents. The mount currently holds the cluster's locks
-// that cover held, and releaseUnneeded releases or downgrades those that next does not need. The
-// only error that it returns is client.ErrLockLost. The caller must hold t.updateSem.
+// releaseUnneeded replaces the table's list of locks with next, and releases or downgrades the
+// mount's locks in the cluster to what next requires. held lists the local locks for which the
+// mount currently holds locks in the cluster. The only error that releaseUnneeded returns is
+// client.ErrLockLost. The caller must hold t.updateSem.
 func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 	excess := map[string]client.LockMode{}
 	for _, l := range held {
@@ -342,9 +343,10 @@ func (t *lockTable) move(from, to string, rename func() error) error {
 	return errors.Join(err, t.releaseUnneeded(held, next))
 }
 
-// A lockedHandleTable keeps the IDs of the file handles that have locks in the state file. Locks do
-// not survive a crash of the serving process, so the IDs that a new process finds there identify
-// programs that still rely on locks that are lost. It is safe for concurrent use.
+// A lockedHandleTable records which file handles have locks, in shared memory that outlives the
+// serving process. The locks themselves are lost if that process crashes. The next process uses the
+// table to recognize programs that wrongly believe that they still hold a lock. It is safe for
+// concurrent use.
 type lockedHandleTable struct {
 	lostCount atomic.Int64
 
@@ -376,9 +378,10 @@ func (t *lockedHandleTable) full() bool {
 	return len(t.free) == 0
 }
 
-// record updates the state file to list the handles that have locks. The argument must be all the
-// locks that this process holds. At most one of the handles may be new to the table, and none if
-// the table is full.
+// record updates the shared list of the file handles that have locks, which the next serving
+// process reads after a crash. locks must be all the locks that this process holds. record panics
+// if it has no free slot for a handle, so the caller must check full before it adds a lock, and add
+// only one handle at a time.
 func (t *lockedHandleTable) record(locks []lock) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -421,10 +424,13 @@ func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 	return ok
 }
 
-// checkLockLosses returns client.ErrLockLost if the mount has lost its locks since
-// client.LockState.Losses had the value losses. Data that was buffered before such a loss must not
-// be written. Call it after creating the Writer, because the cluster rejects that Writer after any
-// later loss.
+// checkLockLosses returns client.ErrLockLost if the mount has lost its file locks since a buffer
+// was created. losses is the value that client.LockState.Losses had at that time. Committing such a
+// buffer could overwrite the work of a host that has taken over a lock.
+//
+// Call checkLockLosses after creating the client.Writer for the commit. The cluster rejects a
+// Writer only for a loss after its creation, so checking first would miss a loss between the two
+// steps.
 func (t tree) checkLockLosses(losses uint64) error {
 	if t.client.LockState().Losses != losses {
 		return client.ErrLockLost

@@ -74,10 +74,10 @@ const (
 	// logInterval is how long the bytes appended to a file normally stay in memory before they are
 	// committed.
 	logInterval = 2 * time.Second
-	// maxLogInterval bounds the interval between the commits of a log (a file opened with
-	// O_APPEND), which grows if commits are slow. Appends block during a commit, and a
-	// write-through mount uploads the whole log each time, so frequent commits of a large log would
-	// stall its writer.
+	// maxLogInterval is the longest interval between the periodic commits of a file that is open
+	// for appending. The interval grows from logInterval when commits are slow, because appends
+	// block during a commit. Commits can be slow if the mount waits for the bucket, since each one
+	// then uploads the whole file.
 	maxLogInterval = 30 * time.Second
 	// maxAppendBuffer is the number of uncommitted appended bytes at which an open file is
 	// committed immediately.
@@ -95,9 +95,9 @@ type appendBuffer struct {
 	lockLosses uint64 // how often the mount had lost its file locks when the buffer was created
 }
 
-// isLog reports whether an open with the given flags treats the file as a log, whose appends are
-// committed periodically. An immutable namespace has no logs, because it would reject every commit
-// after the first.
+// isLog reports whether an open with the given flags appends to the file and should have its
+// appends committed periodically. That is never so in a namespace that forbids overwriting keys,
+// which would reject every commit after the first.
 func (e *fileEnv) isLog(flags uint32) bool {
 	return flags&syscall.O_APPEND != 0 && flags&syscall.O_ACCMODE != syscall.O_RDONLY && !e.tree.client.Immutable()
 }
@@ -153,14 +153,16 @@ func (f *file) scheduleCommitLocked() {
 	if f.logTimer != nil {
 		return
 	}
-	// Appends block during a commit, so keep commits to about a tenth of the time.
+	// Appends block while a commit runs. Wait ten times as long as the previous commit took, so
+	// that the writing program is blocked for only about a tenth of the time.
 	interval := min(max(logInterval, 10*f.logCommitTime), maxLogInterval)
 	f.logTimer = time.AfterFunc(interval, func() {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		f.logTimer = nil
 		began := time.Now()
-		// A failed commit also sets f.err, so the writer gets the error from its next call.
+		// No program waits for this periodic commit, so its error is logged. A failed commit also
+		// sets f.err, which the writing program gets from its next write or close.
 		f.logError("commit a log", f.node, f.commitLogLocked())
 		f.logCommitTime = time.Since(began)
 		if f.dirtyLocked() && f.appenders > 0 && !f.inodes.copyOf(f.node).unlinked {
@@ -232,11 +234,14 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		// If the mount waits for each upload (write-through), another host's write shows up as a
-		// conflict in the origin. The refused append has been discarded, so it is safe to retry.
+		// On a write-through mount, hosts share only the bucket, so losing a race with another
+		// host's append shows up as the bucket refusing the conditional upload. The refused write
+		// has been dropped from this host's node, so retrying cannot append the bytes twice.
 		refused := errors.Is(err, client.ErrOriginConflict)
-		// If the origin refuses to create the file twice, and still no other host's object is
-		// there, then the origin rejects the name itself and retrying cannot help.
+		// A bucket normally refuses to create an object because another host created it first, and
+		// the next attempt then finds that object and sets f.base. If two attempts in a row are
+		// refused and find no object, the bucket must be rejecting the name itself, and retrying
+		// would loop forever.
 		permanent := refused && refusedAsNew && f.base == nil
 		if permanent || (!refused && !errors.Is(err, client.ErrConflict)) {
 			return f.discardLocked(err)
@@ -244,9 +249,10 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		refusedAsNew = refused && f.base == nil
 		time.Sleep(delay.Next())
 	}
-	// Open the committed version for later reads. Another host may already have changed the key
-	// again, so keep the Reader only if it starts with what was committed. Without a Reader, the
-	// next use of the file opens one.
+	// Open the file again for later reads. Another host may have changed it since the commit. Keep
+	// the Reader only if it starts with the committed bytes, because the inode would otherwise mix
+	// the kernel's cached pages with unrelated contents. If no Reader is kept, the next use of the
+	// file tries to open one.
 	next, _ := f.tree.open(key)
 	if next != nil && next.Info().ETag != written.ETag && !f.includesAppendsLocked(next) {
 		_ = next.Close()

@@ -57,8 +57,9 @@ func (r *record) attr() attr {
 // A cell is the space for one inode record and its name in the state file. Cells lie back to back,
 // and a cell keeps its size when it is reused.
 type cell struct {
-	// id is the inode's node ID, or zero if the cell is free. It is stored after the record, so
-	// that a crash never leaves a partial record in use.
+	// id is the inode's node ID, or zero if the cell is free. recordStore.add sets id only after it
+	// has written the rest of the cell, so a crash in between leaves a free cell instead of a
+	// partial record.
 	id       atomic.Uint64
 	capacity uint64 // the cell's size in bytes; zero marks the end of the cells
 	record
@@ -221,8 +222,9 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 	for ref, c := range records.all() {
 		id := c.id.Load()
 		if t.byID[id] != nil {
-			// The previous process died while replacing this inode's record. It had not told the
-			// kernel of the change, so either record will do.
+			// The inode has two records, because the previous serving process crashed after adding
+			// the updated one and before removing the old one. It had not yet told the kernel of
+			// the update, so either record is consistent with what the kernel knows.
 			records.remove(ref)
 			continue
 		}
@@ -248,8 +250,9 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 		switch {
 		case n == root:
 		case !n.withinLocked(root):
-			// An ancestor of this inode has no record, so the kernel has forgotten that directory
-			// and therefore this inode too. The FORGET request for the inode was lost in a crash.
+			// A directory above this inode has no saved record, which means that the kernel has
+			// forgotten that directory. The kernel keeps a directory while it uses anything below
+			// it, so it has forgotten this inode too, and the FORGET request was lost in a crash.
 			delete(t.byID, n.id)
 			records.remove(n.saved)
 		case records.cell(n.saved).flags&recordDirty != 0:

@@ -78,8 +78,9 @@ type State struct {
 	RootNumber uint64
 }
 
-// Restore loads the inodes that earlier serving processes have given to the kernel, and keeps state
-// up to date from then on. For a new mount, state holds no inodes.
+// Restore loads the inodes that earlier serving processes saved in state, whose IDs the kernel is
+// still using. From then on, fs saves its own inodes there for the next process. For a new mount,
+// state holds no inodes.
 func (fs *FS) Restore(state State) error {
 	records, err := openRecords(state.File, state.RecordsOffset)
 	if err != nil {
@@ -124,7 +125,9 @@ func (fs restoredHandles) Write(cancel <-chan struct{}, in *fuse.WriteIn, data [
 func (fs restoredHandles) reopen(n *inode, in *fuse.WriteIn) {
 	h := newHandle(fs.files.acquire(n), in.Flags, fuseconn.Thread(in.Pid))
 	if h.log {
-		// If resume fails, the append that follows opens the file again and reports any error.
+		// resume reopens the file's contents after a restart of the mount. Its error is ignored,
+		// because the write that the caller is about to make tries to open them again and reports
+		// any failure to the program.
 		_ = h.file.resume()
 	}
 	if !fs.handles.addMissing(in.Fh, func() *handle { return h }) {
@@ -250,10 +253,11 @@ func (t tree) sum(r *client.Reader, size int64) (uint64, error) {
 	return hash.Sum64(), nil
 }
 
-// resumeFollowing updates an inode from an earlier serving process with what other hosts have
+// resumeFollowing extends an inode from before a restart of the mount by what other hosts have
 // appended, because a program may still have the file open. If the file is longer now but cannot be
-// shown to start with the inode's contents, resumeFollowing returns errReplaced. A reader such as
-// tail -f would otherwise wait forever for more data.
+// shown to start with the inode's contents, the inode cannot grow. resumeFollowing then returns
+// errReplaced, because a reader such as tail -f would otherwise wait forever at the old end of the
+// file.
 func (fs *FS) resumeFollowing(node *inode) error {
 	n := fs.inodes.copyOf(node)
 	if n.unlinked || n.isSymlink {

@@ -9,12 +9,13 @@ import (
 	"syscall"
 )
 
-// spanOverhead is the number of bytes that each range of writes buffered on the local disk counts
-// toward the disk space limit in addition to its length. It accounts for partly used disk blocks.
+// spanOverhead is an allowance in bytes for partly used disk blocks. Each contiguous range of
+// writes that is buffered on the local disk counts as its length plus spanOverhead toward
+// Config.SpoolBytes.
 const spanOverhead = 4096
 
-// A spoolArea bounds the local disk space for writes that cannot be streamed. It is safe for
-// concurrent use.
+// A spoolArea is the local directory that buffers non-sequential writes until their files are
+// committed, and enforces the limit on their total size. It is safe for concurrent use.
 type spoolArea struct {
 	dir   string
 	limit int64

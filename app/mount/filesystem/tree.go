@@ -138,16 +138,18 @@ type tree struct {
 	revalidates bool
 }
 
-// revalidating returns a copy of t that makes the mount's own kvd node, if any, check its cached
-// answers with the origin. Use it to read the version on which a change is based, because changing
+// revalidating returns a copy of t whose lookups of single keys check the bucket instead of
+// trusting cached answers. That matters only if the mount runs its own kvd node, which does not see
+// other hosts' writes. Use the copy to read a file that is about to be modified, because modifying
 // an outdated version would undo another host's write.
 func (t tree) revalidating() tree {
 	t.revalidates = true
 	return t
 }
 
-// lookupClient returns the client with which to look up single keys. If t.revalidates is set, its
-// lookups bypass the node's cache of the origin.
+// lookupClient returns the client with which to look up single keys. If t.revalidates is set and
+// the mount runs its own kvd node, that client checks the bucket instead of trusting the node's
+// cache.
 func (t tree) lookupClient() *client.Client {
 	if t.revalidates {
 		return t.client.Revalidating()
@@ -324,7 +326,8 @@ func (t tree) readSymlink(key string) ([]byte, error) {
 	defer cancel()
 	v, err := t.lookupClient().Get(ctx, []byte(key))
 	if err == nil && !validTarget(int64(len(v.Data))) {
-		// The value cannot be the target of a link, so the key now appears as a regular file.
+		// The stored value is empty or too long to be a link's target. The mount shows such a key
+		// as a regular file with symlinkSuffix in its name, so the link no longer exists.
 		return nil, client.ErrNotFound
 	}
 	return v.Data, err
@@ -379,11 +382,11 @@ func (t tree) renameDir(from, to string) error {
 	return g.Wait()
 }
 
-// renameDirInOrder renames a directory in a write-back namespace, whose writes are uploaded to the
-// origin later. It copies the files in the order in which they were written, and deletes them in
-// reverse. A program that reads the origin may take the last file, such as a checkpoint's
-// completion file, to mean that the others exist, and this order keeps that true in both
-// directories.
+// renameDirInOrder renames a directory in a namespace whose writes are uploaded to the bucket in
+// the background. Programs that read the bucket may take the file that was written last, such as a
+// checkpoint's completion file, as proof that the others exist. renameDirInOrder therefore copies
+// the files in the order in which they were written, and deletes the originals in reverse order.
+// Neither directory then has that last file without the others.
 func (t tree) renameDirInOrder(from, to string) error {
 	items, err := t.client.ListInWriteOrder(context.Background(), []byte(from))
 	if err != nil {
@@ -442,9 +445,10 @@ type cursor struct {
 	dir   string
 	after string // the last key that was listed
 	done  bool
-	// files holds the keys of the listed files that are prefixes of the latest key. Keys are listed
-	// in order, so only these files can still be followed by a directory or a symbolic link of the
-	// same name.
+	// files holds the keys of the files already listed whose names a later entry could still
+	// collide with. For example, the file "a" collides with the directory "a/" and with the link
+	// "a.rclonelink". Keys are listed in order, so a file is dropped once its key is no longer a
+	// prefix of the latest key.
 	files []string
 }
 
@@ -481,9 +485,9 @@ func (c *cursor) next() (entries []entry, hidden []string, err error) {
 	return entries, hidden, nil
 }
 
-// entryOf returns the directory entry for item, whose key is c.after, under the name by which
-// tree.lookup would find it. The name is invalid if the item cannot be shown. rest holds the items
-// of the page from item on.
+// entryOf converts item, a listed key or prefix, to a directory entry with the name under which
+// tree.lookup would find it. If the item cannot be shown, the entry's name fails validName. c.after
+// must be item's key, and rest must hold item and the items after it in the page.
 func (c *cursor) entryOf(item client.Item, rest []client.Item) (entry, error) {
 	key := c.after
 	for len(c.files) > 0 && !strings.HasPrefix(key, c.files[len(c.files)-1]) {

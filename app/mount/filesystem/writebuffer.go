@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// minShared is the smallest length in bytes of an unchanged range that a commit shares with the
-	// file's previous version instead of copying it. Sharing shorter ranges would fragment the
-	// value.
+	// minShared is the smallest length in bytes of an unchanged range for which a commit refers to
+	// the stored data of the file's previous version instead of writing the bytes again. Doing so
+	// for shorter ranges would split the stored file into too many extents.
 	minShared = 8 << 20
 	// copyBufferSize is the number of bytes that a commit copies to the cluster at a time.
 	copyBufferSize = 1 << 20
@@ -31,7 +31,7 @@ type condition uint8
 const (
 	always      condition = iota // the buffer replaces the whole file, whatever the key holds
 	ifAbsent                     // the buffer is a new file that must not replace another
-	ifUnchanged                  // the buffer modifies the opened version, which must be current
+	ifUnchanged                  // the buffer edits the opened version, so the key must still hold it
 )
 
 // A writeBuffer holds the uncommitted contents of a file. Each byte comes from the first of these
@@ -58,7 +58,9 @@ type writeBuffer struct {
 	writer  *writer // streams to the cluster; nil until the first sequential write or the commit
 	base    *client.Reader
 	baseLen int64 // the number of leading bytes of base that are part of the file
-	rewound bool  // base reads back the bytes already streamed; the buffer must close it
+	// rewound is set once base has been replaced by a Reader of the bytes that were sent to writer.
+	// Unlike the original base, that Reader belongs to the buffer, which must close it.
+	rewound bool
 }
 
 // newWriteBuffer returns a buffer that starts with the contents of base, which is nil for a new
@@ -83,8 +85,9 @@ func (b *writeBuffer) streamed() int64 {
 }
 
 func (b *writeBuffer) write(p []byte, off int64) error {
-	// A write can start streaming to the cluster in two cases: at offset zero of an empty file, or
-	// at the end of the untruncated original, to which the stream then appends.
+	// Sequential writes are sent straight to the cluster instead of being buffered on the local
+	// disk. Such a stream can begin only at offset zero of an empty file, or as an append at the
+	// end of the opened version, provided that the file has not been truncated.
 	startsStream := off == b.baseLen && (off == 0 || off == b.original.Size)
 	if b.writer == nil && b.key != "" && b.spooled.empty() && startsStream {
 		if err := b.begin(off > 0); err != nil {
@@ -103,8 +106,8 @@ func (b *writeBuffer) write(p []byte, off int64) error {
 // with the contents of the version that was opened.
 func (b *writeBuffer) begin(appending bool) error {
 	opts := []client.WriteOption{client.AsLog(b.log)}
-	// Carry the opened version's content type and metadata over to the new one. An append keeps
-	// them without being asked.
+	// A new version of the file would lose the old one's content type and metadata, so pass them to
+	// the writer. A writer that appends inherits them automatically.
 	if b.original.ETag != "" && !appending {
 		ctx, cancel := b.tree.context()
 		defer cancel()
@@ -118,9 +121,10 @@ func (b *writeBuffer) begin(appending bool) error {
 	case ifAbsent:
 		opts = append(opts, client.IfAbsent())
 	case ifUnchanged:
-		// Compare ETags, and then make the write conditional on the current version number. A
-		// rename or a new modification time since the open changes the version number but not the
-		// contents, and must not fail the commit.
+		// The commit must fail if another client has changed the file's contents since the open.
+		// The version number from the open is too strict a condition, because a rename or a new
+		// modification time changes it too. Check the contents by their ETag instead, and make the
+		// write conditional on the version number that the key has now.
 		current, err := b.tree.revalidating().stat(b.key)
 		if errors.Is(err, client.ErrNotFound) || (err == nil && current.ETag != b.original.ETag) {
 			return errWriteConflict
@@ -147,8 +151,9 @@ func (b *writeBuffer) translateError(err error) error {
 	return err
 }
 
-// rewindIfStreamed makes the byte at off readable and changeable if it has been streamed to the
-// cluster. It does so by rewinding the writer and reading the streamed bytes back through b.base.
+// rewindIfStreamed makes the byte at off readable and changeable. Bytes that were already sent to
+// the cluster through b.writer are neither. If the byte is one of those, rewindIfStreamed restarts
+// the writer at offset zero, and replaces b.base with a Reader of the bytes sent so far.
 func (b *writeBuffer) rewindIfStreamed(off int64) error {
 	if off >= b.streamed() {
 		return nil
@@ -179,8 +184,8 @@ func (b *writeBuffer) truncate(size int64) error {
 	return b.spooled.truncate(size)
 }
 
-// A layer names the source of a range of a file being written, for the bytes that have not been
-// streamed to the cluster.
+// A layer says where the bytes of a range of an uncommitted file come from: the local file that
+// buffers non-sequential writes, the Reader writeBuffer.base, or a hole that reads as zeros.
 type layer uint8
 
 const (
@@ -189,9 +194,9 @@ const (
 	fromHole
 )
 
-// layers divides whole into consecutive ranges, and yields each with the source of its bytes. whole
-// must not overlap the part of the file that is held only by the writer that streams to the
-// cluster.
+// layers divides the byte range whole into consecutive ranges, and yields each with the source of
+// its bytes. whole must start at or after b.streamed(). The bytes before that offset exist only in
+// b.writer, and layers would misreport them as old contents or holes.
 func (b *writeBuffer) layers(whole span) iter.Seq2[layer, span] {
 	return func(yield func(layer, span) bool) {
 		spooled := b.spooled.from(whole.start)
@@ -250,8 +255,10 @@ func (b *writeBuffer) commit(unixMS int64) (client.Info, error) {
 	if err := b.checkHoles(); err != nil {
 		return client.Info{}, err
 	}
-	// If nothing has been streamed, all bytes are still in the local spool file or the file's
-	// previous version, so a failed commit can be repeated with a new writer.
+	// A commit reuses long unchanged ranges of the previous version, which can fail if the result
+	// has too many extents. In that case, try again with a new writer and copy every byte. That is
+	// possible only if no writer existed before the commit, because aborting a writer loses the
+	// bytes that were sent only to it.
 	repeatable := b.writer == nil
 	err := b.finish(unixMS, minShared)
 	if repeatable && errors.Is(err, client.ErrTooManyExtents) {
@@ -281,9 +288,9 @@ func (b *writeBuffer) checkHoles() error {
 	return nil
 }
 
-// finish writes the part of the file that has not been streamed, and closes the writer, which
-// commits the file. An unchanged range of at least shareFrom bytes is shared with the file's
-// previous version instead of being copied.
+// finish sends the rest of the file to b.writer and closes the writer, which commits the file. For
+// each unchanged range of at least shareFrom bytes, it refers to the data that the cluster already
+// stores instead of sending the bytes again.
 func (b *writeBuffer) finish(unixMS, shareFrom int64) error {
 	if b.writer == nil {
 		if err := b.begin(false); err != nil {

@@ -22,10 +22,10 @@ func (t tree) awaitUpload(key string, since time.Time) error {
 	return t.uploads.Await(ctx, key, since, func() { stalled.Reset(t.timeout) })
 }
 
-// change calls write, which changes key in the cluster. On a write-through mount, it then waits
-// until the origin has the change. If such a mount cannot tell whether write took effect, change
-// withdraws the upload, because a change that failed for the program must not reach the origin
-// later.
+// change calls write, which must modify key in the cluster. If Config.WriteThrough is set, change
+// then waits until the modification has been uploaded to the bucket. If write fails on such a mount
+// but may have taken effect, change cancels the key's queued upload. Otherwise a modification that
+// the program saw fail could reach the bucket later.
 func (t tree) change(key string, write func() error) error {
 	began := time.Now()
 	err := write()

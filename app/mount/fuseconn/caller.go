@@ -46,9 +46,10 @@ func (t Thread) Process() Process {
 
 // Killed reports whether the thread is exiting because of a signal.
 func (t Thread) Killed() bool {
-	// An exiting thread gives up its memory before it closes its files, so a thread that still has
-	// a VmSize is not exiting. This check comes first because reading /proc/PID/stat blocks while
-	// the process is in exec.
+	// An exiting thread releases its memory before it closes its files, so a thread that still has
+	// a VmSize is not closing them because it was killed. Return early in that case, without
+	// reading /proc/PID/stat. That read blocks while the process is in exec, and the exec may
+	// itself be waiting for the mount to answer a close.
 	if t.status("VmSize") != "" {
 		return false
 	}

@@ -19,8 +19,9 @@ const (
 	// signalCheckAge is how long a request must have waited before the Conn checks whether its
 	// caller has received a fatal signal.
 	signalCheckAge = time.Second
-	// hiddenCallerTimeout applies to callers that /proc does not show, whose signals cannot be told
-	// apart. Once the request of such a caller has waited this long, any signal fails the request.
+	// hiddenCallerTimeout applies to callers that /proc does not show, such as those in another PID
+	// namespace. The Conn cannot tell whether a signal to such a caller is fatal, so it fails the
+	// caller's request after any signal, but only once the request has waited this long.
 	hiddenCallerTimeout = 5 * time.Second
 
 	outHeaderSize = int(unsafe.Sizeof(fuse.OutHeader{}))
@@ -169,9 +170,10 @@ func (c *Conn) joinReaders() bool {
 func (c *Conn) read() *call {
 	r := c.takeFree()
 	for {
-		// Besides clearing the previous request, this write makes the first page of the request
-		// buffer resident. If the process were killed during a page fault inside read, the kernel
-		// would fail the request instead of leaving it to the next serving process.
+		// Zeroing the slot clears the previous request, and also faults in the first page of the
+		// buffer before the kernel copies the next request there. If this process were killed
+		// during a page fault in that copy, the kernel would fail the request, and the next serving
+		// process could not answer it.
 		*r.slot = slot{}
 		_, err := unix.Read(c.device, r.slot.buffer())
 		switch {
@@ -363,9 +365,10 @@ func (c *Conn) EndWaits(timeout time.Duration) {
 	}
 }
 
-// FailWaiting fails the requests that programs are waiting for with ESTALE, on which the kernel
-// releases its locks and repeats most requests once. Directory listings keep waiting, because
-// programs would take a failed listing for an empty directory.
+// FailWaiting answers the requests that programs are blocked on with ESTALE. The kernel then
+// releases the inode locks that it holds for those requests, and retries most of them once.
+// Directory listings are left waiting, because programs would mistake a failed listing for an empty
+// directory.
 func (c *Conn) FailWaiting() {
 	for _, r := range c.waiting() {
 		if r.header.Opcode != opReadDirPlus {

@@ -17,8 +17,9 @@ type FileSystem interface {
 	// Admit is called before each request that a program is waiting for. Any status other than OK
 	// fails the request. changesFiles tells whether the request would modify the file system.
 	Admit(in *fuse.InHeader, changesFiles bool) fuse.Status
-	// AbortOpen closes a handle from Open or Create that the kernel has not received, because the
-	// request had already been failed.
+	// AbortOpen closes a file handle that Open or Create returned after the request had already
+	// been answered with an error, for example because its caller was killed. The kernel never
+	// learns of such a handle and would never release it.
 	AbortOpen(handle uint64)
 }
 
@@ -86,8 +87,9 @@ func (d *Dispatcher) handle(request, buf []byte) int {
 	return n
 }
 
-// undo closes the handle in a reply that the kernel has rejected. It does not undo the reference to
-// an inode that a reply may also carry, because leaking an inode costs only a little memory.
+// undo closes the file or directory handle in a reply that the kernel did not accept, because the
+// kernel will never release that handle. The reply may also have raised an inode's lookup count.
+// undo leaves the count as it is, since a leaked inode costs only a little memory.
 func (d *Dispatcher) undo(opcode uint32, reply []byte) {
 	if View[fuse.OutHeader](reply).Status != 0 {
 		return

@@ -71,10 +71,10 @@ func (m *meter) end(t Thread, now time.Time) {
 	}
 }
 
-// take returns the usage during the interval that ends now, and starts a new interval. A mount
-// cannot see how many workers a job has, so take estimates that number as the most threads that
-// waited at once. Counting distinct threads would hide the waits of a job that starts a thread for
-// each file.
+// take returns the wait statistics of the interval that ends now, and starts a new interval.
+// Usage.Elapsed is the interval times the job's number of workers, which take estimates as the most
+// threads that waited at once. If take counted all distinct threads instead, a job that starts a
+// thread for each file would have a huge Elapsed and would seem hardly to wait.
 func (m *meter) take(now time.Time, interval time.Duration) Usage {
 	m.advance(now)
 	usage := Usage{Files: m.files, Wait: m.wait, Elapsed: interval * time.Duration(m.peak)}

@@ -139,9 +139,9 @@ func (a *Access) Start() {
 // RevokeDropped ends the sessions of dropped namespaces, and revokes access to their memory.
 func (a *Access) RevokeDropped() { a.Sessions.CloseDropped(a.cfg.Cluster.Namespaces.Dropped) }
 
-// Tick records the time if the node's list of access tokens is known to be current. If the node has
-// been unable to confirm that for too long, Tick ends the sessions of those tokens. Call it every
-// second. It never waits for another node.
+// Tick limits how long access tokens stay usable on a node that cannot learn of their revocation.
+// It records when the node was last able to, and ends the sessions opened with tokens once that was
+// too long ago (see auth.Trust). Call it every second. It never waits for another node.
 func (a *Access) Tick() {
 	if a.cfg.Auth.Mode != auth.ModeTokens {
 		return

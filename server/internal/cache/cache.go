@@ -38,7 +38,8 @@ type Config struct {
 	Limiter *admission.Limiter
 	// Disk is the disk tier, or nil if the node has no object stores to cache. The Cache closes it.
 	Disk *diskcache.Cache
-	// Archive stores the listing indexes in a bucket, where they outlive the cluster.
+	// Archive stores the indexes of each origin's object listings in a bucket, so that they survive
+	// the loss of the cluster.
 	Archive catalog.Archive
 
 	Stores []origin.Store
@@ -47,8 +48,8 @@ type Config struct {
 	// FollowsOrigins means that clients read what an origin has now instead of a stored listing of
 	// it.
 	FollowsOrigins bool
-	// ChunkGrace is how long a partial write of a listing index to the cluster is kept without
-	// being renewed.
+	// ChunkGrace is how long the cluster keeps the chunks of a partly written index of an origin's
+	// objects, unless the writer renews them.
 	ChunkGrace time.Duration
 	Memory     memory.Budget
 	ArenaBytes uint64
@@ -166,9 +167,9 @@ func (c *Cache) Tick() {
 	c.registerCapacity()
 }
 
-// registerCapacity sets the node's weight, which decides its share of the cached chunks, once the
-// size of every drive is known. Drives that are out of use still count, because a change of weight
-// moves chunks between nodes.
+// registerCapacity reports this node's cache capacity to the cluster, once the size of every drive
+// is known. The cluster assigns cached chunks to nodes in proportion to capacity. Drives that are
+// out of use still count, because lowering the capacity would reassign chunks to other nodes.
 func (c *Cache) registerCapacity() {
 	if c.Disk == nil {
 		return

@@ -20,9 +20,10 @@ import (
 // which are all lower.
 const minCacheID = 1 << 62
 
-// ShareID returns the ID under which a cache node asks to take part in rendezvous hashing. The ID
-// depends on neither the data directory nor the cluster, so a host keeps owning the chunks that are
-// on its drives. The listen address distinguishes two nodes on one host.
+// ShareID returns the ID that a cache node asks to use in the rendezvous hashing that assigns
+// chunks to nodes. The ID depends only on the host and the listen address, which distinguishes two
+// nodes on one host. A node that loses its data directory or joins anew is therefore assigned the
+// chunks that are already on its drives.
 func ShareID(host, listenAddr string) uint64 {
 	return xxh3.HashString(host+" "+listenAddr)>>2 | minCacheID
 }
@@ -53,16 +54,17 @@ func (cfg DiskConfig) ownDirs() []string {
 	if len(cfg.Dirs) == 0 {
 		return []string{filepath.Join(cfg.DataDir, "cache")}
 	}
-	// The configured directories are not locked and may be shared by several nodes, so each node
-	// uses a subdirectory that is named after its share of the chunks. A node that replaces another
-	// takes over its share, and thus finds its chunks. A server's subdirectory also includes the
-	// hash seed, which a cluster that is restored from saved state keeps.
+	// Several nodes may be configured with the same directories, which are not locked, so each node
+	// uses its own subdirectory. The name contains the ID by which hashing assigns chunks to the
+	// node. A replacement node inherits that ID, and so finds the chunks that its predecessor
+	// cached. For a server, the name also contains the cluster's hash seed, which differs between
+	// clusters but survives a restore from saved state.
 	nodes, _ := cfg.Members.Nodes()
 	id := cmp.Or(meta.CacheShares(nodes)[cfg.Members.NodeID()].ID, cfg.Members.NodeID())
 	name := fmt.Sprintf("%016x-%d", cfg.Members.Spec().GetHashSeed(), id)
 	if cfg.ShareID != 0 && cfg.Members.Node(cfg.Members.NodeID()) == nil {
-		// The cluster has forgotten this cache node, which is about to rejoin and ask for the same
-		// share of the chunks.
+		// This cache node is no longer in the cluster's list of nodes. It is about to rejoin with
+		// cfg.ShareID, so use the subdirectory for that ID.
 		id = cfg.ShareID
 	}
 	if id >= minCacheID {
@@ -76,9 +78,9 @@ func (cfg DiskConfig) ownDirs() []string {
 	return slices.Compact(dirs)
 }
 
-// OwnedChunks returns a function that reports whether this node owns (is assigned to cache) the
-// chunk with a given placement hash. Only connected nodes compete, so while another node is down,
-// this node owns a part of that node's chunks.
+// OwnedChunks returns a function that reports whether this node is assigned to cache the chunk with
+// a given placement hash. The assignment considers only connected nodes, so while another node is
+// down, some of its chunks are assigned to this node.
 func OwnedChunks(members *membership.Manager) func(layout.KeyHash) bool {
 	nodes, _ := members.Nodes()
 	shares := meta.CacheShares(nodes)

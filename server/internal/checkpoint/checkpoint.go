@@ -35,8 +35,9 @@ type Config struct {
 	// Drives must be open. The caller closes them after the Components.
 	Drives *holder.Drives
 
-	// Copies is the number of nodes that must sync each piece, a run of a large value's chunks.
-	// PieceChunks limits the number of chunks in a piece.
+	// Large values are stored in pieces, which are runs of consecutive chunks. Copies is the number
+	// of nodes that must sync each piece to a drive. PieceChunks limits the number of chunks in a
+	// piece.
 	Copies      int
 	PieceChunks int
 	// WriteBufferBytes limits the chunks that this node has received and not yet written to a
@@ -200,10 +201,10 @@ func (c *Components) sweepLeftovers(ctx context.Context) {
 	clock.Every(ctx, c.cfg.Clock, leftoverInterval, sweep)
 }
 
-// Flush waits until stopping this node cannot lose an acknowledged write, and returns the backlogs
-// (changes that await upload) for which that is not yet true; see [writeback.Service.Flush]. A
-// cache node first asks for its files of written data to be moved to other nodes, because unlike a
-// server it is not expected to restart.
+// Flush waits until stopping this node cannot lose an acknowledged write. If it has to give up, it
+// describes the writes that still await upload to the origin; see [writeback.Service.Flush]. A
+// cache node, unlike a server, is not expected to restart, so it first asks for the written data on
+// its drives to be moved to other nodes.
 func (c *Components) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	if c.cfg.Cluster.IsCacheNode() {
 		c.Holder.Depart()

@@ -236,9 +236,10 @@ func (b *backupService) ReadExport(
 	return r, nil
 }
 
-// scanWithoutChunks is like snap.KeyValues, but skips the chunks of large values, which sort last
-// in each namespace. It also skips the keys that clients wrote to cache namespaces, because a
-// restore would upload those to the origin again, out of order and over newer data.
+// scanWithoutChunks is like snap.KeyValues, but skips two kinds of keys. The first is the chunks
+// into which large values are split, which sort last in each namespace. The second is the records
+// of objects that clients wrote for upload to a bucket. Restoring those records would upload the
+// objects again, out of order, and could overwrite newer data.
 func scanWithoutChunks(
 	snap *engine.Snapshot, after *engine.Position, f func(uint32, []byte, engine.Value) (bool, error),
 ) (err error) {

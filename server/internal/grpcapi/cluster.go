@@ -140,9 +140,10 @@ func (s clusterService) RevokeToken(
 		return nil, err
 	}
 	err := s.backend().Meta.RevokeToken(ctx, req)
-	// A client that retries takes an unknown token for success, because its earlier attempt may
-	// have revoked it. That revocation must then have been saved to the cluster's state in the
-	// bucket too.
+	// A client that retries a revocation treats "unknown token" as success, because its earlier
+	// attempt may have revoked the token. Return that error only once the list of tokens saved in
+	// the bucket is up to date. Otherwise a new cluster that loads the list could accept a token
+	// that the client believes to be revoked.
 	if rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_UNKNOWN_TOKEN && s.awaitSaved(ctx) != nil {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_SAVED,
 			"no token has ID %q, but the cluster's state may still have it, and a successor would then accept it; "+
@@ -167,9 +168,10 @@ func (s *Server) awaitSaved(ctx context.Context) error {
 	return s.backend().State.AwaitSaved(ctx, 0)
 }
 
-// applyChange calls the handler of a request that changes namespaces or tokens, provided that the
-// cluster holds the lease that lets it write its saved state in the bucket, or saves none. If saved
-// is true, the change belongs in that state, and applyChange waits until it is there.
+// applyChange calls the handler of a request that changes namespaces or tokens. A cluster that
+// saves its metadata in a bucket needs a lease to do so, and applyChange rejects the request if the
+// cluster does not hold that lease. If saved is true, the request changes the metadata that is
+// saved, and applyChange also waits until the bucket has the change.
 func applyChange[Req, Resp any](
 	ctx context.Context, s *Server, saved bool, req *Req, handler func(context.Context, *Req) (*Resp, error),
 ) (*Resp, error) {
@@ -183,8 +185,9 @@ func applyChange[Req, Resp any](
 	return resp, err
 }
 
-// isSavedInState reports whether a namespace belongs in the cluster's saved state in the bucket, as
-// all cache namespaces do. It returns true for a namespace that this node does not know.
+// isSavedInState reports whether a namespace is part of the metadata that the cluster saves in a
+// bucket. That is true of every namespace that caches a bucket or directory. It also returns true
+// for a namespace that this node does not know.
 func (s *Server) isSavedInState(namespace uint32) bool {
 	ns := s.backend().Meta.Namespaces.ByID(namespace)
 	return ns == nil || ns.GetOrigin() != ""

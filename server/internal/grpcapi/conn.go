@@ -74,7 +74,8 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	if err != nil {
 		_ = c.Close()
 	} else if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
-		c.markAuthenticated() // without tokens, no authentication follows the handshake
+		// The server does not use tokens, so the handshake is the only authentication.
+		c.markAuthenticated()
 	}
 	return secured, info, err
 }

@@ -95,9 +95,10 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 	r, known := rules[info.FullMethodName]
 	p, err := s.authenticate(ctx, r)
 	if err != nil && known { // gRPC itself rejects unknown methods
-		// If an RPC is rejected here, gRPC keeps the RPC's deadline timer in memory until the
-		// deadline passes. An attacker could accumulate such timers, so RPCs with a distant
-		// deadline are rejected later, by rejectingRegistrar or interceptStream.
+		// If checkHeaders returns an error, gRPC keeps the RPC's deadline timer in memory until the
+		// deadline passes. An attacker could exhaust memory with such timers. An RPC with a distant
+		// deadline is therefore only marked as rejected, and rejectingRegistrar or interceptStream
+		// fails it later.
 		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) <= unauthenticatedTimeout {
 			s.recordAuthFailure(ctx, info.FullMethodName, err)
 			return ctx, err

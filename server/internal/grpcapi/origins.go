@@ -23,8 +23,9 @@ func (o newOrigins) Check(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	if err := o.backend.Cache.CheckOrigin(ctx, ns); err != nil {
 		return err
 	}
-	// Checking origins for overlaps can be slow, and a node that forwards a request has already
-	// done so.
+	// Only a writable namespace needs the search for another namespace with an overlapping origin.
+	// The search can be slow, so skip it for a forwarded request: the node that first received the
+	// request has already done it.
 	if !ns.GetWritable() || o.allowOverlaps || meta.IsForwarded(ctx) {
 		return nil
 	}

@@ -121,9 +121,11 @@ type endMarker struct {
 func (m *endMarker) Ref() { m.refs.Add(1) }
 
 func (m *endMarker) Free() {
-	// gRPC leaks a reference if the RPC is canceled just before its response is queued, so the
-	// reference count would never reach zero. Detect that case in the first call to Free: the RPC
-	// cannot have ended normally by then, so a context error means that it was canceled.
+	// If an RPC is canceled just before its response is queued, gRPC never drops one of its
+	// references, and the response would count against the memory limit until the connection
+	// closes. The first call to Free comes before an RPC can end normally, so a context error at
+	// that point means cancellation. In that case, release the response without waiting for the
+	// count to reach zero.
 	canceled := !m.freedOnce.Swap(true) && m.rpc.Err() != nil
 	if m.refs.Add(-1) == 0 || canceled {
 		m.queue.mu.Lock()

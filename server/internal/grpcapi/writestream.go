@@ -25,7 +25,8 @@ const (
 	// result is being sent.
 	MaxStreamWrites = 1024
 
-	framesField = 1 // WriteFrames.frames
+	// framesField is the protobuf field number of WriteFrames.frames.
+	framesField = 1
 )
 
 // writeStream serves one client's stream of writes. One goroutine proposes the puts of each message
@@ -171,7 +172,9 @@ func (w *writeStream) startAll(frames []*kvdv1.WriteFrame) (err error) {
 	}
 	w.mu.Unlock()
 	if w.ctx.Err() != nil {
-		w.expire() // cancellation may have run expire before these proposals were added
+		// The stream was canceled, possibly before the new proposals were recorded in w. Stop
+		// waiting for them now, because the cancellation will not call expire a second time.
+		w.expire()
 	}
 	return err
 }

@@ -118,8 +118,8 @@ func (x archivedIndex) classify(err error) error {
 	if !errors.Is(err, ErrInvalid) {
 		return err
 	}
-	// The leader may write a damaged listing index again under another name, so forget the cached
-	// names.
+	// The listing index is damaged or missing in the bucket. The leader may upload it again under
+	// new object names, so clear the cached names to make the next read look them up.
 	x.archive.indexes.Store(&map[uint64]*kvdv1.StateBlob{})
 	return fmt.Errorf("%w: %v", index.ErrDamaged, err)
 }

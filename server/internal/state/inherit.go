@@ -88,8 +88,9 @@ func (s Settings) inherit(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 			return err
 		}
 	}
-	// Create the first record in the bucket now, so that clusters that start at the same time agree
-	// on one hash seed.
+	// The bucket has no saved state yet. Create its first record now, with this cluster's seed for
+	// hashing keys. If several clusters start at once, only one creation succeeds, and the others
+	// retry and adopt the seed in that record.
 	if r == nil {
 		r = firstRecord(spec)
 		if err := own.append(ctx, r); err != nil {
@@ -106,9 +107,10 @@ func firstRecord(spec *kvdv1.ClusterSpec) *kvdv1.StateRecord {
 	return &kvdv1.StateRecord{Number: 1, HashSeed: spec.GetHashSeed(), Shards: spec.GetShards(), Released: true}
 }
 
-// inheritSource verifies the source state (--state-from), if there is one, and records it in spec.
-// The cluster does not take the source's hash seed, because clusters that copy one state give the
-// same IDs to different namespaces, whose chunks must have different keys.
+// inheritSource verifies the saved state that the new cluster is to copy (--state-from), if any,
+// and records its name in spec. The cluster keeps its own hash seed, on which the keys of cached
+// chunks depend. Two clusters that copy one state can later give the same ID to different
+// namespaces, and with the same seed those namespaces' chunk keys would collide.
 func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) error {
 	if s.From == "" {
 		return nil
@@ -126,11 +128,11 @@ func (s Settings) inheritSource(ctx context.Context, spec *kvdv1.ClusterSpec) er
 	return s.verify(ctx, source, r)
 }
 
-// verify checks that the saved snapshot that r names is intact, and that this node's stores resolve
-// each read-only origin to the URL that was listed. Otherwise the saved listing would be applied to
-// other data, which could look like a smaller dataset or be served from chunks that survive on
-// drives. Writable namespaces need no such check, because a successor starts them without a
-// listing.
+// verify checks that the saved snapshot that r names is intact, and that this node's --store
+// settings lead to the same URL for each read-only namespace as when the snapshot was saved.
+// Otherwise the namespace would use a listing of one location to read another, and could omit
+// objects or serve cached data from the old location. Writable namespaces need no such check,
+// because a new cluster does not use their saved listings.
 func (s Settings) verify(ctx context.Context, st *store, r *kvdv1.StateRecord) error {
 	snapshot, err := st.verify(ctx, r)
 	if err != nil {

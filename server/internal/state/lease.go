@@ -125,8 +125,8 @@ type leaderTerm struct {
 	id string
 	// term is the Raft term of the meta group.
 	term uint64
-	// began is when this term began. All upload permits that earlier leaders granted were requested
-	// before that time.
+	// began is when this leaderTerm started. Permits to write that earlier leaders granted are
+	// unknown to it, but were all requested before this time, which bounds when they expire.
 	began time.Time
 	// store accesses the state in the bucket. It is nil if that cannot be opened, or if the cluster
 	// only copies another's state (--state-from).
@@ -156,9 +156,10 @@ type leaderTerm struct {
 		record *kvdv1.StateRecord
 		// lease is when the cluster's right to upload ends unless it is renewed.
 		lease deadline
-		// listed has the namespaces that the newest record in the bucket certainly lists as dirty
-		// (having writes to upload), whether or not an append with an unknown outcome has taken
-		// effect.
+		// listed has the namespaces that the newest lease record in the bucket is certain to list
+		// as having writes to upload. Only these may get permits to write. A failed append may or
+		// may not have reached the bucket, so after one, listed has only the namespaces that are in
+		// both the old record and the new one.
 		listed []uint32
 		// requested has the time of the latest request for a permit to write or upload, by
 		// namespace ID. The next record in the bucket lists all of these namespaces as dirty.
@@ -277,7 +278,8 @@ func (t *leaderTerm) recordRenewal(began time.Time, err error) {
 		return
 	}
 	if isLeaseError(err) {
-		// Not holding the lease is no fault of the bucket, and the lease status already reports it.
+		// The error says that another cluster holds the lease. Do not report that as a failure to
+		// reach the bucket; health checks learn of it from the lease status.
 		err = nil
 	}
 	t.mu.Lock()
@@ -350,8 +352,9 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 	if err != nil {
 		return err
 	}
-	// Leadership is confirmed after the read, so that a deposed leader cannot append to a record
-	// that the next leader has written.
+	// Confirm that this node is still the Raft leader after reading the newest lease record, not
+	// before. Otherwise a deposed leader could read a record that the next leader has written, and
+	// supersede it with one that is based on outdated metadata.
 	if err := t.confirmLeadership(ctx); err != nil {
 		return err
 	}
@@ -359,8 +362,9 @@ func (t *leaderTerm) append(ctx context.Context, edit func(*kvdv1.StateRecord)) 
 		return t.markReplaced(ctx, last)
 	}
 	if own := t.appended(); own != nil && (last.GetTermId() != t.id || last.GetNumber() < own.GetNumber()) {
-		// The state in the bucket was rolled back, so what this term knows about its contents is
-		// wrong.
+		// The newest lease record in the bucket is neither the one that this leader last appended
+		// nor a later one of its own, so the bucket's contents were rolled back. End this
+		// leaderTerm, so that the next one reads again what the bucket has.
 		t.end()
 		return errSuperseded
 	}
@@ -387,16 +391,19 @@ func (t *leaderTerm) nextRecord(last *kvdv1.StateRecord, edit func(*kvdv1.StateR
 	next.Dirty = slices.AppendSeq(next.Dirty, maps.Keys(t.mu.requested))
 	slices.Sort(next.Dirty)
 	next.Dirty = slices.Compact(next.Dirty)
-	// An append that returns an error may still take effect, so stop granting permits to write or
-	// upload now for the namespaces that this record no longer lists.
+	// A node may get a permit to write to a namespace only while the newest lease record lists that
+	// namespace in Dirty. Stop granting permits for the namespaces that the new record omits before
+	// sending it, because it may reach the bucket even if the request fails.
 	t.mu.listed = slices.DeleteFunc(t.mu.listed, func(id uint32) bool { return !slices.Contains(next.Dirty, id) })
 
 	losingQuorum := t.losingQuorumLocked()
 	if losingQuorum {
 		t.stoppingAt = time.Now()
 	}
-	// Nodes do not all stop at once. A released lease stays released for one more renewal interval,
-	// so that the last nodes do not take it back.
+	// A cluster that is shutting down with nothing to upload marks its lease as released, so that
+	// the next cluster need not wait for it to expire. Nodes do not all stop at once, so keep the
+	// mark for one more renewal interval. Otherwise a renewal by the remaining nodes would clear
+	// it.
 	stillReleased := last.GetReleased() && time.Since(t.stoppingAt) < t.cfg.renewInterval()
 	next.Released = len(next.Dirty) == 0 && (losingQuorum || stillReleased)
 	return next
@@ -427,8 +434,9 @@ func (t *leaderTerm) write(ctx context.Context, r *kvdv1.StateRecord) error {
 	defer t.mu.Unlock()
 	t.mu.record = r
 	t.mu.listed = slices.Clone(r.GetDirty())
-	// The lease ends a fifth earlier here than a cluster that takes over assumes. That margin is
-	// for clocks that run at different rates, and for requests on their way to an origin.
+	// Another cluster waits for the whole LeaseDuration before it takes over, but this cluster
+	// stops uploading after four fifths of it. The margin keeps both from uploading at once if
+	// their clocks run at different rates, or if an upload request is still in transit.
 	t.mu.lease = deadline{sent.Add(t.cfg.LeaseDuration * 4 / 5)}
 	return nil
 }
@@ -550,9 +558,9 @@ func (t *leaderTerm) stop(ctx context.Context, node uint64) error {
 			delete(t.mu.stopping, node)
 		}
 	}()
-	// Wait for the nodes' permits to write to end, so that their namespaces can be recorded as
-	// fully uploaded. This also gives other nodes that are being stopped the time to send their
-	// Stop requests.
+	// A namespace cannot be recorded as fully uploaded while any node has a permit to write to it,
+	// so wait for the permits to expire before saving. The delay also lets other nodes that are
+	// shutting down send their Stop requests.
 	syncutil.Sleep(ctx, t.cfg.permitsEndAfter())
 	return t.awaitSaved(ctx, 0)
 }

@@ -36,8 +36,8 @@ type permit struct {
 type permitResult struct {
 	// end is when the permit ends.
 	end deadline
-	// outage is set if the state in the bucket is unreachable. Writes need no permit until then,
-	// but uploads to the origin do.
+	// outage is set if the saved state in the bucket was found unreachable. Until this deadline,
+	// the node acknowledges writes without a permit, but does not upload them.
 	outage deadline
 	// err says why there is no permit.
 	err error
@@ -52,10 +52,11 @@ func (s *Service) mayAcknowledge(namespace uint32) bool {
 	return a.end.remaining() > 0 || (a.outage.remaining() > 0 && s.cfg.leaseStatus() == held)
 }
 
-// AwaitWritable returns nil once this node may acknowledge writes to the namespace. The state in
-// the bucket then lists the namespace as dirty, so a cluster that takes over would report the loss
-// of its writes. It also returns nil if the state is unreachable, because accepting writes during
-// an outage matters more than that report.
+// AwaitWritable returns nil once this node may acknowledge writes to the namespace. The lease
+// record in the bucket then says that the namespace may have writes to upload, so that if this
+// cluster fails, its replacement reports that writes may be lost. AwaitWritable also returns nil if
+// the record is unreachable, because accepting writes during an outage matters more than that
+// report.
 func (s *Service) AwaitWritable(ctx context.Context, namespace uint32) error {
 	for !s.mayAcknowledge(namespace) {
 		if err := s.cfg.checkLeaseHeld(); err != nil {
@@ -183,23 +184,24 @@ func (s *Service) requestPermit(ctx context.Context, namespace uint32) permitRes
 	case ctx.Err() != nil:
 		return permitResult{err: rpcerr.ErrShuttingDown}
 	}
-	// The leader did not answer, so read the state in the bucket directly. That distinguishes an
-	// unreachable state, during which writes go on, from a cluster that was replaced while it was
-	// paused or had no quorum.
+	// The leader did not answer, so read the lease record from the bucket directly. If the bucket
+	// is unreachable, this node keeps accepting writes. If the record names another cluster, that
+	// cluster has taken over while this one was paused or had no quorum, and writes must fail.
 	r := s.readNewest(ctx)
 	switch {
 	case r == nil, r.GetHashSeed() != s.cfg.Spec.GetHashSeed():
 		return permitResult{outage: outage, err: err}
 	case r.GetClusterId() != s.cfg.Spec.GetClusterId():
 		return permitResult{err: errReplaced(s.cfg.name(), describeLeaseHolder(r))}
-	// A leader exists but did not answer in time, presumably because it cannot reach the state in
-	// the bucket. It will transfer its leadership to a voter that can.
+	// This node can read the bucket, and the leader that did not answer presumably cannot. Keep
+	// accepting writes, as in an outage of the bucket. The leader will soon hand its leadership to
+	// a node that can reach the bucket.
 	case s.cfg.Meta.Group.Status().Leader != 0:
 		return permitResult{outage: outage, err: err}
 	}
-	// The bucket is reachable, but there is no leader to record there that the namespace has
-	// writes. That can last long, and a cluster that takes over would not report the loss of the
-	// writes of that time, so writes must wait.
+	// The bucket is reachable, but there is no leader to record in it that the namespace has writes
+	// to upload. Refuse writes until there is one. If this cluster accepted them and then failed,
+	// its replacement would not report that they were lost.
 	return permitResult{err: rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 		"no server has recorded in state %s that the namespace has writes: %s; see kvctl cluster health",
 		s.cfg.name(), rpcerr.Item(err).GetMessage())}

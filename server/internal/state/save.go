@@ -71,18 +71,19 @@ func (u *upload) finished() bool {
 // A saveResult describes what one attempt to save the cluster's state in the bucket has left
 // unsaved.
 type saveResult struct {
-	// err is set if the round failed as a whole.
+	// err is set if the whole attempt to save failed.
 	err error
 	// failed has the error of each catalog (a namespace's revisions and tags) that could not be
 	// saved, by namespace ID.
 	failed map[uint32]error
-	// pending has the unfinished upload of a listing index that keeps a namespace's revisions from
-	// being saved, by namespace ID. An entry with ID zero delays the whole snapshot.
+	// pending maps the ID of each namespace whose revisions could not be saved yet to the
+	// unfinished upload of a listing index that they wait for. An entry with ID zero means that no
+	// snapshot was saved at all, so callers for every namespace must wait.
 	pending map[uint32]*upload
 }
 
-// awaitSaved saves repeatedly until the state in the bucket has the current namespaces and tokens
-// and, unless its ID is zero, the revisions and tags (the catalog) of the given namespace.
+// awaitSaved saves repeatedly until the bucket has the cluster's current namespaces and tokens. If
+// namespace is not zero, it also waits for that namespace's revisions and tags to be saved.
 func (t *leaderTerm) awaitSaved(ctx context.Context, namespace uint32) error {
 	for {
 		result, ok := t.saves.await(ctx)
@@ -131,10 +132,10 @@ func (t *leaderTerm) save(ctx context.Context, demanded bool) saveResult {
 	return result
 }
 
-// saveChanges writes a new snapshot to the bucket if the cluster's metadata has changed, and
-// appends a record that names it and no longer lists the fully uploaded namespaces as dirty. Every
-// two lease durations, it also deletes unused objects. It adds the catalogs that it could not save
-// to result.
+// saveChanges writes a new snapshot to the bucket if the cluster's metadata has changed. It then
+// appends a lease record that names the snapshot, and whose list of namespaces with writes to
+// upload omits those that are now fully uploaded. Every two lease durations, it also deletes unused
+// objects. It reports in result the namespaces whose revisions and tags it could not save.
 func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result saveResult) error {
 	s := &t.saver
 	if err := t.readSaved(ctx); err != nil {
@@ -148,17 +149,20 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// Find the fully uploaded namespaces before taking the snapshot. A namespace that the previous
-	// cluster left dirty must stay listed as dirty until a saved snapshot says that it may have
-	// lost writes.
+	// The lease record in the bucket lists the namespaces that may have writes to upload, and
+	// findClean picks those to remove from that list. If this cluster took over from a failed one,
+	// the list may be the bucket's only evidence that the failed cluster lost writes. Take the
+	// snapshot after findClean, so that the snapshot reports the possible loss for every namespace
+	// that is removed.
 	clean := t.findClean(ctx)
 	snapshot, err := t.takeSnapshot(ctx, demanded, result)
 	if err != nil {
 		return err
 	}
-	// Once the bucket has a snapshot, a cluster that starts from it no longer copies the source
-	// state (--state-from). The first snapshot must therefore wait until it can include the
-	// revisions of every namespace.
+	// This cluster copied its namespaces from another cluster's saved state (--state-from), and has
+	// not saved a snapshot of its own yet. Postpone the first snapshot until it can include the
+	// revisions of every namespace. A replacement cluster skips the copying if it finds a snapshot,
+	// so it would never get the revisions that the snapshot lacks.
 	if s.saved.GetCluster() == nil && t.cfg.Spec.GetStateFrom() != "" && len(result.pending)+len(result.failed) > 0 {
 		result.pending[0] = cmp.Or(slices.Collect(maps.Values(result.pending))...)
 		return cmp.Or(slices.Collect(maps.Values(result.failed))...)
@@ -169,8 +173,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 			return err
 		}
 	}
-	// If a caller is waiting, append a record even if nothing has changed, because only an append
-	// proves that this cluster still holds the lease.
+	// If a caller is waiting, append a lease record to the bucket even if nothing has changed.
+	// Otherwise the save could report success although another cluster has taken the lease over.
 	if blob == s.blob && len(clean) == 0 && !collecting && !demanded {
 		return nil
 	}
@@ -182,7 +186,8 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 		t.removeCleanLocked(r, clean)
 	})
 	if err != nil {
-		// The append may have taken effect, so the newest record may name either snapshot.
+		// A failed append may still have reached the bucket, so the newest lease record may name
+		// the old snapshot or the new one. Make the next save write a snapshot in either case.
 		s.blob = nil
 		return err
 	}
@@ -196,7 +201,9 @@ func (t *leaderTerm) saveChanges(ctx context.Context, demanded bool, result save
 }
 
 // readSaved reads the current snapshot of the metadata from the bucket into t.saver, once per term.
-// It first appends a record, so that no earlier leader can replace that snapshot afterward.
+// It first renews the lease by creating the next numbered record in the bucket. That makes a
+// delayed save by an earlier leader fail, which could otherwise replace the snapshot after it was
+// read.
 func (t *leaderTerm) readSaved(ctx context.Context) error {
 	s := &t.saver
 	if s.saved != nil {
@@ -244,8 +251,9 @@ func (t *leaderTerm) listObjects(ctx context.Context) ([]origin.Object, error) {
 }
 
 // collect deletes, in the background, the old lease records and the unused snapshots and listing
-// indexes among the given objects. The objects must have been listed before the latest append
-// (invariant 7).
+// indexes among the given objects. The caller must have listed the objects first and then appended
+// a lease record, which proves that this node was still the leader after the listing. Otherwise a
+// deposed leader could delete objects that the next leader has written.
 func (t *leaderTerm) collect(objects []origin.Object) {
 	s := &t.saver
 	used := map[string]bool{s.blob.GetName(): true}
@@ -278,11 +286,14 @@ func (t *leaderTerm) collect(objects []origin.Object) {
 	})
 }
 
-// findClean returns the namespaces that the bucket need no longer list as dirty, because their
-// upload queues were empty after all permits to write to them had ended. It maps each to the time
-// of its latest request for a permit. Unless a node is stopping, a namespace must also have been
-// idle for a whole lease duration, so that a job that writes often does not wait for the bucket
-// each time.
+// findClean returns the namespaces that can be removed from the lease record's list of namespaces
+// with writes to upload. A namespace qualifies if its upload queue is empty after every node's
+// permit to write to it has expired. The result maps each to the time when a permit for it was last
+// requested.
+//
+// Unless a node is stopping, a namespace must also have been idle for a whole lease duration. The
+// first write after a removal waits for a new lease record, which would slow down a job that writes
+// often.
 func (t *leaderTerm) findClean(ctx context.Context) map[uint32]time.Time {
 	t.mu.Lock()
 	pause := t.cfg.LeaseDuration
@@ -400,9 +411,10 @@ func (s *saver) keepSaved(snapshot *kvdv1.StateSnapshot, namespace uint32) {
 	}
 }
 
-// readCatalog returns the part of a namespace's catalog (its revisions, tags and jobs) that is
-// saved in the bucket. A linearizable read wakes an idle shard, so unless a caller is waiting, it
-// is skipped if the catalog appears unchanged.
+// readCatalog reads a namespace's catalog (its revisions, tags and jobs) and returns the part that
+// belongs in a snapshot. A linearizable read would wake an idle Raft group. Unless a caller is
+// waiting for the save (demanded), readCatalog therefore tries a possibly stale read first, and
+// stops there if the result equals the saved catalog.
 func (t *leaderTerm) readCatalog(ctx context.Context, namespace uint32, demanded bool) (*kvdv1.Catalog, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()

@@ -187,9 +187,9 @@ func (s *Service) CheckChange() error {
 	return s.cfg.checkLeaseHeld()
 }
 
-// CheckRevocation returns an error if the cluster will load the tokens from the bucket again,
-// because that would undo a revocation. Any other cluster may revoke a token, even if it does not
-// hold the lease.
+// CheckRevocation returns an error if tokens must not be revoked now. A cluster that is still to
+// take over a saved state will replace its tokens with those in the bucket, which would undo the
+// revocation. At all other times revocation is allowed, even if the cluster has lost its lease.
 func (s *Service) CheckRevocation() error {
 	recovered := s.cfg.Spec.GetRecoveredFrom() != ""
 	linked := s.cfg.StateLease.Get().GetClusterId() == s.cfg.Spec.GetClusterId()
@@ -199,9 +199,9 @@ func (s *Service) CheckRevocation() error {
 	return nil
 }
 
-// AwaitSaved waits until the state in the bucket has the namespaces and tokens and, unless its ID
-// is zero, the revisions and tags (the catalog) of a namespace. It gives up early enough for its
-// error, which has REASON_NOT_SAVED, to reach the client.
+// AwaitSaved waits until the bucket has the cluster's current namespaces and tokens. If namespace
+// is not zero, it also waits for that namespace's revisions and tags to be saved. It gives up
+// before ctx's deadline, so that the client gets REASON_NOT_SAVED instead of a timeout.
 func (s *Service) AwaitSaved(ctx context.Context, namespace uint32) error {
 	if s.cfg.name() == "" {
 		return nil

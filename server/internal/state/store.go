@@ -24,9 +24,9 @@ const (
 	// that encoding.
 	recordMagic    = "kvd state 1\n"
 	maxRecordBytes = 1 << 20
-	// keptRecords is how many old lease records are kept in the bucket. A listing is not atomic,
-	// and could otherwise miss both a record that is being deleted and the one that is being
-	// created.
+	// keptRecords is how many old lease records are kept in the bucket. Readers find the newest
+	// record by listing, which is not atomic. If a record were deleted as soon as the next one
+	// existed, a concurrent listing could miss both.
 	keptRecords = 8
 )
 
@@ -143,8 +143,9 @@ func (s *store) append(ctx context.Context, r *kvdv1.StateRecord) error {
 	if err != nil {
 		return err
 	}
-	// Old records are deleted, so a writer that was paused can succeed in creating a number that
-	// was already used. The record counts only if no higher number exists.
+	// Creating the object does not prove that r is the newest record. While this process was
+	// paused, another may have written a record with the same number, added later ones, and deleted
+	// the first as garbage. Check that no record has a higher number.
 	last, err := s.lastNumber(ctx)
 	if err == nil && last != r.GetNumber() {
 		return errSuperseded

@@ -12,9 +12,10 @@ import (
 	"github.com/kvd-io/kvd/server/internal/base/rpcerr"
 )
 
-// skippedIDs is the number of namespace IDs that a cluster leaves unused when it takes over a saved
-// state. The previous cluster may have issued them after its last save, and the drives of cache
-// nodes may still have chunks under those IDs.
+// skippedIDs is the number of namespace IDs that a cluster leaves unused when it takes over another
+// cluster's saved state. The other cluster may have created namespaces after its last save, and
+// cache drives may still have their data. A new namespace with the same ID could be served that
+// data.
 const skippedIDs = 100
 
 // lossCause is the value of NamespaceInfo.possible_loss for a namespace that may have had writes
@@ -49,8 +50,8 @@ func (t *leaderTerm) acquireLease(ctx context.Context) error {
 	switch {
 	case r == nil:
 		return t.createState(ctx, lease)
-	// An earlier attempt has appended this cluster's record, but has not recorded that in the meta
-	// group.
+	// The newest lease record in the bucket is already this cluster's. An earlier attempt wrote it,
+	// but failed before it recorded through Raft that the cluster holds the lease.
 	case r.GetClusterId() == t.cfg.Spec.GetClusterId():
 		return t.markHeld(ctx, lease, r)
 	case recordedByThisCluster && t.cfg.leaseStatus() != waiting:
@@ -100,8 +101,9 @@ func (t *leaderTerm) createState(ctx context.Context, lease *kvdv1.StateLease) e
 	return t.markHeld(ctx, lease, r)
 }
 
-// writableNamespaces returns the IDs of all writable namespaces. A cluster that ran before it had
-// the lease records them all in the bucket as dirty, because any of them may have queued writes.
+// writableNamespaces returns the IDs of all writable namespaces. A cluster that accepted writes
+// before it held the lease lists them all in its first lease record, because any of them may have
+// writes to upload.
 func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 	for _, ns := range t.cfg.Meta.Namespaces.List() {
 		if ns.GetWritable() {
@@ -113,9 +115,10 @@ func (t *leaderTerm) writableNamespaces() (ids []uint32) {
 
 func (t *leaderTerm) recovered() bool { return t.cfg.Spec.GetRecoveredFrom() != "" }
 
-// takeOver takes the lease by appending this cluster's first record after last. The record keeps
-// the previous cluster's list of namespaces with writes to upload, because no saved snapshot says
-// yet that those may have lost writes.
+// takeOver takes the lease from the cluster that wrote the record last, by appending this cluster's
+// first record to the bucket. The new record keeps last's list of namespaces with writes to upload.
+// Until this cluster saves a snapshot, that list is the bucket's only evidence that those writes
+// may be lost.
 func (t *leaderTerm) takeOver(ctx context.Context, last *kvdv1.StateRecord) error {
 	r := t.recordAfter(last)
 	r.Generation = max(last.GetGeneration()+1, t.cfg.Spec.GetGeneration())
@@ -192,18 +195,20 @@ func (t *leaderTerm) loadSnapshot(ctx context.Context, r *kvdv1.StateRecord, fin
 	op.LastNamespaceId = snapshot.GetCluster().GetLastNamespaceId()
 	op.ReplaceTokens = true
 	op.Tokens = snapshot.GetCluster().GetTokens()
-	// After "kvd recover", either the state in the bucket or the recovered data may lack a
-	// revocation, so keep only the tokens that both have.
+	// This cluster was rebuilt by "kvd recover". Either its recovered data or the snapshot in the
+	// bucket may be outdated, and still contain a token that has been revoked. Keep only the tokens
+	// that are in both, so that no revoked token becomes valid again.
 	if t.recovered() {
 		op.Tokens = slices.DeleteFunc(op.Tokens, func(rec *kvdv1.TokenRecord) bool {
 			return t.cfg.Meta.Tokens.Find(rec.GetInfo().GetId()) == nil
 		})
 	}
 	for _, ns := range namespaces {
-		// A namespace's revisions and tags are restored only if order, a sequence number, is higher
-		// than at the previous restore. The lease holder's uploads change a writable namespace's
-		// origin even if the snapshot stays the same, so the final load uses a higher order to
-		// discard what this cluster has listed there meanwhile.
+		// restoreCatalog does nothing unless order is higher than in its previous call for the
+		// namespace, so each snapshot is normally restored once. But while this cluster waited for
+		// the lease, it may have listed a writable namespace's origin, to which the old cluster was
+		// still uploading. The load just before the takeover (final) therefore uses a higher order,
+		// which discards that outdated listing even if the snapshot is unchanged.
 		order := 2 * r.GetSnapshotNumber()
 		if final && ns.GetWritable() {
 			order = 2*r.GetNumber() + 1
@@ -313,8 +318,9 @@ func (t *leaderTerm) loadSource(ctx context.Context, op *kvdv1.StateOp) error {
 		return err
 	}
 	for _, ns := range op.Namespaces {
-		// Restore with the sequence number 1, so that any snapshot that this cluster saves itself
-		// replaces these revisions and tags.
+		// A restore takes effect only if its sequence number is higher than that of the previous
+		// one. Use the lowest, 1, so that a snapshot from the cluster's own saved state can later
+		// replace these copied revisions and tags.
 		if err := t.restoreCatalog(ctx, source, snapshot, ns, 1); err != nil {
 			return source.supersededIfCollected(ctx, r, err)
 		}

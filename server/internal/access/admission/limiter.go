@@ -75,9 +75,9 @@ type Account struct {
 	// Operator allows the caller to exceed the limits slightly, so that an overloaded node can
 	// still be administered.
 	Operator bool
-	// Exempt disables the limits. It is set for the requests that other nodes make for themselves.
-	// Their senders limit those requests, and they must get through even when this node is
-	// overloaded.
+	// Exempt disables the limits. It is set for requests that another node makes for itself rather
+	// than for a client. The sending node already limits such requests, and they must succeed even
+	// when this node is overloaded.
 	Exempt bool
 }
 

@@ -192,12 +192,14 @@ func (a *Authenticator) lookUp(id string, find func() *meta.Token) (*meta.Token,
 	}
 	token := find()
 	if token == nil && id != meta.RootTokenID {
-		// Clients do not retry a denial. A node that may have missed the token's creation therefore
-		// returns an error that sends the client to another node.
+		// The token may be so new that it has not been replicated to this node. Unless the node can
+		// rule that out, return a retryable error, so that the client tries another node. Clients
+		// do not retry a denial, so denying a valid token would fail their request.
 		if !a.Freshness.WouldKnowToken(id) {
 			return nil, errTokenUnverified
 		}
-		// The token may have arrived at this node between the first lookup and the freshness check.
+		// Look the token up again. It may have been replicated to this node after the first lookup
+		// but before WouldKnowToken was called, and would then be wrongly denied.
 		token = find()
 	}
 	if token == nil || !a.Tokens.Valid(token, a.Clock.Now()) {
@@ -225,8 +227,9 @@ var (
 
 // Peer authenticates a node of this cluster.
 func (a *Authenticator) Peer(ctx context.Context) (Principal, error) {
-	// A node that has not joined does not know the members yet, but any of them may contact it. It
-	// therefore accepts a certificate of the peer CA for any host, as it would from a joining node.
+	// A node's certificate must normally name the host of a cluster member. Until this node has
+	// joined, it does not know those hosts, yet any member may contact it. It therefore accepts any
+	// certificate that the peer CA has signed, whichever host the certificate names.
 	if a.Members.Identity() == nil {
 		return a.peerOn(ctx, connectionOf(ctx).certifiedHosts())
 	}

@@ -101,8 +101,10 @@ func rejectPlaintext(conn net.Conn) {
 	if _, err := conn.Write(frame(settings, 0, 0, nil)); err != nil {
 		return
 	}
-	// If no RPC arrives in time, awaitStream returns stream ID 1. The GOAWAY frame then reports the
-	// client's first RPC as processed, so that gRPC returns the error instead of silently retrying.
+	// The GOAWAY frame below names the last stream that the server has processed, and gRPC clients
+	// silently retry RPCs on later streams. If no RPC arrives in time, awaitStream therefore
+	// returns 1, the ID of a client's first stream, so that a late RPC fails with the error
+	// message.
 	stream, called := awaitStream(conn)
 	var b []byte
 	if called {

@@ -191,8 +191,8 @@ func (i *Issuer) fetch(ctx context.Context) (*issuerKeys, error) {
 	return keys, nil
 }
 
-// get decodes a document of the API server. It reads the credentials each time, because the kubelet
-// replaces them.
+// get fetches the JSON document at path from the Kubernetes API server and decodes it into
+// document. It rereads the credential files on each call, because the kubelet rotates them.
 func (i *Issuer) get(ctx context.Context, path string, document any) error {
 	url := strings.TrimSuffix(i.cfg.URL, "/") + path
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
@@ -215,8 +215,8 @@ func (i *Issuer) get(ctx context.Context, path string, document any) error {
 	// Use an http.Transport directly, because an http.Client follows redirects, which could lead to
 	// plain HTTP.
 	transport := &http.Transport{TLSClientConfig: trust, DisableKeepAlives: true}
-	// Closing also aborts a TLS handshake that would otherwise continue after the request has timed
-	// out.
+	// CloseIdleConnections also aborts an unfinished TLS handshake, which would otherwise continue
+	// in the background after the request has timed out.
 	defer transport.CloseIdleConnections()
 	resp, err := transport.RoundTrip(req)
 	if err != nil {
@@ -307,8 +307,9 @@ func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	// If the keys have changed meanwhile, the token's key may have been withdrawn, so the result
-	// is not cached.
+	// Cache the verified token only if the issuer's public keys were not replaced during the
+	// verification. Otherwise the key that signed the token may have been withdrawn, and the cache
+	// would keep accepting the token.
 	if i.mu.keys == keys {
 		i.mu.verified.Add(hash, claims)
 	}
@@ -317,10 +318,10 @@ func (i *Issuer) claimsOf(token string) (*jwt.Claims, error) {
 
 var errForeignToken = unauthenticated("token was not issued by the Kubernetes cluster in --auth-kubernetes")
 
-// unknownKey returns the error for a token whose key ID is not among the searched keys, and
-// triggers a fetch of the issuer's keys. The key may be new, and clients do not retry a denial. The
-// error is therefore retryable until a fetch that began after the key was first presented has
-// failed to return it.
+// unknownKey returns the error for a token whose signing key is not in searched, and triggers a
+// fetch of the issuer's public keys. The issuer may have just added the key, and clients do not
+// retry a denial, so the error is retryable at first. It becomes a denial once a successful fetch
+// that began after the key ID was first seen still lacks the key.
 func (i *Issuer) unknownKey(id string, searched *issuerKeys) error {
 	defer i.wanted.Notify()
 	i.mu.Lock()

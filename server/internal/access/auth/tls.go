@@ -259,8 +259,8 @@ func (t *TLS) PeerReadConfig(hosts func() []string) *tls.Config {
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return &t.material().cert, nil
 		},
-		// VerifyConnection replaces the usual verification, because RootCAs could not follow
-		// changes to the CA file.
+		// The standard verification uses RootCAs, a fixed pool that would miss later changes to the
+		// CA file. Disable it, and verify against the current CAs in VerifyConnection instead.
 		InsecureSkipVerify: true,
 		VerifyConnection:   func(state tls.ConnectionState) error { return t.verifyPeer(state, hosts()) },
 	}

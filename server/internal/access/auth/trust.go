@@ -57,12 +57,13 @@ func (t *Trust) Load() error {
 
 func (t *Trust) now() int64 { return t.clock.Now().UnixMilli() }
 
-// Valid reports whether the node may accept its tokens, because they are current or were current
-// less than trustPeriod ago.
+// Valid reports whether the node may accept access tokens. It may if it is able to learn of token
+// revocations now, or was able to less than trustPeriod ago.
 func (t *Trust) Valid() bool { return t.now() < t.deadline() || t.confirm() }
 
-// Deadline returns when the node stops accepting its tokens, in Unix milliseconds. It returns zero if
-// they are current, or if the node is new and has none yet.
+// Deadline returns when a node that cannot learn of token revocations stops accepting access
+// tokens, in Unix milliseconds. It returns zero if the node can learn of revocations now, or if it
+// is new and never could.
 func (t *Trust) Deadline() int64 {
 	if t.confirm() || t.confirmed.Load() == 0 {
 		return 0
@@ -81,15 +82,16 @@ func (t *Trust) confirm() bool {
 	return current
 }
 
-// Renew restarts the period for which the node accepts tokens, if they are current, and saves the
-// period's start once per trustSaveInterval.
+// Renew restarts the period for which the node accepts access tokens, if the node is able to learn
+// of token revocations now. Once per trustSaveInterval, it saves the period's start to disk.
 func (t *Trust) Renew() error {
 	t.confirm()
 	confirmed := t.confirmed.Load()
 	if confirmed >= t.saved && confirmed-t.saved < trustSaveInterval.Milliseconds() {
 		return nil
 	}
-	// Update saved even if the write fails, so that a failing disk is tried only once per interval.
+	// Record the time as saved even if the write fails. Otherwise every call would retry the write
+	// on a failing disk, instead of one call per trustSaveInterval.
 	t.saved = confirmed
 	return datadir.WriteRecord(t.fs, t.path, confirmed)
 }

@@ -59,10 +59,11 @@ type Finder struct {
 	resolving singleflight.Group // merges concurrent resolutions of symbolic links, by URL
 }
 
-// Find returns the location of a URL in the writable namespace that covers it, or else in the
-// narrowest namespace that the caller may use. If there is none, or the caller needs a writable one
-// and there is none, Find creates it, provided that the caller is an operator. Find does not check
-// the caller's right to read the namespace.
+// Find returns the namespace and key prefix under which the objects at a URL are served. It chooses
+// the writable namespace whose origin contains the URL, or else such a read-only namespace,
+// preferring one that the caller may access and then the longest origin. If there is no such
+// namespace, or the caller needs a writable one and there is none, Find creates one, provided that
+// the caller is an operator. Find does not check the caller's right to read the namespace.
 func (f *Finder) Find(ctx context.Context, rawURL string, writable bool) (Location, error) {
 	if len(rawURL) > MaxURLBytes {
 		return Location{}, rpcerr.Invalid("the URL is %d bytes long; the limit is %d", len(rawURL), MaxURLBytes)
@@ -102,9 +103,11 @@ func (f *Finder) locationIn(ns *kvdv1.NamespaceInfo, url string) Location {
 	return Location{Namespace: ns.GetName(), Prefix: strings.TrimPrefix(url, f.urlOf(ns))}
 }
 
-// resolveLinks returns either url or the URL that its symbolic links lead to. It prefers whichever
-// a writable namespace covers, and then url if a suitable namespace covers that. Otherwise it
-// returns the target, so that all paths to a directory share one new namespace.
+// resolveLinks decides whether to look up a directory under url or under the target of url's
+// symbolic links, and returns the chosen URL. It prefers a URL that lies in a writable namespace,
+// because only that namespace shows the writes that are not yet uploaded. Next it prefers url, if
+// url lies in a read-only namespace and the caller only reads. Otherwise it returns the target, so
+// that all paths to a directory lead to the same namespace.
 func (f *Finder) resolveLinks(
 	ctx context.Context, all []*kvdv1.NamespaceInfo, url string, writable bool,
 ) (string, error) {
@@ -139,8 +142,9 @@ func mayUse(p auth.Principal, ns *kvdv1.NamespaceInfo) bool {
 	return p.Allows(meta.RightRead|meta.RightWrite, ns.GetName())
 }
 
-// findCovering returns the writable namespace that covers a URL, or else the best read-only one, or
-// nil. It returns an error if the URL contains a writable namespace.
+// findCovering returns the writable namespace whose origin contains url, or else the read-only one
+// that isBetter ranks first, or nil. It returns an error if a writable namespace's origin lies
+// below url, because a client reading url would miss that namespace's pending writes.
 func (f *Finder) findCovering(
 	all []*kvdv1.NamespaceInfo, url string, caller auth.Principal,
 ) (*kvdv1.NamespaceInfo, error) {
@@ -163,8 +167,9 @@ func (f *Finder) findCovering(
 	return best, nil
 }
 
-// errSpans returns the error for a URL that contains a writable namespace. If readOnly is not nil,
-// it is a namespace that covers the URL, which the error suggests as an alternative.
+// errSpans returns the error for a URL that has the origin of a writable namespace below it. If
+// readOnly is not nil, it is a namespace whose origin contains the URL, and the error suggests it
+// as an alternative.
 func (f *Finder) errSpans(url string, writable, readOnly *kvdv1.NamespaceInfo, caller auth.Principal) error {
 	byName := ""
 	if readOnly != nil && mayUse(caller, readOnly) {
@@ -255,7 +260,8 @@ func nameFor(url string, writable bool) string {
 	return strings.TrimLeft(fmt.Sprintf("%.40s-%x", last, sum[:4]), "-")
 }
 
-// Overlaps implements meta.Overlaps. It compares the URLs that origins have in the given stores.
+// Overlaps detects namespaces whose origins share objects, by comparing the URLs that the origins
+// have in Stores. It implements meta.Overlaps.
 type Overlaps struct {
 	Stores []origin.Store
 }
@@ -271,15 +277,17 @@ func (o Overlaps) CheckApart(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo
 	return nil
 }
 
-// OverlapError returns the error that refuses a new writable namespace because of another.
+// OverlapError returns the error that refuses to create the writable namespace ns because its
+// origin overlaps that of the writable namespace other.
 func OverlapError(ns, other *kvdv1.NamespaceInfo) error {
 	return rpcerr.Invalid("origin %s overlaps origin %s of writable namespace %s, and neither would see the "+
 		"other's writes; use that namespace, or another prefix", ns.GetOrigin(), other.GetOrigin(), other.GetName())
 }
 
-// Bypassed returns a warning if a prefix of the read-only namespace ns overlaps a writable
-// namespace, whose pending writes a client of ns would not see. Otherwise it returns "". Find never
-// returns such a location, but the writable namespace may have been created since.
+// Bypassed returns a warning if the keys under prefix in the read-only namespace ns overlap the
+// origin of a writable namespace, because a client of ns does not see that namespace's pending
+// writes. Otherwise it returns "". Find avoids such overlaps, so one arises only if the writable
+// namespace was created after the client called Find.
 func (f *Finder) Bypassed(all []*kvdv1.NamespaceInfo, ns *kvdv1.NamespaceInfo, prefix string) string {
 	for _, other := range all {
 		if !other.GetWritable() {

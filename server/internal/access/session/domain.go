@@ -19,9 +19,9 @@ type domain struct {
 	key         domainKey
 	target      *target
 
-	// initial holds the registrations of the regions that existed when the domain was created. The
-	// open method must complete all of them, even for regions removed since, because the remove
-	// method waits for a region's registration to complete.
+	// initial holds the pending registrations of the memory regions that existed when the domain
+	// was created. The open method must close the done channel of each, even if its region has
+	// since been removed. Otherwise the remove method, which waits on that channel, would hang.
 	initial   map[rdma.RegionID]*registration
 	opened    chan struct{} // closed when the open method returns
 	openErr   error         // the open method's result; valid once it has returned
@@ -81,8 +81,9 @@ func (d *domain) open() error {
 		return err
 	}
 	d.Domain = domain
-	// Every direct read of this node's memory checks the shards' control records, which say who
-	// leads each shard, so register their region synchronously.
+	// The control region tells clients whether this node leads each shard, and they check it
+	// whenever they read the node's memory directly. No other region is usable without it, so
+	// register it now instead of in the background.
 	if err := d.register(rdma.ControlRegion, initial[rdma.ControlRegion]); err != nil {
 		d.openErr = err
 	}

@@ -155,8 +155,8 @@ func (e *Exporter) Preflight() error {
 	cfg := e.cfg
 	cfg.Logger = slog.New(slog.DiscardHandler) // avoid duplicates: the real Open logs the same messages
 	trial := NewExporter(cfg)
-	// The node has no ID yet. Use a random one, so that nodes that share a socket directory do not
-	// collide.
+	// Open needs a node ID to name its sockets, but the node has none yet. Use part of the random
+	// boot ID, so that nodes that share a socket directory do not choose the same names.
 	return errors.Join(trial.Open(cfg.BootID>>52), trial.Close())
 }
 

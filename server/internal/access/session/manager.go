@@ -166,8 +166,10 @@ func (m *Manager) OpenSession(req *kvdv1.OpenSessionRequest, stream kvdv1.Access
 	if req.GetUrl() != "" || req.UrlPrefix != nil {
 		s.urlPrefix = &location.Prefix
 	}
-	// Check whether another process has this node's identity only after adding the session to the
-	// table. A conflict that starts after this check then ends the session through EvictAll.
+	// If another process is running with this node's identity, no session may stay open. Detecting
+	// such a process ends the sessions in m.sessions (see EvictAll), so this check must come after
+	// the session is added. In the opposite order, a detection between the two steps would leave
+	// the session open.
 	if m.cfg.Life.Conflicted() {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 500*time.Millisecond,
 			"another process is running as node %d; sessions are disabled until the duplicate stops",
@@ -385,10 +387,11 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	return resp, nil
 }
 
-// warnOfBypass warns a client that opened a read-only namespace by URL if a writable namespace has
-// since been created there. It does not end the session, because the dataset version that the job
-// reads is still valid. If a warning may become necessary later, it returns a channel that is
-// closed when the check should be repeated.
+// warnOfBypass warns a client that opened a URL through a read-only namespace if a writable
+// namespace that overlaps the URL has since been created, because the client will not see that
+// namespace's writes. The session stays open, because the dataset version that it reads is still
+// valid. If a warning may become necessary later, warnOfBypass returns a channel that is closed
+// when the check should be repeated.
 func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer) <-chan struct{} {
 	if s.urlPrefix == nil || s.namespace.GetWritable() {
 		return nil
@@ -408,8 +411,9 @@ func (m *Manager) warnOfBypass(s *session, stream kvdv1.Access_OpenSessionServer
 func (m *Manager) serve(s *session, subscribed bool, sent uint64, stream kvdv1.Access_OpenSessionServer) string {
 	ended := stream.Context().Done()
 	if subscribed {
-		// Send blocks if the client stops reading. That must not delay revoking the client's access
-		// to memory when the session ends.
+		// Sending an event blocks if the client stops reading the stream, and this function then
+		// cannot notice that the session has ended. Close the session from another goroutine, or
+		// such a client could keep its access to the node's memory.
 		done := make(chan struct{})
 		defer close(done)
 		m.cfg.Life.Go(func(context.Context) {

@@ -33,7 +33,9 @@ func memoryPrefix(self *kvdv1.Identity) string {
 // mappings of it can appear, so the function returns once there are none, or when ctx is done.
 func WatchStaleMappings(ctx context.Context, self *kvdv1.Identity, clk clock.Clock, log *slog.Logger) {
 	if self.GetBoots().GetCount() == 1 {
-		return // The scan reads the mappings of every process, and a first boot cannot have left any.
+		// This is the node's first boot, so no memory from an earlier boot exists. Skip the search,
+		// which would read the memory mappings of every process.
+		return
 	}
 	tick := clk.NewTicker(mappingScanInterval)
 	defer tick.Stop()

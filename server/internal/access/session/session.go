@@ -128,8 +128,8 @@ func (s *session) revoke() {
 	eps := s.mu.endpoints
 	s.mu.endpoints, s.mu.closed = nil, true
 	s.mu.Unlock()
-	// A device can be slow to close a connection, so close them in parallel to revoke access
-	// promptly.
+	// The client can read this node's memory until its connections are closed. An RDMA device can
+	// be slow to close a connection, so close them in parallel.
 	var closing sync.WaitGroup
 	for ep := range eps {
 		closing.Go(func() { _ = ep.Close() })
@@ -197,8 +197,9 @@ func (t *sessionTable) open(client string, p auth.Principal, ns *kvdv1.Namespace
 	return s, nil
 }
 
-// close ends a session. The session stays in the table until its connections are closed, so that
-// awaitOwner cannot return early.
+// close ends a session. It closes the session's connections before it removes the session from the
+// table. Otherwise awaitOwner could report that a token has no sessions while a client with that
+// token can still read the node's memory.
 func (t *sessionTable) close(s *session) {
 	s.close()
 	t.mu.Lock()

@@ -71,9 +71,10 @@ type routeState struct {
 }
 
 const (
-	// settleInterval is the interval at which leaders and members are polled after a notification
-	// of a change. One poll is not enough, because Raft calls its hooks just before a change
-	// becomes visible. The interval also limits the rate of events.
+	// settleInterval is the time between the repeated polls of shard leaders and cluster members
+	// that follow a notification of a change. Raft sends the notification just before the change
+	// becomes visible, so a single poll could miss the change. The interval also limits how often
+	// clients are sent updates.
 	settleInterval = 20 * time.Millisecond
 	// settlePolls is how many more times the topology is polled at settleInterval after the last
 	// change.
@@ -125,7 +126,9 @@ func (t *Topology) poll() (changed bool) {
 	for number, state := range current {
 		prev, known := t.mu.routes[number]
 		if state.Leader == 0 {
-			state.Leader = prev.Leader // notify clients only once there is a new leader
+			// The replica knows of no leader, as during an election. Keep the previous leader, so
+			// that clients are notified only once there is a new leader to contact.
+			state.Leader = prev.Leader
 		}
 		if !known || state != prev.ReplicaState {
 			changed = true

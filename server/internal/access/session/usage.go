@@ -109,8 +109,9 @@ func (t *sessionTable) usages(yield func(*session, usage) bool) {
 	now := time.Now()
 	for _, s := range all {
 		s.mu.Lock()
-		// Rates are normally recomputed when a usage report arrives. An idle client sends no
-		// reports, so its old rates must expire here.
+		// A client's read rates are normally recomputed when it sends a usage report, but an idle
+		// client sends none. Recompute the rates if a report is overdue, or the client would appear
+		// to keep reading at its last rate.
 		if now.Sub(s.mu.usage.windowStart) > rateWindow+maxReportInterval {
 			s.mu.usage.advance(now)
 		}

@@ -56,8 +56,8 @@ func (s *Stalls) forgetLocked(now time.Time) {
 	s.recent = slices.DeleteFunc(s.recent, func(x stall) bool { return now.Sub(x.to) > stallWindow })
 }
 
-// Share returns the share of the time since the first recent stall that the process has spent
-// stalled, or 0 if it does not stall repeatedly.
+// Share returns the fraction of time for which the process did not run, measured from the start of
+// the oldest stall within stallWindow. It returns 0 if that window has fewer than minStalls stalls.
 func (s *Stalls) Share() float64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()

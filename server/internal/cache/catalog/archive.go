@@ -28,9 +28,10 @@ type Archive interface {
 	OpenIndex(id uint64) index.File
 }
 
-// An archivePreference records that the replicas of listing indexes have recently failed, so that
-// reads go to the archive first instead of each waiting for a timeout. All of a node's index files
-// share it, because the node opens a new file for each page that a client asks for.
+// An archivePreference records that reading an index of an origin's objects from the cluster has
+// recently failed. Later reads then try the index's copy in a bucket first, instead of each waiting
+// for the cluster to time out. All of a node's index files share one archivePreference, because the
+// node opens a new file for each page of a listing that a client requests.
 type archivePreference struct {
 	// began is when reads switched to the bucket because the replicas failed, or nil if they use
 	// the replicas first.
@@ -62,9 +63,9 @@ func (f archivedFile) Read(ctx context.Context, reads []index.Read) error {
 	return f.try(ctx, func(ctx context.Context, file index.File) error { return file.Read(ctx, reads) })
 }
 
-// try calls read with the replicas, unless the archive is preferred, and then with the archive. If
-// neither succeeds in time, it returns the result of a last attempt at the replicas, which only ctx
-// limits.
+// try calls read on the index's replicas in the cluster, unless they have recently failed, and then
+// on the index's copy in the bucket. Each call has a timeout. If neither succeeds, try returns the
+// result of a last call on the replicas, which only ctx limits.
 func (f archivedFile) try(ctx context.Context, read func(context.Context, index.File) error) error {
 	succeeds := func(file index.File, limit time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, limit)

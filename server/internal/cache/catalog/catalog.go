@@ -15,9 +15,9 @@ const (
 	// MaxParts limits the parts of a revision, each of which pairs a prefix with its listing index.
 	// A client downloads the list of parts whenever it looks up the current revision.
 	MaxParts = 320
-	// MaxFirstListedParts limits the parts (listed prefixes) of a revision that results from
-	// listing a prefix for the first time. It is below MaxParts because any reader can cause first
-	// listings, and must not be able to block refreshes.
+	// MaxFirstListedParts replaces MaxParts as the limit when a prefix is listed for the first
+	// time. Any client with read access can cause such a listing. The lower limit keeps those
+	// clients from using up all parts, which would make refreshes fail.
 	MaxFirstListedParts = 256
 	maxTags             = 1000
 
@@ -167,9 +167,10 @@ func (c Catalog) Lease(revision string, now time.Time) error {
 	return nil
 }
 
-// Publish makes the revision with r's ID and totals the current one, with the given parts (prefixes
-// and their listing indexes). If the catalog already has a revision with that ID, the parts replace
-// its old ones, and must have the same entries. An empty ID means that nothing is listed.
+// Publish sets the current revision (dataset version). It takes the revision's ID, object count and
+// byte count from r, and its contents from parts, each of which pairs a prefix with a listing
+// index. If a revision with that ID exists, parts replaces its parts and must list the same
+// objects. If r.Id is empty, the catalog is left without a current revision.
 func (c Catalog) Publish(r *kvdv1.Revision, parts []*kvdv1.IndexPart, now time.Time) {
 	if previous := c.Current(); previous != nil {
 		previous.RetiredUnixMs = now.UnixMilli()
@@ -205,11 +206,13 @@ func (c Catalog) partNumber(p *kvdv1.IndexPart) uint64 {
 	return number
 }
 
-// Collect removes old revisions that have neither a tag nor a lease, if they are older than
-// Retention or their indexes exceed the limits on retained data. Newer revisions have priority.
+// Collect removes old revisions that have neither a tag nor a lease, if they were superseded more
+// than Retention ago or their listing indexes exceed the limits on retained data. It keeps newer
+// revisions in preference to older ones.
 //
-// A revision is charged only for the indexes that no newer or protected revision uses. A first
-// listing adds an index to the current revision and removes none, so it never displaces a revision.
+// An index does not count toward the limits if a current, tagged or leased revision uses it, and
+// otherwise counts only once. Listing a new prefix keeps all existing indexes in the current
+// revision, so it never pushes an old revision over the limits.
 func (c Catalog) Collect(now time.Time) {
 	tagged := slices.Collect(maps.Values(c.Tags))
 	protected := func(r *kvdv1.Revision) bool {
@@ -277,9 +280,9 @@ func (c Catalog) Running() []*kvdv1.Job {
 	return slices.DeleteFunc(slices.Clone(c.Jobs), func(j *kvdv1.Job) bool { return j.FinishedUnixMs != 0 })
 }
 
-// recordWatermarkCluster records which cluster's Raft log the catalog's watermarks refer to. A
-// watermark is the log index up to which writes have reached the origin. This method checks only
-// the jobs, because listings get their watermarks from jobs.
+// recordWatermarkCluster records which cluster's Raft log the catalog's watermarks refer to, if any
+// job has a watermark. A watermark is the log index up to which clients' writes have been uploaded
+// to the origin. Listings need no check, because each copies its watermark from a job.
 func (c Catalog) recordWatermarkCluster(cluster string) {
 	if slices.ContainsFunc(c.Jobs, func(j *kvdv1.Job) bool { return j.Watermark != 0 }) {
 		c.WatermarkClusterId = cluster
@@ -287,9 +290,9 @@ func (c Catalog) recordWatermarkCluster(cluster string) {
 }
 
 // dropForeignWatermarks resets the catalog's watermarks if another cluster recorded them, as is the
-// case after a restore or a recovery. A watermark is the Raft log index up to which writes have
-// reached the origin, and the log has restarted since. Old watermarks would therefore claim that
-// old listings include new writes.
+// case after a restore or a recovery. A watermark is the Raft log index up to which clients' writes
+// had been uploaded when a listing of the origin was made. This cluster's log indexes start again
+// from the beginning, so an old watermark would wrongly claim that the listing includes new writes.
 func (c Catalog) dropForeignWatermarks(cluster string) {
 	if c.WatermarkClusterId == cluster {
 		return

@@ -79,9 +79,9 @@ func (s *Store) PutIndex(ctx context.Context, namespace uint32, id uint64, data 
 	if _, err := put(&kvdv1.PutOp{NamespaceId: namespace, Key: key, Value: m.Encode(), Manifest: true}); err != nil {
 		return err
 	}
-	// The outcome of writing the manifest, the record that completes the chunked value, is
-	// ambiguous. It reports a closed upload both if the upload had expired and if a retry followed
-	// a successful write. So check whether the index exists.
+	// The write of the manifest, the record that completes the chunked value, does not tell whether
+	// it succeeded. The outcome UPLOAD_CLOSED can mean that the upload expired, or that the write
+	// was retried after it had already been applied. Read the manifest back to find out.
 	stored, err := s.get(ctx, &kvdv1.GetRequest{NamespaceId: namespace, Key: key})
 	if err == nil && !stored.GetFound() {
 		return applied(kvdv1.WriteOutcome_WRITE_OUTCOME_UPLOAD_CLOSED, nil)
@@ -194,8 +194,9 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 	if err != nil {
 		return err
 	}
-	// A stale read of the catalog usually shows that all listing indexes are in use, and does not
-	// wake the catalog's Raft group. Only a linearizable read can prove that an index is garbage.
+	// Check the candidates against a possibly stale catalog first. That read does not wake an idle
+	// Raft group, and usually shows that all indexes are in use. Any that remain are checked with a
+	// linearizable read, because a stale catalog may lack a recently added index.
 	for _, read := range []func(context.Context, uint32) (Catalog, error){s.Peek, s.Read} {
 		if len(garbage) == 0 {
 			return nil
@@ -204,8 +205,8 @@ func (s *Store) Sweep(ctx context.Context, namespace uint32) error {
 		if err != nil {
 			return err
 		}
-		// No job has ever run, so the listing indexes come from a restore of saved cluster state,
-		// which may not have written the catalog yet.
+		// Listing indexes exist although the catalog has never had a job. They must come from a
+		// restore of saved cluster state that may not have written the catalog yet, so keep them.
 		if c.Sequence == 0 {
 			return nil
 		}

@@ -45,8 +45,8 @@ func Roots[T prefixed](sorted []T) []T {
 // is in use.
 func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	current := c.PartsOf(c.Current())
-	// In key order, the listing that covers a key can change only where a listed prefix begins, so
-	// it is enough to decide for each of those prefixes.
+	// Each key belongs to the listing with the longest matching prefix. It is therefore enough to
+	// choose between the existing listing and the new one once for each prefix, not for each key.
 	boundaries := [][]byte{finished.Prefix}
 	for _, l := range c.Listings {
 		boundaries = append(boundaries, l.Prefix)
@@ -87,9 +87,9 @@ func (c Catalog) Overlay(finished *kvdv1.Listing, index uint64, refresh bool) ([
 	return listings, parts
 }
 
-// Without returns the current listings and their parts (prefixes with listing indexes), except for
-// those at or under a prefix. If a shorter prefix is listed too, it removes none, because that
-// listing's older entries would reappear.
+// Without returns the current listings and parts (prefixes with their listing indexes), omitting
+// those at or under prefix. If prefix lies inside a shorter listed prefix, Without omits nothing.
+// The keys would otherwise fall back to the enclosing listing, whose entries for them may be older.
 func (c Catalog) Without(prefix []byte) ([]*kvdv1.Listing, []*kvdv1.IndexPart) {
 	listings := slices.Clone(c.Listings)
 	parts := c.PartsOf(c.Current())

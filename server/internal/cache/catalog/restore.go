@@ -12,10 +12,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// restoredInvalidations is added to a namespace's count of invalidations by each restore of saved
-// cluster state. The previous cluster may have raised the count after it last saved the catalog,
-// and surviving nodes may have cached the sizes and versions of objects under those higher counts.
-// The jump invalidates them all.
+// restoredInvalidations is added to a namespace's invalidation counter when its catalog is restored
+// from a saved copy. Nodes trust a cached object size and version while the counter has the value
+// under which they cached it. The counter may have risen after the copy was saved, so the restore
+// skips far ahead. Reusing a value would make outdated cache entries valid again.
 const restoredInvalidations = 1 << 20
 
 // Portable returns a clone of the catalog for another cluster to restore. It omits what has a

@@ -90,9 +90,9 @@ func decode(stored []byte) (Catalog, error) {
 	return c, nil
 }
 
-// Search returns a namespace's catalog from this node's possibly outdated duplicate (its mirror),
-// if the function has accepts that catalog. Otherwise it reads the current catalog, which needs a
-// quorum. The caller must not modify the result, which may lack jobs and leases.
+// Search returns a namespace's catalog. It first tries this node's cached, possibly outdated copy,
+// and returns that if has returns true for it. Otherwise it reads the current catalog, which needs
+// a quorum. The caller must not modify the result, which may lack jobs and leases.
 func (s *Store) Search(ctx context.Context, namespace uint32, has func(Catalog) bool) (Catalog, error) {
 	if c, ok := s.Mirror.Get(namespace); ok && has(c) {
 		return c, nil
@@ -179,9 +179,9 @@ func (s *Store) Update(ctx context.Context, namespace uint32, change func(Catalo
 	}
 }
 
-// CheckSize returns an error if the catalog has grown too large. It applies only to updates that
-// add a listing of the origin. Other changes are small, and must remain possible so that a user can
-// make room.
+// CheckSize returns an error if the catalog has grown too large. Call it only in updates that add a
+// listing of the origin. Other updates, such as deleting a tag, must succeed even then, or a user
+// could not shrink the catalog.
 func (c Catalog) CheckSize() error {
 	if proto.Size(c.Catalog) > maxCatalogBytes {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_QUOTA_EXCEEDED,

@@ -25,9 +25,9 @@ const (
 	// checkInterval is how long a call may go without progress before the other node's heartbeats
 	// are checked.
 	checkInterval = 300 * time.Millisecond
-	// A node counts as hung if it has been silent for hungAfter, plus hungFactor times the silence
-	// of the node that was heard most recently. The comparison keeps a node that was itself paused,
-	// or whose own link is full, from blaming the others.
+	// Another node counts as hung if it has been silent for hungAfter, plus hungFactor times the
+	// silence of the node that was heard most recently. If this node was itself paused, or its link
+	// is saturated, all nodes seem silent, and the second term keeps them from counting as hung.
 	hungAfter  = time.Second
 	hungFactor = 4
 	// maxStall is how long a call may go without progress even if the other node sends heartbeats.
@@ -115,8 +115,9 @@ func (r *Reader) hangs(node uint64) bool {
 	return silence >= hungAfter+hungFactor*slices.Min(others)
 }
 
-// A node is slow if its first response to lateCalls calls in a row takes longer than lateAfter. A
-// full link delays some responses that much, when packets are lost, but not all.
+// A node counts as slow if its first response takes longer than lateAfter in lateCalls consecutive
+// calls. One late response is not enough, because packet loss on a saturated link occasionally
+// delays a healthy node's response that much.
 const (
 	lateAfter = 2 * time.Second
 	lateCalls = 3
@@ -170,8 +171,8 @@ func classify(err error) failover.Class {
 	case kvdv1.ErrorDetail_REASON_NOT_READY, kvdv1.ErrorDetail_REASON_DENIED:
 		return failover.NodeFailed
 	case kvdv1.ErrorDetail_REASON_UNSPECIFIED:
-		// A handler's plain error arrives with codes.Unknown. Any other error without a kvd error
-		// reason means that the node or the connection has failed.
+		// The error has no kvd error reason. If its code is codes.Unknown, the other node's handler
+		// ran and returned it, so it is final. Otherwise the node or the connection has failed.
 		if s, isStatus := status.FromError(err); !isStatus || s.Code() != codes.Unknown {
 			return failover.NodeFailed
 		}

@@ -36,10 +36,10 @@ type Read struct {
 	Use func(c *Chunk, data *[]byte)
 }
 
-// FromOwners reads the chunks that are not yet Used from their owners, the nodes assigned to cache
-// them, which load them from the origin if necessary. Afterwards, a chunk that is neither Used nor
-// has an Err is one that this node must load itself, because it is the owner or all better nodes
-// have failed.
+// FromOwners reads the chunks whose Used field is false from their owners, the nodes assigned to
+// cache them, which load them from the origin if necessary. If an owner fails, the next node in the
+// chunk's rendezvous hashing order takes its place. When the choice falls on this node, the chunk
+// is left with neither Used nor Err set, and the caller must load it itself.
 func (r *Reader) FromOwners(ctx context.Context, read Read) {
 	pending := slices.DeleteFunc(slices.Clone(read.Chunks), func(c *Chunk) bool { return c.Used })
 	// The error can be ignored, because it is also stored in each unfinished chunk.
@@ -61,12 +61,13 @@ func (r *Reader) joinedLater(node uint64, ns *kvdv1.NamespaceInfo) bool {
 	return joined != 0 && joined >= ns.GetCreatedUnixMs()
 }
 
-// FromPreviousOwners reads chunks from the nodes that owned them before this node joined, if those
-// still have them. It never waits for the origin, and asks no node twice for a chunk.
+// FromPreviousOwners reads chunks from the nodes that were assigned to cache them before this node
+// joined, if those still have them. It never waits for the origin, and asks no node twice for a
+// chunk.
 //
-// Node IDs grow in the order in which nodes join, so the previous owner is the best node among
-// those with a lower ID. If that node also joined after the namespace was created, its own previous
-// owner is asked next.
+// Node IDs grow in the order in which nodes join, so a chunk's previous owner is the node that
+// rendezvous hashing picks among those with a lower ID. If that node lacks the chunk and also
+// joined after the namespace was created, its own previous owner is asked next.
 func (r *Reader) FromPreviousOwners(ctx context.Context, read Read) {
 	pending := slices.Clone(read.Chunks)
 	for _, c := range pending {
@@ -210,9 +211,10 @@ func (t *transfer) valid(result *kvdv1.FetchResponse_Result) bool {
 func (t *transfer) collect(
 	ctx context.Context, s *session, answered []*Chunk, results []*kvdv1.FetchResponse_Result, inline []byte,
 ) (unread []*Chunk) {
-	// Memory for the chunks is reserved only once the response has arrived, so that an origin that
-	// hangs ties up none. It is reserved for the whole response at once, so that requests finish
-	// one after another instead of each holding a part of what it needs.
+	// Reserve memory for reading the chunks only now that the response has arrived, so that a
+	// request that waits for a hung origin holds none. Reserve it for the whole response in one
+	// step. If it were reserved chunk by chunk, concurrent requests could each hold a part of what
+	// they need, and all would finish late.
 	var size int64
 	for i, c := range answered {
 		if results[i].GetDelivery() == kvdv1.FetchResponse_DELIVERY_SLOT {

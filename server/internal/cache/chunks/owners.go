@@ -96,9 +96,9 @@ func ownerOf(nodes []Node, placement layout.KeyHash) uint64 {
 }
 
 // CallOwners groups chunks by their owners, the nodes assigned to cache them, and calls attempt for
-// each group, concurrently. attempt must set the Err of each chunk that fails. Such chunks are
-// tried again, at the next best node if necessary, but an outage of the origin is not waited out.
-// CallOwners returns an error only if ctx is done.
+// each group, concurrently. attempt must set the Err of each chunk that fails. CallOwners retries
+// such chunks, if necessary at the next node in their rendezvous hashing order, but does not wait
+// for an unavailable origin to recover. It returns an error only if ctx is done.
 func (r *Reader) CallOwners(
 	ctx context.Context, namespace uint32, chunks []*Chunk, attempt func(node uint64, owned []*Chunk),
 ) error {

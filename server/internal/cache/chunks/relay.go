@@ -9,15 +9,16 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Hashing spreads the runs (groups of neighboring chunks) of a single file unevenly: of 24 runs on
-// 8 nodes, one node typically owns 5 or 6. When all hosts load that file, they would all wait for
-// that node's link. So the nodes take turns as the relay of an object's runs. A relay whose own
-// host needs a run gets it from the owner, and passes it on to the other hosts. Nothing depends on
-// what a relay has cached, so unlike the owners, all relays may change when a node joins.
+// Hashing assigns the runs (groups of neighboring chunks) of a single file to nodes unevenly: of 24
+// runs on 8 nodes, one node typically caches 5 or 6. When all hosts load that file, that node's
+// network link would be the bottleneck. Each run therefore also has a relay, chosen round-robin. If
+// the relay's own host needs the run, the relay gets it from the node that caches it, and forwards
+// it to the other hosts. A join may reassign all relays, which is harmless because no read depends
+// on what a relay has cached.
 
-// relay returns the node whose turn it is to pass a chunk and its neighbors on to other hosts,
-// which spares the link of the node that caches them, or the zero Node if the chosen node is not
-// healthy.
+// relay returns the node that forwards a chunk to other hosts, or the zero Node if that node is not
+// healthy. Relays are assigned round-robin to an object's groups of neighboring chunks, and take
+// load off the nodes that cache those chunks.
 func (r *Reader) relay(nodes []Node, namespace uint32, c *Chunk) Node {
 	if len(nodes) == 0 {
 		return Node{}

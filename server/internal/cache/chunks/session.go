@@ -225,7 +225,8 @@ func (pool *sessionPool) connect(ctx context.Context, s *session, p rdma.Provide
 	return rdma.Connect(ctx, initiator, rdma.Remote{Accept: accept, Targets: nodes})
 }
 
-// initiator starts a transport on first use, since most nodes never need it.
+// initiator returns the client side of the transport p. It creates it on first use, because most
+// nodes never read another node's memory.
 func (pool *sessionPool) initiator(p rdma.Provider) (rdma.Initiator, error) {
 	pool.initiatorMu.Lock()
 	defer pool.initiatorMu.Unlock()

@@ -25,10 +25,10 @@ func WriteBackChunk(upload layout.ValueID, index int64, size int) *Chunk {
 	return &Chunk{Upload: upload, Index: index, Object: origin.Object{Size: int64(size)}}
 }
 
-// RankHolders returns the holders of a chunk that a client wrote, which are the nodes that store
-// it, in the order in which to ask them, omitting this node and nodes that are not members. synced
-// has an entry for each holder, which is true if its copy is known to be complete. Those holders
-// come first.
+// RankHolders returns the nodes from which to read a chunk that a client wrote, in the order in
+// which to ask them. synced has an entry for each node that stores the chunk, which is true if that
+// node's data is known to be complete. Nodes with complete data come first. The result omits this
+// node and nodes that are not cluster members.
 func (r *Reader) RankHolders(namespace uint32, c *Chunk, synced map[uint64]bool) (ids []uint64) {
 	// The order differs for each group of neighboring chunks, so that a sequential reader uses the
 	// network links of all nodes that store the data.

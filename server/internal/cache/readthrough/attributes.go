@@ -60,8 +60,8 @@ func (n *attributeCache) get(id layout.ValueID) (attributes string, ok bool) {
 	return attributes, ok
 }
 
-// rememberAttributes keeps the object metadata that came with a response of the origin, unless the
-// response had only some of them.
+// rememberAttributes caches the attributes (object metadata) that came with a response from the
+// origin, unless they are incomplete.
 func (st *store) rememberAttributes(o origin.Object) {
 	if !o.Partial {
 		m := st.scope.Manifest([]byte(o.Key), o.Version, o.Size)
@@ -94,9 +94,9 @@ func (st *store) attributes(ctx context.Context, key []byte, q *kvdv1.Attributes
 		case err != nil && !errors.Is(err, origin.ErrNotFound):
 			return &kvdv1.DescribeResponse_Result{Error: ItemError(err)}
 		case q.GetVerify():
-			// A client asks for verification before it writes the key. The requested version is
-			// gone, so the write will replace the current version, whose attributes are therefore
-			// the answer.
+			// The requested version is no longer in the origin. A client sets Verify when it is
+			// about to overwrite the key and needs the attributes of the object that it replaces,
+			// so return those of the current version.
 			return &kvdv1.DescribeResponse_Result{Found: true, Attributes: []byte(current.Attributes)}
 		default:
 			attributes, err = st.noncurrentAttributes(ctx,

@@ -91,8 +91,9 @@ func (b *backfill) next() (diskcache.Key, bool) {
 		b.timer = nil
 		return diskcache.Key{}, false
 	}
-	// A burst of cache misses continues while data is expected from an origin, however slow that
-	// origin is.
+	// While data from an origin is outstanding, treat a large burst of cache misses as still going
+	// on. Otherwise a slow origin would make the burst look finished, and copying chunks to memory
+	// would compete with the remaining reads.
 	if b.burst > eagerBytes && b.expected.Load() > 0 {
 		b.lastMiss = time.Now()
 	}

@@ -82,8 +82,8 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	if err != nil {
 		return err
 	}
-	// The reservation is released at once, because an origin that hangs must not tie up the node's
-	// resources.
+	// Admission control only decides whether the request may start. Holding its reservation during
+	// the lookups would let an origin that hangs use up the capacity for all other requests.
 	release()
 	resp := &kvdv1.DescribeResponse{Done: true, Results: make([]*kvdv1.DescribeResponse_Result, len(req.GetKeys()))}
 	positions := make([]int, len(req.GetKeys()))
@@ -120,10 +120,10 @@ func (s *Service) Describe(req *kvdv1.DescribeRequest, stream kvdv1.Cache_Descri
 	return stream.Send(resp)
 }
 
-// syncInvalidations updates the node's count of a namespace's invalidations, each of which outdates
-// the cached sizes and versions of objects. It reads the count from the replicated catalog if a
-// client claims to have seen a higher count. It never adopts the client's count, because a false
-// one could make later invalidations ineffective.
+// syncInvalidations brings st.invalidations up to date. That counter rises whenever the namespace's
+// cached object sizes and versions must be discarded. If a client claims to have seen a higher
+// count, syncInvalidations reads the count from the catalog. It never adopts the client's number,
+// because a falsely high one would hide later increases.
 func (s *Service) syncInvalidations(ctx context.Context, st *store, claimed uint64) error {
 	if claimed <= st.invalidations.Load() {
 		return nil
@@ -165,8 +165,9 @@ func (s *Service) describe(
 		}
 		_, err := f.wait(ctx)
 		f.leave()
-		// The origin request that this caller joined may have begun before the key was written, so
-		// a caller that revalidates cannot trust its "not found".
+		// This caller waited for another caller's request to the origin, which may have begun
+		// before the key was created. A caller that demands a fresh answer must therefore ask again
+		// if the result was "not found".
 		askAgain := opts.revalidate && errors.Is(err, origin.ErrNotFound)
 		if err != nil && !askAgain {
 			return layout.Description{}, err
@@ -182,9 +183,9 @@ func (st *store) lookupID(key []byte, invalidations uint64) layout.CacheKey {
 }
 
 // describeExclusively returns the description (size and version) of an object from the cache if
-// that is still valid, and otherwise from the origin. The caller must be the one that looks the key
-// up for all concurrent callers. A cached description is replaced only once the origin has
-// answered, so it survives an outage.
+// that is still valid, and otherwise from the origin. The caller must have started the key's entry
+// in st.ownerFlights, which makes concurrent lookups of the key wait. A cached description is
+// replaced only once the origin has answered, so it survives an outage.
 func (s *Service) describeExclusively(
 	ctx context.Context, st *store, key *kvdv1.DescribeRequest_Key, invalidations uint64, opts describeOptions,
 ) (layout.Description, error) {
@@ -208,8 +209,8 @@ func (s *Service) describeExclusively(
 		return layout.Description{}, origin.ErrNotFound
 	}
 
-	// If the object was looked up before, it is probably unchanged and cached, so its first chunk
-	// is not read.
+	// Prefetch the object's first chunk only if no description of the object was cached. An object
+	// that was looked up before is probably unchanged, with its data already cached.
 	o, err := st.lookUp(ctx, c.object.Key, opts.read && !c.answered())
 	if errors.Is(err, origin.ErrNotFound) {
 		st.drop(c)
@@ -231,9 +232,10 @@ func (s *Service) describeExclusively(
 	return d, nil
 }
 
-// isUnreadable reports whether a client has found an object's cached version gone from the origin,
-// and the cluster cannot serve it from its caches either. The client's report is not enough,
-// because a token that may only read could otherwise change the version that all clients see.
+// isUnreadable reports whether the object version in d can no longer be read: the client reports
+// that the origin has replaced it, and some of its chunks are not cached. The caller then looks up
+// the new version. If the client's report alone sufficed, a client with a read-only token could
+// change the version that all clients see.
 func (s *Service) isUnreadable(
 	ctx context.Context, namespace uint32, key *kvdv1.DescribeRequest_Key, d layout.Description,
 ) bool {

@@ -8,16 +8,17 @@ import (
 	"github.com/kvd-io/kvd/storage/diskcache"
 )
 
-// diskKey returns the key of a chunk in the disk tier. An object's size, version and metadata are
-// stored as chunks of an object that has a key but no version.
+// diskKey returns the key of a chunk in the disk cache. The disk cache also holds records of an
+// object's size, version and metadata. For those, c.object has a key but an empty version.
 func (st *store) diskKey(c *chunk) diskcache.Key {
 	k := diskcache.Key{
 		Namespace: st.namespace, ID: c.key, Size: c.size,
 		Placement: st.scope.Placement([]byte(c.object.Key), c.index), Index: c.index,
 	}
 	if c.object.Version == "" {
-		// With an index of 0, the disk tier would take this record for another version of the
-		// object's first chunk.
+		// This is a metadata record, not object data. It gets an index that no chunk has, because
+		// the disk cache would otherwise mistake it for another version of the object's first
+		// chunk.
 		k.Index = -1
 	}
 	return k

@@ -37,8 +37,8 @@ type chunk struct {
 	skip, length int
 	// readAhead means that no caller is waiting for the chunk yet.
 	readAhead bool
-	// copyTried means that the node has already tried to read this written chunk from its own
-	// drives.
+	// copyTried means that the node has already looked for the chunk on its own drives. It applies
+	// only to chunks of values that clients wrote.
 	copyTried bool
 
 	result kvdv1.FetchResponse_Result
@@ -73,7 +73,8 @@ type Server struct {
 	pieces   Pieces
 }
 
-// NewServer returns a Server that serves the chunks of all three sources.
+// NewServer returns a Server that serves cached origin objects from s, replicated values from
+// replicas, and the large values of writable namespaces from pieces.
 func NewServer(s *Service, replicas Replicas, pieces Pieces) *Server {
 	return &Server{Service: s, replicas: replicas, pieces: pieces}
 }
@@ -180,10 +181,10 @@ func (s *Server) backingOf(st *store, req *kvdv1.FetchRequest) backingStore {
 	return st
 }
 
-// expectSlots faults in enough slots, the temporary buffers that clients read directly, for cache
-// misses of the given total size, plus those of other waiting requests. Doing so while the origin
-// is being read hides the page faults, and doing it at startup would cost idle nodes the memory.
-// Call done when the misses have been answered.
+// expectSlots prepares slots, the temporary buffers that clients read directly, for cache misses
+// that total size bytes, plus those of other waiting requests. It faults in the slots' pages, so
+// that this cost overlaps with the wait for the origin. Faulting them in at startup would waste
+// memory on idle nodes. Call done when the misses have been answered.
 func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
 	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
 	return func() { st.awaitedBytes.Add(-int64(size)) }

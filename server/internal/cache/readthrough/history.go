@@ -82,8 +82,9 @@ func (st *store) readVersion(
 	obj.VersionID = st.versionIDs.get(listed)
 	err := read(obj)
 	if errors.Is(err, origin.ErrChanged) {
-		// If the read used a remembered version ID, that version has expired. The search is
-		// repeated, because another version may have the same bytes.
+		// The object has changed in the origin. If the read named an old version by a remembered
+		// ID, the origin has since deleted that version. Forget the ID and search the object's
+		// history, which may hold another version with the same bytes.
 		st.versionIDs.forget(listed)
 		if err := st.requireTagged(ctx, revision, obj, err); err != nil {
 			return err
@@ -107,9 +108,10 @@ func (st *store) readVersion(
 	return err
 }
 
-// requireTagged returns nil if a revision (dataset version) has a tag and lists obj. Otherwise it
-// returns changed, the origin's error, with a remedy added. Clients supply the version, so without
-// the second check a single tag would expose the bucket's whole history.
+// requireTagged checks that an old version of an object may be read: the revision (dataset version)
+// must have a tag, and must list exactly obj. If not, it returns the origin's error, changed, with
+// advice added. Clients choose obj, so if a tag alone sufficed, they could read any overwritten or
+// deleted object in the bucket.
 func (st *store) requireTagged(ctx context.Context, revision string, obj origin.Object, changed error) error {
 	entry, tagged, err := st.findTagged(ctx, revision, obj.Key)
 	switch {
@@ -140,8 +142,9 @@ func (st *store) findTagged(ctx context.Context, revision, key string) (_ index.
 		if !errors.Is(err, index.ErrDamaged) {
 			return entry, true, err
 		}
-		// A refresh may have replaced the damaged listing index, so bypass this node's possibly
-		// outdated duplicate and read the current catalog.
+		// The revision's stored listing is damaged, but a refresh may have replaced it. Make Search
+		// read the current catalog, because this node's cached catalog may still refer to the
+		// damaged listing.
 		suffices = func(catalog.Catalog) bool { return false }
 	}
 	c, err := st.tagged.catalogs.Search(ctx, st.namespace, suffices)

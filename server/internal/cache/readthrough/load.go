@@ -209,8 +209,10 @@ func (l loader) loadRun(
 	}
 	for _, c := range shared {
 		b, err := flights[c].wait(ctx)
-		// A request that names a revision may be allowed to read an old version of a changed
-		// object. The caller that performed the shared read may not have looked for one.
+		// This request waited for another request's read, which fails if the object has changed in
+		// the origin. If this request names a revision (dataset version), it may be entitled to the
+		// object's old version, which the other request may not have looked for. It therefore tries
+		// again instead of sharing the failure.
 		changed := err != nil && rpcerr.ReasonOf(ToStatus(err)) == kvdv1.ErrorDetail_REASON_ORIGIN_CHANGED
 		abandoned := b.buf == nil && err == nil
 		if abandoned || (changed && c.revision != "") {
@@ -224,17 +226,17 @@ func (l loader) loadRun(
 }
 
 const (
-	// prefetchTTL is how long a chunk that was read along with its object's size and version waits
-	// for a client to fetch it, at least.
+	// prefetchTTL is the minimum time for which a prefetched chunk is held for a client to fetch. A
+	// prefetched chunk is an object's first chunk, read while looking up the object's size.
 	prefetchTTL = time.Second
 	// maxPrefetchedBytes limits the total size of the prefetched chunks that wait in a namespace.
 	maxPrefetchedBytes = 64 << 20
 )
 
-// prefetchedChunks holds the first chunks of objects, which the origin returned along with their
-// sizes and versions. Each chunk's flight (shared read) stays open until a client fetches it. The
-// client thus gets the chunk without a second request to the origin even if the memory and disk
-// caches are full, and the read is counted as a miss.
+// prefetchedChunks holds the first chunks of objects, which the node read from the origin while it
+// looked up the objects' sizes and versions. Each chunk stays registered as a read in progress (a
+// flight), which the client's fetch then joins. The client thus gets the chunk without a second
+// request to the origin even if the caches are full, and the metrics count a cache miss.
 type prefetchedChunks struct {
 	mu     sync.Mutex
 	chunks map[layout.CacheKey]prefetchedChunk

@@ -150,8 +150,9 @@ func (s *Service) check(
 	case err == nil:
 		return nil
 	case errors.Is(err, origin.ErrRateLimited):
-		// A rate limit can last longer than the creation of a namespace may take. Reads do wait it
-		// out, and will report any mistake in the origin's configuration.
+		// The origin may keep throttling requests for longer than the creation of a namespace can
+		// wait, so accept it unchecked. If it is misconfigured, later reads will report that,
+		// because they do wait until the throttling ends.
 		s.cfg.Logger.Warn("accepting an origin without checking it", "err", err)
 		return nil
 	case errors.Is(err, origin.ErrDenied):
@@ -168,18 +169,18 @@ func (s *Service) check(
 		s.cfg.NodeID, ns.GetOrigin(), timeout.Round(time.Second))
 }
 
-// MarkOrigin writes the mark, a hidden object, to the origin of a writable namespace that has just
-// been created. Uploads to the origin later check for the mark, so that a node that sees another
-// directory under the same path does not write there. Only one node may call MarkOrigin. It returns
-// a status error.
+// MarkOrigin writes a hidden marker object to the origin of a writable namespace that has just been
+// created. Nodes check for the marker before they upload. Without it, a node on which the origin's
+// path leads to a different directory would upload to the wrong place. Only one node may call
+// MarkOrigin. It returns a status error.
 func (s *Service) MarkOrigin(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	o, err := s.OpenOrigin(ns)
 	if err != nil {
 		return err
 	}
 	defer o.Close()
-	// The namespace already exists and needs the hidden object that marks its origin, even if the
-	// caller has given up.
+	// Write the marker object even if the caller has canceled the request. The namespace has
+	// already been created, and may be unable to upload without the marker.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), checkTime(ctx, ns))
 	defer cancel()
 	if err := o.Mark(ctx, s.MarkID(ns)); err != nil {

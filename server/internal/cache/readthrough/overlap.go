@@ -14,10 +14,10 @@ import (
 // namespace, whose origin is compared with it.
 const compareTimeout = checkTimeout / 2
 
-// FindAlias returns a writable namespace among all whose origin overlaps that of the new namespace
-// ns, or nil if there is none. It detects overlaps that the origins' names do not show, such as
-// through symbolic links, by writing a probe object to one origin and looking for it in the other.
-// Its errors are status errors.
+// FindAlias returns a writable namespace from the list all whose origin shares objects with the
+// origin of the new namespace ns, or nil if there is none. It detects overlaps that the origins'
+// names do not show, such as through symbolic links, by writing a temporary object to one origin
+// and looking for it in the other. Its errors are status errors.
 func (s *Service) FindAlias(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, all []*kvdv1.NamespaceInfo,
 ) (alias *kvdv1.NamespaceInfo, err error) {
@@ -55,10 +55,12 @@ func (s *Service) FindAlias(
 	return nil, err
 }
 
-// overlaps reports whether the origin o, which contains the given probe object, overlaps the origin
-// of the writable namespace ns. If the origin of ns fails, and the hidden object that marks it is
-// not visible in o, the two count as separate. Otherwise an outage of one store would prevent the
-// creation of namespaces in all others.
+// overlaps reports whether the origin o shares objects with the origin of the writable namespace
+// ns. The caller must have written the temporary object probe to o.
+//
+// If the origin of ns cannot be reached, overlaps reports no overlap, unless o contains the hidden
+// marker object of ns. Returning an error instead would let an outage of one object store prevent
+// the creation of namespaces in all others.
 func (s *Service) overlaps(
 	ctx context.Context, o *origin.Origin, probe origin.ProbeObject, ns *kvdv1.NamespaceInfo,
 ) (bool, error) {
@@ -78,9 +80,9 @@ func (s *Service) overlaps(
 		}
 		return inside, nil
 	}
-	// The other origin's mark, a hidden object, is visible in o. That is no proof of an overlap,
-	// because a backup of that origin has the mark too, so confirm it with a new probe object.
-	// Looking for the mark first spares most origins this write.
+	// The origin o contains the hidden marker object of ns. Either o includes the origin of ns, or
+	// it merely includes a backup of it. To tell which, write a new temporary object to the origin
+	// of ns and look for it in o.
 	containsOther := false
 	err = other.WithProbeObject(ctx, func(l origin.ProbeObject) (err error) {
 		containsOther, err = o.Contains(ctx, l)

@@ -94,7 +94,8 @@ func (st *store) newPeerRead(wanted []*chunk, finish finishFunc) *peerRead {
 		defer buf.release()
 		b := hashChunk(buf, 0, len(*data))
 		b.tier = kvdv1.Tier_TIER_PEER
-		// If the other node had to read the origin, the client has waited for the origin too.
+		// If the other node had to read the chunk from the origin, report the origin as the chunk's
+		// source, because the client had to wait for the origin.
 		if request.Tier == kvdv1.Tier_TIER_ORIGIN {
 			b.tier = kvdv1.Tier_TIER_ORIGIN
 		}
@@ -121,9 +122,10 @@ func (st *store) askPreviousOwners(ctx context.Context, wanted []*chunk, finish 
 }
 
 const (
-	// Once the nodes that cached this node's chunks before it joined have had nothing for
-	// maxConsecutiveMisses loads in a row, only one load in probeEvery asks them. Those probes soon
-	// notice when jobs turn to data that was cached before this node joined.
+	// A node that joins the cluster asks for missing chunks at the nodes that used to cache them.
+	// After maxConsecutiveMisses such attempts in a row have found nothing, it makes only one
+	// attempt in probeEvery. It never stops entirely, because a job may later read data that those
+	// nodes still have.
 	maxConsecutiveMisses = 64
 	probeEvery           = 16
 )
@@ -146,8 +148,8 @@ func (b *circuitBreaker) record(found bool) {
 }
 
 // loadAsHostCache is the loadFunc for clients on this node's host. It gets chunks from other nodes,
-// and keeps copies for this host. While it runs, the chunks count as needed by this host, so the
-// node also passes them on to other hosts.
+// and caches them for the host's other clients. While it runs, it records the chunks in
+// st.hostReads, which makes this node willing to forward them to other hosts.
 func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	remove := st.hostReads.add(wanted)
 	defer remove()
@@ -162,15 +164,15 @@ func (st *store) loadAsHostCache(ctx context.Context, wanted []*chunk, d readDes
 	})
 }
 
-// loadAsRelay is the loadFunc for chunks that it is this node's turn to pass on to other hosts. It
-// asks only the nodes assigned to cache them.
+// loadAsRelay is the loadFunc for chunks for which this node is the relay, the node that forwards
+// them to other hosts. It gets them directly from the nodes assigned to cache them.
 func (st *store) loadAsRelay(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	st.loadLocalCopies(ctx, &st.relayFlights, st.cluster.FromOwners, wanted, d, done)
 }
 
-// loadThroughRelays is the loadFunc for chunks that it is another node's turn to pass on. It asks
-// that node, the relay, and then gets whatever the relay has declined from the node assigned to
-// cache it.
+// loadThroughRelays is the loadFunc for chunks for which another node is the relay, the node that
+// forwards them to other hosts. It asks the relay first, and gets whatever the relay does not
+// supply from the nodes assigned to cache the chunks.
 func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readDestination, done func(*chunk)) {
 	fromPeers := func(ctx context.Context, read chunks.Read) {
 		st.cluster.FromRelays(ctx, read)
@@ -179,9 +181,10 @@ func (st *store) loadThroughRelays(ctx context.Context, wanted []*chunk, d readD
 	st.loadLocalCopies(ctx, &st.hostFlights, fromPeers, wanted, d, done)
 }
 
-// loadLocalCopies gets chunks from recent transfers or else by calling fromPeers, and keeps copies
-// for this host's clients. Concurrent callers that pass the same group share a transfer. If a chunk
-// turns out to be assigned to this node, the node loads it from its source.
+// loadLocalCopies gets chunks for this host's clients from the overflow cache on the heap, or else
+// from other nodes by calling fromPeers, and caches what arrives. Concurrent callers that pass the
+// same group share one read of a chunk. If fromPeers leaves a chunk with neither data nor an error,
+// this node loads it from its backing store, such as the origin.
 func (st *store) loadLocalCopies(
 	ctx context.Context, group *flights, fromPeers func(context.Context, chunks.Read),
 	wanted []*chunk, d readDestination, done func(*chunk),
@@ -192,8 +195,8 @@ func (st *store) loadLocalCopies(
 			return
 		}
 		r := st.newPeerRead(wanted, func(c *chunk, b blocks, err error) {
-			// Cache the chunk on this node first, so that all waiting clients can be given its
-			// address.
+			// Put the chunk in this node's memory cache before waking the waiting requests, so that
+			// they can answer with its address there instead of each needing a temporary buffer.
 			st.keepLocalCopy(c, b)
 			finish(c, b, err)
 		})
@@ -246,13 +249,15 @@ func (d localCopyDestination) deliver(c *chunk, b blocks) {
 	d.reply.deliver(c, b)
 }
 
-// relayLookahead is the number of chunks that a host is expected to need soon, beyond a chunk that
-// one of its clients is reading ahead.
+// relayLookahead predicts what this host will read: while a local client is reading ahead in an
+// object, the next relayLookahead chunks count as needed by the host too. The node fetches a chunk
+// at another host's request only if its own host needs that chunk.
 const relayLookahead = 16 * layout.RunChunks
 
-// hostReads records the chunks that the clients on this node's host are waiting for. When other
-// hosts ask it to pass chunks on, the node fetches only those chunks and the ones that follow a
-// read-ahead, so that no chunk crosses its link just for other hosts.
+// hostReads records the chunks that the clients on this node's host are waiting for. When another
+// host asks this node to forward a chunk, the node fetches it only if a local client is waiting for
+// it or is about to read it. Fetching other chunks would spend this host's network bandwidth on
+// data that it does not need.
 type hostReads struct {
 	mu     sync.Mutex
 	values map[valueKey][]*chunk

@@ -44,9 +44,10 @@ func (s *Server) fetchReplicated(
 	return send(stream, &kvdv1.FetchResponse{Done: true}, chunks)
 }
 
-// stageReplicated reads a chunk from the storage engine's value log straight into a buffer that the
-// client reads directly, without verifying it, and reports whether it did. A client that finds the
-// chunk damaged asks again for inline data, and the replica then notices the damage.
+// stageReplicated reads a chunk from the storage engine's value log into a buffer that the client
+// reads directly, and reports whether it did. Only the client verifies the chunk. If the chunk is
+// corrupt, the client requests it again over gRPC. This node verifies that second read, and so
+// learns of the corruption.
 func (s *Server) stageReplicated(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, c *chunk, r *reply) bool {
 	// The value log has no block checksums, so the client can verify only a whole chunk.
 	if c.length < c.size {

@@ -156,8 +156,8 @@ func (*reply) deliverAddress(c *chunk, at layout.Place) {
 // client reads directly. The client verifies them, so the caller need not. deliverSlot takes over
 // the caller's reference to the slot.
 func (r *reply) deliverSlot(c *chunk, b blocks) {
-	// The whole buffer counts toward the token's quota, including blocks that the client has not
-	// asked for.
+	// The whole buffer stays allocated while the client reads any part of it. The client's quota is
+	// therefore charged for all of b, not only for the requested range.
 	held := b
 	b = b.narrow(c)
 	place := b.buf.slot.Place()

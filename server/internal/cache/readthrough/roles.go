@@ -21,7 +21,8 @@ import (
 //     the owner, and keeps a local copy for the other clients on that host.
 //   - A relay gets the chunk from the owner and passes it on, but only if its own host needs it
 //     too.
-//   - A previous owner, or a holder of a piece, loads nothing.
+//   - A node that used to cache the chunk, or that stores it as part of a value that a client
+//     wrote, loads nothing.
 //
 // The overview in peers.go explains how the roles work together.
 
@@ -36,7 +37,9 @@ type backingStore interface {
 	locate(c *chunk) kvdv1.Tier
 	// readLocal sets the results of the chunks that are in this node's memory or on its drives.
 	readLocal(ctx context.Context, chunks []*chunk, r *reply)
-	// loadAsOwner gets chunks from their source, not from another node's cache. It is a [loadFunc].
+	// loadAsOwner is the [loadFunc] of the node that is assigned to cache the chunks. It gets them
+	// from the origin or, for data that a client wrote, from the nodes that store it. Chunks of an
+	// origin may also come from the nodes that cached them before this node joined.
 	loadAsOwner(ctx context.Context, misses []*chunk, d readDestination, done func(*chunk))
 }
 
@@ -89,9 +92,10 @@ func serveAsHostCache(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveAsRelay completes a fetch from another host. It gets the misses that this node's own host
-// needs too, and declines the others, so that no chunk crosses this host's link only for the sake
-// of another host.
+// serveAsRelay completes a fetch in which another host asks this node to forward chunks. Of the
+// chunks that it lacks, the node loads only those that its own host needs too. It declines the
+// others, because loading them would spend this host's network bandwidth on data that it does not
+// need.
 func serveAsRelay(f *fetch) error {
 	st := f.dest.store
 	var needed []*chunk
@@ -109,8 +113,9 @@ func serveAsRelay(f *fetch) error {
 	return f.finishLoad(l)
 }
 
-// serveStored completes a fetch with only what this node has, and declines the rest. It is how a
-// node answers one that has taken over its chunks, or one that reads written data from its drives.
+// serveStored completes a fetch with only the chunks that this node already has, and declines the
+// rest. Such requests come from a node that is now assigned chunks that this node used to cache, or
+// from one that wants client-written data that is stored on this node's drives.
 func serveStored(f *fetch) error {
 	for _, c := range f.misses() {
 		c.decline()
@@ -133,8 +138,9 @@ func (f *fetch) misses() (misses []*chunk) {
 
 // respond sends the answers for some chunks. done marks the request's last response.
 func (f *fetch) respond(chunks []*chunk, done bool) error {
-	// Admission control need not cover the request after its first response, because the stream
-	// makes its own reservation for the data that it queues.
+	// Return the request's memory reservation to admission control once the first response is sent.
+	// Response data that is still queued stays accounted for, because the stream makes its own
+	// reservation for it.
 	defer f.release()
 	st := f.dest.store
 	for _, c := range chunks {

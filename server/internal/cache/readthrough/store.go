@@ -37,9 +37,10 @@ type store struct {
 	previousOwners    circuitBreaker
 	overflow          *overflowCache // shared by all namespaces
 
-	// The reads in progress are tracked separately for each role in which a node loads chunks (see
-	// roles.go), so that nodes that disagree about their roles cannot wait for each other. Lookups
-	// of an object's size and version use ownerFlights.
+	// These fields track the reads in progress, so that concurrent requests can share them. Each
+	// role in which a node loads chunks (see roles.go) has its own set. With a single set, two
+	// nodes that each asked the other for a chunk would deadlock, because each incoming request
+	// would wait for the outgoing one. Lookups of an object's size and version use ownerFlights.
 	ownerFlights flights
 	relayFlights flights
 	hostFlights  flights
@@ -50,15 +51,18 @@ type store struct {
 	// clients to read.
 	awaitedBytes atomic.Int64
 
-	invalidations  atomic.Uint64 // the highest count seen; a rise outdates cached object versions
+	// invalidations is the highest value of the catalog's invalidation counter that this node has
+	// seen. Object sizes and versions that were cached under a lower value are out of date.
+	invalidations  atomic.Uint64
 	absent         negativeCache
 	seenAttributes attributeCache
 	tagged         taggedRevisions
 	versionIDs     versionIDs
 }
 
-// identify derives a chunk's key from a request, so that a client cannot make the node cache one
-// object's bytes under another object's key. It returns false if the request is invalid.
+// identify sets a chunk's size and cache key from a request, and returns false if the request is
+// invalid. The node computes the cache key itself from the object's name, version and size. If the
+// client supplied it, the client could have one object's bytes cached as another's.
 func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) > 0 {
 		return false // The chunk belongs to a value that a client wrote, not to an origin object.
@@ -120,9 +124,10 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 		_, ok := st.memory.Lookup(c.key[:])
 		return ok && r.deliverInline(c, func(dst []byte) bool { return st.copyFromMemory(c, dst, c.skip) })
 	case r.peer:
-		// Another node gets the address of the chunk's data, past the cache entry's header, so that
-		// it need not parse that header. The checksum dates from when the chunk was stored, so that
-		// node also detects later damage.
+		// The client is another node. It gets the address of the chunk's data, past the cache
+		// entry's header, and the checksum separately, so it need not parse the header. The
+		// checksum was computed when the chunk was cached, so it also reveals corruption in this
+		// node's memory.
 		at, checksum, ok := st.memory.LocateValue(c.key[:], c.size)
 		if ok {
 			r.deliverAddress(c, at)
@@ -132,8 +137,8 @@ func (st *store) readMemory(c *chunk, r *reply) bool {
 	default:
 		at, ok := st.memory.Lookup(c.key[:])
 		if ok {
-			// The memory cache's eviction policy is not told about this read here, because the
-			// client reports its one-sided reads itself.
+			// This read is not recorded for the eviction policy. The client reads the memory
+			// directly and reports such reads itself, so the read would be counted twice.
 			r.deliverObject(c, at.Place)
 		}
 		return ok
@@ -164,8 +169,8 @@ type stagedRead struct {
 func (st *store) stage(ctx context.Context, staged []stagedRead, r *reply) {
 	reads := make([]diskcache.Read, len(staged))
 	for i, s := range staged {
-		// The drive gets its own reference, because it may still write to the buffer after ReadMany
-		// has given up.
+		// The disk read holds its own reference to the buffer. A slow drive may still write to the
+		// buffer after ReadMany has returned, and would corrupt it if it had been reused.
 		s.slot.retain()
 		reads[i] = diskcache.Read{
 			Key:     s.key,

@@ -62,8 +62,9 @@ type writeBackChunks struct {
 
 func (c *chunk) written() bool { return c.upload.InPieces() }
 
-// identify implements backingStore. It can trust the size and index in the request, because wrong
-// ones match no stored chunk.
+// identify sets the size and cache key of a chunk that a client wrote, and returns false if the
+// request is invalid. It need not check the size and index against the value, because wrong ones
+// match no stored chunk.
 func (w writeBackChunks) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	if len(wanted.GetUploadId()) != len(c.upload) || wanted.GetSize() <= 0 || wanted.GetSize() > layout.ChunkSize {
 		return false
@@ -105,9 +106,9 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 		return
 	}
 	c.copyTried = true
-	// If this node's drive is slow, another node that stores the chunk can answer instead, so the
-	// read gets a timeout. The exception is a request from a node that is itself trying one such
-	// node after another.
+	// Limit the wait for this node's drive, because the chunk can be fetched from another node that
+	// stores it. There is no limit if the request comes from a node that wants only what is stored
+	// locally, because that node chooses for itself when to try elsewhere.
 	if !r.cachedOnly || !r.peer {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, chunks.OwnCopyTimeout)
@@ -131,16 +132,18 @@ func (w writeBackChunks) readCopy(ctx context.Context, c *chunk, r *reply) {
 	e, found, err := own.Read(ctx, off, n, sharedBuffer{buf})
 	if !found {
 		buf.release()
-		// This node may store the chunk but be unable to read it for now. The caller must get an
-		// error, because if all nodes that store it merely declined the chunk, it would conclude
-		// that the value is lost.
+		// The read failed, but this node may still store the chunk. Answer with a retryable error
+		// instead of "not present". If every node that stores the chunk answered "not present", the
+		// requester would conclude that the value is lost.
 		if err != nil && r.cachedOnly {
 			c.fail(rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond, "%v", err))
 		}
 		return
 	}
 	b := blocks{buf: buf, at: e.Offset, start: e.Start, length: e.Length, checksum: e.Checksum, blockSums: e.BlockSums}
-	// A sequential reader asks for a chunk in several ranges. Only the last one counts as a read.
+	// A sequential reader asks for a chunk in several ranges. The chunk is marked as read only by
+	// the range that reaches its end. Otherwise a single pass would look like a repeated read, and
+	// would bring the chunk into the memory cache.
 	reachesEnd := c.skip+c.length == c.size
 	if keep {
 		w.store.admitLocalCopy(c, b)

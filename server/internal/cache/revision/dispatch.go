@@ -41,8 +41,8 @@ func requests(batch []*chunk) []*chunks.Chunk {
 	return all
 }
 
-// A dispatcher groups the chunks of a job into batches, and sends them to the nodes that must warm,
-// locate or drop them. It is safe for concurrent use.
+// A dispatcher groups the chunks of a job into batches, and asks the nodes to load them into the
+// cache, to report whether they are cached, or to drop them. It is safe for concurrent use.
 type dispatcher struct {
 	reader    *chunks.Reader
 	cache     Cache

@@ -23,9 +23,8 @@ import (
 
 const (
 	syncInterval = time.Second
-	// mirrorReadsWindow is how long a namespace counts as being read without a quorum after a
-	// client has asked for this node's possibly outdated duplicate of its catalog. Such a client
-	// asks some node every few seconds.
+	// mirrorReadsWindow is how long ReadWithoutQuorum lists a namespace after a call of GetCatalog
+	// for it. A client that finds no Raft quorum makes that call to some node every few seconds.
 	mirrorReadsWindow = 15 * time.Second
 	// maxPages limits each node's cache of listing index pages to 16 MiB. Clients spread the pages
 	// over the nodes, and cache them too.
@@ -122,8 +121,8 @@ func (s *Service) ReadIndex(req *kvdv1.ReadIndexRequest, stream kvdv1.Revisions_
 	case errors.Is(err, index.ErrDamaged):
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_DAMAGED_INDEX, "%v", err)
 	case err != nil:
-		// The error lets the client try another node, which may reach a replica of the listing
-		// index or its copy in a bucket.
+		// A client retries REASON_NOT_READY on another node. That node may be able to read the
+		// listing index, either from a shard's replica or from the bucket in which it is saved.
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
 			"read an index: %s; start a server that has a replica, or see kvctl cluster health", rpcerr.Item(err).GetMessage())
 	}

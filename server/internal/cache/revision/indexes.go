@@ -51,8 +51,9 @@ func (x *indexes) summarize(ctx context.Context, parts ...*kvdv1.IndexPart) (ind
 	return array.Summary, err
 }
 
-// complete fills in the sizes, totals and hashes of the parts that have only a prefix and the ID of
-// a listing index so far.
+// complete fills in the index size, the object and byte counts, and the hash of each newly created
+// part of a revision. Such a part has only its key prefix and the ID of the listing index with the
+// objects under that prefix.
 func (x *indexes) complete(ctx context.Context, parts []*kvdv1.IndexPart) error {
 	for _, p := range parts {
 		if p.IndexBytes > 0 {
@@ -73,9 +74,10 @@ func (x *indexes) complete(ctx context.Context, parts []*kvdv1.IndexPart) error 
 	return nil
 }
 
-// identify returns the ID and totals of the revision that consists of the parts, each a prefix with
-// its listing index. The ID hashes the outermost prefixes and the entries under each. It depends
-// neither on how the entries are divided among indexes nor on the cluster.
+// identify returns the ID, object count and byte count of the revision that consists of parts, each
+// a key prefix with the index that lists its objects. The ID is a hash of the prefixes that lie
+// within no other, and of the entries under them. It therefore depends neither on how the entries
+// are divided among indexes nor on which cluster listed them.
 func (x *indexes) identify(ctx context.Context, parts []*kvdv1.IndexPart) (*kvdv1.Revision, error) {
 	revision := &kvdv1.Revision{}
 	if len(parts) == 0 {

@@ -57,9 +57,10 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	p.indexes.add(r.job.Attempt, index.Section(built))
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		revision, parts, err := p.prepare(ctx, c)
-		// A refresh must invalidate the object sizes and versions that nodes have cached, if
-		// clients will keep using them. That is so if it publishes no revision, or if reads ignore
-		// the current revision.
+		// Nodes cache the sizes and versions of objects that they have looked up in the origin.
+		// Publishing a listing normally supersedes those. If a refresh publishes nothing, or if
+		// reads ignore listings (FollowsOrigins), the cached values must be invalidated instead, or
+		// clients would still see the old objects after the refresh.
 		if r.job.Kind == kvdv1.Job_KIND_REFRESH && (revision == nil || s.cfg.FollowsOrigins) {
 			c.Invalidate()
 		}
@@ -72,9 +73,10 @@ func (s *Service) list(ctx context.Context, r *run) error {
 	})
 }
 
-// A listingQueue identifies the listing jobs that share a limit on their concurrency. Each
-// namespace has its own, because an origin may hang. Refreshes are separate from the first listings
-// of prefixes, which any reader can start.
+// A listingQueue identifies a group of listing jobs of which at most maxListings run at once. Each
+// namespace has its own groups, so that an origin that hangs does not block other namespaces.
+// Refreshes have their own group, so that they do not wait behind first-time listings, which any
+// reader can start.
 type listingQueue struct {
 	namespace uint32
 	kind      kvdv1.Job_Kind
@@ -102,9 +104,10 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		return nil, err
 	}
 	sorter := index.NewSorter(scratch, sortMemory)
-	// The job waits out an outage of the origin for as long as it has been listing, which is what
-	// starting again would cost. After that it fails, and the client tries another node. It waits
-	// longer for a rate limit, because starting again would only exhaust the limit again.
+	// If the origin becomes unavailable, the job retries for as long as it has already spent
+	// listing, because failing would waste that much work. The job then fails, and the client tries
+	// another node. If the origin is rate limiting, the job retries for all of maxOutage, because a
+	// new listing would run into the same limit.
 	start := time.Now()
 	var elapsed atomic.Int64
 	ctx = origin.WithRetryPolicy(ctx, func(failing time.Duration, err error) bool {
@@ -139,8 +142,9 @@ func (s *Service) build(ctx context.Context, r *run, scratch index.Scratch) (*io
 		})
 		return nil
 	}
-	// If the listing of the origin starts again, only the counts must be reset, because the sorter
-	// drops repeated keys.
+	// walk calls restart before it lists the prefix again from the beginning. The progress counters
+	// are reset so that no object counts twice. The sorter needs no reset, because it drops
+	// repeated keys.
 	restart := func() { r.updateProgress((*kvdv1.JobProgress).Reset) }
 	if err := walk(ctx, store, string(r.job.Prefix), visit, restart); err != nil {
 		return nil, err
@@ -166,8 +170,9 @@ type publication struct {
 	readable map[uint64]bool // whether each listing index is intact, by ID
 }
 
-// prepare updates the listings in c, stores the new listing index if it is needed, and returns the
-// revision to publish and its parts. The revision is nil if there is nothing to publish.
+// prepare adds the job's finished listing to c.Listings, and stores its index in the cluster if
+// necessary. It returns the revision to publish, and the revision's parts, which say which index
+// covers each key prefix. The revision is nil if there is nothing to publish.
 func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Revision, []*kvdv1.IndexPart, error) {
 	job := p.run.job
 	p.run.updateProgress(func(progress *kvdv1.JobProgress) { progress.Revision = c.Head.Revision })
@@ -176,12 +181,13 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 		return nil, nil, err
 	}
 	current := c.PartsOf(c.Current())
-	// An empty listing is normally not published. A writable origin is the exception: it usually
-	// starts empty, and knowing that lets clients work while the origin is down.
+	// An empty listing of a prefix that was never listed is normally not published. The exception
+	// is a refresh of a writable namespace. Its origin usually starts empty, and the listing lets
+	// clients learn that a key does not exist even while the origin is down.
 	keepEmpty := job.Kind == kvdv1.Job_KIND_REFRESH && p.run.ns.GetWritable()
 	if listed.Objects == 0 && !keepEmpty && !p.indexes.view(current).Overlaps(string(job.Prefix)) {
-		// The dataset may not have been uploaded yet, and an empty listing would hide it once it
-		// is.
+		// The user may not have put the dataset in the origin yet. If the empty listing were
+		// published, readers would see no objects under the prefix until the next refresh.
 		return nil, nil, nil
 	}
 	finished := &kvdv1.Listing{
@@ -226,7 +232,7 @@ func (p *publication) prepare(ctx context.Context, c catalog.Catalog) (*kvdv1.Re
 
 // compare records how many objects the listing adds, changes and removes. Unless the job is forced,
 // it rejects a listing that removes more than half of the objects, because that usually means that
-// a file system is not mounted.
+// the origin is a directory whose file system is not mounted.
 func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) error {
 	if p.compared {
 		return nil
@@ -236,8 +242,9 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 	after := p.indexes.view(to).Prefix(string(prefix))
 	n, err := countChanges(ctx, before, after)
 	if errors.Is(err, index.ErrDamaged) {
-		// The old listing index is damaged. A refresh is the remedy for that and must succeed, so
-		// estimate the changes from the totals in the catalog.
+		// The previous listing's index is damaged, so it cannot be compared with the new one.
+		// Failing would leave no way to replace the damaged index. Estimate the numbers of added
+		// and removed objects from the object counts in the catalog instead.
 		n, err = countChanges(ctx, index.View{}, after)
 		for _, root := range catalog.Roots(from) {
 			if bytes.HasPrefix(root.Prefix, prefix) {
@@ -273,7 +280,8 @@ func (p *publication) compare(ctx context.Context, from, to []*kvdv1.IndexPart) 
 }
 
 // countDeleted counts the objects that are missing from the new listing because clients deleted
-// them through the namespace. Such removals are no sign of a missing mount.
+// them through kvd. compare excludes them when it checks whether suspiciously many objects have
+// vanished from the origin.
 func (p *publication) countDeleted(ctx context.Context, before, after index.View) (n int64, err error) {
 	for change, err := range index.Diff(ctx, before, after) {
 		if err != nil {
@@ -322,10 +330,11 @@ func countChanges(ctx context.Context, before, after index.View) (changes, error
 	return n, nil
 }
 
-// reuseOrUpload returns the parts (prefixes with listing indexes) under which to publish a
-// revision. existing holds the revision's parts if the catalog already has it. Those are reused,
-// unless they are damaged or so many that they would soon prevent further listings. Otherwise
-// reuseOrUpload stores the job's index and returns fresh.
+// reuseOrUpload returns the parts, each a key prefix with its listing index, with which to publish
+// a revision. If the catalog already has an identical revision, existing holds its parts.
+// reuseOrUpload returns those, unless their indexes are damaged or their number is too close to
+// catalog.MaxParts, beyond which listings fail. Otherwise it stores the index that the job has
+// built, and returns fresh, the parts computed from the new listing.
 func (p *publication) reuseOrUpload(
 	ctx context.Context, existing, fresh []*kvdv1.IndexPart,
 ) ([]*kvdv1.IndexPart, error) {

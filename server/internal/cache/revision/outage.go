@@ -23,10 +23,12 @@ func originUnavailable(c *chunk) bool {
 	return rpcerr.ReasonOf(c.Err) == kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE
 }
 
-// send makes the nodes assigned to cache some chunks load or locate them, and sets each chunk's
-// outcome. It retries the chunks for which the origin is unavailable. If the origin serves other
-// chunks meanwhile, send gives up on these after maxRounds. If it serves none, send waits for up to
-// maxOutage and then returns an error.
+// send asks the nodes that are assigned to cache the given chunks either to load them or to report
+// whether they are cached, depending on mode. It stores each result in its chunk.
+//
+// send retries the chunks that fail because the origin is unavailable. While the origin serves
+// other chunks of the job, send stops after maxRounds and leaves the errors in the chunks. While
+// the origin serves none, send keeps trying for maxOutage and then returns an error.
 func (d *dispatcher) send(ctx context.Context, mode kvdv1.FetchRequest_Mode, chunks []*chunk) error {
 	lastFetch := time.Now()
 	fetches := d.fetches.Load()

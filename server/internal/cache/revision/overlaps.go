@@ -9,10 +9,13 @@ import (
 	"github.com/kvd-io/kvd/storage/origin"
 )
 
-// FindOverlaps implements kvdv1.RevisionsServer. It returns the read-only namespaces whose origins
-// overlap a prefix of this one's, so that a client can refresh them too. It includes namespaces
-// that the caller may not use, so that the refresh fails instead of leaving them stale. That
-// reveals only their names, which opening their URLs would also do.
+// FindOverlaps implements kvdv1.RevisionsServer. It returns the other, read-only namespaces that
+// cache objects under the requested prefix of a namespace's origin, so that a client can refresh
+// them too.
+//
+// The result includes namespaces that the caller may not access. The client's refresh then fails,
+// instead of silently leaving them stale. The caller could also learn their names by opening their
+// URLs.
 func (s *Service) FindOverlaps(
 	ctx context.Context, req *kvdv1.FindOverlapsRequest,
 ) (*kvdv1.FindOverlapsResponse, error) {

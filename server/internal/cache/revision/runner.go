@@ -92,7 +92,8 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	}
 	attempt := newID()
 	var j *kvdv1.Job
-	// Once the job is recorded it must be launched, even if its client has gone.
+	// The update ignores the client's cancellation. A canceled update might still record the job in
+	// the catalog, and then no node would run the job until its missing heartbeats were noticed.
 	_, err = s.cfg.Catalogs.Update(context.WithoutCancel(ctx), ns.GetId(), func(c catalog.Catalog) error {
 		j = s.existing(c, want)
 		if j != nil {
@@ -115,10 +116,11 @@ func (s *Service) start(ctx context.Context, ns *kvdv1.NamespaceInfo, want *kvdv
 	return j, nil
 }
 
-// existing returns a job that makes the wanted one unnecessary, or nil. That is the same job if the
-// request is a retry, an equivalent running job, or a made-up finished job if the request is to
-// list a prefix that is already listed. A refresh or eviction never joins another job, because it
-// must take effect after it was requested.
+// existing returns a job whose result can answer the request for want, or nil if a new job is
+// needed. For a retried request, it returns the job with the same ID. For a request to list a
+// prefix that is already listed, it makes up a finished job. Otherwise it looks for an equivalent
+// running job, except for a refresh or an eviction: a job that began before such a request could
+// miss recent changes.
 func (s *Service) existing(c catalog.Catalog, want *kvdv1.Job) *kvdv1.Job {
 	if j := c.Job(want.Id); j != nil {
 		return j
@@ -259,9 +261,10 @@ func (s *Service) launch(ns *kvdv1.NamespaceInfo, j *kvdv1.Job) {
 	})
 }
 
-// execute performs one attempt at a job, and records its failure in the catalog. If the failure may
-// be temporary, it leaves the job running without heartbeats, so that the catalog's leader takes it
-// over and restarts it.
+// execute performs one attempt at a job. If the attempt fails, execute records the error in the
+// catalog, unless the error may be temporary. In that case the catalog still shows the job as
+// running. The leader of the catalog's shard then notices that the job's heartbeats have stopped,
+// and restarts it.
 func (s *Service) execute(ctx context.Context, r *run) {
 	err := syncutil.Catch(func() error { return s.perform(ctx, r) })
 	if err == nil || errors.Is(err, errReplaced) || ctx.Err() != nil {
@@ -294,9 +297,10 @@ func (s *Service) perform(ctx context.Context, r *run) error {
 	}
 }
 
-// sendHeartbeats regularly records in the catalogs that this node's runs (attempts at jobs) are
-// alive, until ctx is done. All runs of a namespace share one update. With an update each, many
-// jobs would conflict so often that none could finish.
+// sendHeartbeats periodically records in the catalogs that this node is still running its jobs,
+// until ctx is done. It writes the heartbeats of all of a namespace's jobs in one catalog update.
+// Concurrent updates of a catalog conflict and are retried, so with one update per job, a namespace
+// with many jobs could finish none.
 func (s *Service) sendHeartbeats(ctx context.Context) {
 	for syncutil.Sleep(ctx, heartbeatInterval) {
 		var wg sync.WaitGroup

@@ -30,8 +30,9 @@ const (
 	maxListings = 4
 	// reportInterval is how often a job's state is read from the catalog for a waiting client.
 	reportInterval = 250 * time.Millisecond
-	// tagTimeout limits the wait for a changed tag to be saved in the bucket. The node sends no
-	// heartbeats meanwhile, so it must answer before the client gives up on it.
+	// tagTimeout limits the wait for a changed tag to be saved in the bucket. The client receives
+	// nothing during the wait, so the limit must be shorter than the time after which the client
+	// considers the node unresponsive.
 	tagTimeout = 4 * time.Second
 )
 
@@ -45,8 +46,8 @@ type Cache interface {
 	DropEverywhere(ctx context.Context, namespace uint32, batch []*chunks.Chunk)
 }
 
-// State saves the cluster's catalogs outside the cluster, if that is configured. state.Service
-// implements it.
+// State backs up the namespaces' catalogs of revisions and tags to a bucket, if one is configured,
+// so that they survive the loss of the cluster. state.Service implements it.
 type State interface {
 	// CheckChange returns an error if a change of a catalog could not be saved to the bucket at
 	// present.
@@ -173,9 +174,9 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 		return err
 	}
 	if want.GetKind() == kvdv1.Job_KIND_REFRESH {
-		// A cluster may write its saved state in the bucket only while it holds a lease on it.
-		// Without the lease it could not save the new revision, and might later lose the revision
-		// by loading that state.
+		// The cluster backs up its catalogs to a bucket, but only while it holds the lease record
+		// in that bucket. A refresh is refused without the lease. Its new revision could not be
+		// backed up, and would be lost if the cluster later reloaded the backup.
 		if err := s.cfg.State.CheckChange(); err != nil {
 			return err
 		}
@@ -195,10 +196,11 @@ func (s *Service) RunJob(req *kvdv1.RunJobRequest, stream kvdv1.Revisions_RunJob
 			defer mu.Unlock()
 			latest = j
 		})
-		// A refresh waits until its revision has been saved outside the cluster, so that a tag that
-		// follows need not wait for the listing index to be saved. A failure is only a warning,
-		// because a training job that begins with a refresh must not depend on the saved state.
-		// Other kinds of jobs are part of reading, which never waits for a save.
+		// A refresh waits until its revision has been backed up to the bucket. Tagging a revision
+		// also waits for the backup, but only for tagTimeout, which may be too short to save a
+		// large listing index. A failed backup is only a warning, so that it does not stop a
+		// training job that begins with a refresh. Other kinds of jobs do not wait, because reads
+		// must not be delayed by the backup.
 		if finished.GetKind() == kvdv1.Job_KIND_REFRESH && finished.GetError() == nil {
 			saveErr = s.cfg.State.AwaitSaved(ctx, ns.GetId())
 		}
@@ -260,7 +262,9 @@ func (s *Service) Tag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagRes
 func (s *Service) DeleteTag(ctx context.Context, req *kvdv1.TagRequest) (*kvdv1.TagResponse, error) {
 	resp := &kvdv1.TagResponse{}
 	return resp, s.updateTags(ctx, req.GetNamespaceId(), func(c catalog.Catalog) (err error) {
-		// The catalog update is being retried, and its earlier attempt has already deleted the tag.
+		// This function runs again if the catalog update is retried. If an earlier run found the
+		// tag, and the tag is now gone or names another revision, the deletion has already taken
+		// effect and must not be repeated.
 		if resp.Revision != "" && c.Tags[req.GetName()] != resp.Revision {
 			return nil
 		}

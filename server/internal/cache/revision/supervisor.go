@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// probeTimeout is how long an origin that hangs can delay the takeovers and periodic refreshes
-	// of other namespaces.
+	// probeTimeout limits the request that checks whether an origin answers. Namespaces are
+	// supervised one after another, so an origin that hangs delays all the others for this long.
 	probeTimeout      = 3 * time.Second
 	superviseInterval = time.Second
 	// takeoverAfter is how long a job may go without a heartbeat before the leader of the catalog's
@@ -94,8 +94,8 @@ func (s *Service) superviseAll(
 }
 
 // supervise takes over a namespace's jobs whose heartbeats have stopped, starts its periodic
-// refresh if that is due, and collects its old revisions. peeked is a possibly outdated catalog,
-// which supervise modifies.
+// refresh if that is due, and removes its expired revisions. peeked is a possibly outdated copy of
+// the namespace's catalog, which supervise modifies.
 func (s *Service) supervise(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, peeked catalog.Catalog, seen heartbeatTimes,
 ) error {
@@ -119,8 +119,9 @@ func (s *Service) supervise(
 			for _, want := range s.beginPeriodicRefresh(c) {
 				s.add(c, want, newAttempt(), watermark)
 			}
-			// Invalidating makes nodes ask the origin about objects outside any listed prefix
-			// again. If the origin is down, that would only make cached objects unreadable.
+			// The refresh jobs cover only the listed prefixes. For all other objects, Invalidate
+			// makes the nodes forget the cached sizes and versions and ask the origin again. That
+			// is skipped while the origin is down, because it would make cached objects unreadable.
 			if originAnswers {
 				c.Invalidate()
 			}
@@ -128,8 +129,9 @@ func (s *Service) supervise(
 		c.Collect(s.cfg.Clock.Now())
 		return nil
 	}
-	// Try the changes on the possibly outdated catalog first. Usually there are none, and then an
-	// idle Raft group is not woken.
+	// Run maintain on the local, possibly outdated copy of the catalog first. Usually it changes
+	// nothing, and the real update is skipped. Updating every time would keep the catalog's Raft
+	// group from ever becoming idle.
 	before := proto.Clone(peeked.Catalog)
 	if err := maintain(peeked); err != nil || proto.Equal(before, peeked.Catalog) {
 		return err

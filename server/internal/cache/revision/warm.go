@@ -20,10 +20,9 @@ import (
 // count.
 const maxConsecutiveFailures = 2048
 
-// warmedRevision returns the ID of the revision that a job loads into the cache (a warm-up) or
-// counts the cached bytes of (a measurement): the one that its client chose, or else the one with
-// which an earlier attempt began. It returns "" if the job will use the current revision, as all
-// other kinds of jobs do.
+// warmedRevision returns the ID of the revision to which a KIND_WARM or KIND_MEASURE job is bound.
+// Either the client chose that revision, or an earlier attempt at the job began with it. The result
+// is "" if the job is of another kind or is not bound yet, and so uses the current revision.
 func warmedRevision(j *kvdv1.Job) string {
 	if j.Kind != kvdv1.Job_KIND_WARM && j.Kind != kvdv1.Job_KIND_MEASURE {
 		return ""
@@ -31,8 +30,9 @@ func warmedRevision(j *kvdv1.Job) string {
 	return j.GetProgress().GetRevision()
 }
 
-// warm runs a warm-up or a measurement. A warm-up first has the nodes cache all objects with the
-// job's prefix. Both kinds then count how many of those objects' bytes are cached.
+// warm runs a job of KIND_WARM or KIND_MEASURE. For KIND_WARM, it first has the nodes cache all
+// objects with the job's prefix. For both kinds, it then counts how many bytes of those objects are
+// cached.
 func (s *Service) warm(ctx context.Context, r *run) error {
 	if warmedRevision(r.job) == "" {
 		if err := s.awaitListing(ctx, r); err != nil {
@@ -47,8 +47,9 @@ func (s *Service) warm(ctx context.Context, r *run) error {
 	w := &warmer{run: r}
 	if r.job.Kind == kvdv1.Job_KIND_WARM {
 		maxBytes := int64(layout.MaxFetchBytes)
-		// With a rate limit, the batches are sized so that all requests in flight together hold a
-		// quarter of a second's worth of data.
+		// The job pauses for its rate limit only between batches, so large batches would cause
+		// bursts. The batches in flight are therefore limited to a total of a quarter of a second's
+		// worth of data.
 		if rate := r.job.BytesPerSecond; rate > 0 {
 			maxBytes = min(maxBytes, rate/int64(4*d.parallelism()))
 		}
@@ -76,7 +77,7 @@ func (s *Service) awaitListing(ctx context.Context, r *run) error {
 }
 
 // openPrefix returns the listed objects with the job's prefix, in the revision that the job works
-// on, and records their totals in the run's progress.
+// on. It records their number and total size in the job's progress.
 func (s *Service) openPrefix(ctx context.Context, r *run) (index.View, error) {
 	c, err := s.cfg.Catalogs.Read(ctx, r.ns.GetId())
 	if err != nil {
@@ -187,10 +188,11 @@ func (w *warmer) located(_ context.Context, chunks []*chunk) error {
 	return nil
 }
 
-// evict removes the chunks of the listed objects with the job's prefix, and then their listings.
+// evict removes the objects with the job's prefix from the nodes' caches, and then removes the
+// listings under that prefix from the catalog.
 //
-// A damaged listing index cannot name all its chunks, but its listing can still be removed. Newer
-// data eventually replaces the chunks that remain.
+// If a listing's index is damaged, evict cannot find all the objects, but still removes the
+// listing. The chunks that it misses stay cached until newer data displaces them.
 func (s *Service) evict(ctx context.Context, r *run) error {
 	view, dropErr := s.openPrefix(ctx, r)
 	if dropErr == nil {
@@ -203,8 +205,9 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 	return s.finish(ctx, r, nil, func(c catalog.Catalog) error {
 		listings, parts := c.Without(r.job.Prefix)
 		if dropErr != nil && catalog.Longest(parts, r.job.Prefix) != nil {
-			// The damaged listing index belongs to a shorter prefix, whose listing this job cannot
-			// remove.
+			// The damaged index is part of the listing of an enclosing prefix, which stays in the
+			// catalog. The job has then neither dropped all the chunks nor removed their listing,
+			// so it must fail.
 			return dropErr
 		}
 		revision, err := opened.identify(ctx, parts)
@@ -215,8 +218,9 @@ func (s *Service) evict(ctx context.Context, r *run) error {
 			parts = c.PartsOf(existing)
 		}
 		c.Listings = listings
-		// The prefix is now unlisted, so nodes would otherwise use the object sizes and versions
-		// that they cached before it was listed.
+		// Without a listing of the prefix, nodes look up its objects one by one. They may still
+		// have sizes and versions cached from before the prefix was listed, which would be
+		// outdated, so make them forget those.
 		c.Invalidate()
 		c.Publish(revision, parts, clock.Latest(s.cfg.Clock))
 		c.Collect(s.cfg.Clock.Now())

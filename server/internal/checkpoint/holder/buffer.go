@@ -14,14 +14,15 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// The writeBuffer holds received chunks until they have been written to a drive. It takes its
-// memory from the arena's staging memory, which is already registered for RDMA, and whose first-fit
-// allocator keeps reusing pages that have been faulted in. The buffer can be small, because it only
-// has to cover the latency of the drive and of the second holder.
+// The writeBuffer holds received chunks until they have been written to a drive. It is allocated
+// from the arena's staging memory, which is already registered for RDMA, and whose first-fit
+// allocator keeps reusing pages that have been faulted in. The buffer can be small, because a chunk
+// stays only until the drive has written it and the second node that stores it has received it.
 //
-// Chunks from writers, chunks from other holders and pulled chunks each have their own share. A
-// writer's chunks stay in the buffer until the second holder has taken them. If they could fill the
-// whole buffer, two nodes that forward chunks to each other would deadlock.
+// Chunks from clients, chunks that another node forwards, and chunks that this node fetches for
+// repair each have a separate limit. With a common limit, two nodes could fill their buffers with
+// clients' chunks that each must forward to the other. Neither could receive, and they would
+// deadlock.
 type writeBuffer struct {
 	fromWriters share
 	fromHolders share
@@ -59,7 +60,8 @@ type share struct {
 func newWriteBuffer(a *arena.Arena, size uint64) *writeBuffer {
 	size = cmp.Or(size, a.StagingBytes()/2)
 	newShare := func(limit uint64) share {
-		// A limit of at least one byte lets acquire admit one batch at a time, however large.
+		// acquire charges a batch at most the whole limit, so any positive limit admits one batch
+		// at a time. A limit of zero would charge nothing, and admit any number of batches.
 		limit = max(limit, 1)
 		return share{arena: a, limit: int64(limit), room: semaphore.NewWeighted(int64(limit))}
 	}

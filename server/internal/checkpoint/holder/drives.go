@@ -16,9 +16,9 @@ import (
 	"github.com/kvd-io/kvd/storage/piece"
 )
 
-// lowDataDisk is the free space in bytes below which Available reports the data directory's space,
-// even if the node has write directories. Small values and all records are stored in the data
-// directory, so evicting values helps there too.
+// lowDataDisk is the free space in bytes below which Available reports the free space of DataDir
+// instead of that of WriteDirs. The low result makes the node evict values that the origin already
+// has. That frees space in DataDir too, which stores small values and the metadata of large ones.
 const lowDataDisk = 1 << 30
 
 // DrivesConfig configures Drives.
@@ -76,8 +76,8 @@ func (d *Drives) Open(clusterID string) {
 	for i, dir := range dirs {
 		dirs[i] = piece.Dir(dir, clusterID)
 	}
-	// The data directory may have copies even if it is not a write directory: kvd recover puts them
-	// there, and so did the node before it was given write directories.
+	// DataDir may contain data files even if it is not in WriteDirs. kvd recover puts them there,
+	// and so does a node that runs without WriteDirs, as this one may have done earlier.
 	old := piece.Dir(d.cfg.DataDir, clusterID)
 	if slices.Contains(dirs, old) {
 		old = ""
@@ -86,8 +86,9 @@ func (d *Drives) Open(clusterID string) {
 		Dirs:   dirs,
 		OldDir: old,
 		FS:     d.cfg.FS,
-		// The data files leave 1.5 times MinFreeBytes free, which is what a node that has run out
-		// of space needs before it accepts writes again.
+		// A node rejects writes once its free space falls below MinFreeBytes, and accepts them
+		// again only at 1.5 times that. The data files leave the larger amount free, so that they
+		// cannot keep the node from accepting writes.
 		MinFree: int64(d.cfg.MinFreeBytes + d.cfg.MinFreeBytes/2),
 		Logger:  d.cfg.Logger,
 	})
@@ -111,8 +112,8 @@ func (d *Drives) Scrub(ctx context.Context) (damaged int, err error) { return d.
 func (d *Drives) Available() uint64 {
 	available := d.cfg.DataDisk.Available()
 	working := slices.DeleteFunc(d.store.Drives(), func(drive piece.Drive) bool { return drive.Fault != nil })
-	// If all drives have failed, the data directory's space is reported instead of zero. Zero would
-	// cause evictions, which cannot repair a drive.
+	// If all of WriteDirs have failed, report the free space of DataDir instead of zero. Zero would
+	// make the node evict values to free space, which does not help with a failed drive.
 	if len(d.cfg.WriteDirs) == 0 || len(working) == 0 || available < lowDataDisk {
 		return available
 	}

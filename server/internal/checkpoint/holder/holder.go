@@ -32,10 +32,11 @@ type Reporter interface {
 	Report(context.Context, *kvdv1.ReportCopiesRequest) (*kvdv1.ReportCopiesResponse, error)
 }
 
-// Cache owns each namespace's staging memory, from which the write buffer is allocated.
-// readthrough.Service implements it.
+// Cache manages each namespace's staging memory, the part of the RDMA-registered arena in which
+// this node buffers the chunks that it receives. readthrough.Service implements it.
 type Cache interface {
-	// Open keeps the arena from freeing a namespace's staging memory between checkpoints.
+	// Open marks a namespace as in use, so that its staging memory is not freed while no client is
+	// writing.
 	Open(*kvdv1.NamespaceInfo)
 }
 
@@ -76,7 +77,8 @@ type Service struct {
 	cfg      Config
 	buffer   *writeBuffer
 	received *prometheus.CounterVec
-	// writes counts the requests with chunks that are in progress, from writers or first holders.
+	// writes counts the requests in progress that deliver chunks, whether a client sent them or
+	// another node forwarded them.
 	writes activity
 
 	departing atomic.Bool

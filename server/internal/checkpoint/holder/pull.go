@@ -35,7 +35,7 @@ func (s *Service) Pull(ctx context.Context, a *kvdv1.Assignment) (*kvdv1.PullCop
 	// If the pull fails, the file and its reserved space remain until Sweep deletes the copy.
 	switch err := s.cfg.Store.Create(ctx, id, contents.ChunkSize, contents.Chunks()); {
 	case errors.Is(err, piece.ErrSealed):
-		// An earlier attempt of this request has already filled the copy.
+		// This request is a retry, and an earlier attempt has already written the whole file.
 	case err != nil:
 		return nil, toStatus(ctx, err)
 	default:

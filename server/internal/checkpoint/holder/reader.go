@@ -50,8 +50,9 @@ type ReaderConfig struct {
 // that store them. It performs no authorization, and is safe for concurrent use.
 type Reader struct {
 	cfg ReaderConfig
-	// locations holds the piece records that this node has looked up. The contents of a sealed piece
-	// never change, so an outdated record only sends a reader to the wrong holder first.
+	// locations caches the records that say which nodes store each piece. An outdated record is
+	// harmless: a completely written piece never changes, so the reader may ask a node that no
+	// longer has the data, but cannot receive wrong data.
 	locations *lru.Cache[span, []*kvdv1.Piece]
 }
 
@@ -73,9 +74,10 @@ type span struct {
 	first     int64
 }
 
-// locate looks up and caches the records that say which nodes store the chunks in s. lost has the
-// first chunk of each piece that a reader should not wait for. If stale is set, any replica may
-// answer, and lost is empty.
+// locate looks up and caches the records that say which nodes store the chunks in s. lost
+// identifies, by the index of its first chunk, each piece whose nodes are presumed dead or whose
+// value must now be read from the origin. If stale is set, any replica of the shard may answer, and
+// lost is empty.
 func (r *Reader) locate(ctx context.Context, s span, stale bool) (pieces []*kvdv1.Piece, lost []int64, err error) {
 	resp, err := r.cfg.Directory.Locate(ctx, &kvdv1.LocatePiecesRequest{
 		NamespaceId: s.namespace,
@@ -110,9 +112,9 @@ func (r *Reader) FromHolders(ctx context.Context, read chunks.Read) {
 	}
 }
 
-// fromSpan is FromHolders for the chunks of one span. It first tries the nodes in the cached
-// location records. While chunks are missing, it gets the current records from the shard's leader
-// and tries again, until the records no longer change.
+// fromSpan reads the pending chunks, which all lie in s, on behalf of FromHolders. It first asks
+// the nodes that the cached location records name. While chunks are missing, it gets the current
+// records from the shard's leader and tries again, until the records no longer change.
 func (r *Reader) fromSpan(ctx context.Context, read chunks.Read, s span, pending []*chunks.Chunk) {
 	pieces, _ := r.locations.Get(s)
 	if pieces == nil {

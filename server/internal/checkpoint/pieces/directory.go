@@ -31,7 +31,7 @@ type Replicas interface {
 	All() []*replica.Replica
 }
 
-// Shards orders reads after writes. kv.Shards implements it.
+// Shards provides linearizable reads of the shards that this node leads. kv.Shards implements it.
 type Shards interface {
 	// Barrier returns the replica of a shard that this node leads, once it has every acknowledged
 	// write.
@@ -167,7 +167,8 @@ func (d *Directory) RemoveMonitor(m *Monitor) {
 	}
 }
 
-// monitoredShard implements Cluster for one term of a shard's leader.
+// monitoredShard is the Cluster through which a Monitor checks the health of nodes and commits
+// evictions. Its commits take effect only during the given Raft term.
 type monitoredShard struct {
 	directory *Directory
 	replica   *replica.Replica
@@ -184,9 +185,12 @@ func (s monitoredShard) Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_
 }
 
 // evictForReader is called when a reader needs p and no node that stores p is reachable. If the
-// origin has all values that use p, evictForReader replaces those values by stubs, which send
-// readers to the origin, and returns true. Evicting that early only when a reader asks keeps the
-// values cached through a restart of the whole cluster.
+// values that use p have all been uploaded to the origin, it evicts them, so that readers go to the
+// origin, and returns true.
+//
+// Without a waiting reader, such values are evicted only once their nodes are presumed dead.
+// Otherwise a restart of the whole cluster, which makes nodes briefly unreachable, would evict them
+// needlessly.
 func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *kvdv1.Piece) bool {
 	d.mu.Lock()
 	m := d.monitors[p.GetNamespaceId()]
@@ -197,9 +201,10 @@ func (d *Directory) evictForReader(ctx context.Context, r *replica.Replica, p *k
 	return m.EvictForReader(ctx) == nil
 }
 
-// locate serves Pieces.Locate: it returns the records of the pieces, with their locations, in a
-// range of a client upload's chunks. Unless the request allows a stale read, the response also
-// names the pieces that a reader should not wait for.
+// locate serves Pieces.Locate. It returns the records that say which nodes store a range of the
+// chunks of a value that a client wrote. Unless the request allows a stale read, the response also
+// lists as lost the pieces that have just been evicted, or that no node can supply except nodes
+// that are presumed dead.
 func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) (*kvdv1.LocatePiecesResponse, error) {
 	id, err := parsePieceID(req)
 	if err != nil {
@@ -222,7 +227,8 @@ func (d *Directory) locate(ctx context.Context, req *kvdv1.LocatePiecesRequest) 
 	pieces = slices.DeleteFunc(pieces, func(p *kvdv1.Piece) bool { return p.GetNamespaceId() != req.GetNamespaceId() })
 	resp := &kvdv1.LocatePiecesResponse{Pieces: pieces[:min(len(pieces), maxLocated)]}
 	if req.GetStale() {
-		// Only the leader polls the holders, so a stale read cannot tell which pieces are lost.
+		// A stale read may be served by a follower. Only the leader tracks the health of the nodes
+		// that store the pieces, so resp.Lost is left empty.
 		return resp, nil
 	}
 	v := d.view()
@@ -256,8 +262,10 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 	if err != nil {
 		return nil, err
 	}
-	// The first comparison reads the replica as it is, because a linearizable read would wake an
-	// idle shard. A stale read that wrongly finds a copy in use only delays the copy's deletion.
+	// Compare the node's files with the local replica first, without a linearizable read, which
+	// would wake an idle Raft group for every report. If stale records make a file appear to be
+	// needed, it is merely deleted after a later report. If any file appears to be unneeded, the
+	// comparison is repeated after a linearizable read.
 	released, err := d.compareReport(l, req)
 	if err != nil {
 		return nil, err
@@ -273,17 +281,20 @@ func (d *Directory) report(ctx context.Context, req *kvdv1.ReportCopiesRequest) 
 	return &kvdv1.ReportCopiesResponse{Released: released}, nil
 }
 
-// needsLinearizableRead reports whether the result of comparing a node's list of files with a
-// possibly stale replica must be checked again. A file (copy) may be deleted only after a
-// linearizable read, because a stale replica may lack the record of a new copy (invariant 5).
+// needsLinearizableRead reports whether the IDs in released, of the files for which a possibly
+// stale replica has no record, must be checked again before a node is told to delete those files. A
+// stale replica may lack the record of a new file, whose deletion could lose an acknowledged write
+// (invariant 5 in doc.go).
 func needsLinearizableRead(released []uint64) bool {
 	return len(released) > 0 && !chaos.Broken(chaos.SweepStale)
 }
 
-// compareReport compares a node's list of its files (copies) with the records of pieces, and
-// returns the IDs of the reported copies that are in no record. If a record expects a reported copy
-// on another node, which has left the cluster or has not synced it, compareReport notes the new
-// location for repair. That happens when a node rejoins under a new ID.
+// compareReport compares a node's list of its data files (copies) with the records of pieces, and
+// returns the IDs of the files that no record lists.
+//
+// A node that rejoins the cluster under a new ID reports files that the records assign to its old
+// ID. If the recorded node has left the cluster or has not synced the file, compareReport notes
+// which node reported it, so that repair can correct the record.
 func (d *Directory) compareReport(l *leader, req *kvdv1.ReportCopiesRequest) (released []uint64, err error) {
 	v := d.view()
 	for _, reported := range req.GetCopies() {

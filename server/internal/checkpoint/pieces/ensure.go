@@ -16,9 +16,10 @@ const maxPulls = 3
 
 // A goal says how many copies ensure must give a piece, and which copies count.
 type goal struct {
-	// forWriter means that a writer is waiting for the piece to become durable. Any member may then
-	// get a copy, and every synced copy counts. During repair, a copy does not count if its holder
-	// is leaving, departing or dead.
+	// forWriter means that a client is waiting for the piece to become durable. Any node may then
+	// get a copy, and every synced copy counts toward the required number. If forWriter is false,
+	// ensure is doing background repair, and does not count the copies on nodes that are being
+	// removed, about to stop or dead.
 	forWriter bool
 	// failed has the IDs of the nodes to which the writer has failed to write.
 	failed []uint64
@@ -57,9 +58,9 @@ func (g goal) counted(v view, p *kvdv1.Piece) []*member {
 	return v.retained(p, g.copies(v))
 }
 
-// target returns the member that should get another copy of a piece. It returns nil if no node can
-// supply the data, if no member is eligible, or if the piece has enough copies. Repair also adds a
-// copy if two existing ones share a host and a node on another host can take one.
+// target returns the node that should fetch another copy of p. It returns nil if no node can supply
+// the data, if no node is eligible, or if p has enough copies. During background repair, two copies
+// on the same host are not enough if a node on another host can store one.
 func (g goal) target(v view, p *kvdv1.Piece, refused refusals) *member {
 	holders := v.syncedMembers(p)
 	hasSource := v.countReachable(holders) > 0 || (g.forWriter && len(holders) > 0)
@@ -87,8 +88,9 @@ func anyShareHost(ms []*member) bool {
 	return false
 }
 
-// surplus returns the IDs of the copies of a piece that can be dropped. It returns none unless the
-// required number of copies are retained on reachable nodes.
+// surplus returns the IDs of the copies of p that are no longer needed. It returns none unless the
+// required number of synced copies would remain on reachable nodes, because until then any copy may
+// be needed to save the data.
 func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 	kept := v.retained(p, g.copies(v))
 	if v.countReachable(kept) < v.required {
@@ -98,11 +100,13 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 		i := slices.Index(kept, v.byID[c.GetNodeId()])
 		switch {
 		case c.GetSynced() && i >= 0:
-			// A second copy on the same node is surplus, so each retained holder matches only once.
+			// This node keeps this copy. Remove the node from kept, so that a second copy on the
+			// same node counts as surplus.
 			kept = slices.Delete(kept, i, i+1)
 		case c.GetSynced() && g.forWriter:
-			// This may be the third copy that a piece gets when its upload to the origin is
-			// overdue. Only repair knows that, so a writer's request keeps the copy.
+			// Background repair gives a piece an extra copy if its upload to the origin is overdue.
+			// A client's request does not check for that, so it keeps all synced copies rather than
+			// undo the repair.
 		default:
 			ids = append(ids, c.GetId())
 		}
@@ -183,9 +187,9 @@ func (t *task) update(ctx context.Context, u *kvdv1.PieceOp_Update) error {
 	return err
 }
 
-// confirmCopies asks the nodes that store the piece, its holders, whether their copies are synced,
-// and commits the answers. It skips holders that are unreachable or have failed the writer, unless
-// a writer is waiting and no other holder has the piece.
+// confirmCopies asks the nodes that store the piece whether their copies are synced, and commits
+// the answers. It skips the nodes that are unreachable or to which the client failed to write,
+// because they may hang. It asks those only if a client is waiting and no other node has the piece.
 func (t *task) confirmCopies(ctx context.Context) error {
 	v := t.view()
 	var likely, unlikely []*kvdv1.PieceCopy
@@ -208,7 +212,8 @@ func (t *task) confirmCopies(ctx context.Context) error {
 		t.goal.allDamaged = readable && len(likely) > 1
 		return nil
 	}
-	// No responsive holder has the piece, so the writer must wait for the holders that may hang.
+	// None of the responsive nodes has a synced copy. The client's write can now succeed only
+	// through a node that was skipped as unreachable or failing, so ask those even if they hang.
 	return t.confirmAll(ctx, v, unlikely)
 }
 
@@ -237,9 +242,9 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 			// The node that reported the copy does not have it intact, so the record keeps the old
 			// location.
 		case !answer.Synced && !dirty && v.isMember(answer.NodeId) && v.byID[answer.NodeId].leaving():
-			// A leaving node has lost its copy. Keeping the copy in the record, in case the node's
-			// drive recovers, would block the node's removal. That is worthwhile only if the piece
-			// has data that the origin lacks, so this copy is dropped.
+			// A node that is being removed has lost its copy. A lost copy normally stays in the
+			// record in case the drive recovers, but it would block the node's removal. No write
+			// that awaits upload needs this piece, so the copy is dropped.
 			u.Set = append(u.Set, answer)
 			u.Drop = append(u.Drop, c.GetId())
 		case moved, answer.Synced != c.GetSynced():
@@ -249,8 +254,9 @@ func (t *task) confirmAll(ctx context.Context, v view, copies []*kvdv1.PieceCopy
 	return t.update(ctx, u)
 }
 
-// isSynced asks a node whether it has a synced copy with the given ID. It asks even while a writer
-// is waiting, because only the holder's own answer counts (invariant 2).
+// isSynced asks a node whether it has synced the copy with the given ID. It never relies on the
+// writing client's word, because a faulty client could then make the cluster acknowledge data that
+// no node has (invariant 2 in doc.go).
 func (t *task) isSynced(ctx context.Context, v view, node, copyID uint64) (bool, error) {
 	if chaos.Broken(chaos.WriterTrusted) && t.goal.forWriter {
 		return true, nil
@@ -271,8 +277,8 @@ func (t *task) addCopies(ctx context.Context) error {
 			return nil
 		}
 		node := m.GetNodeId()
-		// The node is polled first, because a pull by a node that hangs would take all of
-		// pullTimeout.
+		// Check that the node answers before asking it to fetch the piece. A poll has a short
+		// timeout, whereas a request to fetch would wait for all of pullTimeout if the node hangs.
 		if err := t.holders.poll(ctx, node); err != nil {
 			t.refused[node] = err
 			continue
@@ -294,8 +300,9 @@ func (t *task) addCopies(ctx context.Context) error {
 	return nil
 }
 
-// recordNewCopy adds an unsynced copy to the piece's record. The copy that it will replace stays in
-// the record until the new one is synced (invariant 4).
+// recordNewCopy adds an unsynced copy to the piece's record. It removes no existing copy, because
+// the transfer to the new node may fail, and the old copy may then be needed to save an
+// acknowledged write (invariant 4 in doc.go).
 func (t *task) recordNewCopy(ctx context.Context, c *kvdv1.PieceCopy) error {
 	u := &kvdv1.PieceOp_Update{Add: []*kvdv1.PieceCopy{c}}
 	if chaos.Broken(chaos.DropBeforeConfirm) && !t.goal.forWriter {

@@ -149,7 +149,8 @@ func (l *leader) propose(ctx context.Context, batch []*queuedStep) ([]kvdv1.Writ
 		return nil, err
 	}
 	outcomes, _ := result.([]kvdv1.WriteOutcome)
-	// The state machine returns no outcomes for an entry that it applies in a later term.
+	// If the Raft term changed before the entry was applied, the state machine ignored the entry
+	// and returned no outcomes. This node may no longer be the leader.
 	if len(outcomes) != len(batch) {
 		return nil, notServing(l.replica)
 	}

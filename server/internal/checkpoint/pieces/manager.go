@@ -37,9 +37,9 @@ type Quotas interface {
 	CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error
 }
 
-// Manager is the replication manager of the pieces in the shards that a node leads. It gives them
-// their copies, and replaces the copies that are lost. It implements kvdv1.PiecesServer, and is
-// safe for concurrent use.
+// A Manager replicates pieces, the runs of chunks in which large written values are stored. For the
+// shards that its node leads, it chooses the nodes that store each piece, and replaces the copies
+// that are lost. It implements kvdv1.PiecesServer, and is safe for concurrent use.
 type Manager struct {
 	kvdv1.UnimplementedPiecesServer
 	cfg       ManagerConfig

@@ -29,8 +29,8 @@ const (
 	maxEvictions = 256
 )
 
-// A Committer changes a namespace's queue of changes that await upload, during one term of its
-// shard's leader.
+// A Committer commits operations on a namespace's write-back state, such as evictions, to the Raft
+// log of its shard. It is valid for one Raft term.
 type Committer interface {
 	// Commit returns nil once the steps have been applied in that term.
 	Commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error
@@ -53,10 +53,11 @@ type MonitorConfig struct {
 	Logger    *slog.Logger
 }
 
-// A Monitor periodically scans the pieces of one namespace, and finds the values that cannot be
-// read because the nodes that store them are unreachable. It evicts such a value if the origin has
-// it. It lists the remaining ones in a [Report], so that the uploader can hold back later changes
-// and the health check can name the affected files. It is safe for concurrent use.
+// A Monitor periodically scans the pieces of one namespace, to find the values that cannot be read
+// because the nodes that store them are unreachable. If the origin has such a value, the Monitor
+// evicts it, so that readers go to the origin. It lists the other values in a [Report]. The
+// uploader then holds back later writes, which could make an incomplete checkpoint look complete,
+// and the health check names the affected files. A Monitor is safe for concurrent use.
 type Monitor struct {
 	cfg   MonitorConfig
 	queue fsm.Queue
@@ -81,9 +82,9 @@ type Report struct {
 	// full.
 	clean []UnavailableValue
 
-	// samples has one piece for each distinct set of nodes that store one. Pieces on the same nodes
-	// have the same Condition, so checking the samples replaces a scan. It is nil unless all pieces
-	// are Safe.
+	// samples has one piece for each distinct set of nodes that store pieces. Pieces on the same
+	// nodes have the same Condition, so isCurrent can detect a node's failure by checking only
+	// these. samples is nil if any piece had too few reachable copies.
 	samples map[string]*kvdv1.Piece
 	// unavailableSince has the pieces that no node can serve, with the time at which a scan first
 	// found each in that state.
@@ -116,8 +117,8 @@ func NewMonitor(cfg MonitorConfig) *Monitor {
 // Report returns the result of the latest scan, or nil if none has succeeded.
 func (m *Monitor) Report() *Report { return m.report.Load() }
 
-// Run scans the pieces, and evicts the uploaded values that have lost one, until ctx is done. It
-// must be called at most once.
+// Run scans the pieces periodically until ctx is done. It evicts the values that have lost a piece
+// but can be read from the origin instead. Run must be called at most once.
 func (m *Monitor) Run(ctx context.Context) {
 	defer close(m.stopped)
 	timer := time.NewTimer(scanInterval)
@@ -170,8 +171,9 @@ func (m *Monitor) EvictForReader(ctx context.Context) error {
 	}
 }
 
-// evictUnavailable evicts the uploaded values that have lost a piece. If a reader is waiting, it
-// also evicts the uploaded values whose holders are unreachable but may still return.
+// evictUnavailable evicts the values that have lost a piece but can be read from the origin
+// instead. If a reader is waiting, it also evicts the values in the origin whose nodes are
+// unreachable but may still return.
 func (m *Monitor) evictUnavailable(ctx context.Context, readerWaits bool) error {
 	r := m.Report()
 	if r == nil {
@@ -292,11 +294,12 @@ func (r *Report) firstUnavailable(id pieceID) time.Time {
 	return time.Now()
 }
 
-// classify reports whether a value is unavailable or lost, given the Raft log index of its write
-// and the pieces that it needs.
+// classify reports whether a value cannot be read because one of the needed pieces is unavailable,
+// and describes the value. index is the Raft log index of the value's write.
 //
-// It evaluates the pieces' conditions again instead of using the result of scanPieces, which may
-// have read a piece's record before the copies were confirmed and the value was committed.
+// classify checks each piece again instead of relying on r. The scan that produced r may have seen
+// a piece just before its copies were recorded as synced, and a value that was committed since then
+// would wrongly appear to be lost.
 func (m *Monitor) classify(r *Report, index uint64, needed []*kvdv1.Piece) (v UnavailableValue, unavailable bool) {
 	v.Index = index
 	for _, p := range needed {

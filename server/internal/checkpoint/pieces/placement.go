@@ -80,13 +80,15 @@ func newMembers(records []*kvdv1.NodeRecord, version uint64) *members {
 	return ms
 }
 
-// pair assigns the partners. A checkpoint has pieces on all hosts, so with second copies at random,
-// almost any two failures would lose one. With pairs, only the failure of a pair does (Cidon et
-// al., "Copysets", USENIX ATC 2013).
+// pair gives each node a partner, which stores the second copy of the data written to that node. A
+// checkpoint has pieces on all hosts, so if second copies were placed at random, almost any two
+// node failures would lose a piece. With fixed partners, only the failure of a node and its partner
+// does (Cidon et al., "Copysets", USENIX ATC 2013).
 //
-// Members that are half of the sorted list apart are in different zones, racks or hosts, unless one
-// of those has more than half of all members. An odd number leaves one ring of three, so that every
-// member still receives from only one other.
+// pair sorts the nodes by zone, rack and host, and pairs each node in the first half with the
+// corresponding one in the second. That separates partners, unless one zone, rack or host has more
+// than half of the nodes. If the number of nodes is odd, three of them form a cycle, so that every
+// node is still the partner of exactly one other.
 func pair(ms []*member) {
 	slices.SortFunc(ms, func(a, b *member) int {
 		return cmp.Or(cmp.Compare(a.GetZone(), b.GetZone()), cmp.Compare(a.GetRack(), b.GetRack()),
@@ -135,9 +137,9 @@ type choice struct {
 	eligible func(*member) bool
 }
 
-// choose returns the eligible member with the best rank, or nil if none is eligible. If there is no
-// better one, it returns even a member that is believed to be down, since that belief may be
-// outdated.
+// choose returns the node that should store another copy of a piece: the eligible one that comes
+// first according to rank.compare, or nil if none is eligible. As a last resort it returns a node
+// that is believed to be down, since that belief may be outdated.
 func (v view) choose(c choice) (best *member) {
 	hash := layout.PiecePlacement(c.piece.upload, c.piece.first)
 	var bestRank rank
@@ -161,8 +163,9 @@ type rank struct {
 	failing    bool
 	sharesHost bool
 	unready    bool
-	// notPreferred is false only for a node on the writer's host, when placing the first copy, and
-	// for the fixed partner of a node that has a copy, when placing another.
+	// notPreferred is false for the nodes that are normally chosen. For the first copy of a piece,
+	// those are the nodes on the writing client's host. For a further copy, they are the partners
+	// (see pair) of the nodes that already store the piece.
 	notPreferred bool
 	// domains counts the zones, racks and hosts that the candidate shares with the other holders.
 	domains int
@@ -184,7 +187,8 @@ func (v view) rank(c choice, m *member) rank {
 	return r
 }
 
-// compare returns a negative number if a is better than b.
+// compare returns a negative number if the node with rank a should store a piece in preference to
+// the node with rank b.
 func (a rank) compare(b rank) int {
 	return cmp.Or(compareBool(a.failing, b.failing), compareBool(a.sharesHost, b.sharesHost),
 		compareBool(a.unready, b.unready), compareBool(a.notPreferred, b.notPreferred),

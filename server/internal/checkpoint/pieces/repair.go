@@ -32,13 +32,15 @@ const (
 	// gets a copy of its data.
 	extraCopyAfter = 5 * time.Minute
 
-	// repairsPerNode scales the number of pieces that are repaired at a time with the cluster.
+	// A shard's leader repairs up to repairsPerNode pieces at a time for each node in the cluster,
+	// but no more than maxRepairs.
 	repairsPerNode = 2
 	maxRepairs     = 64
 )
 
-// lastPass is what the previous repair pass over a shard's pieces saw. Repair skips the shard until
-// the membership or a node's health differs from this, or until next.
+// lastPass records the cluster's membership and the nodes' health at the previous repair pass over
+// a shard's pieces. repairShard uses it to skip the next pass if nothing has changed and none is
+// due.
 type lastPass struct {
 	members *members
 	health  map[uint64]health.HolderState
@@ -104,8 +106,8 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 	reportedAt := l.takeReportedCopies()
 	audits := m.dueAudits(l, v, now)
 	unchanged := v.members == l.last.members && maps.Equal(v.health, l.last.health)
-	// A pass that is due more than auditInterval from now means that the clock has jumped back, so
-	// that time is ignored.
+	// The next pass is never scheduled more than auditInterval ahead. If it appears to be, the
+	// clock has jumped back, and waiting for that time could suspend repair for long.
 	waiting := now.Before(l.last.next) && l.last.next.Sub(now) <= auditInterval
 	if unchanged && waiting && len(audits)+len(reportedAt) == 0 {
 		return nil
@@ -200,8 +202,8 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 			}
 			mu.Unlock()
 		}
-		// An audit that found a missing copy is not recorded, so that it is repeated in case ensure
-		// fails to update the piece's record.
+		// Record the node as checked only if it has all its files. Otherwise the next repair pass
+		// must ask it again, because this pass may fail to note the loss in the piece's record.
 		if clean {
 			mu.Lock()
 			l.last.audited[node] = due[node]
@@ -211,8 +213,8 @@ func (m *Manager) audit(ctx context.Context, l *leader, pieces []*kvdv1.Piece, d
 	return missing
 }
 
-// overdueUploads returns the IDs of the client uploads whose data has been waiting since before the
-// given time to be sent to the origin. It examines the namespaces of the given pieces.
+// overdueUploads returns the upload IDs of the values that clients wrote before the given time and
+// that are still queued for the origin. It examines only the namespaces of the given pieces.
 func overdueUploads(shard *fsm.Shard, pieces []*kvdv1.Piece, before time.Time) (map[layout.ValueID]bool, error) {
 	overdue := map[layout.ValueID]bool{}
 	examined := map[uint32]bool{}

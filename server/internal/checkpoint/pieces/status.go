@@ -15,9 +15,9 @@ import (
 // then handles the failure of its nodes.
 func isOpen(p *kvdv1.Piece) bool { return !fsm.Sealed(p) }
 
-// isDirty reports whether a piece has data of a write that the origin lacks. The cluster then has
-// the only copies of an acknowledged write. A piece that is neither open nor dirty has been
-// uploaded, or belongs to a value that is not committed yet.
+// isDirty reports whether a piece has data of an acknowledged write that has not reached the
+// origin, so that losing the piece would lose the write. It is false if the value is already in the
+// origin, or if the client has not committed the value yet.
 func isDirty(shard *fsm.Shard, p *kvdv1.Piece) bool {
 	return shard.Queue(p.GetNamespaceId()).Needs(p.GetUploadId())
 }

@@ -120,8 +120,9 @@ func (m *Manager) Open(ctx context.Context, req *kvdv1.OpenPieceRequest) (*kvdv1
 	}
 }
 
-// commitOpen commits the record of a new piece. No node may have been told of the piece yet,
-// because a file without a record would be deleted as garbage (invariant 1).
+// commitOpen commits the record of a new piece. It must return before any node is told to create a
+// file for the piece. Nodes periodically delete the files that no record lists, so a file created
+// earlier could be deleted while it is being written (invariant 1 in doc.go).
 func (m *Manager) commitOpen(
 	ctx context.Context, l *leader, p *kvdv1.Piece, key []byte, owner string,
 ) (kvdv1.WriteOutcome, error) {

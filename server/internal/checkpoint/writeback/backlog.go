@@ -46,8 +46,9 @@ func (s *Service) GetBacklog(ctx context.Context, req *kvdv1.BacklogRequest) (*k
 func (s *Service) backlog(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, req *kvdv1.BacklogRequest,
 ) (*kvdv1.Backlog, error) {
-	// Until Run has started, a recovered node may not have applied the record of a possible loss,
-	// and could wrongly report that everything is uploaded.
+	// After a recovery from quorum loss, the namespace's metadata says that queued writes may have
+	// been lost. A node that is still starting may not have applied that metadata, and would
+	// wrongly report that everything is uploaded. queueErrors is nil until Run starts.
 	if s.queueErrors.Load() == nil {
 		return nil, rpcerr.ErrStarting
 	}
@@ -125,9 +126,9 @@ func (s *Service) wholeBacklog(ns *kvdv1.NamespaceInfo, r *replica.Replica) (*kv
 	return s.addUploadStatus(ns, r, b)
 }
 
-// addUploadStatus completes a backlog that was read from r. It adds the room reserved for
-// unfinished writes, any possible loss of writes, and the progress and first error of the uploads
-// to the origin.
+// addUploadStatus completes b, a description of the upload queue in replica r. It adds the bytes
+// reserved for writes that clients have not finished, any warning that writes may have been lost,
+// and the progress and first error of the uploads to the origin.
 func (s *Service) addUploadStatus(
 	ns *kvdv1.NamespaceInfo, r *replica.Replica, b *kvdv1.Backlog,
 ) (*kvdv1.Backlog, error) {
@@ -159,8 +160,8 @@ func (s *Service) addUploadStatus(
 	return b, nil
 }
 
-// lossOf returns an error that describes a namespace's unacknowledged possible loss of writes, or
-// nil if it has none.
+// lossOf returns an error if a namespace is marked as having possibly lost writes before they
+// reached the origin, and nil otherwise. The mark stays until an operator acknowledges it.
 func lossOf(ns *kvdv1.NamespaceInfo) *kvdv1.ItemError {
 	if ns.GetPossibleLoss() == "" {
 		return nil
@@ -187,9 +188,10 @@ type queueError struct {
 	lost    bool // whether a queued change has lost its data
 }
 
-// CheckLoss returns a status error while a queue that this node leads has a change that has lost
-// its data. New writes must be refused then, because they could not reach the origin and a rollback
-// would discard them. CheckLoss is cheap enough to call for every write.
+// CheckLoss returns a status error if this node leads a namespace's upload queue, and the data of a
+// write in that queue has been lost. The caller must then refuse new writes. They would be held in
+// the queue behind the lost one, and be discarded with it if an operator calls Rollback. CheckLoss
+// is cheap enough to call for every write.
 func (s *Service) CheckLoss(namespace uint32) error {
 	queueErrors := s.queueErrors.Load()
 	if queueErrors == nil || !(*queueErrors)[namespace].lost {
@@ -199,14 +201,15 @@ func (s *Service) CheckLoss(namespace uint32) error {
 	if l == nil {
 		return nil
 	}
-	// The lost changes are looked up again, because the loss may have been resolved since it was
-	// recorded.
+	// queueErrors is updated only periodically. Ask the uploader which writes are lost now, because
+	// a node with the data may have returned, or an operator may have discarded the writes.
 	return l.uploader.lossError(l.uploader.lostChanges())
 }
 
 // recordQueueErrors stores why each upload queue that this node leads is blocked, so that
-// BlockedReason and CheckLoss need not read the queues. It omits errors of the write-through
-// namespace whose changes the client is about to discard.
+// BlockedReason and CheckLoss need not read the queues. It omits lost data and permanent errors in
+// the namespace named by Config.WriteThrough. That namespace's client waits for each upload and
+// itself discards a write that fails, so the queue does not stay blocked.
 func (s *Service) recordQueueErrors() {
 	queueErrors := map[uint32]queueError{}
 	for _, ns := range s.cfg.Namespaces.List() {

@@ -46,9 +46,9 @@ import (
 // Treating every outside change as a conflict would be simpler, but a bucket's lifecycle rules
 // would then stop the uploads while saves kept succeeding.
 
-// staleAfter is how long a change can stay queued and still replace an object that the cluster does
-// not know. After that, the job that wrote the change may have continued on another cluster and
-// written newer objects.
+// staleAfter is how long a write or delete can stay queued for upload and still replace an object
+// in the origin that this cluster has not seen before. After that, the training job may have moved
+// to another cluster and written that object, so replacing it could undo the job's progress.
 const staleAfter = 10 * time.Minute
 
 // isStale reports whether a change has been queued for longer than staleAfter. A change dated that
@@ -57,8 +57,8 @@ func isStale(c *kvdv1.Change, now time.Time) bool {
 	return now.Sub(time.UnixMilli(c.UnixMs)).Abs() > staleAfter
 }
 
-// An observedObject is what a task has just found in the origin under the key of the change that it
-// is about to send, together with what the cluster expected there.
+// An observedObject is what the uploader has found in the origin under the key of a queued write or
+// delete that it is about to send, together with what the cluster expected to find.
 type observedObject struct {
 	scope   layout.CacheScope
 	change  *kvdv1.Change
@@ -104,31 +104,35 @@ func (o observedObject) isKnown() bool {
 	case seen == 0:
 		return o.current.Version == string(o.known.GetVersion())
 	case own && version == seen:
-		// The writer read an object that this cluster uploaded, and the cluster has since removed
-		// its record of the key.
+		// The client based its write on the version seen, and the object's metadata shows that this
+		// cluster uploaded the object from that very version. The object is therefore the expected
+		// one, although the cluster has since removed its record of that upload.
 		return true
 	}
 	m := o.scope.Manifest(layout.WriteBackName(o.change.Key), o.current.Version, o.current.Size)
 	return o.current.Version != "" && m.ID.ObjectVersion() == seen
 }
 
-// isOutside reports whether the object was written by another program and is not the version that
-// the change's writer looked up. Replacing such an object is logged and counted.
+// isOutside reports whether the origin's object was written by a program other than this cluster,
+// and is not the version that the client saw before it made the queued change. The uploader logs
+// and counts the replacement of such an object.
 func (o observedObject) isOutside() bool {
 	if _, _, own := o.ownWrite(); own || o.current.Version == "" {
 		return false
 	}
-	// An object without a write ID may still be the cluster's own, because a file system may have
-	// no place for the ID. o.known has a nonzero log index if the cluster has uploaded the object,
-	// or has adopted it in a touch or a discard.
+	// The object's metadata does not name this cluster as its writer, but an origin that is a file
+	// system may be unable to store that metadata. The object is therefore also accepted if it
+	// matches o.known, provided that o.known describes an object that the cluster has served as the
+	// key's value (Index is set) or that the client has seen (Seen is set).
 	writtenOrSeen := o.known.GetIndex() != 0 || o.known.GetSeen() != 0
 	return !writtenOrSeen || !o.isKnown()
 }
 
-// isFromLaterChange reports whether the object comes from a later change of this cluster. That is
-// possible only if a recovery from quorum loss has restored an older queue. Log indexes repeat
-// after a recovery and clocks differ between nodes, so the object's version and its time must both
-// be later.
+// isFromLaterChange reports whether this cluster uploaded the origin's object for a write that is
+// newer than o.change. That is possible only if a recovery from quorum loss has restored an older
+// upload queue. Both the version and the time of that write must be later, because neither is
+// reliable alone: versions are Raft log indexes, which repeat after a recovery, and clocks differ
+// between nodes.
 func (o observedObject) isFromLaterChange() bool {
 	version, unixMs, own := o.ownWrite()
 	return own && version > o.change.Version && unixMs > o.change.UnixMs

@@ -14,9 +14,10 @@ import (
 // statConcurrency is the number of objects that findHidden looks up in the origin at a time.
 const statConcurrency = 64
 
-// An obsoleteRecord is the record of an uploaded key that a listing of the origin contradicts or
-// makes unnecessary. The fields uploaded and listed are the versions of the origin's object
-// according to the cluster and to the listing. Either is empty if there is no object.
+// An obsoleteRecord describes the cluster's record of a key that it has uploaded, when a newer
+// listing of the origin has made the record a candidate for deletion. The fields uploaded and
+// listed are the versions of the origin's object according to the record and to the listing. Either
+// is empty if there is no object.
 type obsoleteRecord struct {
 	name     string
 	version  uint64 // the version of the record
@@ -27,9 +28,10 @@ type obsoleteRecord struct {
 // A statFunc looks up an object, like origin.Origin.Stat.
 type statFunc func(ctx context.Context, key string) (origin.Object, error)
 
-// findHidden reports for each record whether the origin still has its object although the listing
-// omits it. MinIO, for example, does not list the keys below a name that is also an object. Such a
-// record must stay, or an acknowledged write would vanish.
+// findHidden reports for each record whether the origin still has the uploaded object although its
+// listing omits it. MinIO, for example, does not list a/b if a is also an object. The caller must
+// keep such a record, or readers would rely on the listing and no longer find an acknowledged
+// write.
 func findHidden(ctx context.Context, stat statFunc, log *slog.Logger, records []obsoleteRecord) ([]bool, error) {
 	hidden := make([]bool, len(records))
 	g, ctx := errgroup.WithContext(ctx)

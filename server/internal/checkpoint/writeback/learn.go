@@ -20,10 +20,10 @@ const (
 	learnConcurrency = 16
 )
 
-// learn records in the Raft log which object the origin has under each key that was written without
-// being looked up first, until ctx is done. If the key's change then stays queued for longer than
-// staleAfter, it may replace only that object. No task waits for learn, and learn covers the whole
-// queue, however far the tasks are behind.
+// learn runs until ctx is done. For each queued write whose key has no known state in the origin,
+// it looks up the origin's object and records it in the Raft log. If the write then stays queued
+// for longer than staleAfter, it may replace only that object, and not one that another program has
+// written since. learn covers the whole queue, independently of the uploads.
 func (u *uploader) learn(ctx context.Context) {
 	var from uint64 // the log index of the first change that may still need a lookup
 	for delay := learnInterval; syncutil.Sleep(ctx, delay); {
@@ -50,8 +50,8 @@ func (u *uploader) learnFrom(ctx context.Context, from uint64) (resume uint64, c
 			break
 		}
 		from = changes[len(changes)-1].Index + 1
-		// The pass continues after a failure, because other keys may be answered from the cache
-		// without asking the origin.
+		// A failed lookup does not end the pass. Even if the origin is down, the lookups of later
+		// keys may succeed from cached metadata.
 		if err := u.learnKeys(ctx, changes); err != nil {
 			complete = false
 		}
@@ -88,8 +88,9 @@ func (u *uploader) learnKeys(ctx context.Context, changes []*kvdv1.Change) error
 // nil if there is nothing to record.
 func (u *uploader) learnKey(ctx context.Context, c *kvdv1.Change) (*kvdv1.WriteBackOp_Step, error) {
 	name := string(layout.WriteBackName(c.Key))
-	// Nothing is learned for a change that has been queued for longer than staleAfter, because by
-	// now the origin may have a newer object, which the change must not replace.
+	// The recorded object is the one that this write is allowed to replace. If the write has been
+	// queued for longer than staleAfter, nothing is recorded, because the lookup could find an
+	// object that another program wrote after it.
 	if isStale(c, u.clock.Now()) || origin.CheckKey(name) != nil {
 		return nil, nil
 	}

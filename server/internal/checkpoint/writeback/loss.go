@@ -73,9 +73,10 @@ func (u *uploader) unavailableChanges() []pieces.UnavailableValue {
 	return slices.DeleteFunc(slices.Clone(report.Queued), needsNoPieces)
 }
 
-// lostIndexes returns the sorted Raft log indexes of the changes that have lost their data. Some
-// may have left the queue since. The monitor finds the changes that have lost a piece, and a task
-// finds out if a recovery from quorum loss has lost the records of its change's data.
+// lostIndexes returns the sorted Raft log indexes of the queued writes whose data is lost. Some may
+// have left the queue since. There are two sources: u.monitor finds data that no node has any more,
+// and an upload task fails if the records that locate its data are missing, as they can be after a
+// recovery from quorum loss.
 func (u *uploader) lostIndexes() (indexes []uint64) {
 	for _, v := range u.unavailableChanges() {
 		if v.Lost {
@@ -94,7 +95,8 @@ func (u *uploader) lostIndexes() (indexes []uint64) {
 // lostChanges returns the queued changes that have lost their data, in order.
 func (u *uploader) lostChanges() (lost []*kvdv1.Change) {
 	for _, index := range u.lostIndexes() {
-		// An error is ignored, because a replica that cannot be read reports its own failure.
+		// A failure to read the queue entry is ignored, because the shard's replica reports its own
+		// storage errors.
 		if c, _ := u.queue.Change(index); c != nil {
 			lost = append(lost, c)
 		}
@@ -145,8 +147,8 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 	if len(lost) > namedKeys {
 		keys += fmt.Sprintf(" and %d more", len(lost)-namedKeys)
 	}
-	// The client of a write-through namespace discards lost changes itself, so the error names no
-	// remedy.
+	// In a write-through namespace, the client waits for each upload and itself cancels a write
+	// whose data is lost. The error therefore omits the instructions for operators.
 	if u.writeThrough {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST, "the data of %s was lost before its upload", keys)
 	}
@@ -156,10 +158,10 @@ func (u *uploader) lossError(lost []*kvdv1.Change) error {
 			"kvctl -n %[1]s resolve --rollback to return to what the origin has", u.name, keys)
 }
 
-// rollBack returns the plan of a rollback: the first lost change and all later ones. It carries out
-// the plan only if req names the same range of changes, which shows that the operator has seen it,
-// and if all earlier changes have been uploaded. Each affected key then reverts to the object that
-// the origin has.
+// rollBack returns a plan to drop from the upload queue the first write whose data is lost, and all
+// later writes and deletes. It carries out the plan only if req names the same range of Raft log
+// indexes, which shows that the operator has seen the plan, and if everything before that range has
+// been uploaded. Each affected key then reverts to the object that the origin has.
 func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	isDue := func(plan *kvdv1.RollbackPlan) bool {
 		agreed := plan.From == req.GetFrom() && plan.Through == req.GetThrough()
@@ -232,10 +234,10 @@ func (u *uploader) planRollback() (plan *kvdv1.RollbackPlan, begun []*kvdv1.Chan
 // in the origin.
 func hasBegun(c *kvdv1.Change) bool { return c.UploadId != "" || c.Attempts > 0 }
 
-// cleanUp aborts the multipart uploads of changes, and returns the steps that discard the changes.
-// If a request for a change was sent, it may have taken effect without an answer, so the step
-// records the object that the origin has now. cleanUp ignores failures, so that a rollback works
-// while the origin is down.
+// cleanUp aborts the multipart uploads of the given queued changes, and returns the Raft operations
+// that drop the changes from the queue. If a put or delete was already sent for a change, it may
+// have taken effect without an answer, so the operation also records the object that the origin has
+// now. cleanUp ignores failures, so that changes can be dropped while the origin is down.
 func (u *uploader) cleanUp(ctx context.Context, begun []*kvdv1.Change) []*kvdv1.WriteBackOp_Step {
 	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
 	defer cancel()

@@ -8,8 +8,9 @@ import (
 )
 
 // publishMarker is like publish for a directory marker, which is an empty object whose key ends in
-// a slash. A marker holds no data, so it never conflicts, and a late request for it does too little
-// harm to make later changes wait.
+// a slash. A marker holds no data, so publishMarker does not check for another program's object.
+// Nor does it guard against a timed-out request that takes effect later, which could at worst
+// create or remove an empty directory.
 func (t *task) publishMarker(ctx context.Context) error {
 	// A directory marker whose key has a later queued change is not uploaded. That is common,
 	// because a mount deletes the marker of a new directory as soon as the directory has a file.

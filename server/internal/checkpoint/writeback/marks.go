@@ -98,9 +98,10 @@ type seenMarks struct {
 	set map[string]bool
 }
 
-// OpenSeenMarks returns the set of marks, the objects that identify origins, that the node with the
-// given data directory has seen. Failures to read or write the set are only logged, because a node
-// that forgets a mark either sees it again or leaves recreating it to another node.
+// OpenSeenMarks returns the node's persistent record of the buckets in which it has seen a mark,
+// the object that identifies a namespace's origin. A node may recreate a deleted mark only in those
+// buckets. Failures to read or write the record are only logged, because a node that forgets a mark
+// either sees it again or leaves recreating it to another node.
 func OpenSeenMarks(fs vfs.FS, dataDir string, log *slog.Logger) origin.SeenMarks {
 	s := &seenMarks{fs: fs, path: fs.PathJoin(dataDir, seenMarksFile), log: log, set: map[string]bool{}}
 	var stored []string

@@ -42,20 +42,21 @@ import (
 // ends early (expedite) if a change or a flush waits for the log, or if writers wait for room. A
 // flush waits for all earlier logs, so that the watermark can be a single number.
 
-// logInterval is how long the upload of a log, a value that grows by appends, is deferred, unless a
-// flush or another change waits for it.
+// logInterval is how long the upload of a file that grows by appends is deferred, so that many
+// appends share one upload. The deferral ends early if a flush or another upload waits for the
+// file.
 const logInterval = 30 * time.Second
 
-// An order tracks the queued changes that have a task, and decides which must wait for which. A
-// change waits only for changes with lower indexes, so there can be no deadlock. The zero value is
-// empty.
+// An order tracks the queued writes and deletes that are being uploaded, and decides which must
+// wait for which. Each waits only for those with lower Raft log indexes, so there can be no
+// deadlock. The zero value is empty.
 type order struct {
 	mu    sync.Mutex
 	turns []*turn // sorted by index
 }
 
-// A turn is one queued change's entry in an order. The change's task uses it to wait for earlier
-// changes.
+// A turn is the position of one queued write or delete in the order of uploads. The task that
+// uploads it uses the turn to wait for earlier writes and deletes.
 type turn struct {
 	order     *order
 	index     uint64
@@ -114,9 +115,9 @@ func (t *turn) earlier(match func(*turn) bool) (turns []*turn) {
 	return turns
 }
 
-// awaitKeys waits for the earlier changes that involve t's key or the key source, from which t's
-// value was copied; see dependsOnKey. Like the other methods that wait, it returns false if ctx is
-// done first.
+// awaitKeys waits until the origin has the earlier queued changes on which t depends because of
+// their keys; see dependsOnKey. If t's value was copied from another key, source is that key.
+// awaitKeys returns false if ctx is done first.
 func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 	turns := t.earlier(func(other *turn) bool { return t.dependsOnKey(other, source) })
 	if !t.isLog {
@@ -125,10 +126,10 @@ func (t *turn) awaitKeys(ctx context.Context, source []byte) bool {
 	return await(ctx, turns)
 }
 
-// dependsOnKey reports whether t must wait for an earlier change because of the keys that the two
-// involve. That is so if the earlier change has t's key, has the key source from which t was
-// copied, or is a server-side copy of the object that t replaces. It holds even for values that
-// grow by appends (logs).
+// dependsOnKey reports whether t must wait for an earlier queued write or delete because of the
+// keys that the two involve. That is so if the earlier one has t's key, if its key is source (the
+// key from which t's value was copied), or if it has yet to copy the origin object that t replaces.
+// Files that grow by appends are not exempt from this rule.
 func (t *turn) dependsOnKey(earlier *turn, source []byte) bool {
 	if earlier.isLog && !t.isLog && chaos.Broken(chaos.KeyUnordered) {
 		return false
@@ -139,9 +140,9 @@ func (t *turn) dependsOnKey(earlier *turn, source []byte) bool {
 	return bytes.Equal(earlier.storedKey, t.storedKey) || bytes.Equal(earlier.storedKey, source)
 }
 
-// awaitDue waits until a log, a value that grows by appends, is due for upload, which is after
-// logInterval or once it is expedited. The interval starts when the key's previous upload has
-// ended, which bounds the bandwidth that one log can take.
+// awaitDue delays the upload of a file that grows by appends until logInterval has passed or
+// t.expedited is notified. It is called after the file's previous upload has ended, which bounds
+// the bandwidth that one such file can use. It returns false if ctx is done first.
 func (t *turn) awaitDue(ctx context.Context) bool {
 	timer := time.NewTimer(logInterval)
 	defer timer.Stop()
@@ -154,8 +155,9 @@ func (t *turn) awaitDue(ctx context.Context) bool {
 	return true
 }
 
-// awaitEarlier waits for the changes that were committed before c arrived at the leader. Unless c
-// is a delete, it does not wait for those of logs, the values that grow by appends.
+// awaitEarlier waits until the writes and deletes that were committed before c arrived at the
+// leader have left the upload queue. It skips writes to files that grow by appends, whose uploads
+// are deferred, unless c is a delete. It returns false if ctx is done first.
 func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	ordered := t.earlier(func(other *turn) bool { return t.mustFollow(other, c.After) })
 	if !await(ctx, ordered) {
@@ -164,16 +166,18 @@ func (t *turn) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	if !waitsForLogs(c) {
 		return true
 	}
-	// The deferred uploads of logs (values that grow by appends) start only after the other changes
-	// have finished, so that each log is uploaded once, in its newest version.
+	// A delete must also wait for earlier writes to files that grow by appends, whose uploads are
+	// deferred. The deferral is ended only now that all other earlier changes have been uploaded,
+	// so that each such file is uploaded once, with everything that was appended in the meantime.
 	logs := t.earlier(func(other *turn) bool { return other.index <= c.After })
 	expedite(logs)
 	return await(ctx, logs)
 }
 
-// mustFollow reports whether t must reach the origin after an earlier change of any key. That is so
-// if the earlier change is not to a log (a value that grows by appends) and its Raft index is at
-// most after, the leader's commit index when t's change arrived (invariant 1).
+// mustFollow reports whether t must reach the origin after an earlier queued change of any key.
+// That is so if t's writer could have seen the earlier change acknowledged, meaning that its Raft
+// index is at most after, the leader's commit index when t arrived. Writes to files that grow by
+// appends are exempt, because their uploads are deferred and would delay checkpoints.
 func (t *turn) mustFollow(earlier *turn, after uint64) bool {
 	if (t.isLog && chaos.Broken(chaos.LogUnordered)) || (!t.isLog && chaos.Broken(chaos.UploadUnordered)) {
 		return false
@@ -181,16 +185,17 @@ func (t *turn) mustFollow(earlier *turn, after uint64) bool {
 	return earlier.index <= after && !earlier.isLog
 }
 
-// waitsForLogs reports whether c must also wait for the earlier changes of logs, the values that
-// grow by appends, under other keys. Only a delete does, because it may remove data that was moved
-// into a log, or a file that the log's previous version names. Deleting a directory marker does
-// neither.
+// waitsForLogs reports whether c must wait for the deferred uploads of other files that grow by
+// appends. Only a delete must. The deleted file's data may have been moved into such a file, or the
+// version of such a file that the origin has may still refer to the deleted one. Neither applies to
+// a directory marker, the empty object that represents a directory.
 func waitsForLogs(c *kvdv1.Change) bool {
 	isMarker := bytes.HasSuffix(c.Key, []byte("/"))
 	return c.Delete && !isMarker && !chaos.Broken(chaos.DeleteBeforeLog)
 }
 
-// expedite lets the deferred uploads among turns, those of values that grow by appends, start now.
+// expedite ends the delay that awaitDue imposes on uploads of files that grow by appends, for the
+// given turns. It has no effect on other uploads.
 func expedite(turns []*turn) {
 	for _, t := range turns {
 		t.expedited.Notify()

@@ -109,9 +109,9 @@ func (s *Service) sendPart(ctx context.Context, req *kvdv1.SendPartRequest) (tag
 	return part.Tag, err
 }
 
-// yieldToWriters waits for up to maxYield while this node is receiving chunks, because a job waits
-// for its writes but not for their upload. The upload of a checkpoint's first files would otherwise
-// take the node's network link and drives from the writes of its last files.
+// yieldToWriters delays an upload to the origin by up to maxYield while this node is receiving data
+// from clients. A job waits for its writes to the cluster, but not for their upload. Without the
+// delay, uploading a checkpoint's first files would slow the writes of its last files.
 func (s *Service) yieldToWriters(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	// The writers of a write-through namespace wait for the upload too, so delaying it would not
 	// help them.

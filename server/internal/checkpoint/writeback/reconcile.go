@@ -10,10 +10,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Reconcile implements kvdv1.WriteBackServer. It removes the records of uploaded keys that a client
-// has found changed in the origin. It is refused unless clients read the origin directly, because a
-// client that reads through a saved listing (a revision) would then find an object older than the
-// removed record.
+// Reconcile implements kvdv1.WriteBackServer. A client calls it after finding that another program
+// has changed uploaded keys in the origin. Reconcile removes the cluster's records of those keys,
+// so that reads see the origin's objects. It is refused if clients read through a saved listing of
+// the origin, because without the record they could get a listed object that predates the upload.
 func (s *Service) Reconcile(ctx context.Context, req *kvdv1.ReconcileRequest) (*kvdv1.ReconcileResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
@@ -39,7 +39,9 @@ func (l *leader) reconcile(ctx context.Context, keys []*kvdv1.ReconcileRequest_K
 		if err != nil {
 			return nil, rpcerr.FromEngine(err)
 		}
-		// A key's record must stay while an unanswered request for the key may still take effect.
+		// If a request to the origin got no answer, the key's record holds the time until which
+		// that request may still take effect. The record must stay until then, or the key's next
+		// write would not wait, and the late request could undo it.
 		settled := state.GetUnsettledUntilUnixMs() <= l.cfg.Clock.Now().UnixMilli()
 		if settled && (state == nil || !bytes.Equal(state.GetVersion(), k.GetOriginVersion())) {
 			outdated = append(outdated, obsoleteRecord{

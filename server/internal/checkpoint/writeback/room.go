@@ -49,10 +49,10 @@ const (
 	// because too much data awaits upload to the origin.
 	waitingFor = 5 * time.Second
 
-	// A client's upload that may still grow is granted more room than it asks for, so that it
-	// rarely has to ask again. The extra is an eighth of its size, up to maxSpareBytes, plus up to
-	// headStartBytes as long as all reservations together take less than a sixteenth of the hard
-	// limit.
+	// A client that is still streaming a value to the cluster reserves space for it, and is granted
+	// more than it asks for, so that it rarely has to ask again. The extra is an eighth of the
+	// value's size, up to maxSpareBytes. Up to headStartBytes are added while all reservations
+	// together are below a sixteenth of the namespace's hard limit on data that awaits upload.
 	maxSpareBytes  = 256 << 20
 	headStartBytes = 16 << 20
 )
@@ -85,9 +85,10 @@ func (r room) free() int64 { return r.hardLimit - r.dirty - r.open - r.pending }
 
 // decide returns whether a write gets the room that it claims, and how many bytes it is granted.
 func (r room) decide(c kv.Claim) (decision, int64) {
-	// The reservations of clients' unfinished uploads count for at most half of the dirty limit.
-	// The writer of such an upload may be waiting for this write, so reservations alone must never
-	// block it.
+	// At the dirty limit, new writes wait for data to be uploaded to the origin. Space that is
+	// reserved for values that clients are still sending (r.open) counts for at most half of that
+	// limit. If reservations alone could reach it, a process that must finish this write before it
+	// finishes those values would wait forever.
 	atDirtyLimit := r.dirty+min(r.open, r.dirtyLimit/2) >= r.dirtyLimit
 	free := r.free()
 	switch {
@@ -96,8 +97,9 @@ func (r room) decide(c kv.Claim) (decision, int64) {
 	case c.Bytes > free:
 		return mustWait, 0
 	case atDirtyLimit && (!c.Begun || r.blocked):
-		// At the dirty limit, new writes wait. A write that has begun continues unless the uploads
-		// to the origin are blocked, because stopping it halfway would only risk a timeout.
+		// Too much data awaits upload, so new writes wait. A write whose client has already begun
+		// to send data may continue, because pausing it would only risk a timeout. It waits too if
+		// uploads to the origin are failing.
 		return mustWait, 0
 	}
 	if !c.Grows {
@@ -200,8 +202,8 @@ func errNoRoom(ns *kvdv1.NamespaceInfo, r room, c kv.Claim, blockedReason string
 	advice := fmt.Sprintf("kvctl -n %s flush shows the uploads' progress", ns.GetName())
 	switch {
 	case c.Bytes > r.hardLimit-r.open:
-		// The reservations alone leave too little room, so waiting for uploads to the origin would
-		// not help.
+		// The space reserved for values that clients are still sending leaves too little for this
+		// write even with an empty upload queue. The message therefore does not suggest a flush.
 		usage = formatBytes(r.open) + " of unfinished writes and multipart uploads"
 		advice = "finish or abort them (an S3 client can list the multipart uploads)"
 	case blockedReason != "":

@@ -31,9 +31,10 @@ const (
 	// the origin at a time, if its memory allows.
 	partsPerNode = 16
 
-	// A node is a straggler if it has been sending a part for slowFactor times as long as an idle
-	// holder of the part took for its own latest part, and for at least minStragglerTimeout. If the
-	// idle holder has not sent a part yet, the limit is firstStragglerTimeout.
+	// A node is too slow (a straggler), and its part of a multipart upload is reassigned, if an
+	// idle node that also stores the part sent its own latest part slowFactor times faster. The
+	// slow node gets at least minStragglerTimeout, or firstStragglerTimeout if the idle node has
+	// not sent a part yet.
 	slowFactor            = 4
 	minStragglerTimeout   = 2 * time.Second
 	firstStragglerTimeout = 10 * time.Second
@@ -104,8 +105,8 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 			return err
 		}
 		if node == 0 {
-			// Every candidate has failed, so the fault lies with the origin or the value, and no
-			// node is marked as failed.
+			// Every node that could send the part has failed. The likely cause is the origin or the
+			// data rather than the nodes, so none of them is marked as failed in the health table.
 			return failure
 		}
 		job.tried = append(job.tried, node)
@@ -125,9 +126,9 @@ func (s *senders) do(ctx context.Context, job partJob, send func(ctx context.Con
 	}
 }
 
-// try calls send for one node, and cancels the call with errStraggler if another holder should take
-// over. Letting both nodes send the part would be faster, but the slower request could then replace
-// the part whose tag has been kept.
+// try calls send to have one node upload a part, and cancels the call with errStraggler if another
+// node that stores the part would be much faster. The two nodes do not race, because the slower
+// request could replace the part in the origin after the faster one's ETag had been recorded.
 func (s *senders) try(ctx context.Context, job partJob, node uint64, send func(context.Context, uint64) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -181,9 +182,10 @@ func (s *senders) untried(job partJob, nodes []uint64) []uint64 {
 	})
 }
 
-// candidates returns the nodes that may send a part next. It prefers the untried holders, which
-// have the part on their own drives. Without any, the first attempt may use any healthy node and
-// the last attempt uses this node; such a node reads the part from a holder.
+// candidates returns the nodes that may send a part of a multipart upload next. It prefers healthy
+// nodes that store the part and have not been tried. If there are none, a first attempt may use any
+// healthy node, and the last resort is this node. A node that does not store the part fetches it
+// from one that does.
 func (s *senders) candidates(job partJob) []uint64 {
 	if holders := s.untried(job, job.holders); len(holders) > 0 {
 		return holders
@@ -244,8 +246,8 @@ func (s *senders) grantLocked(w *waiter) bool {
 	return true
 }
 
-// release ends a part that acquire counted against a node, and gives the node to the oldest waiting
-// part that can use it.
+// release records that a node chosen by acquire has stopped sending its part of a multipart upload.
+// It assigns the free slot to the oldest waiting part that the node may send.
 func (s *senders) release(node uint64) {
 	if node == 0 {
 		return

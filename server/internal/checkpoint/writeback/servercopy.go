@@ -15,9 +15,9 @@ import (
 // and the cluster does not have the bytes either.
 var errSourceLost = errors.New("was changed or deleted outside kvd before the origin had copied it")
 
-// copyFromStub fills the task's multipart upload by a server-side copy of the object that the
-// change refers to (its stub). Such a change comes from copying or renaming a value whose bytes
-// only the origin has.
+// copyFromStub fills the task's multipart upload by having the origin copy one of its own objects.
+// It is used when a client has copied or renamed a value whose bytes only the origin has, so that
+// the queue holds a reference to the object (a stub) instead of data.
 func (t *task) copyFromStub(ctx context.Context) error {
 	if t.parts != nil {
 		return nil
@@ -72,9 +72,10 @@ func (u *uploader) isSourceLost(ctx context.Context, c *kvdv1.Change) (bool, err
 	return string(current.Version) != m.OriginVersion, nil
 }
 
-// checkDependentCopies returns a status error if discarding c would lose the value of another key.
-// That happens if the other key was copied from c, so that both refer to the same origin object,
-// and only c keeps the queued changes of that object's key from replacing the object.
+// checkDependentCopies returns a status error if dropping c from the upload queue would lose the
+// value of another key. For example, c copies the origin object A to B, a later change copies B to
+// C, and a delete of A is queued. Both copies need A's object, but the delete waits only for c.
+// Without c, the object could be deleted before it has been copied to C.
 func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) error {
 	dependent, err := u.dependentCopy(c)
 	if dependent == nil {
@@ -84,7 +85,8 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 	if len(sourceChanges) == 0 {
 		return err
 	}
-	// If the source object is gone already, discarding c loses nothing more. After an error, the
+	// Dropping c is refused only to protect the origin object that c and the dependent copy both
+	// need. If that object is already gone, there is nothing to protect. If the lookup fails, the
 	// object is assumed to exist.
 	if lost, _ := u.isSourceLost(ctx, c); lost {
 		return nil
@@ -94,9 +96,9 @@ func (u *uploader) checkDependentCopies(ctx context.Context, c *kvdv1.Change) er
 		layout.WriteBackName(c.Key), layout.WriteBackName(dependent.Key), u.name)
 }
 
-// dependentCopy returns a queued change that was copied from c and refers to the same origin
-// object, or nil. It ignores keys that also have a change before c, so that discarding one key and
-// discarding another never each require the other first.
+// dependentCopy returns a queued write whose value was copied from c's and refers to the same
+// origin object, or nil. The operator has to discard that write's key before c's. Keys that also
+// have a queued change older than c are ignored, or two keys could each have to be discarded first.
 func (u *uploader) dependentCopy(c *kvdv1.Change) (*kvdv1.Change, error) {
 	for _, index := range c.Copies {
 		other, err := u.queue.Change(index)

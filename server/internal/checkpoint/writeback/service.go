@@ -32,8 +32,8 @@ import (
 )
 
 const (
-	// leaderCheckInterval is how often a node checks for which namespaces it leads the shard, and
-	// so must upload.
+	// leaderCheckInterval is how often a node checks whether it has become the leader of a shard
+	// that holds a namespace's upload queue, which makes it responsible for the uploads.
 	leaderCheckInterval = 200 * time.Millisecond
 	// diskInterval is how often a node checks whether uploaded values take too much of its disk
 	// space.
@@ -123,16 +123,17 @@ type Config struct {
 	RequestLifetime time.Duration
 	// MemoryBytes limits the data on its way to origins. One origin can use half of it.
 	MemoryBytes uint64
-	// FollowsOrigins means that clients read what the origin has now instead of the current
-	// revision.
+	// FollowsOrigins means that clients read what the origin has now, instead of reading through a
+	// saved listing of it (a revision).
 	FollowsOrigins bool
 	// WriteThrough names the write-through namespace, if there is one. Its client waits for each
 	// upload, and itself discards a change that the origin refuses. The namespace uploads nothing
 	// before BeginWriteThrough has been called.
 	WriteThrough string
 
-	// MovesCopies means that repair moves this node's files of written data to other nodes during
-	// Flush, as it does for a cache node. Flush then need not wait for the uploads to the origin.
+	// MovesCopies means that during Flush, the data that this node stores for writes that await
+	// upload is moved to other nodes, as it is for a cache node. Flush then waits only for that
+	// move.
 	MovesCopies bool
 
 	Namespaces *meta.Namespaces
@@ -279,8 +280,8 @@ func (s *Service) retireLeaders() {
 	}
 }
 
-// expediteForWriters starts the deferred uploads of logs (values that grow by appends) in the
-// namespaces whose writers wait for the queue to shrink.
+// expediteForWriters starts the deferred uploads of files that grow by appends, in the namespaces
+// where writers are waiting because too much data awaits upload.
 func (s *Service) expediteForWriters() {
 	for _, ns := range s.cfg.Namespaces.List() {
 		if l := s.leaderOf(ns.GetId()); l != nil && s.claims.writersWaiting(ns.GetId()) {
@@ -353,9 +354,9 @@ func (s *Service) leaderOf(namespace uint32) *leader {
 	return s.mu.leaders[namespace]
 }
 
-// origin returns a namespace's origin, which it opens on first use, or a status error. Every
-// request that changes the origin first checks that it is the right origin (its mark) and that this
-// cluster may upload (its permit).
+// origin returns a namespace's origin, which it opens on first use, or a status error. Before each
+// request that modifies it, the origin checks that the bucket contains the object that identifies
+// it as this namespace's, and that no other cluster has taken over the right to upload.
 func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

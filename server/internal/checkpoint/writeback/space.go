@@ -52,9 +52,10 @@ const (
 	pruneInterval = time.Minute
 	// maxSteps limits the number of keys that one log entry evicts or removes.
 	maxSteps = 256
-	// minUnlistedTombstones is the least number of records of deleted keys (tombstones) outside
-	// listed prefixes that prune removes at once. Removing any of them requires invalidating what
-	// all nodes have cached about unlisted keys, which is not worthwhile for a few.
+	// minUnlistedTombstones is how many records of deleted keys (tombstones) must accumulate
+	// outside the prefixes that have a saved listing before prune removes them. Removing even one
+	// requires invalidating all nodes' cached lookups of such keys, which may still have the
+	// deleted object.
 	minUnlistedTombstones = 1000
 	// keptStubs is the number of a namespace's newest stubs, the records of evicted values, that
 	// prune keeps even though a listing has their objects. Removing a stub is visible to clients,
@@ -155,9 +156,10 @@ func bytesOn(node uint64, all []*kvdv1.Piece) (total int64) {
 	return total
 }
 
-// pruneInputs summarizes the state that pruning depends on: the log index up to which the origin
-// has all writes (the watermark), and the sequence number and running jobs of the record of its
-// listings (the catalog). Pruning has new work only if this has changed.
+// pruneInputs summarizes the state that decides which records of uploaded keys can be removed.
+// watermark is the Raft log index up to which the origin has all writes. sequence is the version of
+// the catalog of the origin's listings, and running is the number of listings in progress. Pruning
+// has new work only if one of them has changed.
 type pruneInputs struct {
 	watermark, sequence uint64
 	running             int
@@ -195,30 +197,36 @@ type record struct {
 	originVersion          string // the version of the origin's object, as the cluster last knew it
 }
 
-// obsolete reports whether a record should be removed. listed is the version of the key's object in
-// the current revision (the latest listing of the origin), or empty if it has none. Records of
-// evicted values (stubs) with a version of oldestKept or higher stay unless the listing contradicts
-// them. If no listing covers the key, the caller must have invalidated the nodes' cached lookups.
+// obsolete reports whether the record of an uploaded key should be removed, after which reads of
+// the key use the latest listing of the origin. listed is the version of the key's object in that
+// listing, or empty if it has none. The record of an evicted value stays if it agrees with the
+// listing and its version is at least oldestKept. If no listing covers the key, the caller must
+// have invalidated the nodes' cached lookups, which could otherwise bring a deleted object back.
 func (r record) obsolete(c catalog.Catalog, listed string, oldestKept uint64) bool {
 	listing := catalog.Longest(c.Listings, r.name)
 	if listing.GetWatermark() >= r.version {
-		// The listing began after the key's upload, so it is at least as recent as the record. A
-		// value that the listing confirms stays, so that it keeps its version and ETag.
+		// The latest listing of the origin began after the key's upload, so reads can rely on the
+		// listing instead of the record. If both name the same object, the record still stays,
+		// unless its value was evicted and is old, because clients would see the version and ETag
+		// change.
 		return r.tombstone || listed != r.originVersion || (r.placeholder && r.version < oldestKept)
 	}
-	// Jobs that rotate checkpoints leave many tombstones (records of deleted keys), and the origin
-	// may never be listed again. A tombstone can be removed without a new listing if the current
-	// revision has no object for it to hide, and no running listing can have seen the deleted
-	// object.
+	// No listing is known to be newer than the record, so only the record of a deleted key (a
+	// tombstone) can go. Its purpose is to hide the deleted object from reads. It is not needed if
+	// the latest listing lacks the object, and no listing in progress began early enough to have
+	// seen it. Without this rule, jobs that delete old checkpoints but never list would accumulate
+	// tombstones.
 	outdated := func(j *kvdv1.Job) bool { return j.Watermark < r.version && bytes.HasPrefix(r.name, j.Prefix) }
 	return r.tombstone && listed == "" && !slices.ContainsFunc(c.Running(), outdated)
 }
 
 // prune removes the records of the uploaded keys under a prefix that reads no longer need.
 func (l *leader) prune(ctx context.Context, prefix []byte) error {
-	// The watermark, up to which the origin has all changes, is read before the catalog of listing
-	// jobs. A listing job that is missing from the catalog therefore begins after all changes up to
-	// the watermark have reached the origin.
+	// The watermark (the Raft log index up to which the origin has all writes and deletes) must be
+	// read before the catalog of the origin's listings. Any listing that is missing from the
+	// catalog then starts after those deletes reached the origin. In the opposite order, an
+	// unnoticed listing could include an object whose record of deletion is removed, and the object
+	// would reappear.
 	watermark, err := l.uploader.queue.Watermark()
 	if err != nil {
 		return err
@@ -328,8 +336,9 @@ func (l *leader) forget(ctx context.Context, records []obsoleteRecord) (removed 
 }
 
 // scanClean calls f with pages of the records under a prefix whose versions are at or below
-// watermark, which means that they have been uploaded. It omits keys for which an unanswered
-// request may still take effect, because their records must stay until then.
+// watermark, which means that they have been uploaded. It omits a key if a request to the origin
+// got no answer and may still take effect, because the record makes the key's next write wait for
+// that request to expire.
 func (l *leader) scanClean(prefix []byte, watermark uint64, f func([]record) error) error {
 	id := l.ns.GetId()
 	options := engine.ListOptions{

@@ -39,14 +39,15 @@ import (
 // learn that their flushes are complete too.
 const linger = time.Second
 
-// Flush waits until the origins have all writes that were acknowledged before the call. On a cache
-// node, it is enough that other nodes have taken over this node's files of the data that an origin
-// lacks. Flush passes the backlogs (queued changes) that it still waits for to progress, one call
-// at a time.
+// Flush waits until the origins have all writes that were acknowledged before the call. If
+// Config.MovesCopies is set, it is enough that other nodes have taken over the data that this node
+// stores for those writes. While it waits, Flush reports each namespace's backlog (its writes that
+// await upload) by calling progress, never concurrently.
 //
-// It returns the backlogs that remain because ctx is done or because they need an operator. A
-// backlog of unknown size has only an error. Flush also returns an empty backlog for each other
-// namespace that has a possible loss.
+// Flush returns the backlogs that remain because ctx is done or because they need an operator. If a
+// backlog's size is unknown, only its error is set. For any other namespace that may have lost
+// acknowledged writes, as in a recovery from quorum loss, Flush returns a backlog with only Loss
+// set.
 func (s *Service) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left []*kvdv1.Backlog) {
 	var reporting sync.Mutex
 	report := func(b *kvdv1.Backlog) {
@@ -81,9 +82,10 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 			req.Through = b.GetThrough()
 			req.Wait = true
 		} else {
-			// No leader answers, perhaps because the other nodes have flushed and stopped, so the
-			// local replica decides. If that replica lags, the node that acknowledged the missing
-			// changes has them, and reports them when it stops.
+			// The queue's leader does not answer, perhaps because the other nodes have already
+			// stopped, so this node's replica is consulted for writes that await upload. If the
+			// replica lags and misses some, they do not go unreported: the node that acknowledged
+			// them has them in its own replica, and reports them when it stops.
 			local := s.localBacklog(ns)
 			if local != nil && local.GetThrough() >= req.GetThrough() {
 				if local.GetChanges() == 0 {
@@ -92,8 +94,9 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 				left.Changes = local.GetChanges()
 				left.Bytes = local.GetBytes()
 			}
-			// If the flush has timed out after the leader has answered once, the leader's last
-			// answer explains more than this error.
+			// req.Wait is set once the leader has answered. If ctx has ended since then, err only
+			// says that time ran out, so the leader's last explanation of the delay is kept
+			// instead.
 			if ctx.Err() == nil || !req.GetWait() {
 				left.Error = rpcerr.Item(err)
 			}
@@ -107,15 +110,15 @@ func (s *Service) flush(ctx context.Context, ns *kvdv1.NamespaceInfo, progress f
 	return nil
 }
 
-// hasMovedCopies reports whether this node can stop before the changes in b are uploaded, because
-// repair has moved all of this node's files of their data to other nodes.
+// hasMovedCopies reports whether this node can stop before the writes in b are uploaded, because
+// the data that it stored for them has been moved to other nodes.
 func (s *Service) hasMovedCopies(b *kvdv1.Backlog) bool {
 	return s.cfg.MovesCopies && b.GetPieces().GetThrough() >= b.GetThrough() && !s.holdsDirty(b)
 }
 
-// awaitsRepair reports whether repair may be about to fetch from this node data that the origin
-// lacks. That is the case if the node's copies are being moved, or if it may have a piece's last
-// copy.
+// awaitsRepair reports whether other nodes may be about to copy data from this node that has not
+// been uploaded yet, in which case it should keep running. That is so if its data is being moved
+// off it, or if it stores such data while some has too few copies, since it may have the last one.
 func (s *Service) awaitsRepair(b *kvdv1.Backlog) bool {
 	return s.cfg.MovesCopies || (b.GetPieces().GetLackingCopies() > 0 && !s.cfg.Members.Alone() && s.holdsDirty(b))
 }
@@ -127,10 +130,10 @@ func (s *Service) holdsDirty(b *kvdv1.Backlog) bool {
 	})
 }
 
-// RemainingBacklogs returns the changes that await upload (backlogs) in this node's replicas for
-// which no leader answers, so that nobody is uploading them. Call it once this node answers no more
-// requests. Of several nodes that stop together, the last one then gets no answer, and reports the
-// writes that were acknowledged during the nodes' flushes.
+// RemainingBacklogs returns the writes that await upload according to this node's replicas, for the
+// namespaces whose leader does not answer, which means that nobody is uploading them. Call it once
+// this node has stopped answering requests. If several nodes stop together, at least the last one
+// then finds no leader, and reports the writes that arrived too late for Flush.
 func (s *Service) RemainingBacklogs(ctx context.Context) []*kvdv1.Backlog {
 	stopped := func(context.Context, *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
 		return nil, rpcerr.ErrShuttingDown

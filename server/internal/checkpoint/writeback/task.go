@@ -49,13 +49,15 @@ import (
 // Checking the origin afterwards and undoing a late request would avoid the wait, but readers could
 // have seen the wrong object in the meantime.
 
-// A task uploads one queued change: it applies the write or delete to the origin.
+// A task applies one queued change (an acknowledged write or delete) to the origin, the bucket or
+// directory that the namespace caches.
 type task struct {
 	*uploaderConfig
 	*turn
 	queue            fsm.Queue
 	serverSideCopies *semaphore.Weighted
-	// checkEarlier fails while a change before the given Raft log index lacks data.
+	// checkEarlier returns an error while a queued write before the given Raft log index cannot be
+	// uploaded because its data is lost or on unreachable nodes.
 	checkEarlier func(index uint64) error
 
 	// Only the goroutine that executes task.run uses these four fields.
@@ -73,8 +75,8 @@ type task struct {
 type failure struct {
 	err   *kvdv1.ItemError
 	began time.Time
-	// permanent means that the change cannot be applied whichever object the origin has under its
-	// key, so overwriting would not help.
+	// permanent means that the error does not depend on which object the origin has under the key,
+	// as with an invalid key. An operator's permission to overwrite that object would not help.
 	permanent bool
 }
 
@@ -94,9 +96,10 @@ func (t *task) run(ctx context.Context) bool {
 	if t.isLog && !t.awaitDue(ctx) {
 		return false
 	}
-	// The parts of a multipart upload are invisible in the origin, so they are sent without waiting
-	// for earlier changes. Any other change waits first, so that later writes of its key can still
-	// be merged into it meanwhile.
+	// Readers of the origin cannot see the parts of an unfinished multipart upload, so the parts
+	// may be sent ahead of earlier queued changes. Single-request uploads, deletes and appended
+	// files wait for those changes before t.freeze makes their value final. During the wait, a
+	// newer write of the key can still replace the queued value, which saves an upload.
 	ahead := t.multipart() && !t.isLog
 	if !ahead && !t.awaitEarlier(ctx, t.change) {
 		return false
@@ -110,8 +113,10 @@ func (t *task) run(ctx context.Context) bool {
 	if t.multipart() && !t.retry(ctx, t.prepare) {
 		return false
 	}
-	// Earlier changes are awaited even if that was done above, because a merged write can depend on
-	// more of them.
+	// Until t.freeze, a newer write of the key could replace the queued value. That write must
+	// reach the origin after everything that was committed before it arrived, which may be more
+	// than the original write had to wait for. The task therefore always waits at this point, even
+	// if it has already waited before t.freeze.
 	return t.awaitEarlier(ctx, t.change) && t.retry(ctx, t.publish)
 }
 
@@ -125,8 +130,8 @@ func (t *task) reload(context.Context) error {
 	return err
 }
 
-// freeze commits a step after which no later write is merged into the change, so that the value
-// cannot change during its upload.
+// freeze records in the Raft log that the queued value is final. Until then, a newer write of the
+// key may replace the value in the queue, which must not happen during its upload.
 func (t *task) freeze(ctx context.Context) error {
 	if t.change.Frozen || t.change.Delete {
 		return nil
@@ -168,9 +173,10 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 	}
 }
 
-// mayGiveUp reports whether a failing task may discard its own change. It never may, even if the
-// data is lost, because later changes would then reach the origin without it (invariants 2 and 8).
-// Only a deliberately broken variant for tests returns true.
+// mayGiveUp reports whether a failing task may drop its write from the upload queue. It never may,
+// even if the data is lost: later writes would then reach the origin without this one, and could
+// mark an incomplete checkpoint as complete. Only a deliberately broken variant for tests returns
+// true.
 func (t *task) mayGiveUp() bool {
 	return chaos.Broken(chaos.LostChangeSkipped) && t.checkEarlier(t.index+1) != nil
 }
@@ -185,8 +191,8 @@ func isInvalidKey(err error) bool {
 func (t *task) explain(err error) *kvdv1.ItemError {
 	resolve := fmt.Sprintf("kvctl -n %s resolve %q", t.name, t.key())
 	refuse := func(reason kvdv1.ErrorDetail_Reason, cause, remedy string) error {
-		// The client of a write-through namespace discards the change itself, so the error names no
-		// remedy.
+		// In a write-through namespace, the client waits for the upload and cancels a write that
+		// fails. The error omits the remedy, because nothing is left for an operator to do.
 		if t.writeThrough {
 			return rpcerr.New(reason, "%s", cause)
 		}
@@ -259,8 +265,8 @@ func stateOf(obj origin.Object) *kvdv1.OriginState {
 	return &kvdv1.OriginState{Version: []byte(obj.Version), Size: obj.Size, ModifiedUnixMs: readthrough.ModTime(obj)}
 }
 
-// write returns the description of the change for a request to the origin. The caller adds the
-// condition.
+// write returns the key, write ID and attributes with which the queued change is sent to the
+// origin. The caller sets Approve, which decides whether the existing object may be replaced.
 func (t *task) write() origin.Write {
 	id := formatWriteID(t.scope, t.change)
 	// Decoding cannot fail, because the attributes were validated before they were stored.
@@ -282,9 +288,9 @@ func (t *task) write() origin.Write {
 	}
 }
 
-// multipart reports whether the change is uploaded as a multipart upload. Even a value of one part
-// is, if another node may store its data, because that node can then send the part without waiting
-// for earlier changes.
+// multipart reports whether the value is sent to the origin as a multipart upload. That is so even
+// for a value that fits in one part, if its data may be on another node. That node can send a part
+// directly and at once, whereas a plain put must come from the leader and wait for earlier writes.
 func (t *task) multipart() bool {
 	c := t.change
 	isCopy := c.SourceIndex != 0 && c.Size > 0
@@ -292,8 +298,10 @@ func (t *task) multipart() bool {
 	case isCopy, c.Size > origin.PartSize(c.Size), c.UploadId != "":
 		return true
 	case c.Attempts > 0:
-		// A plain put may still be in flight. Switching to a multipart upload would hide that from
-		// the state machine, which expects no late request for a change with an upload ID.
+		// A single-request put has already been sent, and may still take effect. For a write with a
+		// multipart upload ID, the state machine assumes that no request can arrive late. Switching
+		// to a multipart upload would thus let the key's next write proceed, and the late put could
+		// undo it.
 		return false
 	}
 	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone
@@ -305,8 +313,9 @@ func (t *task) uploadParts(ctx context.Context) error {
 	if !t.multipart() {
 		return nil
 	}
-	// Only server-side copies are limited here, because the type senders limits the parts that
-	// nodes send.
+	// A value that was copied from another key may be copied within the origin, and a semaphore
+	// limits how many such copies run at once. Other uploads need no semaphore, because
+	// Cluster.SendPart limits the parts in flight.
 	if t.change.SourceIndex != 0 {
 		if err := t.serverSideCopies.Acquire(ctx, 1); err != nil {
 			return err
@@ -439,8 +448,9 @@ func (t *task) manifest() (layout.Manifest, error) {
 	}
 	m, err := layout.DecodeManifest(data)
 	if err == nil {
-		// The background scan for lost data (pieces.Monitor) sees only the pieces that have a
-		// record, so a missing record must be detected here.
+		// The manifest refers to pieces (ranges of the value), each of which needs a record of the
+		// nodes that store it. The background scan for lost data (pieces.Monitor) iterates over
+		// those records, and cannot notice that one is missing. PiecesOf fails in that case.
 		_, err = t.shard.PiecesOf(m)
 	}
 	return m, err
@@ -450,12 +460,12 @@ func (t *task) manifest() (layout.Manifest, error) {
 func (t *task) publish(ctx context.Context) error {
 	c, err := t.queue.Change(t.index)
 	if c == nil {
-		// The change is gone, so an earlier attempt has finished it even though its commit reported
-		// an error.
+		// Unless the read failed, the change has left the queue: an earlier call of publish
+		// committed its removal, although that commit reported an error. Nothing is left to do.
 		return err
 	}
-	// The change is reloaded, because an operator may have allowed it to overwrite the origin's
-	// object.
+	// The task adopts the queue entry that was just read, because since the previous attempt an
+	// operator may have allowed it to overwrite a conflicting object in the origin.
 	t.change = c
 	if origin.IsMarker(t.key()) {
 		return t.publishMarker(ctx)
@@ -478,8 +488,8 @@ func (t *task) publish(ctx context.Context) error {
 	return t.finish(ctx, obj.Version)
 }
 
-// checkLateRequests returns an error while an unanswered request for an earlier change of the key
-// may still take effect in the origin.
+// checkLateRequests returns an error while a request for an earlier write or delete of the key got
+// no answer and may still take effect in the origin. Such a request could undo this task's change.
 func (t *task) checkLateRequests() error {
 	state, err := t.queue.OriginState(t.storedKey)
 	if err != nil {
@@ -503,8 +513,9 @@ func (t *task) complete(ctx context.Context) (obj origin.Object, err error) {
 			return obj, err
 		}
 		if obj.Version != "" {
-			// The object may come from an earlier multipart upload than the recorded one, so the
-			// recorded one is aborted in case it is still open.
+			// The origin already has this write's object. A previous leader may have completed it
+			// under a different upload ID than the one now in the Raft log. The logged upload is
+			// aborted, because its parts would otherwise stay in the origin if it is still open.
 			return obj, t.abortLogged(ctx)
 		}
 		if err := t.uploadParts(ctx); err != nil {
@@ -537,8 +548,9 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {
-	// An empty value needs no read. It may also be a stub, a reference to an origin object, which
-	// has no data to read; larger stubs never get here, because the origin copies them.
+	// An empty value needs no read, and reading could fail: a value that was copied from an origin
+	// object is queued as a reference to that object, without data. Such references reach this
+	// function only if they are empty, because all others use a multipart upload.
 	if t.change.Size == 0 {
 		return nil, nil
 	}
@@ -553,9 +565,10 @@ func (t *task) readValue(ctx context.Context) ([]byte, error) {
 	return t.cluster.Read(ctx, m)
 }
 
-// attempt calls send for a write that has a visible effect in the origin. Before each request, it
-// checks for lost earlier changes and for a conflict, and commits a step that announces the
-// request. That step proves that this node is still the leader, and tells a later leader that the
+// attempt calls send to make a put, a delete or the completion of a multipart upload visible in the
+// origin. Before each request, it checks that no earlier queued write lacks its data and that the
+// request would not wrongly replace another program's object. It then records the request in the
+// Raft log, which proves that this node is still the leader, and tells a later leader that the
 // request may be in flight.
 func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error {
 	answered := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ANSWERED}
@@ -574,8 +587,9 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 			return err
 		}
 		var steps []*kvdv1.WriteBackOp_Step
-		// origin.Origin repeats a request only after it got an answer, so the previous request can
-		// no longer take effect.
+		// If logged is set, Approve is being called again for a retry. origin.Origin retries only
+		// after it got an answer, so the previous request can no longer take effect. Recording that
+		// spares the key's next write from waiting for the request to expire.
 		if logged {
 			steps = append(steps, answered)
 		}
@@ -593,8 +607,9 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	}
 	err := send(w)
 	if logged && err != nil && !errors.Is(err, origin.ErrUncertain) {
-		// The request has definitely failed. If recording that fails too, the key's next change
-		// only waits longer than it needs to.
+		// The request has definitely failed, and recording that spares the key's next write from
+		// waiting for the request to expire. An error from the commit is ignored, because it only
+		// causes that needless wait.
 		_ = t.commit(ctx, answered)
 	}
 	return err

@@ -59,9 +59,9 @@ import (
 // state machine would let the dirty bytes grow throughout an outage.
 
 const (
-	// maxTasks limits the number of queued changes that are being uploaded at a time. Logs (values
-	// that grow by appends) do not count, because they are deferred and would keep other changes
-	// from starting.
+	// maxTasks limits the number of queued writes and deletes that are being uploaded at a time.
+	// Writes to files that grow by appends do not count, because their uploads are deferred, and
+	// they would keep other uploads from starting while they wait.
 	maxTasks = 256
 	// maxServerSideCopies limits the number of values that the origin is copying at a time.
 	maxServerSideCopies = 16
@@ -117,11 +117,11 @@ type uploaderConfig struct {
 	monitor *pieces.Monitor
 	clock   clock.Clock
 	log     *slog.Logger
-	// writeThrough means that the namespace's client discards and reports a change that the origin
-	// refuses, so no operator is needed.
+	// writeThrough means that the namespace's client waits for each upload. If the origin refuses a
+	// write, the client removes it from the queue and reports the error, so no operator is needed.
 	writeThrough bool
-	// throughBegun is closed once BeginWriteThrough has discarded the changes that an earlier
-	// process left.
+	// throughBegun is closed once BeginWriteThrough has dropped the unacknowledged writes that an
+	// earlier process left in the queue. If writeThrough is set, no upload starts until then.
 	throughBegun <-chan struct{}
 
 	uploadedBytes prometheus.Counter
@@ -157,14 +157,16 @@ func newUploader(cfg uploaderConfig) *uploader {
 
 // run uploads changes until ctx is done.
 func (u *uploader) run(ctx context.Context) {
-	// The scan for lost data keeps running while the tasks are paused. It evicts only uploaded
-	// values, and a discard or a rollback concerns only queued ones.
+	// The monitor, which scans for values that have lost data, keeps running while uploads are
+	// paused to drop writes from the queue. The two cannot interfere, because the monitor evicts
+	// only values that have already been uploaded.
 	var monitoring sync.WaitGroup
 	defer monitoring.Wait()
 	monitoring.Go(func() { u.monitor.Run(ctx) })
 	for ctx.Err() == nil {
-		// The scan for lost data runs before any task starts, so that no task can pass a change
-		// that has lost its data.
+		// Uploads start only after a scan for queued writes whose data is lost. Otherwise a later
+		// write could reach the origin before the loss is noticed, and mark an incomplete
+		// checkpoint as complete.
 		u.monitor.Scan()
 		working, stop := context.WithCancel(ctx)
 		var wg sync.WaitGroup
@@ -177,11 +179,12 @@ func (u *uploader) run(ctx context.Context) {
 		}
 		stop()
 		wg.Wait()
-		// All tasks have stopped, so p.work can discard changes without a task sending them. The
-		// remaining changes then start over, as they would under a new leader.
+		// All upload tasks have stopped, so p.work can drop writes from the queue with no risk that
+		// a task is sending them. The next iteration starts new tasks for the remaining writes.
 		if p.work != nil {
 			err := p.work()
-			// The stopped tasks are dropped, because their failures may concern discarded changes.
+			// The stopped tasks are forgotten, or their errors would still be reported for writes
+			// that p.work has dropped from the queue.
 			u.forgetTasks()
 			p.result <- err
 		}
@@ -245,8 +248,8 @@ func (u *uploader) dispatch(ctx context.Context, wg *sync.WaitGroup) {
 // read returns up to maxTasks queued changes, starting at a Raft log index.
 func (u *uploader) read(from uint64) (changes []*kvdv1.Change, err error) {
 	if u.shard.Usage(u.scope.Namespace).DirtyChanges == 0 {
-		// The scan is skipped for an empty queue. That is the common case, because dispatch wakes
-		// for every entry of the shard.
+		// An empty queue is not scanned. The shortcut matters because dispatch calls read after
+		// every Raft log entry that the shard applies, and the queue is usually empty.
 		return nil, nil
 	}
 	err = u.queue.Scan(from, func(c *kvdv1.Change) bool {
@@ -300,8 +303,9 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 	}
 	lost := u.lostChanges()
 	b.LostChanges = int64(len(lost))
-	// A flush gives up when it sees this error, so the error is withheld while earlier changes are
-	// still being uploaded.
+	// A queued write that has lost its data is reported as an error, which makes a waiting flush
+	// give up. The error is withheld while earlier writes are still uploading successfully, so that
+	// the flush waits for everything that can be saved.
 	if len(lost) > 0 && lost[0].Index <= b.Through && !u.progressesBefore(lost[0].Index) {
 		b.BlockedKey = layout.WriteBackName(lost[0].Key)
 		b.Error = rpcerr.Item(u.lossError(lost))
@@ -319,9 +323,9 @@ func (u *uploader) describe(b *kvdv1.Backlog) {
 	}
 }
 
-// expedite ends the deferral of the uploads of logs (values that grow by appends) up to a Raft
-// index. It affects only logs that already have a task, so a caller that waits for the logs must
-// call it repeatedly.
+// expedite starts the deferred uploads of files that grow by appends, for writes up to the given
+// Raft log index. It misses writes for which dispatch has not yet started a task, so a caller that
+// waits for the uploads must call it repeatedly.
 func (u *uploader) expedite(through uint64) {
 	for _, t := range u.currentTasks() {
 		if t.index <= through {
@@ -373,10 +377,12 @@ func (u *uploader) discardStopped(ctx context.Context, key []byte) error {
 		}
 	}
 	u.abortDiscarded(asking, changes[0])
-	// The key reverts to the origin's current object, which is looked up here, with two exceptions.
-	// If later changes of the key remain, recording that object would let them replace it as if
-	// their writers had seen it. If a write-through client has stopped waiting for the origin, it
-	// must not wait again, and it revalidates what it reads anyway.
+	// Once its queued writes are dropped, the key should read as the origin's current object, so
+	// that object is looked up and recorded. The lookup is skipped in two cases. If later writes of
+	// the key stay queued, recording the object would let them replace it without a conflict,
+	// although their writers never saw it. If a write-through client is canceling a write because
+	// it gave up waiting for the origin, the lookup would make it wait again, and that client
+	// checks its reads against the origin anyway.
 	var current *kvdv1.OriginState
 	if len(changes) == len(queued) && !u.isWithdrawn(changes[0]) {
 		current = u.inspectDiscarded(asking, key)
@@ -412,10 +418,10 @@ func (u *uploader) inspectDiscarded(ctx context.Context, key []byte) *kvdv1.Orig
 	return current
 }
 
-// discardable takes all queued changes of one key, and returns those that a discard drops. If the
-// first changes have lost their data, it returns only those: giving them up does not mean that the
-// operator prefers the origin's object, and each later change has its own complete value. Otherwise
-// it returns all changes.
+// discardable takes all queued changes of one key, and returns those to drop when an operator
+// discards the key. If the oldest changes have lost their data, it returns only those, because the
+// later ones have complete values and can still be uploaded. Otherwise the operator is choosing the
+// origin's object over the cluster's writes, and it returns all changes.
 func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*kvdv1.Change {
 	for i, c := range changes {
 		lost, err := u.isLost(ctx, c)
@@ -424,8 +430,9 @@ func (u *uploader) discardable(ctx context.Context, changes []*kvdv1.Change) []*
 		case i > 0:
 			return changes[:i]
 		case err != nil:
-			// It is unknown whether the first change is lost, so only that one is dropped. The
-			// operator can discard again.
+			// The check whether the key's oldest queued write has lost its data failed. If it has,
+			// the later writes should be kept, so only the oldest is dropped. The operator can
+			// repeat the command to drop the others.
 			return changes[:1]
 		default:
 			return changes

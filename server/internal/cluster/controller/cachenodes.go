@@ -44,9 +44,9 @@ func (c *Controller) runCacheNodeCleanup(ctx context.Context) {
 	}
 }
 
-// measureSilences returns how long each cache node has sent nothing, given the result of the
-// previous round. A silence grows by at most cleanupInterval per round. Time during which this
-// process was paused, or did not lead the meta group, therefore does not count.
+// measureSilences returns how long each cache node has sent nothing. It is called once per
+// cleanupInterval with its previous result, and adds at most that interval to each duration. Time
+// during which this process was paused thus does not count, and cannot get healthy nodes removed.
 func (c *Controller) measureSilences(previous map[uint64]time.Duration) map[uint64]time.Duration {
 	silences := map[uint64]time.Duration{}
 	for _, node := range c.cfg.Registry.Nodes() {

@@ -115,7 +115,8 @@ func (c *Controller) shedMetaLeadership(ctx context.Context) error {
 	return nil
 }
 
-// successor returns the best eligible target for a leadership transfer, or 0.
+// successor returns the follower to which leadership should be transferred, as ranked by
+// raft.Status.BestFollower among those that eligible accepts. It returns 0 if there is none.
 func successor(st raft.Status, eligible func(uint64) bool) raft.NodeID {
 	st.Followers = slices.DeleteFunc(slices.Clone(st.Followers), func(f raft.FollowerProgress) bool {
 		return !eligible(uint64(f.Node))
@@ -229,7 +230,9 @@ func planMeta(nodes []*kvdv1.NodeRecord, conf *raftpb.ConfState, status func(uin
 	}
 	next := spreadVoters(nodes, slices.Concat(keep, promote), candidates)
 	if !majority(next, func(id uint64) bool { return status(id).live }) {
-		return metaChange{} // this check also prevents removing the last voter
+		// Without a live majority of the new voters, the group could never complete the change. An
+		// empty set has no majority either, so the last voter is never removed.
+		return metaChange{}
 	}
 	return metaChange{
 		promote: without(next, voters),
@@ -244,8 +247,9 @@ func spreadVoters(nodes []*kvdv1.NodeRecord, voters, candidates []uint64) []uint
 	for improved := true; improved; {
 		improved = false
 		for _, candidate := range candidates {
-			// Iterate backward, because the slice ends with the learners that are only about to be
-			// promoted. Swapping one of them demotes no current voter.
+			// voters lists the current voters first, and then the learners that are about to be
+			// promoted. Iterating backward tries to replace those learners first, which avoids
+			// demoting a current voter.
 			for i := range slices.Backward(voters) {
 				next := slices.Clone(voters)
 				next[i] = candidate

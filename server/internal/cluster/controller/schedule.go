@@ -46,7 +46,9 @@ func (v *view) schedule(balance bool) decision {
 	}
 	for _, m := range plan.Moves {
 		if slices.ContainsFunc(d.moves, func(canceled move) bool { return canceled.shard == m.Shard }) {
-			continue // this move depends on a stalled move that was just canceled
+			// The planner assumed that this shard's move in flight would complete, but that move
+			// has just been canceled, so the planned move no longer applies.
+			continue
 		}
 		nodes := slices.DeleteFunc(slices.Clone(v.shards[m.Shard-1].target()), func(id uint64) bool {
 			return id == m.Remove || id == m.Add
@@ -66,9 +68,9 @@ func (v *view) schedule(balance bool) decision {
 	return d
 }
 
-// plan returns the steps of placement.Plan that can start now. It assigns nothing to a node that
-// did not respond to the latest poll. It changes the target of a move in flight only to repair a
-// shard or drain a node.
+// plan returns the replica moves and leadership transfers from placement.Plan that can start now.
+// It assigns nothing to a node that did not respond to the latest request for statistics. It
+// redirects a shard that is already moving only to restore a lost replica or to drain a node.
 func (v *view) plan(balance bool) placement.Result {
 	budget := MaxMoves
 	for _, s := range v.movingShards() {
@@ -125,8 +127,9 @@ func (v *view) placementInput() placement.Cluster {
 	}
 	for _, s := range v.shards {
 		ps := placement.Shard{ID: s.number, Voters: s.target(), Bytes: s.bytes}
-		// A shard that has lost its quorum cannot complete its move, so give the planner its
-		// current voters instead of its desired voters.
+		// A shard that has lost its quorum cannot change its membership, so its replicas will not
+		// reach the desired nodes. The planner gets the actual voters instead, or it would take the
+		// shard for healthy.
 		for _, voters := range [][]uint64{s.config().GetVoters(), s.config().GetVotersOutgoing()} {
 			if s.reported != nil && len(voters) > 0 && !majority(voters, func(id uint64) bool { return alive[id] }) {
 				ps.Voters = voters

@@ -127,8 +127,9 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 // ReadIdentity is like Dir.LoadIdentity for a directory that the caller has not locked.
 func ReadIdentity(path string) (*Identity, error) { return (&Dir{path: path}).LoadIdentity() }
 
-// onlyFormatChanged reports whether b is an identity in the current format whose format number was
-// damaged.
+// onlyFormatChanged reports whether the identity file b matches its checksum once its format number
+// is replaced by the current one. If so, an unknown format number is due to corruption, and not to
+// another version of kvd.
 func onlyFormatChanged(b []byte) bool {
 	var j identityJSON
 	err := json.Unmarshal(b, &j)
@@ -152,9 +153,9 @@ func decodeIdentity(b []byte) (*Identity, error) {
 // checkEmpty is called for a directory without an identity file. It fails if the directory contains
 // a Raft log or applied state, because there is no way to tell which node that data belongs to.
 func (d *Dir) checkEmpty() error {
-	// ErrDamaged makes the node move its files into quarantine, so return it only if they are
-	// certainly kvd's. The presence of the SYNCED file, which kvd's storage engine writes, proves
-	// that.
+	// ErrDamaged makes the node move the directory's log and state aside and start empty, which
+	// must not happen to another program's files. It is therefore returned only if the directory
+	// has the file SYNCED, which kvd's storage engine writes.
 	if _, err := os.Stat(filepath.Join(d.path, "SYNCED")); err == nil {
 		return fmt.Errorf("%w: %s has Raft log or state data but no %s", ErrDamaged, d.path, IdentityFile)
 	}

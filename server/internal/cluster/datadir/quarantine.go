@@ -107,7 +107,8 @@ func (d *Dir) DiscardObsolete() error {
 	if err := d.Remove(obsoleteFile); err != nil {
 		return err
 	}
-	// If a crash brought obsoleteFile back, the next start would delete the node's new identity.
+	// The removal of obsoleteFile must be durable before the node creates a new identity. If a
+	// crash brought the file back, the next start would delete the node's new files too.
 	return d.sync(".")
 }
 

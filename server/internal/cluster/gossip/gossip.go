@@ -206,7 +206,9 @@ func (g *Gossip) Close() error {
 		g.table.mu.Unlock()
 		g.cancel()
 		close(g.stop)
-		// Wait for a concurrent Leave, because memberlist panics if Leave follows Shutdown.
+		// Memberlist panics if its Leave runs after Shutdown. Close therefore interrupts the
+		// operations in progress, which may include Leave, and waits for them before it calls
+		// Shutdown.
 		g.transport.cancelStreams()
 		g.wg.Wait()
 		g.closed = g.list.Shutdown()

@@ -199,7 +199,10 @@ func (t *transport) DialAddressTimeout(addr memberlist.Address, timeout time.Dur
 // Shutdown closes all connections and waits for the listeners to stop.
 func (t *transport) Shutdown() error {
 	t.cancelStreams()
-	err := t.NetTransport.Shutdown() // the receive loops must keep draining until this returns
+	// NetTransport.Shutdown waits for memberlist's listeners, which may be blocked handing over a
+	// packet or connection. Closing t.ended stops the goroutines that receive those, so doing it
+	// first could deadlock.
+	err := t.NetTransport.Shutdown()
 	close(t.ended)
 	t.wg.Wait()
 	return err

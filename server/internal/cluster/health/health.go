@@ -29,13 +29,13 @@ const (
 	// DeadAfter is how long a node may be unreachable before the write-back data that it stores is
 	// copied to other nodes. It is longer than a restart takes, so that a restart moves no data.
 	DeadAfter = 30 * time.Second
-	// penalty is how long a node is avoided after it has failed to store or confirm a copy of
-	// write-back data.
+	// penalty is how long other nodes are preferred over one that has failed to store or confirm a
+	// copy of data that awaits upload to the bucket.
 	penalty = 10 * time.Second
 )
 
-// HolderState says how fit a node is to hold copies of pieces, the parts of large write-back
-// values. A higher value is worse.
+// HolderState says how fit a node is to store copies of the parts of large objects that have yet to
+// be uploaded to the bucket. A higher value is worse.
 type HolderState int
 
 const (
@@ -118,7 +118,9 @@ func (t *Table) HolderStates(now time.Time) map[uint64]HolderState {
 func (t *Table) PollAnswered(node uint64, departing bool) {
 	t.update(node, func(h *holder) {
 		if !h.downSince.IsZero() {
-			*h = holder{} // The outage explains the node's earlier failures, so its penalty ends.
+			// The node is back after an outage, which explains any recent failure to store data on
+			// it. Forget those failures, so that the node is no longer avoided.
+			*h = holder{}
 		}
 		h.departing = departing
 	})

@@ -87,9 +87,11 @@ type bootsJSON struct {
 	Peers map[uint64]*kvdv1.PeerProgress `json:"peers"`
 }
 
-// rolledBack compares a node's own boot history with what a peer has seen. It reports whether the
-// node lacks the latest boot that the peer knows of, or progress that it made in that boot. It
-// returns false if that boot is older than the node's retained history.
+// rolledBack reports whether a node's data directory has been replaced by an older copy. It
+// compares the directory's history of process starts (boots) with the latest boot that a peer has
+// seen. The directory is older if it lacks that boot, or if its Raft log ended that boot at an
+// earlier position than the peer saw. If the boot is too old to be in the retained history,
+// rolledBack returns false.
 func rolledBack(history *kvdv1.BootHistory, seen *kvdv1.PeerProgress) bool {
 	if seen.GetBootCount() == 0 {
 		return false
@@ -155,9 +157,11 @@ func (m *Manager) LoadBoots(fs vfs.FS, dir string) error {
 	return err
 }
 
-// RecordBoot durably adds this process's boot ID to the node's boot history. It must be called
-// before anything is written to the log or a Raft stream is opened. It returns datadir.ErrDamaged
-// if a peer reported during Verify that this node's log had advanced further than it now has.
+// RecordBoot durably adds this process's boot ID to the node's list of recent starts, along with
+// the position at which the previous process left the Raft log. It must be called before anything
+// is written to that log or a Raft stream is opened, because new writes would advance the position
+// and could hide that the data directory was replaced by an older copy. It returns
+// datadir.ErrDamaged if a peer's response during Verify shows such a replacement.
 func (m *Manager) RecordBoot(log Log) error {
 	note, err := log.Note()
 	if err != nil {
@@ -176,8 +180,9 @@ func (m *Manager) RecordBoot(log Log) error {
 	old := b.own.Load()
 	ids := append([]uint64{m.cfg.BootID}, old.GetBootIds()...)
 	ids = ids[:min(len(ids), maxBoots)]
-	// The history lists how far the Raft log had advanced when each boot ended, newest first. That
-	// is still unknown for this boot, and for the previous boot it is what the log holds now.
+	// The history holds the final position of the Raft log for each run of the node's process,
+	// newest first. The current run has not ended, so it gets the placeholder 0. The previous run's
+	// placeholder is replaced by the log's present position, which is where that run left it.
 	earlierBoots := old.GetProgress()[min(len(old.GetProgress()), 1):]
 	progress := append([]uint64{0, log.LogProgress()}, earlierBoots...)
 	b.own.Store(&kvdv1.BootHistory{
@@ -205,9 +210,10 @@ func (m *Manager) Progress() uint64 {
 	return m.boots.log.LogProgress()
 }
 
-// RecordPeerBoot records the boot ID of a peer that has passed CheckPeer and is not a duplicate. It
-// returns a function that records that process's progress without blocking, or a status error if
-// the peer's data directory was rolled back to an older copy.
+// RecordPeerBoot records the boot ID, which identifies one run of a process, of a peer that has
+// passed CheckPeer and whose node ID no other process is using. It returns a non-blocking function
+// that records how far the peer's Raft log has advanced. It returns a status error if the peer's
+// data directory was rolled back to an older copy.
 func (m *Manager) RecordPeerBoot(from *kvdv1.Identity) (advance func(progress uint64), err error) {
 	b := &m.boots
 	id := from.GetNodeId()
@@ -270,10 +276,11 @@ func rolledBackStatus(id uint64) error {
 	return wrongCluster("node %d runs on an outdated copy of its data directory", id)
 }
 
-// checkNotRolledBack returns datadir.ErrDamaged if the peer that sent resp has seen this node get
-// further than the data directory shows. As an exception, it returns nil if another process with
-// this node's identity is connected to that peer, because this process is then a duplicate and must
-// not trigger a repair.
+// checkNotRolledBack returns datadir.ErrDamaged if the peer that sent resp remembers a start of
+// this node, or a write to its Raft log, that this node's data directory lacks. It returns nil,
+// however, if another process with this node's identity is connected to that peer. This process is
+// then a duplicate, and reporting damage would make it discard its data and try to replace a node
+// that is still running.
 func (m *Manager) checkNotRolledBack(resp *kvdv1.HelloResponse) error {
 	if len(resp.GetOtherBoots()) > 0 || !rolledBack(m.boots.own.Load(), resp.GetLastSeen()) {
 		return nil

@@ -67,9 +67,11 @@ func (m *Manager) checkNoExistingCluster() error {
 	return nil
 }
 
-// bootstrap creates the cluster if all seeds (the nodes in --join) have chosen this node as the
-// coordinator. Otherwise it updates this node's own choice and returns an error that says what it
-// is waiting for. The argument must hold a response from every seed.
+// bootstrap performs one round of agreeing on which founding node, called the coordinator, creates
+// a new cluster. Each node chooses the founder with the lowest data directory ID. If all founders
+// have chosen this node, bootstrap creates the cluster. Otherwise it records this node's choice and
+// returns an error that says what it is waiting for. The seeds argument must hold a response from
+// every node in --join.
 func (m *Manager) bootstrap(ctx context.Context, seeds []*kvdv1.Candidate) error {
 	self := m.candidate.Load()
 	founders, err := selectFounders(self, seeds, m.cfg.BootstrapExpect)

@@ -71,9 +71,9 @@ func (r *Registrar) Rejoin(ctx context.Context) error {
 	return err
 }
 
-// isJoinSeed reports whether --join names the address s. Only such an address may lead a cache node
-// to another cluster, because the address of a former server may have been reassigned to an
-// unrelated one.
+// isJoinSeed reports whether --join names the address s. A cache node switches to another cluster
+// only if it finds that cluster at such an address. The other addresses that it knows are those of
+// its former servers, which may since have been reassigned to an unrelated cluster.
 func (m *Manager) isJoinSeed(s seed) bool {
 	return slices.ContainsFunc(m.cfg.Join, func(name string) bool {
 		host, port, _ := SplitJoinAddress(name)

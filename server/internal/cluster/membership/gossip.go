@@ -49,7 +49,8 @@ type Gossip struct {
 
 // gossipState is what a node keeps on disk about gossip between restarts.
 type gossipState struct {
-	// BootSeq must increase every time the node starts. If the gossip state file is lost,
+	// BootSeq must increase every time the node starts, because peers ignore gossip that has a
+	// lower value than they have already seen from the node. If the gossip state file is lost,
 	// BootSeq is derived from the current time.
 	BootSeq uint64 `json:"boot_seq"`
 	// Seen lists the last known gossip addresses of the other nodes.
@@ -133,7 +134,9 @@ func (g *Gossip) Start(ctx context.Context, metrics prometheus.Registerer) error
 		Meta:  gossip.Meta{NodeID: r.GetNodeId(), Address: r.GetAddress()},
 	}
 	seeds := func(ctx context.Context) []string { return slices.Concat(state.Seen, g.peerAddresses(ctx)) }
-	published := make(chan struct{}) // events can arrive before gossip.Start returns
+	// The gossip agent can call OnEvent before gossip.Start has returned. OnEvent waits for this
+	// channel, so that handleEvent does not run before g.agent is set.
+	published := make(chan struct{})
 	defer close(published)
 	agent, err := gossip.Start(gossip.Config{
 		ClusterID:     m.ClusterID(),

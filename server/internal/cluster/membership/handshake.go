@@ -101,9 +101,9 @@ func (m *Manager) call(ctx context.Context, addr string, f func(context.Context,
 // probe sends Hello to whichever process listens at addr.
 func (m *Manager) probe(ctx context.Context, addr string) (resp *kvdv1.HelloResponse, err error) {
 	req := &kvdv1.HelloRequest{From: m.Self()}
-	// Passing the Raft log index of this node's copy of the node registry lets the peer omit a
-	// registry that is not newer. A starting node omits the index, because Verify compares its
-	// identity with each server's own registry.
+	// The peer's response includes its node registry only if that is newer than NodesIndex, the
+	// Raft log index of this node's version. A starting node leaves NodesIndex unset, because
+	// Verify needs every server's registry to check this node's identity against.
 	if _, index := m.Nodes(); m.cfg.Life.Hosting() {
 		req.NodesIndex = index
 	}

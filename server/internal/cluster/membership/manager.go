@@ -233,8 +233,9 @@ func sameFailureDomains(a, b *kvdv1.NodeRecord) bool {
 	return a.GetZone() == b.GetZone() && a.GetRack() == b.GetRack() && a.GetHost() == b.GetHost()
 }
 
-// MarkOpened durably records that every initial replica has a Raft hard state. From then on, a
-// missing hard state means that the Raft log was lost.
+// MarkOpened durably records that each of the node's initial replicas has stored its Raft hard
+// state. On later starts, a replica without a hard state is then known to have lost its Raft log,
+// and is not mistaken for one that has yet to be initialized.
 func (m *Manager) MarkOpened() error {
 	m.identityMu.Lock()
 	defer m.identityMu.Unlock()

@@ -100,8 +100,9 @@ func (m *Manager) answerJoin(req *kvdv1.JoinRequest) (*kvdv1.JoinResponse, error
 	case previous != "" && previous != spec.GetClusterId() && !rebuildsInRecovered:
 		return nil, retryJoin("the contacted node belongs to cluster %s, not %s", spec.GetClusterId(), previous)
 	case len(m.cfg.Join) == 0 && len(m.Peers()) == 0:
-		// A node that was started without --join accepts no members. If it later lost its disk, it
-		// would restart as a new single-node cluster instead of rejoining them.
+		// This node runs alone and was started without --join, so it must not admit other nodes. If
+		// it did and later lost its disk, it would have no address at which to find them, and would
+		// restart as a second, single-node cluster.
 		return nil, retryJoin(
 			"the contacted node runs alone, as a single-node cluster; restart it with the same --join as the other nodes")
 	case !m.cfg.Life.Ready():
@@ -130,9 +131,10 @@ func (r *Registrar) admit(ctx context.Context, req *kvdv1.JoinRequest) (*kvdv1.J
 			return nil, err
 		}
 	}
-	// Delete the records of the cache nodes that the joining node replaces before adding its own. A
-	// share of the cached chunks goes to the oldest member that asks for it, so the joining node
-	// would otherwise start with a different share than the one on its drives.
+	// A cache ID determines which chunks of cached objects a node stores. If two members ask for
+	// the same cache ID, the older member gets it. Delete the records of the cache nodes that the
+	// joining node replaces before adding its own record. Otherwise the joining node would start
+	// with a different cache ID, and would not be assigned the chunks on its drives.
 	for _, old := range nodes {
 		if meta.IsCache(old) && (r.replaces(req, old) || r.takesOverShare(ctx, req.GetNode(), old)) {
 			if _, err := r.meta.ProposeNode(ctx, meta.Forget(old.GetNodeId())); err != nil {
@@ -183,9 +185,10 @@ func (r *Registrar) takesOverShare(ctx context.Context, node, old *kvdv1.NodeRec
 	return !r.members.IsMember(resp.GetSelf(), old.GetNodeId())
 }
 
-// decommissionIfReplaced decommissions the server old if the joining node, whose new ID is "by",
-// takes its place. Matching the wrong member loses no data, because a decommissioning node keeps
-// its replicas and votes until they have moved.
+// decommissionIfReplaced starts to decommission the server old if the joining node, whose new ID is
+// "by", takes its place. If old was matched by mistake and is still running, no data is lost,
+// because a decommissioning node keeps serving its Raft replicas until they have moved to other
+// nodes.
 func (r *Registrar) decommissionIfReplaced(
 	ctx context.Context, req *kvdv1.JoinRequest, old *kvdv1.NodeRecord, by uint64,
 ) error {
@@ -229,8 +232,9 @@ func (r *Registrar) checkConflict(ctx context.Context, req *kvdv1.JoinRequest, e
 	if sameAddress && !sameIncarnation && !removed(existing) {
 		switch {
 		case meta.IsCache(existing):
-			// The cache node that had this address is gone, because the joining process has
-			// responded at its address in checkReachable.
+			// The joining node may take over the address of a cache node. That cache node no longer
+			// listens there, because checkReachable has already reached the joining process at the
+			// same address.
 		case meta.IsCache(req.GetNode()) && existing.GetState() != meta.Decommissioning:
 			return rpcerr.Invalid("%s is the address of node %d, a server; start it without --role cache, "+
 				"or run kvctl decommission %[2]d first", addr, id)
@@ -309,9 +313,10 @@ func (r *Registrar) Run(ctx context.Context) {
 	}
 }
 
-// findMovedPeers fetches the registry from the other nodes if a peer is sending to this node but is
-// unreachable at its known address. If that peer leads the meta group, its new address cannot
-// arrive through Raft, because replication needs this node's responses.
+// findMovedPeers looks up the new address of a peer that is sending to this node but is unreachable
+// at its known address, by fetching the node registry from the other nodes. Registry changes
+// normally arrive through Raft. If the peer that moved is the meta group's leader, they cannot,
+// because this node's replication responses still go to the old address.
 func (r *Registrar) findMovedPeers(ctx context.Context) {
 	m := r.members
 	for _, p := range m.Servers() {

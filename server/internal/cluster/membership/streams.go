@@ -53,7 +53,8 @@ func (m *Manager) ServeStream(s kvdv1.Peer_RaftServer, h func() peer.Handler) er
 	defer m.inbound.remove(id, stream)
 	m.transport.ReportUp(raft.NodeID(id))
 	done := make(chan error, 1)
-	// Returning from the handler ends the stream, which unblocks this goroutine.
+	// peer.Receive blocks on the stream and cannot be interrupted, so it runs in its own goroutine.
+	// When ServeStream returns, gRPC ends the stream, and the goroutine exits.
 	m.cfg.Life.Go(func(context.Context) {
 		done <- peer.Receive(s, id, m.NodeID(), h(), func(st peer.Stamp) {
 			stream.touch(m.cfg.Clock.Now())
@@ -97,7 +98,9 @@ func (m *Manager) admit(ctx context.Context, from *kvdv1.Identity, toIncarnation
 		return nil, DuplicateStatus(id)
 	}
 	if reported, ok := m.reported.Load(id); ok && verified && reported != addr {
-		m.reported.CompareAndDelete(id, reported) // the node is back at its registered address
+		// The peer once reported a different address for itself, but has just responded at its
+		// address in the node registry. Forget the outdated report.
+		m.reported.CompareAndDelete(id, reported)
 	}
 	stream := m.inbound.add(id, from.GetBootId(), verified)
 	if stream == nil {
@@ -157,8 +160,9 @@ func (m *Manager) StreamEnded(ctx context.Context, to raft.NodeID, opened time.T
 		return
 	}
 	m.beginConflict(id)
-	// Start timing the conflict at the first rejection. Restart the timer if this stream outlived
-	// the timeout, because the peer must have accepted it in the meantime.
+	// The peer has rejected the stream because another process uses this node's ID. This node stops
+	// once such rejections have gone on for DuplicateTimeout. A stream that stayed open for longer
+	// than that must have been accepted at first, so its rejection begins a new period.
 	if state.duplicateSince.IsZero() || time.Since(opened) > m.cfg.DuplicateTimeout {
 		state.duplicateSince = time.Now()
 	}

@@ -37,8 +37,9 @@ func (m *Manager) Verify(ctx context.Context) error {
 	var loggedAt time.Time
 	for {
 		found, conclusive, err := m.checkWithPeers(ctx)
-		// A timeout does not prove that a previously detected process with this node's identity has
-		// exited.
+		// The variable evidence says where another process with this node's identity was last seen.
+		// Clear it only after a check in which no request timed out, because the peer that did not
+		// answer may still be connected to that process.
 		if found != "" || (conclusive && ctx.Err() == nil) {
 			evidence = found
 		}

@@ -199,9 +199,10 @@ func (m *Manager) Resolve(to raft.NodeID) (string, bool) {
 	return addr, ok
 }
 
-// noteAddress remembers the address that a member reports for itself. This reconnects a cluster in
-// which so many addresses changed at once that the meta group has no quorum to register them. The
-// report is ignored if another process is connected under the same node ID.
+// noteAddress remembers the address that a member reports for itself. A new address is normally
+// committed to the node registry through Raft, but if most servers change their addresses at once,
+// there is no quorum until they have found each other through these reports. A report is ignored if
+// another process is connected under the same node ID.
 func (m *Manager) noteAddress(from *kvdv1.Identity, r *kvdv1.NodeRecord) {
 	id := from.GetNodeId()
 	if r == nil || id == m.NodeID() || !m.IsMember(from, id) || validateRecord(r) != nil || m.HasOtherBoot(from) {

@@ -9,9 +9,10 @@ import (
 // A CacheShare holds a node's inputs to weighted rendezvous hashing, which determines the chunks of
 // cached objects that the node owns. See layout.KeyHash.Score.
 type CacheShare struct {
-	// ID is hashed in place of the node ID. A server that replaces another has the ID of the one
-	// that it replaces, so it takes over the same chunks and no other chunk moves. A cache node
-	// asks for an ID when it joins, and gets it unless an older member has it.
+	// ID is the value that is hashed for the node, and is normally its node ID. A server that
+	// replaces another inherits that server's value, so that it owns the same chunks and no other
+	// chunk moves. A cache node asks for a value when it joins, and gets it unless an older member
+	// has it.
 	ID     uint64
 	Weight uint64
 }
@@ -41,8 +42,9 @@ func CacheShares(nodes []*kvdv1.NodeRecord) map[uint64]CacheShare {
 		}
 		if by := n.GetReplacedBy(); by != 0 && inherited[by] == 0 {
 			inherited[by] = share.ID
-			// A node and the node that replaced it hash to the same cached chunks. The lower weight
-			// assigns all of those chunks to the replacement.
+			// Node n has been replaced, and its replacement inherits its hash input, so the two
+			// compete for the same cached chunks. Giving n the minimum weight makes the replacement
+			// win all of them.
 			share.Weight = minCacheWeight
 		}
 		shares[id] = share

@@ -155,8 +155,8 @@ func (c *Client) importNamespace(ctx context.Context, ns *kvdv1.NamespaceInfo) e
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ALREADY_EXISTS,
 			"namespace %s was created concurrently with different settings", ns.GetName())
 	}
-	// Every cluster already has the default namespace, so its limits must be restored with an
-	// update.
+	// The default namespace exists in every cluster, so proposing its creation has no effect. Its
+	// TTL and quotas from the backup must be applied with an update instead.
 	if err == nil && r.Info.GetId() == defaultNamespaceID {
 		_, err = c.proposeNamespace(ctx, &kvdv1.NamespaceOp{Update: &kvdv1.UpdateNamespaceRequest{
 			NamespaceId: defaultNamespaceID, DefaultTtlMs: &ns.DefaultTtlMs,

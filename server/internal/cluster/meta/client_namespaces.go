@@ -45,9 +45,10 @@ func (c *Client) CreateNamespace(
 	if err := c.validateNamespace(ns); err != nil {
 		return nil, err
 	}
-	// Skip the check of the origin if the namespace already exists, because "already exists" is the
-	// more useful error. The check is not part of validateNamespace, because restoring a backup
-	// must not depend on any origin.
+	// Check that the origin, the bucket or directory to be cached, is usable. Skip the check if the
+	// name is taken, because "already exists" is the more useful error. The check is not part of
+	// validateNamespace, which also runs when a backup is restored and must then succeed even if
+	// the origin is unreachable.
 	if ns.GetOrigin() != "" && c.Namespaces.ByName(ns.GetName()) == nil {
 		if err := origins.Check(ctx, ns); err != nil {
 			return nil, err

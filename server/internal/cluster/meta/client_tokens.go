@@ -72,8 +72,8 @@ func checkGrants(grants []*kvdv1.Grant) error {
 }
 
 func (c *Client) createToken(ctx context.Context, req *kvdv1.CreateTokenRequest) (*kvdv1.CreateTokenResponse, error) {
-	// If this request is a retry, return the stored token. Proposing it again would produce a
-	// record with a different creation time.
+	// If an earlier attempt of this request created the token, return that token. A second proposal
+	// would have a different creation time, and would be rejected as a conflicting token.
 	have := c.Tokens.Find(req.GetId())
 	if have != nil && have.Name() == req.GetName() &&
 		bytes.Equal(have.Record.GetSecretSha256(), req.GetSecretSha256()) {
@@ -126,7 +126,8 @@ func (c *Client) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest)
 }
 
 func (c *Client) revokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (*kvdv1.RevokeTokenResponse, error) {
-	// A token created under a previous leader may not have been applied here yet.
+	// A newly elected leader may not have applied all committed entries yet. Wait until it has, or
+	// an existing token could be reported as unknown and stay valid.
 	if err := c.Barrier(ctx); err != nil {
 		return nil, err
 	}

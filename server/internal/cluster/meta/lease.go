@@ -21,7 +21,8 @@ type StateLease struct {
 	known atomic.Pointer[kvdv1.StateLease]
 }
 
-// Get returns the recorded status of the lease on the state in the bucket, or nil if there is none.
+// Get returns whether this cluster waits for, holds or has lost the lease that lets it save its
+// metadata in a bucket. It returns nil if no status has been recorded.
 func (l *StateLease) Get() *kvdv1.StateLease { return l.known.Load() }
 
 func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
@@ -32,10 +33,11 @@ func decodeLease(_, value []byte) (*kvdv1.StateLease, error) {
 	return lease, nil
 }
 
-// applyState applies op, which loads the cluster state saved in a bucket, unless the status of the
-// lease on that state has changed since op was proposed, and reports whether it did. It publishes
-// the new status last, because nodes start to serve clients as soon as they see one, and the
-// namespaces and tokens must be there by then.
+// applyState applies op, which loads namespaces and tokens that were saved in a bucket and records
+// whether this cluster holds the lease to write them there. It does nothing and returns false if
+// the recorded lease status has changed since op was proposed. It sets the lease status last,
+// because a node starts to serve clients as soon as there is one, and would otherwise report
+// namespaces and tokens as missing.
 func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err error) {
 	if !proto.Equal(op.GetPrevious(), s.StateLease.Get()) {
 		return false, nil
@@ -52,8 +54,9 @@ func (s State) applyState(b *engine.Batch, op *kvdv1.StateOp) (applied bool, err
 	return true, putRecord(b, auxLease, nil, op.GetLease())
 }
 
-// load stores and drops the namespaces that op names. It publishes them all at once, because a
-// reader takes a missing namespace for dropped if one with a higher ID exists.
+// load stores and drops the namespaces that op names, and makes all the changes visible at once.
+// Dropped returns true for any missing ID below the highest one, so if namespaces were added one by
+// one, a concurrent reader could conclude that one not yet added had been dropped.
 func (n *Namespaces) load(b *engine.Batch, op *kvdv1.StateOp) error {
 	byID := map[uint32]*kvdv1.NamespaceInfo{}
 	for _, ns := range n.List() {
@@ -103,9 +106,9 @@ func (c *Client) ProposeState(ctx context.Context, op *kvdv1.StateOp) (applied b
 		"the state may or may not have been loaded")
 }
 
-// Restored reports whether the cluster has loaded the saved cluster state from the buckets that its
-// spec names, if any. Until then, it must not tell a client that a token, namespace or revision
-// does not exist.
+// Restored reports whether the cluster has loaded the metadata that was saved in a bucket, or is
+// configured to load none. Until then, a node must not tell a client that a token, namespace or
+// dataset revision does not exist, because it may be about to be loaded.
 func (l *StateLease) Restored(spec *kvdv1.ClusterSpec) bool {
 	return l.Get() != nil || (spec.GetState() == "" && spec.GetStateFrom() == "")
 }

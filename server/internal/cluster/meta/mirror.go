@@ -212,8 +212,8 @@ func (m *Mirror) save() {
 		return
 	}
 	m.cfg.Logger.Warn("failed to save the cluster's metadata; will retry", "err", err)
-	// Remove the outdated file. After a restart, it could make the node accept a token that has
-	// been revoked.
+	// The file on disk still holds older metadata. Remove it, because a restarted node would load
+	// it and could accept a token that has since been revoked.
 	_ = m.cfg.FS.Remove(m.path())
 }
 

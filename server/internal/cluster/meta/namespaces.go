@@ -45,9 +45,10 @@ const (
 // origin before new writes have to wait.
 func DirtyLimit(ns *kvdv1.NamespaceInfo) int64 { return withinQuota(ns, configuredDirtyLimit(ns)) }
 
-// HardLimit returns the maximum number of bytes that a writable namespace may have outside its
-// origin, counting both completed writes that await their upload and writes in progress. It is
-// higher than DirtyLimit, so that the writes that have begun can finish.
+// HardLimit returns how many bytes of a writable namespace may be stored in the cluster but not yet
+// uploaded to its bucket, counting both completed writes and writes in progress. Unless the storage
+// quota caps it, it is higher than DirtyLimit, at which new writes start to wait, so that the
+// writes that have already begun can finish.
 func HardLimit(ns *kvdv1.NamespaceInfo) int64 {
 	return withinQuota(ns, max(hardLimitFactor*configuredDirtyLimit(ns), minHardLimit))
 }
@@ -217,9 +218,10 @@ func withUpdate(ns *kvdv1.NamespaceInfo, req *kvdv1.UpdateNamespaceRequest) *kvd
 	return ns
 }
 
-// recordLoss sets PossibleLoss on each writable namespace whose queue of pending uploads was stored
-// in one of the lost shards. A shard that held only chunks of a queued value needs no such record,
-// because the upload of that value fails visibly when a chunk is missing.
+// recordLoss handles the permanent loss of some shards. Each writable namespace keeps its queue of
+// pending uploads in one shard. If that shard is lost, nothing shows which writes were never
+// uploaded, so recordLoss sets the namespace's PossibleLoss. Losing a shard that held only the
+// contents of a queued write needs no such record, because that upload fails with an error.
 func (n *Namespaces) recordLoss(b *engine.Batch, loss *kvdv1.ShardLoss) error {
 	for _, ns := range n.List() {
 		shard := layout.HashKey(loss.GetHashSeed(), layout.WatermarkKey(ns.GetId())).Shard(loss.GetShardCount())

@@ -156,8 +156,9 @@ func Settled(desired []uint64, at *kvdv1.ShardReport) bool {
 	return slices.Equal(have, slices.Sorted(slices.Values(desired)))
 }
 
-// LearnerTimeout is how long a learner may be unresponsive before its leader removes it. The
-// learner's node may have lost the replica, which must then be created again.
+// LearnerTimeout is how long a Raft learner may be unresponsive before the shard's leader removes
+// it. A learner whose node has lost the replica would never respond, so it must be removed before
+// the replica can be created again.
 const LearnerTimeout = time.Minute
 
 // Voters returns the voters in the last Raft membership that was observed for a shard.

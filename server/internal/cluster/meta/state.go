@@ -14,10 +14,10 @@ import (
 // Kinds of records that the meta group keeps in the storage engine, shown as key -> value.
 const (
 	auxNamespace = 'n' // namespace ID -> NamespaceInfo
-	auxLastID    = 'i' // empty key -> NamespaceInfo with the highest ID issued before the latest drop
+	auxLastID    = 'i' // empty key -> NamespaceInfo with the highest ID issued, to prevent reuse
 	auxToken     = 't' // token ID -> TokenRecord
 	auxNode      = 'm' // node ID -> NodeRecord
-	auxLastNode  = 'l' // empty key -> the highest node ID issued before a cache node was last forgotten
+	auxLastNode  = 'l' // empty key -> highest node ID issued when a NodeRecord was last deleted
 	auxShard     = 's' // shard number -> ShardRecord
 	auxLease     = 'k' // empty key -> StateLease
 )

@@ -238,7 +238,9 @@ func (t *Tokens) set(recs []*kvdv1.TokenRecord) {
 		next[id] = &Token{rec}
 	}
 	t.known.Store(&next)
-	t.CancelInvalid(time.UnixMilli(0)) // nothing has expired at time 0, so only deleted tokens match
+	// Cancel the streams and sessions of the tokens that were deleted or lost a right. Passing time
+	// 0 keeps any token from counting as expired.
+	t.CancelInvalid(time.UnixMilli(0))
 }
 
 // Records returns the replicated tokens, sorted by name.

@@ -13,11 +13,13 @@ import (
 	"github.com/kvd-io/kvd/raft"
 )
 
-// Every put causes at least four Raft messages. The generic protobuf code would allocate each of
-// their optional integers separately and copy the entries at every level of nesting, so this file
-// handles the common fields of a RaftBatch itself.
+// This file encodes and decodes the common fields of a RaftBatch by hand, for speed. Every
+// replicated write causes at least four Raft messages, and the generated protobuf code would
+// allocate each of their optional integers separately and copy the entries at every level of
+// nesting.
 
 const (
+	// These are the protobuf field numbers of the fields named on the right.
 	messagesField  = 3 // RaftBatch.messages
 	heartbeatField = 4 // RaftBatch.heartbeat
 	stampField     = 5 // RaftBatch.stamp

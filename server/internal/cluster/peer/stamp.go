@@ -29,8 +29,9 @@ func (s *Stamp) decode(b []byte) error {
 	return err
 }
 
-// stamper adds Stamps to the batches of one stream. The first batch carries the clock, so a node
-// has read a peer's clock before it commits any entry together with that peer.
+// A stamper adds Stamps, which carry this node's wall clock and the position of its Raft log store,
+// to the message batches of one stream. The first batch always carries the clock, so the receiver
+// has a reading of it before the two nodes commit any entry together.
 type stamper struct {
 	cfg      *Config
 	clockDue bool

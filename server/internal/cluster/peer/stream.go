@@ -64,7 +64,8 @@ func (t *Transport) run(ctx context.Context, snd *sender) {
 // stream opens one stream for each of the sender's two queues, and sends their messages until
 // either stream fails.
 func (t *Transport) stream(ctx context.Context, snd *sender) error {
-	// The connection need not name its recipient, because the stream's first batch does so.
+	// ConnTo would add the intended node's identity to each RPC, in case another node now has its
+	// address. That is unnecessary for a Raft stream, whose handshake carries the same information.
 	shared, err := t.uncheckedConn(snd.to)
 	if err != nil {
 		return err

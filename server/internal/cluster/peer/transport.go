@@ -157,8 +157,9 @@ func (t *Transport) ReportUp(id raft.NodeID) {
 	}
 	t.mu.Unlock()
 	if c, err := t.uncheckedConn(id); err == nil {
-		// Only a failed connection backs off, and resetting one that is still connecting causes a
-		// data race in gRPC v1.85.
+		// Reset gRPC's own reconnection delay too, but only if the connection has failed. In other
+		// states there is no delay to reset, and calling ResetConnectBackoff on a connection that
+		// is still connecting causes a data race in gRPC v1.85.
 		if c, ok := c.(*grpc.ClientConn); ok && c.GetState() == connectivity.TransientFailure {
 			c.ResetConnectBackoff()
 		}

@@ -69,7 +69,10 @@ func (s *state) improveSpread() {
 			s.move(Spread, sh, choice.to, choice.from, 0, "%s replaces %s: %s",
 				s.name(choice.to), s.name(choice.from), best.since(now))
 		case best != now:
-			sh.taken = true // a move would improve fault tolerance, but must wait for a later plan
+			// A move would spread the shard over more failure domains, but the limits on concurrent
+			// moves leave no room for it. Exclude the shard from load balancing, so that a later
+			// plan can make that move.
+			sh.taken = true
 		}
 	}
 }
@@ -201,9 +204,10 @@ func (s *state) keepsSpread(sh *shard, from, to int) bool {
 	return s.spreadOf(sh.active, from, to).compare(s.spreadOf(sh.active, -1, -1)) >= 0
 }
 
-// allowed reports whether a balancing move has an eligible destination below its move limit,
-// reduces an imbalance above the tolerance, and does not worsen the shard's spread over failure
-// domains.
+// allowed reports whether the move c may be planned to balance load. The destination must have
+// space, no replica of the shard, and room under Limits.MovesPerNode. The source must exceed it in
+// replicas or bytes by more than Tolerance. The move must not worsen the shard's spread over
+// failure domains.
 func (s *state) allowed(c swap) bool {
 	a, b := &s.nodes[c.from], &s.nodes[c.to]
 	_, far := byteImbalance(a, b, Tolerance)
@@ -212,9 +216,10 @@ func (s *state) allowed(c swap) bool {
 		s.keepsSpread(c.shard, c.from, c.to)
 }
 
-// tooMany reports whether node a's replica count exceeds node b's by more than Tolerance and a move
-// would even out the counts. Without the second condition, negligible size differences could cause
-// moves.
+// tooMany reports whether node a has more replicas per unit of weight than node b, by more than
+// Tolerance, and moving one replica from a to b would make the counts more even. Without the second
+// condition, a node with 3 replicas could give one to an equal node with 2, merely to even out a
+// negligible difference in bytes.
 func tooMany(a, b *node) bool {
 	n := float64(a.replicas) / a.weight
 	m := float64(b.replicas) / b.weight

@@ -39,9 +39,9 @@ func (s *state) transfer(leads leaderCounts, sh *shard, to int, format string, a
 	sh.leader, sh.moving = to, true
 }
 
-// evacuateLeaders moves leadership off draining nodes and replicas that are being removed. It skips
-// a shard that has no other active voter, whose leader transfers leadership to the new replica
-// during the move.
+// evacuateLeaders plans a leadership transfer for each shard whose leader is on a draining node or
+// is about to lose its replica. It skips a shard that has no other voter on an active node. The
+// leader of such a shard hands over leadership by itself once the new replica has been added.
 func (s *state) evacuateLeaders(leads leaderCounts) {
 	leaves := map[uint32]uint64{}
 	for _, m := range s.moves {
@@ -212,7 +212,9 @@ func (s *state) zoneProblem(places []int) {
 	if _, none := size[""]; (none && len(size) == 1) || s.replication == 1 {
 		return
 	}
-	// Compute the most even spread by assigning each replica to the zone that has the fewest.
+	// Simulate the most even placement of one shard by putting each replica in the zone that has
+	// the fewest so far and still has a free node. If a majority of the replicas lies outside the
+	// fullest zone, the shard survives the loss of any zone.
 	placed := map[string]int{}
 	most := 0
 	for range s.replication {

@@ -110,7 +110,8 @@ type Transfer struct {
 
 // Result is the output of Plan.
 type Result struct {
-	// Transfers must be executed before Moves.
+	// Transfers must be executed before Moves, because a move may remove the replica that currently
+	// leads its shard.
 	Transfers []Transfer
 	Moves     []Move
 	// Problems describes the goals that cannot be met with the current nodes.

@@ -60,10 +60,10 @@ func (s *state) finishLearner(sh *shard, n int) {
 		id, s.nodes[drop].ID)
 }
 
-// outgoing picks the replica of sh to remove. It returns the ID of a dead node if there is one, and
-// otherwise the index of a draining node, preferring followers. It returns (-1, 0) if there is no
-// candidate. The argument "enough" says that the shard has a replica to spare. Only then, and only
-// if there is no other candidate, may a node with LeadersOnly set lose its replica.
+// outgoing picks the replica of sh to remove. If a voter is on a dead node, it returns that node's
+// ID as deadID. Otherwise it returns the index of a draining node as remove, preferring followers,
+// or -1 if there is none. A node that is giving up only its leadership (LeadersOnly) is picked as a
+// last resort, and only if the argument "enough" says that the shard has more voters than it needs.
 func (s *state) outgoing(sh *shard, enough bool) (remove int, deadID uint64) {
 	if len(sh.dead) > 0 {
 		return -1, sh.dead[0]
@@ -111,7 +111,9 @@ func (s *state) repair() {
 			full = append(full, sh)
 		case candidates == 0:
 			blocked = append(blocked, sh)
-		case add < 0 || !s.mayMove(): // the move must wait for a later plan
+		case add < 0 || !s.mayMove():
+			// The limits on concurrent moves leave no room for this repair. Exclude the shard from
+			// other moves and leave it to a later plan.
 			sh.taken = true
 		default:
 			s.replace(sh, add)
@@ -188,7 +190,9 @@ func (s *state) surplus() {
 		case deadID != 0:
 			s.move(Surplus, sh, -1, -1, deadID, "shard has %d voters but needs %d, and node %d is dead",
 				len(sh.Voters), s.replication, deadID)
-		case len(sh.active)+len(sh.leadersOnly) < s.replication: // the draining voters are still needed
+		case len(sh.active)+len(sh.leadersOnly) < s.replication:
+			// Without its voters on draining nodes, the shard would have too few. Remove none of
+			// them until they have been replaced.
 		case remove >= 0:
 			if !s.busy(remove) {
 				s.move(Surplus, sh, -1, remove, 0, "shard has %d voters but needs %d, and node %d is draining",

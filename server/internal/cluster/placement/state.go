@@ -157,8 +157,9 @@ func (s *state) measure() {
 	}
 	if weight > 0 {
 		s.meanReplicas = float64(len(s.shards)*s.replication) / weight
-		// The lower bound keeps tiny size differences from outweighing replica counts in a nearly
-		// empty cluster.
+		// The balancing cost divides each node's bytes by meanBytes. In a nearly empty cluster, a
+		// tiny mean would make a difference of a few bytes count for more than a difference in the
+		// number of replicas, so meanBytes has a lower bound.
 		s.meanBytes = max(bytes*float64(s.replication)/weight, ToleranceBytes/Tolerance)
 	}
 }
@@ -171,8 +172,9 @@ func (s *state) load(n int, sh *shard, by int) {
 	}
 }
 
-// cost returns the balancing cost that node n would have with the given additional replicas and
-// bytes. The package documentation defines the cost.
+// cost returns node n's share of the cost that balancing minimizes, as it would be with the given
+// additional replicas and bytes. The cost grows with the squares of the node's replica count and
+// bytes, each relative to the mean, so the total is lowest when the load is even.
 func (s *state) cost(n *node, replicas int, bytes float64) float64 {
 	r := float64(n.replicas+replicas) / (n.weight * s.meanReplicas)
 	b := 0.0
@@ -227,7 +229,9 @@ func (s *state) move(kind Kind, sh *shard, add, remove int, deadID uint64, forma
 	if add >= 0 {
 		m.Add = s.nodes[add].ID
 		s.nodes[add].moves++
-		if !slices.Contains(sh.learners, add) { // a learner's load is already counted
+		// If the destination is already a Raft learner of the shard, its replica count and bytes
+		// include this replica.
+		if !slices.Contains(sh.learners, add) {
 			s.load(add, sh, +1)
 		}
 	}

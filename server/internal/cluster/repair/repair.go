@@ -103,7 +103,9 @@ func (c Cleaner) clean(q datadir.Quarantine, members []*kvdv1.MemberStatus) (don
 			"delete it when it is no longer needed", "path", q.Path)
 		return true
 	case owner.GetState() == meta.Removed:
-		// The damaged node is removed only after all its replicas have been rebuilt on other nodes.
+		// The node that owned the damaged data has been removed from the cluster, which happens
+		// only after all its replicas have been rebuilt on other nodes. The data is no longer
+		// needed.
 	case leaders == c.Shards && c.Disk.Available() < q.Size():
 	// Delete the damaged data early, because rebuilding the replicas needs its disk space. That is
 	// safe: every shard has a leader, and a leader has all acknowledged writes.

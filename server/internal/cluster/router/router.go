@@ -38,8 +38,9 @@ type Route struct {
 	Shard uint32
 	// Timeout limits all attempts together. The default is 30 seconds.
 	Timeout time.Duration
-	// Unrepeatable marks a request that should not take effect twice. It is sent again only after
-	// the code Unavailable, and never because a node is slow.
+	// Unrepeatable marks a request that should not take effect twice. The Router retries it only
+	// after the gRPC code Unavailable. It never abandons a slow attempt to try another node,
+	// because both attempts could take effect.
 	Unrepeatable bool
 }
 
@@ -102,8 +103,9 @@ func (r *Router) Do(
 			return err
 		}
 		node = rpcerr.DetailOf(err).GetLeaderNode()
-		// Remember the error to report on a timeout. An error that merely names the leader does not
-		// replace an earlier error, which says more about what went wrong.
+		// The variable cause holds the error to report if time runs out. A nonzero node means that
+		// err is only a redirect to the leader. A redirect does not overwrite an earlier error,
+		// which says more about what went wrong.
 		if node == 0 || cause == nil {
 			cause = err
 		}

@@ -9,9 +9,9 @@ import (
 )
 
 // replaceCatalog stores a cache namespace's catalog, the record of its dataset versions, if the
-// catalog still has the version that op expects. The catalog's head is also stored under a key of
-// its own. That key is rewritten only if the head has changed, so that the memory locations which
-// readers have cached stay valid.
+// catalog still has the version that op expects. It also stores op.Head, the part of the catalog
+// that readers consult, under a separate key. Clients cache that value's location in memory, and a
+// rewrite would invalidate the location, so the key is written only if the value has changed.
 func (s *Shard) replaceCatalog(b *engine.Batch, index uint64, now int64, op *kvdv1.CatalogOp) (WriteResult, error) {
 	namespace := op.GetNamespaceId()
 	key := layout.CatalogKey(namespace)

@@ -40,8 +40,8 @@ func (m *StateMachine) prepareHashLocked(b *engine.Batch, e raft.Entry) error {
 // returned, was replaced by a newer one or has expired, or if the replica skipped the entry by
 // installing a snapshot.
 func (m *StateMachine) TakePrepared(index uint64) *engine.Snapshot {
-	// Wait for a running Apply, which advances the applied index before it stores the prepared
-	// state.
+	// Apply advances the applied index before it stores the snapshot in m.prepared. Take the lock
+	// to wait for Apply to finish, or a caller that has just seen the index could find no snapshot.
 	m.applyMu.Lock()
 	defer m.applyMu.Unlock()
 	if c := m.prepared.Load(); c != nil && c.Meta().Applied == index && m.prepared.CompareAndSwap(c, nil) {

@@ -179,7 +179,8 @@ type lockConflicts struct {
 	expired []uint64       // the conflicting leases that have expired; complete only without a blocker
 }
 
-// lockReader is implemented by engine.Group and engine.Batch.
+// lockReader reads lock records, either from disk (engine.Group) or from a batch that is being
+// applied (engine.Batch).
 type lockReader interface {
 	stateReader
 	auxScanner
@@ -349,9 +350,10 @@ func (e *lockEditor) setMode(lease *kvdv1.LeaseRecord, key []byte, from, to kvdv
 	return e.b.DeleteAux(auxLock, key)
 }
 
-// revoke deletes a lease with all its locks, and raises the fence so that the lease's delayed
-// writes are rejected. It scans all locks of the namespace, because revocation is too rare to
-// justify an index by lease.
+// revoke deletes a client's lease with all its file locks. It also raises the namespace's fence to
+// the current Raft log index, so that delayed writes that the client sent under those locks are
+// rejected. It scans all locks of the namespace, because revocation is too rare to justify an index
+// by lease.
 func (e *lockEditor) revoke(id uint64) error {
 	e.state.Fence = e.index
 	err := e.b.ScanAux(auxLock, lockStateKey(e.namespace), nil, func(key, value []byte) (bool, error) {
@@ -366,9 +368,10 @@ func (e *lockEditor) revoke(id uint64) error {
 	return errors.Join(err, e.b.DeleteAux(auxLease, leaseKey(id)))
 }
 
-// expireLeases handles the leases that the leader has found not to be renewed. It deletes a lease
-// that has no locks, revokes one that had already expired, and marks any other as expired. It skips
-// a lease that has changed since the leader looked at it.
+// expireLeases handles the leases for file locks that the leader has found not to be renewed. A
+// lease without locks is deleted. A lease with locks is marked as expired, which lets other clients
+// take them, and is revoked if the leader reports it again. A lease that has changed since the
+// leader looked at it is skipped, because its client may have renewed it.
 func expireLeases(b *engine.Batch, index uint64, op *kvdv1.ExpireLeasesOp) error {
 	for _, idle := range op.GetLeases() {
 		id := idle.GetId()

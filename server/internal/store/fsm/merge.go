@@ -67,9 +67,10 @@ import (
 // the queue would keep every version until the uploader reached it, so an outage of the origin
 // would use up the namespace's dirty limit and block the job's writes.
 
-// enqueueAfter queues change c for a key whose newest queued change is last. It merges c into last
-// if possible. Otherwise it appends c to the key's list and preserves last's data, which the key is
-// about to lose. data is the key's new value.
+// enqueueAfter queues c, a put or delete of a key, for upload to the origin when the key already
+// has queued writes, of which last is the newest. If the origin need not see last's value, c is
+// merged into last. Otherwise c is queued after last, and last's value is preserved for its upload,
+// because the key is about to be overwritten. data is the key's new value.
 func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.Change, data []byte) error {
 	old, _, err := b.Get(namespace, c.Key)
 	if err != nil {
@@ -81,8 +82,10 @@ func (s *Shard) enqueueAfter(b *engine.Batch, namespace uint32, last, c *kvdv1.C
 	if err != nil {
 		return err
 	}
-	// If last is a small version of an appended file, the change before it may be stored only as a
-	// prefix of last's value. last can then take only a value that extends its own.
+	// For a file that is being appended to (Log), a queued write with an inline value keeps no
+	// bytes of its own if the next write's value begins with them. An earlier write may thus depend
+	// on the bytes of last. Replace such a value only with one that begins with the same bytes, or
+	// the earlier write would upload the wrong data.
 	if merge && (extends || !last.Log || !isInline(last)) {
 		return s.merge(b, namespace, last, c)
 	}
@@ -128,12 +131,15 @@ func (s *Shard) freeze(b *engine.Batch, namespace uint32, c *kvdv1.Change) error
 	return s.saveChange(b, namespace, c)
 }
 
-// canMerge reports whether queued change c can take the value of next, the following change of the
-// same key. Only logs (files that are appended to) may be queued between the two.
+// canMerge reports whether c, a write that is queued for upload to the origin, can upload the value
+// of next, the following write of the same key, in place of its own. That moves next ahead of the
+// writes of other keys that are queued between the two. It is allowed only if all of those are to
+// appended files (Change.Log), whose upload order is not guaranteed.
 func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, error) {
-	// A delete or a copy of another key must wait for changes that may lie between c and next, so
-	// it cannot move to c's position. A change with a stub, which the origin will copy from another
-	// object, must keep its value, because further copies may depend on it.
+	// Merging moves next forward to c's position in the upload queue. A delete, or a copy from
+	// another key, cannot move, because it may have to wait for writes that are queued in between.
+	// c cannot take another value if its upload may have begun (Frozen), or if it is a server-side
+	// copy (Stub), because later copies may need the object that it creates.
 	if c.Frozen || len(c.Stub) > 0 || c.Delete || next.Delete || len(next.SourceKey) > 0 || c.Log != next.Log {
 		return false, nil
 	}
@@ -148,8 +154,8 @@ func canMerge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) (bool, e
 	return adjacent || chaos.Broken(chaos.MergedAcross), err
 }
 
-// merge gives change c the value of next, the following change of the same key, and saves c. If
-// next has been saved, the caller must delete it.
+// merge makes the queued write c upload the value of next, the following write of the same key, and
+// saves c. If next is already stored in the upload queue, the caller must delete it.
 func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) error {
 	if err := s.releaseData(b, namespace, c); err != nil {
 		return err

@@ -279,8 +279,9 @@ func (s *Shard) trimPieces(b *engine.Batch, id layout.ValueID, size int64) error
 	return nil
 }
 
-// applyPieces applies the steps of op and returns the outcome of each. If op was decided in another
-// term than that of its log entry, it applies nothing and returns no outcomes.
+// applyPieces applies the steps of op, each of which edits the record of a piece (a file of
+// chunks), and returns their outcomes. If a leader planned op in another Raft term than that of its
+// log entry, the plan may be outdated, so applyPieces applies nothing and returns no outcomes.
 func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOutcome, error) {
 	if !s.decidedInTerm(op) {
 		return nil, nil
@@ -305,8 +306,8 @@ func (s *Shard) applyPieces(b *engine.Batch, op *kvdv1.PieceOp) ([]kvdv1.WriteOu
 	return outcomes, nil
 }
 
-// decidedInTerm reports whether op was decided in the term of its log entry. A decision from an
-// earlier term may ignore what another leader has changed since.
+// decidedInTerm reports whether the leader planned op in the same Raft term in which op entered the
+// log. If not, another leader may have moved the files that op concerns in the meantime.
 func (s *Shard) decidedInTerm(op *kvdv1.PieceOp) bool {
 	return op.GetTerm() == s.applyingTerm || chaos.Broken(chaos.RowsUnfenced)
 }
@@ -328,8 +329,9 @@ func (s *Shard) openPiece(b *engine.Batch, step *kvdv1.PieceOp_Step, p *kvdv1.Pi
 	if rec, err := uploadOfStep(b, step, p.NamespaceId, p.UploadId); rec == nil {
 		return outcomeClosed, err
 	}
-	// The record of an unfinished piece may be replaced by the same or a later attempt. The leader
-	// repeats an attempt with other nodes if the first ones refuse to store the piece.
+	// If the piece already has a record but is unfinished, the same or a higher attempt number may
+	// replace that record. The same number must be accepted because the leader proposes it again,
+	// with other nodes, if the nodes that it first chose refuse to store the piece.
 	old, err := loadPiece(b, p.UploadId, p.FirstChunk)
 	if err != nil || !mayReplacePiece(old, p) {
 		return outcomeConflict, err
@@ -397,17 +399,18 @@ func (s *Shard) updatePiece(b *engine.Batch, u *kvdv1.PieceOp_Update) (kvdv1.Wri
 	p.Copies = append(p.Copies, u.Add...)
 	before := SyncedCopies(p)
 	p.Copies = slices.DeleteFunc(p.Copies, func(c *kvdv1.PieceCopy) bool { return slices.Contains(u.Drop, c.Id) })
-	// Refuse to drop synced copies that are still required. The leader may have planned this step
-	// without knowing that an earlier proposal, which had timed out, did commit.
+	// Refuse the update if it leaves the piece on too few disks. The leader cannot check this
+	// reliably: an earlier proposal to drop another node's copy may have timed out and yet
+	// committed.
 	if !keepsEnoughCopies(p, before) {
 		return outcomeConflict, nil
 	}
 	return outcomeApplied, s.savePiece(b, p)
 }
 
-// keepsEnoughCopies reports whether p, from which copies were dropped, still has the synced copies
-// that it requires, or at least as many as before. A copy may thus go only once its replacement is
-// synced.
+// keepsEnoughCopies reports whether enough nodes still have piece p synced to disk after an update
+// has dropped some of its copies. before is the number of such nodes before the drop. A piece that
+// already had fewer than RequiredCopies passes if that number has not fallen.
 func keepsEnoughCopies(p *kvdv1.Piece, before int) bool {
 	return SyncedCopies(p) >= min(before, int(p.RequiredCopies)) || chaos.Broken(chaos.DropBeforeConfirm)
 }

@@ -157,8 +157,8 @@ func (s *Shard) Queue(namespace uint32) Queue { return Queue{s, namespace} }
 // Watermark returns a Raft log index at or below which no write still awaits upload to the origin.
 func (q Queue) Watermark() (uint64, error) { return loadWatermark(q.shard.Store, q.namespace) }
 
-// Scan calls f for the queued changes with at least the given index, in order, until it returns
-// false.
+// Scan calls f, in order, for each put or delete that awaits upload to the origin and has a Raft
+// log index of at least from. It stops when f returns false.
 func (q Queue) Scan(from uint64, f func(*kvdv1.Change) bool) error {
 	// Start at the watermark, the index up to which the queue is empty. The engine would otherwise
 	// have to step over the deleted records of finished changes.
@@ -204,8 +204,8 @@ func (q Queue) PiecesToSend(c *kvdv1.Change) ([]*kvdv1.Piece, error) {
 	return ignoreValueLost(q.shard.PiecesOf(m))
 }
 
-// OriginCanCopy reports whether a queued change copies another key whose value the origin already
-// has.
+// OriginCanCopy reports whether the queued write c is a copy of another key whose value is already
+// in the origin, so that the origin can copy the object instead of receiving an upload.
 func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
 	if c.SourceIndex == 0 {
 		return false, nil
@@ -241,9 +241,9 @@ func (q Queue) Change(index uint64) (*kvdv1.Change, error) {
 	return loadChange(q.shard.Store, auxChange, q.namespace, index)
 }
 
-// ChangesOf returns the queued changes of a write-back key, oldest first. It scans the whole queue
-// instead of following the key's list of changes, so that an operator can also reach changes whose
-// list was lost in a recovery from quorum loss.
+// ChangesOf returns a key's puts and deletes that await upload to the origin, oldest first. It
+// scans the whole queue instead of following the links between the key's writes, because a recovery
+// from quorum loss may have broken those links, and an operator must still find every write.
 func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	err = q.Scan(0, func(c *kvdv1.Change) bool {
 		if bytes.Equal(c.Key, key) {
@@ -277,7 +277,8 @@ func (q Queue) Replacements() (*kvdv1.Replacements, error) {
 	return loadReplacements(q.shard.Store, q.namespace)
 }
 
-// OriginState returns what the origin had under a write-back key, or nil if that is not known yet.
+// OriginState returns what the cluster last knew about the origin's object for a key of a writable
+// namespace, or nil if it knows nothing yet.
 func (q Queue) OriginState(key []byte) (*kvdv1.OriginState, error) {
 	return loadOriginState(q.shard.Store, key)
 }
@@ -289,8 +290,9 @@ var ErrValueLost = errors.New("the value was lost")
 // Data returns the inline value or the manifest that the queued put c is to upload. Unless c.Frozen
 // is set, a later put of the key can replace that value at any time.
 //
-// A version of an appended file may be stored only as a prefix of a later version. Data then
-// follows the key's changes to the first one whose data is stored, and cuts that data to c's size.
+// If a file was appended to while c was queued, c may have no stored bytes of its own (IsPrefix),
+// because a later value of the key begins with them. Data then finds the next queued write of the
+// key that has stored bytes, and returns the first c.Size of them.
 func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 	for container := c; ; {
 		index := container.Next
@@ -306,7 +308,9 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 			case ok:
 				return data, nil
 			}
-			index = container.Index // reload the change, since an append may have made it a prefix
+			// The bytes are gone. A concurrent append to the file may have replaced them with a
+			// longer value and set IsPrefix on the queued write, so read that write's record again.
+			index = container.Index
 		}
 		current, err := q.Change(index)
 		if err != nil {
@@ -322,8 +326,9 @@ func (q Queue) Data(c *kvdv1.Change) ([]byte, error) {
 // storedData returns the data of the version that change c wrote, from the key or, if the key has
 // been overwritten, from an auxSuperseded record. It returns false if neither has the data.
 func (q Queue) storedData(c *kvdv1.Change) (data []byte, ok bool, err error) {
-	// An overwrite moves the data from the key to an auxSuperseded record. Reading them in the same
-	// order ensures that a concurrent move cannot hide the data from both reads.
+	// An overwrite moves the data from the key to an auxSuperseded record. Read the key first and
+	// that record second. In the opposite order, an overwrite between the reads would make both
+	// miss the data.
 	v, _, err := q.shard.Store.Get(q.namespace, c.Key)
 	if err != nil || v.Version == c.Version {
 		return v.Data, err == nil, err

@@ -8,9 +8,11 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// A reference states that one upload, the referrer, uses the chunks of another. It is stored in the
-// shard of the upload that owns the chunks, so one log orders it against that upload's deletion.
-// The overview in uploads.go explains how references begin and end.
+// A client writes a large value as an upload, a series of chunks. A reference states that one
+// upload, the referrer, reuses the chunks of another, which must therefore be kept. It is stored in
+// the shard of the upload that owns the chunks, so that one Raft log decides whether the reference
+// or the deletion of the chunks comes first. The overview in uploads.go explains how references
+// begin and end.
 //
 // Invariant: UploadRecord.References is the number of auxReference records of that upload. The
 // count tells saveUpload, without a scan, whether the upload's record can be deleted.
@@ -72,9 +74,10 @@ func (s *Shard) dropReference(b *engine.Batch, id, referrer []byte) error {
 	return s.saveUpload(b, id, rec)
 }
 
-// hasLocalReferences reports whether the upload of manifest m still has a reference to each upload
-// in this shard whose chunks m uses. Other shards need no check: only the reference to a part of a
-// multipart upload can end while its referrer is open, and parts are in the referrer's shard.
+// hasLocalReferences reports whether the chunks that the uncommitted value m reuses from other
+// uploads in this shard are still protected from deletion by a reference. Before m commits, it can
+// lose a reference only when a part of a multipart upload is replaced. Parts are in the same shard
+// as m, so other shards need no check.
 func (s *Shard) hasLocalReferences(b *engine.Batch, m layout.Manifest) (bool, error) {
 	for _, id := range m.Shared() {
 		if id.Shard() != s.Number {
@@ -95,8 +98,9 @@ func (s *Shard) restoreReferences(b *engine.Batch, op *kvdv1.UploadOp) error {
 		if err != nil {
 			return err
 		}
-		// Only a committed upload can be shared. If its record is missing or still open, this shard
-		// has lost the commit, so the record is recreated as retired: kept only for other uploads.
+		// A value reuses the chunks of upload id, so that upload must once have committed. If its
+		// record is missing or still open, the recovery has lost the commit. Recreate the record in
+		// stateRetired, which keeps the chunks for as long as other values refer to them.
 		if rec == nil || rec.State == stateOpen {
 			rec = &kvdv1.UploadRecord{NamespaceId: op.GetNamespaceId(), State: stateRetired, OwnBytes: op.GetSharedBytes()[i]}
 			err := b.ScanAux(auxReference, id, nil, func(_, _ []byte) (bool, error) {

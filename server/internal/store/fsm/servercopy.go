@@ -40,10 +40,10 @@ import (
 //  2. No later change of the source key reaches the origin before the server-side copy, because it
 //     would destroy the only object with the bytes. Package writeback enforces this order.
 
-// putFromSource applies a put that carries no value and takes it from op's source key. If the
-// source is the destination itself, the put only sets the modification time and queues nothing. The
-// outcome NOT_SHARED means that the source has changed since the client looked it up, or is not a
-// stub.
+// putFromSource applies a put that copies op's source key, whose bytes only the origin has. If the
+// source is the destination itself, the put only sets the modification time and uploads nothing.
+// The outcome NOT_SHARED means that the source has changed since the client looked it up, or that
+// the cluster stores the source's bytes rather than just a pointer to the origin's object.
 func (s *Shard) putFromSource(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	source, stored, err := b.Get(op.GetNamespaceId(), op.GetSourceKey())
 	if err != nil {
@@ -95,7 +95,9 @@ func withSourceStub(op *kvdv1.PutOp, source engine.Value) *kvdv1.PutOp {
 	return op
 }
 
-// rewrite stores another form of a key's value, which keeps its version and its chunks.
+// rewrite replaces a key's stored value with v, which must represent the same contents, for example
+// with another modification time or origin object. Unlike a put, it assigns no new version and does
+// not release the old value's chunks.
 func (s *Shard) rewrite(b *engine.Batch, index uint64, namespace uint32, key []byte, v engine.Value) error {
 	old, size, _, err := b.Stat(namespace, key)
 	if err != nil {
@@ -106,9 +108,10 @@ func (s *Shard) rewrite(b *engine.Batch, index uint64, namespace uint32, key []b
 	return err
 }
 
-// addStub stores under op's key a stub, a pointer to an object that so far exists only in the
-// origin. There is nothing to upload, so it only advances the upload queue's watermark. The stub
-// then counts as uploaded once no older write is queued.
+// addStub stores under op's key a stub, a pointer to an object that exists only in the origin.
+// Clients regard a value as uploaded once the upload queue's watermark has reached its version. A
+// stub needs no upload that would advance the watermark later, so addStub advances it now, as far
+// as older queued writes allow.
 func (s *Shard) addStub(b *engine.Batch, op *kvdv1.PutOp, stub engine.Value) error {
 	if _, err := s.store(b, stub.Version, op.GetNamespaceId(), op.GetKey(), stub); err != nil {
 		return err
@@ -129,8 +132,10 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	c.Stub = op.GetValue()
 	c.SourceKey = op.GetSourceKey()
 	c.SourceIndex = op.GetSource().GetVersion()
-	// A queued server-side copy is never merged with a later put, so if the source is one, its
-	// version is also its index in the queue.
+	// Find out whether the source key is itself waiting for a server-side copy. The queue is keyed
+	// by Raft log index, and a queued write's version differs from its index only if a later put
+	// was merged into it. That never happens to a server-side copy, so the source's version finds
+	// it.
 	source, err := loadChange(b, auxChange, op.GetNamespaceId(), c.SourceIndex)
 	if err != nil {
 		return err
@@ -144,9 +149,10 @@ func (s *Shard) enqueueServerSideCopy(b *engine.Batch, op *kvdv1.PutOp, c *kvdv1
 	return s.enqueue(b, op, c, c.Stub)
 }
 
-// finishServerSideCopy is called when the origin has made the copy that change c asked for. It
-// points c's key to the new object, and does the same for all queued changes that were copied from
-// c, directly or indirectly. The object that they pointed to before may then be deleted.
+// finishServerSideCopy is called when the origin has made the server-side copy that the queued
+// write c asked for. Until now, c's key and all queued copies of that key, direct or indirect, have
+// pointed to the source object. It points them to the new object, so that they stay readable once
+// the source object is deleted.
 func (s *Shard) finishServerSideCopy(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -187,10 +193,11 @@ func (s *Shard) setStub(b *engine.Batch, index uint64, namespace uint32, c *kvdv
 	return s.rewrite(b, index, namespace, c.Key, v)
 }
 
-// guardSourceDelete is called when change c is discarded. A rename queues a server-side copy and
-// then a delete of the source. The server-side copy fails if another program has replaced the
-// source object. guardSourceDelete therefore makes the delete conditional on the version that the
-// cluster knew, so that it cannot destroy the other program's object.
+// guardSourceDelete is called when the queued write c is dropped without reaching the origin. A
+// rename queues a server-side copy and then a delete of the source. If c is such a copy, it may
+// have failed because another program replaced the source object. guardSourceDelete therefore makes
+// the delete conditional on the version that the cluster knew, so that it cannot destroy the other
+// program's object.
 func (s *Shard) guardSourceDelete(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if len(c.Stub) == 0 {
 		return nil

@@ -136,7 +136,9 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 		if err == nil {
 			return
 		}
-		s.Retire() // the replica may still vote, but its memory does not match its disk
+		// After a failed load, the replica may still vote in Raft, but its memory does not match
+		// its disk. Make all reads of it fail.
+		s.Retire()
 		for _, l := range loads {
 			l.Abort()
 		}
@@ -297,13 +299,14 @@ type conditionalWrite interface {
 	GetPrecondition() *kvdv1.Precondition
 }
 
-// currentValue returns the metadata of the key's value, and the data only for the manifest of a
-// write-back key (a key that is uploaded to an origin). The value is live if it has not expired by
-// the given time. That time comes from the log entry, so all replicas agree even before an expired
-// value is removed.
+// currentValue looks up op's key in order to check a precondition. stored reports whether the shard
+// has a record of the key, and live whether clients see the key as existing. A value is not live if
+// it has expired by now, a time from the Raft log entry on which all replicas agree. old has only
+// the value's metadata, plus its manifest if the key is one that is uploaded to an origin.
 //
-// A write-back key that is stored is live unless it is marked as deleted. One that is not stored
-// may still exist in the origin, so it gets the version that the client found there.
+// A key that is uploaded to an origin is live unless it is marked as deleted. If the shard has no
+// record of such a key, the origin may still have an object, so old gets the version that the
+// client found there.
 func currentValue(b *engine.Batch, op conditionalWrite, now int64) (old engine.Value, stored, live bool, err error) {
 	if layout.IsWriteBackKey(op.GetKey()) {
 		old, _, stored, err = statWithManifest(b, op.GetNamespaceId(), op.GetKey())
@@ -375,13 +378,14 @@ func (s *Shard) put(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (
 	return s.store(b, index, op.GetNamespaceId(), op.GetKey(), v)
 }
 
-// mayAssumeFromArena reports whether a put may take the key's previous metadata from its header in
-// memory, which is current, instead of from disk. EngineAhead, a deliberate bug for tests, leaves
-// memory stale, and is meant to affect only readers.
+// mayAssumeFromArena reports whether a put may read the key's previous metadata from the value's
+// header in memory instead of from disk. It may not if a test has enabled EngineAhead, a deliberate
+// bug that leaves memory stale and is meant to affect only readers.
 //
-// The header lacks the modification time and the digest, and if the put conflicts, later entries of
-// the batch see that incomplete value. Write-back keys, which are uploaded to an origin, do not use
-// the shortcut, because their eviction stores both fields again.
+// The header lacks the value's modification time and digest. If the put fails its precondition, the
+// batch keeps that incomplete metadata for later log entries. Keys that are uploaded to an origin
+// must therefore be read from disk: evicting such a key writes its metadata back, and would lose
+// both fields.
 func mayAssumeFromArena(key []byte) bool {
 	return !layout.IsWriteBackKey(key) && !chaos.Broken(chaos.EngineAhead)
 }
@@ -419,8 +423,9 @@ func (s *Shard) publishPut(sp *arena.Shard, it arena.Item, size int) (loc arena.
 	return arena.Location{}, false
 }
 
-// publishDelete shows clients that read this node's memory that a key is gone. Like publishPut, it
-// must precede the change on disk.
+// publishDelete shows clients that read this node's memory that a key is gone. It must be called
+// before the key is deleted on disk, or a read from memory could return the value after a read from
+// disk had found it deleted.
 func (s *Shard) publishDelete(sp *arena.Shard, key []byte, state layout.State) {
 	if chaos.Enabled && chaos.Broken(chaos.EngineAhead) {
 		chaos.Later(s.StateMachine, func() { sp.Delete(key, state) })
@@ -454,8 +459,9 @@ func (s *Shard) delete(b *engine.Batch, index uint64, now int64, op *kvdv1.Delet
 	return r, s.remove(b, index, op.GetNamespaceId(), op.GetKey(), old.Expiry, layout.StateDeleted)
 }
 
-// remove deletes a key from the arena and the engine, along with its auxiliary records. expiry is
-// the expiry time of the key's value, and state tells one-sided readers why the value is gone.
+// remove deletes a key from memory and disk, along with its auxiliary records. expiry is the expiry
+// time of the key's value. state tells clients that read this node's memory directly whether the
+// value was deleted or has expired.
 func (s *Shard) remove(
 	b *engine.Batch, index uint64, namespace uint32, key []byte, expiry int64, state layout.State,
 ) error {

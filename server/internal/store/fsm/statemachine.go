@@ -103,7 +103,10 @@ func (m *StateMachine) reloadLocked() (raft.AppliedState, error) {
 	state := raft.AppliedState{Index: meta.Applied, Term: meta.AppliedTerm, ConfigID: meta.ConfigID, Conf: meta.Conf}
 	if err := m.applier.Load(meta); err != nil {
 		if m.ID == 0 {
-			state = raft.AppliedState{} // unlike a shard, the cluster's metadata cannot open without its data
+			// Group 0 holds the cluster's metadata. A shard whose data fails to load returns its
+			// Raft state with the error so that it can still vote, but this group must not start at
+			// all.
+			state = raft.AppliedState{}
 		}
 		return state, fmt.Errorf("load the state of group %d: %w", m.ID, err)
 	}
@@ -210,9 +213,10 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 	return results, nil
 }
 
-// commitLocked writes to disk a batch whose entries are already visible in memory. The applied
-// index that direct readers of memory see advances before that write, and the one for gRPC reads
-// after it, so that no gRPC read can return a write that a direct read would miss.
+// commitLocked writes to disk a batch of log entries whose effects are already visible in memory.
+// It advances the applied index for clients that read memory directly before the disk write, and
+// the applied index for gRPC reads after it. Otherwise a client could see a write through gRPC and
+// then miss it in a direct read.
 func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	if err := cmp.Or(recordTermEnd(b, m.meta, meta), b.SetMeta(meta)); err != nil {
 		b.Discard()
@@ -225,7 +229,8 @@ func (m *StateMachine) commitLocked(b *engine.Batch, meta engine.Meta) error {
 	if err := b.Commit(); err != nil {
 		return fmt.Errorf("commit the applied state of group %d at index %d: %w", m.ID, meta.Applied, err)
 	}
-	m.meta = meta // the key and byte counts are stale; only the engine maintains them
+	// The Keys and Bytes fields of m.meta are not kept current. Read them from Store.Meta.
+	m.meta = meta
 	m.publishApplied(meta.Applied)
 	return nil
 }

@@ -12,9 +12,10 @@ import (
 // stepsPerSeek is the number of records that can be stepped over for about the cost of one seek.
 const stepsPerSeek = 8
 
-// sweep applies what the garbage collector of large values has found. It moves overdue uploads
-// toward deletion, drops the references that have ended, and deletes this shard's chunks of the
-// uploads that no longer have a record.
+// sweep applies the findings of the garbage collector of large values. It advances the uploads in
+// op.Due toward deletion (see advanceUpload). It drops the references in op.Ended, with which
+// values that are now gone kept other values' chunks alive. Finally it deletes this shard's chunks
+// of the uploads in op.Released, whose records have been deleted.
 func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepOp) error {
 	for _, id := range op.GetDue() {
 		if err := s.advanceUpload(b, id, now, op.GetGraceMs()); err != nil {
@@ -41,11 +42,12 @@ func (s *Shard) sweep(b *engine.Batch, index uint64, now int64, op *kvdv1.SweepO
 	return nil
 }
 
-// uploadDue reports whether a client's upload is ready for its next step toward garbage collection.
-// An open upload is due at its deadline. One whose value was overwritten or deleted is due at once
-// to start its grace period, and again when that has ended and no backup holds the shard. No other
-// upload is ever due, nor is one that has yet to reach the origin, so a wrong clock cannot affect a
-// stored value.
+// uploadDue reports whether a client's upload of a large value is ready for its next step toward
+// garbage collection. An unfinished upload is due at its deadline. An upload whose value was
+// overwritten or deleted is due twice: at once, to start a grace period for readers, and again when
+// that period has ended and no running backup needs the shard's old values. An upload is never due
+// while its key has its value or the value has yet to reach the origin, so a wrong clock cannot
+// cause a live value to be deleted.
 func uploadDue(r stateReader, rec *kvdv1.UploadRecord, now int64) (bool, error) {
 	switch {
 	case rec.State == stateStored || rec.State == stateRetired || rec.Queued || rec.DeadlineUnixMs > now:

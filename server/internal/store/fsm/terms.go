@@ -8,13 +8,14 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// auxTermEnd is the kind of the records that identify a group's history once its log has been
-// truncated: term -> index of its last entry. Every group has them, so no Applier may use the kind.
+// auxTermEnd is the kind of the auxiliary records that map each past Raft term to the index of its
+// last entry. They let replicas compare their histories after the Raft log has been truncated.
+// Every Raft group stores them, so no Applier may use this kind for its own records.
 const auxTermEnd = 0xf0
 
-// recordTermEnd notes the end of a term if the batch that takes the state from old to next starts
-// a new one. Raft passes the entries of each term separately, so all replicas write the same
-// records.
+// recordTermEnd records the last index of the previous Raft term if batch b applies the first
+// entries of a new term. old and next are the applied state before and after b. Raft never puts
+// entries of different terms in one batch, so all replicas write the same records.
 func recordTermEnd(b *engine.Batch, old, next engine.Meta) error {
 	if next.AppliedTerm == old.AppliedTerm {
 		return nil

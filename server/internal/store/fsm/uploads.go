@@ -164,9 +164,10 @@ func putRecord(b *engine.Batch, kind byte, key []byte, record proto.Message) err
 	return b.PutAux(kind, key, value)
 }
 
-// saveUpload stores an upload's record and updates its namespace's usage. It deletes the record if
-// neither the upload's own value nor another upload needs the chunks, which is the only way in
-// which chunks become garbage.
+// saveUpload stores the record of a client's upload of a large value, and updates the namespace's
+// usage. If the uploaded value can no longer be read or committed and no other upload shares its
+// chunks, saveUpload deletes the record instead. Chunks are garbage collected only once their
+// upload has no record.
 func (s *Shard) saveUpload(b *engine.Batch, id []byte, rec *kvdv1.UploadRecord) error {
 	old, err := loadUpload(b, auxUpload, id)
 	if err != nil {
@@ -302,14 +303,16 @@ func Readable(rec *kvdv1.UploadRecord, namespace uint32, key []byte) bool {
 }
 
 // holdValue delays the garbage collection of an overwritten or deleted large value, so that a
-// reader can finish. That also keeps the chunks that the value shares with others, because its
-// references to them last as long as it does.
+// reader can finish. Chunks that the value has taken over from other values stay readable too,
+// because the references that protect them are dropped only after this value's deadline.
 func (s *Shard) holdValue(b *engine.Batch, op *kvdv1.UploadOp) (WriteResult, error) {
 	rec, err := loadUpload(b, auxUpload, op.GetId())
 	if !Readable(rec, op.GetNamespaceId(), op.GetKey()) {
 		return uploadClosed, err
 	}
-	if rec.DeadlineUnixMs == 0 { // the grace period has not started, so there is nothing to extend
+	// A value gets a deadline only after it has been overwritten or deleted, and then has a whole
+	// grace period for its readers. Until then, there is nothing to extend.
+	if rec.DeadlineUnixMs == 0 {
 		return uploadApplied, nil
 	}
 	rec.DeadlineUnixMs = max(rec.DeadlineUnixMs, op.GetDeadlineUnixMs())
@@ -360,7 +363,8 @@ func (s *Shard) commitUpload(b *engine.Batch, index uint64, now int64, op *kvdv1
 	case r.Outcome == kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT && rec.Multipart != nil:
 		return r, nil // keep the parts, so that the client can try again
 	case r.Version != index:
-		// The precondition failed, or an immutable key already has these contents.
+		// The put stored nothing, because its precondition failed or an immutable key already has
+		// these contents. Close the upload, so that its chunks can be garbage collected.
 		return r, s.retireUpload(b, m.ID[:], rec)
 	}
 	if err := s.closeMultipart(b, m.ID[:], rec, m.Shared()); err != nil {

@@ -12,9 +12,10 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Usage describes what a shard stores for one namespace. Chunks are charged to the shard that has
-// the record of their upload, once, for as long as a value or a reference needs them. Deleting an
-// unshared value therefore reduces the usage before its chunks are collected.
+// Usage describes what a shard stores for one namespace. The chunks of a large value may be spread
+// over many shards and shared by several values. They count once toward Bytes, in the shard that
+// has the record of their upload, for as long as a value needs them. Deleting a value that shares
+// no chunks therefore reduces Bytes at once, before the chunks are garbage collected.
 type Usage struct {
 	Keys  int64
 	Bytes int64 // size of the keys, inline values, attributes, manifests and charged chunks

@@ -128,10 +128,11 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	namespace := op.GetNamespaceId()
 	c.Version = c.Index
 	c.Condition = conditionOf(op.GetPrecondition(), c.Log)
-	// The change waits only for the entries that were committed when its write reached the leader,
-	// since later ones were concurrent with it. If the write arrived in another term, a different
-	// leader may have acknowledged more than this node knew, so the change waits for all earlier
-	// entries.
+	// c.After is the log index up to which queued writes must reach the origin before this one. It
+	// need cover only the entries that were committed when this write reached the leader, because
+	// later entries were concurrent with the write. If the write arrived in another term, the
+	// commit index noted at its arrival may omit writes that a different leader had acknowledged,
+	// so c.After covers all earlier entries.
 	c.After = c.Index - 1
 	if op.GetArrival().GetTerm() == s.applyingTerm {
 		c.After = min(c.After, op.GetArrival().GetCommit())
@@ -140,7 +141,9 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	if err != nil {
 		return err
 	}
-	if p := op.GetPrecondition(); !stored && p != nil { // remember the version that the client saw in the origin
+	// If the cluster stores nothing under the key, the precondition refers to the origin's object.
+	// Record which version of that object the client saw.
+	if p := op.GetPrecondition(); !stored && p != nil {
 		if err := putRecord(b, auxOrigin, c.Key, &kvdv1.OriginState{Seen: p.GetUnwrittenVersion()}); err != nil {
 			return err
 		}
@@ -163,10 +166,11 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	)
 }
 
-// conditionOf returns which objects in the origin a write with precondition p may replace. A writer
-// that relied on the previous version, through a precondition or by appending to a log, must not
-// replace another program's object. A precondition that is ClusterOnly does not count, because it
-// only guards the SDK's own read-modify-write steps.
+// conditionOf returns which version of an object in the origin the upload of a write with
+// precondition p may replace. log means that the write appended to the value. A client that made a
+// conditional write relied on the previous version, so the upload must not replace an object that
+// another program has written since. A ClusterOnly precondition guards only against the cluster's
+// other clients, so it restricts the upload only if the write is an append.
 func conditionOf(p *kvdv1.Precondition, log bool) kvdv1.Change_Condition {
 	switch {
 	case !p.GetIfAbsent() && p.GetIfVersion() == 0:
@@ -185,8 +189,8 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	if err != nil {
 		return err
 	}
-	// The new record is counted before the old one is subtracted, so that a concurrent reader never
-	// sees too low a usage.
+	// Add the new record to the namespace's usage before subtracting the old one. In the other
+	// order, a concurrent reader of the usage could briefly miss this queued write.
 	s.usage.addChange(namespace, auxChange, c, +1)
 	if old != nil {
 		s.usage.addChange(namespace, auxChange, old, -1)
@@ -194,15 +198,16 @@ func (s *Shard) saveChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) e
 	return putRecord(b, auxChange, changeKey(namespace, c.Index), c)
 }
 
-// deleteChange deletes the record of change c and subtracts it from the usage. c must equal the
-// stored record.
+// deleteChange deletes the record of the queued write c and subtracts it from the namespace's
+// usage. c must equal the stored record, or the wrong amount would be subtracted.
 func (s *Shard) deleteChange(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	s.usage.addChange(namespace, auxChange, c, -1)
 	return b.DeleteAux(auxChange, changeKey(namespace, c.Index))
 }
 
-// dequeue removes change c, which must be the oldest of its key, from the queue and releases its
-// data.
+// dequeue removes the write c from the queue of uploads to the origin, and frees the data that was
+// kept for its upload. c must be the oldest queued write of its key, because dequeue makes c's
+// successor the head of the key's list of queued writes.
 func (s *Shard) dequeue(b *engine.Batch, namespace uint32, c *kvdv1.Change) error {
 	if err := errors.Join(s.deleteChange(b, namespace, c), s.releaseData(b, namespace, c)); err != nil {
 		return err
@@ -269,9 +274,9 @@ func (s *Shard) dropWritten(b *engine.Batch, namespace uint32, key []byte) error
 		b.DeleteAux(auxReplacements, key))
 }
 
-// applyWriteBack records the progress of uploads to the origin that the leader reports in op. If op
-// was decided in another term than that of its log entry, it applies nothing and reports a
-// conflict.
+// applyWriteBack records the progress of uploads to the origin that the leader reports in op. If
+// the leader built op in a term other than that of op's log entry, another leader may have changed
+// the upload queue in between, so applyWriteBack applies nothing and reports a conflict.
 func (s *Shard) applyWriteBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp) (WriteResult, error) {
 	if op.GetTerm() != s.applyingTerm {
 		return WriteResult{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_CONFLICT}, nil
@@ -292,8 +297,9 @@ func (s *Shard) applyWriteBack(b *engine.Batch, index uint64, op *kvdv1.WriteBac
 	return applied, s.advanceWatermark(b, index, op.GetNamespaceId())
 }
 
-// applyStep applies one step of the uploader. A step for a change that has left the queue does
-// nothing, so the uploader can repeat a step whose outcome it does not know.
+// applyStep applies one progress report from the leader's task that uploads queued writes to the
+// origin. A report about a write that has left the queue does nothing, so the task can repeat a
+// report whose outcome it does not know.
 func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, step *kvdv1.WriteBackOp_Step) error {
 	namespace := op.GetNamespaceId()
 	switch step.GetAction() {
@@ -357,10 +363,11 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 			}
 		}
 	case kvdv1.WriteBackOp_ACTION_ANSWERED:
-		// The latest request has failed for certain, and is forgotten if it was the only one. After
-		// an earlier request without an answer, it stays counted: if the origin turns out to have
-		// the change, the latest request may have made it, while the earlier one is still on its
-		// way.
+		// The origin has rejected the latest request to store this write. If that was the only
+		// request, none can still take effect, so reset the count. If an earlier request went
+		// unanswered, keep counting both. Should the origin turn out to have the write, a count of
+		// one would imply that the unanswered request has been applied, when it may still arrive
+		// and overwrite a later write.
 		if c.Attempts == 1 {
 			c.Attempts = 0
 		}
@@ -370,9 +377,9 @@ func (s *Shard) applyStep(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, 
 	return s.saveChange(b, namespace, c)
 }
 
-// rollBack discards all queued changes of op's namespace. It does nothing if any change has an
-// index below from. Discarding them in one entry ensures that a crash cannot leave some of them to
-// be uploaded.
+// rollBack discards all of the writes to op's namespace that are queued for upload to the origin.
+// It does nothing if any of them has a Raft log index below from. One log entry discards them all,
+// so that a crash cannot leave some of them to be uploaded.
 func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, from uint64) error {
 	var queued []uint64
 	err := scanChanges(b, auxChange, op.GetNamespaceId(), 0, func(c *kvdv1.Change) bool {
@@ -391,16 +398,17 @@ func (s *Shard) rollBack(b *engine.Batch, index uint64, op *kvdv1.WriteBackOp, f
 	return nil
 }
 
-// hasOutstandingRequests reports whether the origin may still apply a request that was sent for
-// change c. applied is the number of c's requests that are known to have taken effect. A change
-// that used a multipart upload has no such requests, because that upload has been completed or
-// aborted before the change leaves the queue.
+// hasOutstandingRequests reports whether the origin may still apply a request that was sent to
+// upload the queued write c. applied is the number of those requests that are known to have taken
+// effect. The result is false if c was sent as a multipart upload, because such an upload is
+// completed or aborted before c leaves the queue, after which a delayed request has no effect.
 func hasOutstandingRequests(c *kvdv1.Change, applied uint32) bool {
 	return c.Attempts > applied && c.UploadId == ""
 }
 
-// finish removes change c from the queue because the origin has it, and records the object's state.
-// If the key still has c's value, that value becomes clean and can be evicted.
+// finish removes the write c from the upload queue because it has reached the origin, and records
+// state as the description of the origin's object. If the key still has the value that c wrote,
+// finish adds that value to the list of those that can be evicted from the cluster.
 func (s *Shard) finish(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -434,9 +442,10 @@ func countReplacement(b *engine.Batch, namespace uint32, key []byte) error {
 	return putRecord(b, auxReplacements, layout.WatermarkKey(namespace), r)
 }
 
-// discard removes change c from the queue without uploading it. If c is the key's latest change,
-// the key reverts to what the origin has, which state describes. Removing the key's record instead
-// would expose whichever older version the namespace's listing of the origin has.
+// discard removes the write c from the upload queue without uploading it. If c is its key's latest
+// write, the key is set to point to the origin's object, which state describes, or to a tombstone
+// if there is no object. Simply deleting the key would make reads fall back to the cluster's stored
+// listing of the origin, which may name an older version of the object.
 func (s *Shard) discard(
 	b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change, state *kvdv1.OriginState,
 ) error {
@@ -455,9 +464,10 @@ func (s *Shard) discard(
 	return s.replace(b, index, namespace, c.Key, v)
 }
 
-// discardUnknown removes change c from the queue without uploading it, for a key whose version in
-// the origin is not known. If c is the key's latest change, it also removes the key's record. No
-// request has been sent for the key, so reads can go back to what they saw before it was written.
+// discardUnknown removes the write c from the upload queue without uploading it, for a key whose
+// version in the origin is not known. If c is the key's latest write, it also deletes the key from
+// the shard, so that reads see the origin as they did before the key was written. That is safe
+// because no request to modify the origin's object has been sent.
 func (s *Shard) discardUnknown(b *engine.Batch, index uint64, namespace uint32, c *kvdv1.Change) error {
 	if err := s.dequeue(b, namespace, c); err != nil || c.Next != 0 {
 		return err

@@ -35,14 +35,18 @@ func (s *Service) proposeReservation(
 	shard := s.ShardOf(op.GetKey())
 	r, err := s.replica(shard)
 	if err == nil && r.ServedTerm() == 0 {
-		_, err = s.Barrier(ctx, shard) // fails on a follower, and waits until a new leader is up to date
+		// Only an up-to-date leader knows how much space the namespace uses. Barrier fails on a
+		// follower, and waits until a new leader has caught up.
+		_, err = s.Barrier(ctx, shard)
 	}
 	if err != nil {
 		return nil, err
 	}
 	c := Claim{
-		Size:  size,
-		Grows: op.GetMultipart() == nil, // a multipart upload has no chunks of its own
+		Size: size,
+		// A multipart upload never needs more space, because each of its parts is a separate upload
+		// with its own reservation.
+		Grows: op.GetMultipart() == nil,
 		Begun: len(op.GetPartOf()) > 0,
 	}
 	var held int64

@@ -35,9 +35,9 @@ func (s *Service) HoldUploads(ctx context.Context, p auth.Principal, shard uint3
 // HoldValue keeps a large value readable for the time given in the response, even if its key is
 // overwritten or deleted.
 //
-// It writes to the log only if the value has been replaced and its deadline needs extending. A
-// value that is still stored will get a whole grace period once it is replaced, and all readers of
-// a replaced value share one deadline.
+// Most calls need no Raft log entry. A value that its key still has needs no protection, because it
+// will stay readable for a whole grace period after it is overwritten or deleted. From then on, all
+// of its readers share one deadline, which HoldValue extends only if it was not set recently.
 func (s *Service) HoldValue(
 	ctx context.Context, p auth.Principal, req *kvdv1.UploadRequest,
 ) (*kvdv1.UploadResponse, error) {
@@ -91,8 +91,8 @@ func (s *Service) HoldValue(
 }
 
 // holdTable counts the overwritten or deleted values that this node keeps readable for read-only
-// tokens. It is not replicated: a new leader counts each value when its reader next renews the
-// hold.
+// tokens, in order to enforce maxReadOnlyHolds. It is not replicated: a new leader counts a value
+// when a reader next calls HoldValue to extend the value's deadline.
 type holdTable struct {
 	mu        sync.Mutex
 	deadlines map[string]map[layout.ValueID]int64 // by token ID, in Unix milliseconds

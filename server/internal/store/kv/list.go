@@ -184,7 +184,9 @@ func (s *Service) openCursor(
 	}
 	batch := c.maxBatch
 	if len(req.GetDelimiter()) > 0 {
-		batch = 1 // the following keys may all have the same common prefix
+		// All keys that share a prefix up to the delimiter are listed as one item, and all but the
+		// first of them are skipped. Read only one key, because a larger batch may be wasted.
+		batch = 1
 	}
 	if err := c.read(req.GetStartAfter(), batch); err != nil {
 		return nil, err

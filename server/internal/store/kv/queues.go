@@ -37,8 +37,9 @@ func (q Queues) CheckClean(ctx context.Context, namespace uint32) error {
 	}
 	shard := q.Shards.ShardOf(layout.WatermarkKey(namespace))
 	local := func(ctx context.Context, _ *kvdv1.BacklogRequest) (*kvdv1.Backlog, error) {
-		// Like the handler on other nodes, this one waits for startup. A recovered node's queue is
-		// empty, and the node may not have recorded yet that writes were lost.
+		// Refuse to answer until this node has started, as the GetBacklog handler does. A node that
+		// was rebuilt after losing data has an empty upload queue, and may not have recorded the
+		// loss yet. Its answer would wrongly say that the origin has every write.
 		if !q.Shards.life.Serving() {
 			return nil, rpcerr.ErrStarting
 		}

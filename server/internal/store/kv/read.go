@@ -187,7 +187,8 @@ func checkInitialized(r *replica.Replica) error {
 
 // validateRead checks that the replica has not been removed or halted and, for a linearizable read,
 // still leads in the given term. Call it after reading the engine and before returning the result.
-// A deposed leader may have applied a write that the new leader's memory does not show yet.
+// A deposed leader may apply a write before the new leader does. If it returned that write, a
+// client could next read the new leader's memory and see the older value.
 func validateRead(r *replica.Replica, term uint64) error {
 	if r.Retired() { // the read may have seen a partially deleted replica
 		return rpcerr.NoReplica(r.Number)

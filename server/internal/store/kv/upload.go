@@ -167,7 +167,9 @@ func (s *Service) PutChunk(
 	if err != nil {
 		return nil, err
 	}
-	if ns.GetOrigin() != "" && !p.IsOperator() { // an operator may be restoring a listing index
+	// Clients may not store chunks this way in a namespace that has an origin. An operator may, in
+	// order to restore the namespace's stored listing of the origin from a backup.
+	if ns.GetOrigin() != "" && !p.IsOperator() {
 		return nil, errReadOnlyCache(ns)
 	}
 	if err := cmp.Or(s.checkUploadID(req.GetId()), s.checkValue(req.GetData())); err != nil {
@@ -227,10 +229,11 @@ func (s *Shards) FindReleased(ctx context.Context, req *kvdv1.UploadSet) (*kvdv1
 	if r.ServedTerm() == 0 {
 		return nil, rpcerr.NotLeader(r.Number, r.Raft)
 	}
-	// Look up the uploads without a read barrier first, because a barrier would wake an idle shard.
-	// States only advance, so a stale record can only delay garbage collection. A stale read that
-	// misses an existing upload would cause live chunks to be deleted, so a missing record is
-	// looked up again after a barrier.
+	// Read the uploads' records without a read barrier first, because a barrier would wake an idle
+	// Raft group. An upload never returns to an earlier state, so a stale record can only delay
+	// garbage collection. A missing record is different: this replica may not have applied its
+	// creation yet, and reporting it as deleted would destroy live chunks. If any record is
+	// missing, repeat the read after a barrier.
 	released, err := releasedUploads(r, req.GetIds())
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)

@@ -276,8 +276,9 @@ func (s *Shards) writeResponse(shard uint32, result any, index uint64, err error
 	return resp, nil
 }
 
-// appliedResult returns the result of the write at an index, and whether it is known. Only the
-// state machine's result proves that a write was applied.
+// appliedResult returns the state machine's result for a write that was proposed at a Raft log
+// index, and whether there is such a result. Without one, the write must not be reported as
+// applied, because another leader's entry may have taken that index.
 func appliedResult(result any, index uint64) (fsm.WriteResult, bool) {
 	w, ok := result.(fsm.WriteResult)
 	if !ok && chaos.Broken(chaos.OldTermAcknowledged) {

@@ -27,10 +27,11 @@ const (
 	maxSourceVersionBytes = 1 << 10
 )
 
-// acknowledge returns the response to a write that was proposed with the result resp and err. For a
-// writable namespace, it first checks again that this cluster may write to the origin. That
-// permission may have ended before the write committed, and a cluster that takes the origin over
-// would then not know that the write is missing. The outcome is reported as unknown in that case.
+// acknowledge returns the response for the client, given the result (resp, err) of proposing its
+// write. For a writable namespace, it first checks again that this cluster may write to the origin.
+// Another cluster may have taken the origin over before the write committed, without knowing of the
+// write, which might then never be uploaded. If the check fails, acknowledge reports the write's
+// outcome as unknown.
 func (s *Service) acknowledge(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, resp *kvdv1.WriteResponse, err error,
 ) (*kvdv1.WriteResponse, error) {
@@ -116,7 +117,8 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 			"origin %s cannot store %.256q: a key that ends in a slash marks a directory, and must be empty",
 			ns.GetOrigin(), layout.WriteBackName(op.GetKey()))
 	case op.GetSource() != nil:
-		return nil // a put from a source stores no new bytes, so it needs no space
+		// The put only points to data that already exists, so it needs no space.
+		return nil
 	case op.GetManifest():
 		// The client reserved space while it uploaded the value's chunks, so no more is needed.
 		m, _ := layout.DecodeManifest(op.GetValue()) // validated by checkContents
@@ -127,9 +129,10 @@ func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) er
 	if r == nil || r.ServedTerm() == 0 {
 		return nil // this node is not the leader, so proposing the write will redirect the client
 	}
-	// Check that the namespace has space for the inline value, but release the claim at once.
-	// Admission control bounds the inline values in flight, so they can exceed the limit only
-	// slightly.
+	// Check that the value fits under the namespace's limit on data that has yet to reach the
+	// origin, but do not keep the space reserved until the put commits. Concurrent puts can
+	// therefore exceed the limit, but only slightly, because admission control bounds the total
+	// size of the requests in flight.
 	_, release, err := s.cfg.WriteBack.ClaimRoom(ns, r, Claim{Bytes: int64(len(op.GetValue()))})
 	if err != nil {
 		return err
@@ -150,16 +153,18 @@ func checkInPieces(m layout.Manifest) error {
 	return nil
 }
 
-// checkCopies returns a retryable error if the large value m should not be committed yet, because
-// one of its pieces (files of chunks) has lost copies since it was written. There are two cases:
+// checkCopies returns a retryable error if the large value m should not be committed yet. The
+// value's chunks are in files, called pieces, each of which is replicated on several nodes. The
+// commit must wait in two cases:
 //
-//   - The piece's record has too few copies. The state machine would reject the commit for good,
-//     although repair is about to replace them.
-//   - None of the piece's holders is reachable. The commit would queue a change without data, which
-//     blocks all uploads of the namespace.
+//   - A piece has too few replicas. The state machine would reject the commit permanently, although
+//     the missing replicas are about to be recreated.
+//   - No node that stores a piece is reachable. The commit would queue a write that cannot be
+//     uploaded to the origin, which blocks all uploads of the namespace.
 //
-// The second check is skipped if isCopy says that the value is copied from another key. The origin
-// can then make a server-side copy, or else the queue already waits for the same pieces.
+// The second check is skipped if isCopy says that the value is copied from another key. Either the
+// origin has that key's value and can copy it itself, or the upload queue is already waiting for
+// the same pieces.
 func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error {
 	if !m.ID.InPieces() {
 		return nil
@@ -179,7 +184,9 @@ func (s *Service) checkCopies(key []byte, m layout.Manifest, isCopy bool) error 
 	case coverage == fsm.LacksBytes, isCopy:
 		return nil
 	}
-	pieces, _ := r.PiecesOf(m) // the state machine rejects a value whose uploads have ended
+	// Ignore the error. If a client upload that m refers to no longer exists, the state machine
+	// will reject the commit.
+	pieces, _ := r.PiecesOf(m)
 	if slices.ContainsFunc(pieces, s.cfg.Pieces.Unavailable) {
 		return rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 100*time.Millisecond,
 			"a piece of the value is on no node that answers; start the nodes that are down, or write the value again")
@@ -211,9 +218,10 @@ func (s *Service) checkSource(
 	return nil
 }
 
-// arrival returns the term and commit index of key's shard at the time when a write arrives. The
-// upload queue makes the write wait for the changes up to that index. It returns nil unless this
-// node serves as the leader, because only the leader knows of all commits.
+// arrival returns the current term and commit index of key's shard, to be stored in a write that
+// has just arrived. The write is uploaded to the origin only after the writes up to that index.
+// arrival returns nil unless this node serves as the shard's leader, because only the leader knows
+// of all commits.
 func (s *Service) arrival(key []byte) *kvdv1.Arrival {
 	r := s.replicas.Get(s.ShardOf(key))
 	if r == nil {

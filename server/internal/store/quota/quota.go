@@ -127,9 +127,10 @@ func (m *Manager) clusterBytes(ns *kvdv1.NamespaceInfo) int64 {
 	if !ns.GetEvict() {
 		return stored
 	}
-	// A deleted value's shared chunks stay charged until its grace period is over. Use the total
-	// size of the live values if that is lower, so that eviction does not keep deleting keys while
-	// it waits for the chunks to be freed.
+	// Chunks that a deleted value shared with other values still count as stored until the grace
+	// period for the value's readers is over. Use the total size of the live values if that is
+	// lower. Otherwise eviction would see no effect from its deletions, and would delete more keys
+	// than necessary.
 	return min(stored, local.LogicalBytes+v.remote.GetLogical()[ns.GetId()])
 }
 
@@ -162,9 +163,10 @@ func (m *Manager) Check(ns *kvdv1.NamespaceInfo, size, replaced int64) error {
 // upload at least uploadBytes long. For a writable namespace, call it on the leader of the shard
 // that stores the namespace's writes.
 //
-// A value is charged what its manifest says, and only from its commit to its deletion. So that no
-// client can fill the disks with chunks that it never commits or understates, the chunks that are
-// really stored have a limit too. It leaves room for uploads in progress and for garbage.
+// A large value counts against the quota only from its commit to its deletion, and with the size
+// that the client states. A client could thus fill the disks with chunks that it never commits or
+// whose size it understates. CheckChunk therefore also limits the total size of the stored chunks.
+// That limit is well above the quota, to allow for unfinished uploads and uncollected garbage.
 func (m *Manager) CheckChunk(ns *kvdv1.NamespaceInfo, uploadBytes int64) error {
 	quota := neededChunkBytes(ns)
 	if err := m.Check(ns, uploadBytes, 0); err != nil || quota == 0 {

@@ -82,9 +82,10 @@ type Manager struct {
 	}
 }
 
-// Open adds the meta group and all stored replicas to cfg.Host. It returns datadir.ErrInvalid if
-// replica state has been lost. A shard's replica that is merely unreadable stays closed, because
-// quorums may need the others.
+// Open adds the Raft group of the cluster's metadata and all stored shard replicas to cfg.Host. It
+// returns datadir.ErrInvalid if a replica's Raft log or applied state is missing. If a shard's
+// replica is present but too corrupt to open, Open leaves it closed and succeeds, because other
+// shards may need this node for their quorums.
 func Open(cfg Config) (*Manager, error) {
 	m := &Manager{cfg: cfg, unreadable: map[uint32]bool{}}
 	m.replicas.Store(&map[uint32]*Replica{})
@@ -189,7 +190,8 @@ func (m *Manager) SweepPending() {
 	}
 }
 
-// InDoubt returns the groups whose replicas may have lost the last write to the log; see
+// InDoubt returns the Raft groups whose local replicas may lack entries that they acknowledged,
+// because the last write to the node's Raft log was unreadable at startup. See
 // raft.GroupConfig.InDoubt.
 func (m *Manager) InDoubt() (groups []uint32) {
 	for g := range m.groups {
@@ -201,8 +203,9 @@ func (m *Manager) InDoubt() (groups []uint32) {
 }
 
 // ClearTornLog clears the engine's record that the last write to the Raft log was unreadable, once
-// every replica has learned from its peers that it lacks no committed entry. Until then, each
-// restart puts all replicas in doubt again. It must be called periodically.
+// every replica has learned from its peers that it lacks no committed entry. While the record
+// exists, every replica must repeat that check after each restart. ClearTornLog must be called
+// periodically.
 func (m *Manager) ClearTornLog() {
 	if !m.cfg.Engine.TornLog() || len(m.InDoubt()) > 0 || len(m.unreadable) > 0 {
 		return
@@ -384,9 +387,9 @@ func (m *Manager) ensureEmpty(shard uint32, term, configID uint64) error {
 	if r := m.Get(shard); r != nil {
 		switch st := r.Raft.Status(); {
 		case st.Applied == 0 && st.LastIndex == 0 && r.createdAt == configID:
-			// An earlier attempt of this request already created the replica. An empty replica that
-			// was created under another Raft membership cannot be reused, because an outdated
-			// snapshot for it may still be in flight.
+			// The replica is empty and was created under the same Raft membership, so an earlier
+			// attempt of this request created it. An empty replica from another membership is
+			// replaced instead, because an outdated snapshot for it may still be in flight.
 			return nil
 		case st.Term > term || st.ConfigID > configID:
 			return rpcerr.Invalid(

@@ -20,8 +20,8 @@ import (
 const (
 	reconcileInterval = 200 * time.Millisecond
 	stepTimeout       = 5 * time.Second
-	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's view of
-	// the shard map may not list the replica yet.
+	// emptyGracePeriod is how long a new, empty replica is exempt from removal. This node's copy of
+	// the cluster's metadata may not list the replica yet, which would make it look obsolete.
 	emptyGracePeriod = time.Minute
 	// removalBackoff is the delay between attempts to confirm that a replica is obsolete.
 	removalBackoff = time.Second

@@ -125,8 +125,9 @@ func (r *Replica) QueueSize(namespace uint32) (QueueSize, error) {
 	size := QueueSize{Changes: usage.DirtyChanges, Bytes: usage.DirtyBytes}
 	err := r.Queue(namespace).Scan(0, func(oldest *kvdv1.Change) bool {
 		size.Oldest = oldest
-		// The usage is updated in memory before the engine commits, so it can already be zero while
-		// readers still see this change as queued. Do not report an empty queue until they agree.
+		// The counters in usage are updated before the engine commits a batch, so they can already
+		// be zero while the engine still has this queued write. Count the write, so that callers
+		// are not told that the queue is empty while readers can still see it.
 		size.Changes = max(size.Changes, 1)
 		return false
 	})

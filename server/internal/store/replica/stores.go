@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// initStores writes the initial state of groups that have never been opened, and checks that the
-// others have both a Raft log and applied state. A replica that has lost its term or vote must not
-// participate.
+// initStores writes the initial state of Raft groups that have never been opened, and returns an
+// error unless each of the others has both a Raft log and applied state. A replica that has lost
+// its log has also lost its term and vote, and could vote twice in one term if it were started.
 func (m *Manager) initStores(groups []uint64) error {
 	e := m.cfg.Engine
 	id := m.cfg.Identity

@@ -139,9 +139,11 @@ func planPieces(ctx context.Context, dirs []string, chosen []*replica, report *R
 	return p, ctx.Err()
 }
 
-// addShard plans the import of one shard's pieces, and adds the queued writes that need a missing
-// piece to the report. It assigns one intact copy of each piece to the new node. No other copy may
-// stay marked as synced, because the new cluster reuses node IDs.
+// addShard plans the import of one shard's pieces, the replicated files that hold large values. It
+// assigns one intact replica of each piece to the new node, and adds the writes that cannot be
+// uploaded to the origin for lack of a piece to the report. No other replica may stay recorded as
+// being on disk: the new cluster reuses node IDs, so the record would name a node that lacks the
+// file.
 func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica, report *Report) error {
 	var steps []*kvdv1.PieceOp_Step
 	var files []copyFile
@@ -192,9 +194,10 @@ func (p *pieceImport) addShard(r *replica, shard *fsm.Shard, metaGroup *replica,
 	return nil
 }
 
-// addUnchecked plans to import every copy that belongs to a shard whose piece records could not be
-// read. The shard's new leader will register the copies that it needs, and the others will be
-// garbage collected.
+// addUnchecked plans to import every surviving file of large values that belongs to the given
+// shard. It is for a shard whose records of those files could not be read, so that it is unknown
+// which ones are needed. The shard's new leader will register the files that it needs, and the
+// others will be garbage collected.
 func (p *pieceImport) addUnchecked(shard uint32) {
 	for _, f := range p.found {
 		if f.Upload.Shard() == shard {

@@ -12,13 +12,14 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// restoreReferences returns, by shard, the commands that add the references that the recovered
-// values need. A value that shares another's chunks may be in a different shard than its reference
-// to them, so the value can survive while the reference is lost. Deleting the other value would
-// then free chunks that are in use.
+// restoreReferences returns, by shard, the commands that protect shared chunks from garbage
+// collection after a recovery. If a large value A uses the chunks of a value B, a reference in B's
+// shard keeps those chunks alive. A may be in another shard, so it can survive while the reference
+// is lost. Deleting B would then free chunks that A needs.
 //
-// Shards that are complete need no commands. Superfluous references are harmless, because the
-// sweeper removes them along with their referrers.
+// The shards listed in complete have lost no writes and need no commands. A superfluous reference
+// is harmless, because the garbage collector removes it once the value that it was added for is
+// gone.
 func restoreReferences(chosen []*replica, complete []uint32) (map[uint32][]*kvdv1.Command, error) {
 	commands := map[uint32][]*kvdv1.Command{}
 	add := func(namespace uint32, referrer []byte, m layout.Manifest) {

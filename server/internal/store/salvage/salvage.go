@@ -136,10 +136,10 @@ func Run(ctx context.Context, dirs []string, into string) (_ *Report, err error)
 	return report, nil
 }
 
-// lossCommand returns the meta group's command that records that the given shards may have lost
-// writes. Without it, the lost part of an upload queue would look as if it had been uploaded. The
-// command is appended to the log, so that it also covers the namespaces that unapplied entries
-// create.
+// lossCommand returns the command that records, in the cluster's metadata, that the given shards
+// may have lost writes. Without it, writes that were lost while queued for upload to an origin
+// would look as if they had been uploaded. The command is appended to the metadata's Raft log, so
+// that it also covers namespaces that are created by entries which have yet to be applied.
 func lossCommand(spec *kvdv1.ClusterSpec, shards []uint32) *kvdv1.Command {
 	loss := &kvdv1.ShardLoss{
 		Shards:     shards,

@@ -211,7 +211,9 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 	md := m.GetSnapshot().GetMetadata()
 	if md.GetTerm() != m.GetTerm() && group.Status().LastIndex == 0 {
-		return errOldTerm // reject the snapshot now, because Raft would drop it after the transfer
+		// Raft lets an empty replica install only a snapshot from the leader's current term. Reject
+		// any other now, rather than after the whole transfer.
+		return errOldTerm
 	}
 	var termEnds []raft.EntryID
 	for _, e := range h.GetTermEnds() {
@@ -262,7 +264,8 @@ func (r *Receiver) parseHeader(h *kvdv1.SnapshotHeader) (*raftpb.Message, error)
 		return nil, err
 	}
 	from := h.GetFrom().GetNodeId()
-	// A process started from a copied data directory would send stale state.
+	// If another process is connected with the sender's node ID, the sender may have been started
+	// from a copy of that node's data directory. Its snapshot could then be stale.
 	if r.cfg.Members.HasOtherBoot(h.GetFrom()) {
 		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_DUPLICATE_NODE,
 			"another process is already connected as node %d", from)
@@ -319,9 +322,10 @@ func (r *Receiver) shrinks(sm *fsm.StateMachine, m *raftpb.Message) bool {
 	return n > 0 && err == nil && size < current.Bytes && r.cfg.Disk.HasTemporarySpace(size)
 }
 
-// checkDisk returns an error if disk space is too low to continue a transfer from pos. If some
-// items have already been received, the error tells the sender to keep its snapshot open so that it
-// can resume. The meta group is exempt: it is small and carries token revocations.
+// checkDisk returns an error if disk space is too low to continue a snapshot transfer from pos. If
+// some items have already been received, the error tells the sender to keep its snapshot open so
+// that it can resume. Snapshots of the cluster's metadata are always accepted: they are small, and
+// without them this node could keep accepting access tokens that have been revoked.
 func (r *Receiver) checkDisk(sm *fsm.StateMachine, pos position, shrinks bool) error {
 	full := r.cfg.Disk.FullReason()
 	if full == "" || sm.ID == 0 || (shrinks && r.cfg.Disk.HasTemporarySpace(0)) {

@@ -34,8 +34,8 @@ const (
 	// outgoingTTL is how long the sender keeps the snapshot of an interrupted transfer open, in
 	// case Raft retries.
 	outgoingTTL = time.Minute
-	// maxOutgoingAge is the age beyond which an interrupted transfer is not retained, because its
-	// iterator holds engine files.
+	// maxOutgoingAge is the age beyond which the snapshot of an interrupted transfer is closed
+	// rather than kept for resumption. An open snapshot keeps the engine from deleting old files.
 	maxOutgoingAge = time.Hour
 	// maxSenders is the number of nodes that stallTimeout assumes may be sending snapshots to one
 	// receiver at the same time.

@@ -36,8 +36,8 @@ func (c RaftCluster) Leading() map[uint32]Shard {
 	return shards
 }
 
-// Propose implements Cluster. It proceeds even when disk space is low, because sweeping frees
-// space.
+// Propose commits op, a step of garbage collection, to the Raft log of a shard that this node
+// leads. It proceeds even when disk space is low, because garbage collection frees space.
 func (c RaftCluster) Propose(ctx context.Context, shard uint32, op *kvdv1.SweepOp) error {
 	r := c.Replicas.Get(shard)
 	if r == nil {

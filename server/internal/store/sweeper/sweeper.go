@@ -124,8 +124,9 @@ func (s *Sweeper) Sweep(ctx context.Context) error {
 }
 
 // enforcesDeadlines reports whether this node has led shard n long enough to enforce the deadlines
-// of uploads. While the shard had no leader, writers could not renew their uploads nor readers
-// their holds, so they get half a grace period to catch up.
+// of unfinished uploads and of overwritten or deleted values. Clients cannot extend those deadlines
+// while the shard has no leader. A new leader therefore gives them half a grace period to do so, or
+// it would delete chunks that are still being written or read.
 func (s *Sweeper) enforcesDeadlines(n uint32, shard Shard) bool {
 	now := s.clock.Now()
 	if number := shard.ServedTerm(); s.terms[n].number != number {
@@ -141,8 +142,9 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 		}
 		due, next, err := shards[n].DueUploads(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
 		if err == nil && len(due) > 0 {
-			// If the nodes' clocks disagree, the entry's timestamp may be too early. Lengthen the
-			// grace period by that uncertainty, so that it cannot end too soon.
+			// An overwritten or deleted value stays readable for GraceMs after the timestamp of
+			// this log entry, which comes from this node's clock. That clock may lag behind those
+			// of other nodes. Add the possible lag, so that the value is not deleted too soon.
 			uncertainty := clock.Latest(s.clock).Sub(s.clock.Now())
 			err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: (s.grace + max(uncertainty, 0)).Milliseconds()})
 			more = more || next != nil
